@@ -31,8 +31,8 @@ def measure(name: str, width: int) -> str:
     from torch import nn
 
     from p2pnode.tasks.task import Shard, Task
-    from p2pnode.training.learner import Learner
     from p2pnode.training.messages import TrainerSettings
+    from p2pnode.training.session import TrainingSession
 
     def task(shard: Shard) -> Task:
         model = nn.Sequential(nn.Linear(width, width), nn.Linear(width, width), nn.Linear(width, 2))
@@ -51,7 +51,7 @@ def measure(name: str, width: int) -> str:
         path = Path(place) / "c.safetensors"
         blobs = Path(place) / "blobs"
         blobs.mkdir()
-        node = Learner(TrainerSettings(task, init_seed=1), blobs, None)  # type: ignore[arg-type]
+        node = TrainingSession(TrainerSettings(task, init_seed=1), blobs)  # type: ignore[arg-type]
         node.train(2)
         before = anonymous_bytes()
         most = [0]
@@ -67,7 +67,7 @@ def measure(name: str, width: int) -> str:
         over.set()
         watching.join()
         began = time.perf_counter()
-        Learner(TrainerSettings(task, init_seed=1, resume=path), blobs, None)  # type: ignore[arg-type]
+        TrainingSession(TrainerSettings(task, init_seed=1, resume=path), blobs)  # type: ignore[arg-type]
         resumed = time.perf_counter() - began
     size = results[0].size / node.size
     seconds = sorted(result.seconds for result in results)[1]

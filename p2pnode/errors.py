@@ -85,7 +85,7 @@ class ErrorCode(StrEnum):
     UNSUITABLE_MODE = "unsuitable-mode"  # The task or model cannot learn in the chosen mode.
     UNREADABLE_CHECKPOINT = "unreadable-checkpoint"
     CHECKPOINT_MISMATCH = "checkpoint-mismatch"  # The checkpoint is of a model with other layers.
-    UNUSABLE_SNAPSHOT = "unusable-snapshot"  # The compacted ledger is missing or damaged.
+    UNUSABLE_LEDGER_CHECKPOINT = "unusable-ledger-checkpoint"
     CANNOT_START_TRAINER = "cannot-start-trainer"  # The calling program cannot start a Python.
     TRAINER_FAILED = "trainer-failed"
     TRAINER_STOPPED = "trainer-stopped"

@@ -39,7 +39,7 @@ from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.privacy import dp_sgd
 from p2pnode.training.privacy.budget import Budget
-from p2pnode.training.sparse import SparseLearner
+from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.watchdog import Heartbeat
 
 RESULTS = Path(__file__).with_suffix(".jsonl")
@@ -98,9 +98,7 @@ class Swarm:
             for at, own in enumerate(trainers)
         ]
         self.learners = [
-            SparseLearner(
-                own, local, b"", Path(), pace_s=PACE_S, compare=lambda _: ModelComparison(0.0)
-            )
+            SparseRounds(own, local, interval_s=PACE_S, compare=lambda _: ModelComparison(0.0))
             for own, local in zip(self.sums, trainers, strict=True)
         ]
 
@@ -115,7 +113,7 @@ class Swarm:
                 job = TrainLocally(
                     own.counts.get(own.log, 0), own.code.slices, authors=len(self.sums)
                 )
-                made = learner.probe(job, np.random.default_rng(0), threading.Event())
+                made = learner.train(job, threading.Event())
                 entries.append(EntryRange(own.log, made.first, made.codes))
             for own in self.sums:
                 own.add(*(entry for entry in entries if entry.codes and entry.log != own.log))

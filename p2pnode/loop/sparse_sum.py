@@ -16,7 +16,6 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -31,8 +30,9 @@ from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.messages import EntryRequest, Fingerprint, TrainerSettings, TrainLocally
-from p2pnode.training.sparse import SparseLearner
+from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.sum_file import compatibility_digest, ledger_scope
+from p2pnode.training.sum_store import SparseSumStore
 
 # Of the squared distances between outputs: 0.75 of what was learned is half of it by losses
 # (measured).
@@ -82,20 +82,16 @@ class LoopSum:
         self._lock = threading.Lock()
         self._steps = _LoopSteps(loop, self._model, loss, self._lock, allows)
         scope = ledger_scope(settings.swarm, self.agreed)
-        self._learner = SparseLearner(
-            self._model, self._steps, scope, blobs, beat, compare=self._steps.compare
-        )
+        self._rounds = SparseRounds(self._model, self._steps, compare=self._steps.compare)
+        self._store = SparseSumStore(self._rounds, scope=scope, blobs=blobs, beat=beat)
 
     def answer(self, request: EntryRequest) -> Any:
         """Return the result that `request` declares. Raises ConfigError, DiskError."""
         with self._lock:
             if isinstance(request, TrainLocally):
-                self._learner.use_log(request.log)
-                result: Any = self._learner.probe(
-                    request, np.random.default_rng(), self._steps.loop.hurry
-                )
+                result: Any = self._rounds.train(request, self._steps.loop.hurry)
             else:
-                result = self._learner.answer(request)
+                result = self._store.answer(request)
             if self.restored:
                 self._give()
             elif isinstance(request, Fingerprint):  # the node's request after the last entry
@@ -151,7 +147,7 @@ class LoopSum:
     def checkpoint(self) -> None:
         """Save the sum. Raises DiskError."""
         with self._lock:
-            self._learner.checkpoint()
+            self._store.write_cache()
 
 
 class _FoundOptimizer:
@@ -195,7 +191,7 @@ class _FoundOptimizer:
 
 
 class _LoopSteps:
-    """Adapter of the loop for `SparseLearner`: it makes the local steps of the sum's local
+    """Adapter of the loop for `SparseRounds`: it makes the local steps of the sum's local
     model.
     """
 

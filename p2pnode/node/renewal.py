@@ -34,9 +34,11 @@ from p2pnode.storage import checkpoints
 from p2pnode.storage.checkpoints import Checkpoint
 from p2pnode.storage.store import Store
 from p2pnode.training.attached import CUSTOM_LOOP
-from p2pnode.training.learner import Learner
+from p2pnode.training.learners.models import ModelsLearner
+from p2pnode.training.learners.sparse import SparseLearner
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.model_files import load_state
+from p2pnode.training.session import TrainingSession
 
 FIRST_STEPS = 1000  # local updates that the model counts as: new members take it over (guess)
 
@@ -95,7 +97,8 @@ def _begin_with(path: Path, settings: TrainerSettings, store: Store) -> None:
     """
     blobs = store.directory / "blobs"
     blobs.mkdir(exist_ok=True)
-    learner = Learner(settings, blobs, None)
+    session = TrainingSession(settings, blobs)
+    learner = session.learner
     try:
         kept = load_file(path)
     except (OSError, SafetensorError) as error:
@@ -103,21 +106,21 @@ def _begin_with(path: Path, settings: TrainerSettings, store: Store) -> None:
             f"the model in {path} can't be read ({error}); give the data directory of a node that "
             "has one"
         ) from None
-    if learner.sparse is not None:
-        _begin_sum(learner.sparse.model, kept)
+    if isinstance(learner, SparseLearner):
+        _begin_sum(learner.model, kept)
         mark = PrefixHash(log_id(PeerId(settings.author), 1), 1, bytes(CHAIN_BYTES))
-        learner.sparse.model.counts = {mark.log: mark.count}
-        made = learner.sparse.compact([mark], [])
-        store.ledger.load(settings.swarm + learner.agreed)
+        learner.model.counts = {mark.log: mark.count}
+        made = learner.store.compact([mark], [])
+        store.ledger.load(settings.swarm + learner.digest)
         store.ledger.trim((mark,), (made.digest, made.size))
-    elif learner.ledger is None:
-        _check(kept, dict(learner.task.model.state_dict()))
-        load_state(learner.task.model, kept)
+    elif isinstance(learner, ModelsLearner):
+        _check(kept, dict(session.data.task.model.state_dict()))
+        load_state(session.data.task.model, kept)
         number, file = store.checkpoints.next()
-        told = learner.checkpoint(file, {})
+        told = session.checkpoint(file, {})
         store.checkpoints.commit(
             Checkpoint(
-                number, told.sha256, told.size, 0, FIRST_STEPS, 0, learner.agreed.hex(), time.time()
+                number, told.sha256, told.size, 0, FIRST_STEPS, 0, learner.digest.hex(), time.time()
             )
         )
     else:

@@ -1,4 +1,11 @@
-"""x"""
+"""Write and read the checkpoint of a training process.
+
+A checkpoint is a safetensors file with the tensors `model.<name>`, `optimizer.<number>` and
+`rng.<name>`, and optionally `alone.*`, `alone_optimizer.*` and `merged.*`. Its metadata has the
+caller's strings and, as JSON under `state`, everything that is not a tensor.
+
+Writing is atomic and makes no second copy of the model. Reading cannot run code.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +18,14 @@ from typing import Any, cast
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from p2pnode.errors import ConfigError, DiskError
-from p2pnode.protocols.encoding.tensors import (
-    Schema,
-)
+from p2pnode.errors import ConfigError, DiskError, ErrorCode
+from p2pnode.protocols.encoding.tensors import Schema
 from p2pnode.storage.safetensors import write_tensors
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.packing import DTYPE_NAMES, Json, tensor_entry
 
 CHECKPOINT_FORMAT = "p2pnode checkpoint 1"
+LEDGER_STATE_KEY = "probing"  # In `state`: what a learner needs besides the sum of entries.
 
 
 def write_checkpoint(
@@ -29,33 +35,35 @@ def write_checkpoint(
     metadata: Mapping[str, str],
     beat: Callable[[], None],
 ) -> tuple[bytes, int]:
-    """Write a checkpoint: durable at `path`, or nothing changed.
+    """Write a durable checkpoint, and return its SHA-256 and its size in bytes.
 
-    Return SHA-256 and size of the file. Raises DiskError.
+    Only a tensor that is on a GPU or not contiguous is copied, and only while it is written.
 
-    Tensors are written from where they lie. A tensor on a device, or one that isn't contiguous, is
-    copied while it is written.
+    Raises:
+        DiskError: The file could not be written. Nothing at `path` has changed.
     """
-    texts = {
-        **metadata,
-        "form": CHECKPOINT_FORMAT,
-        "state": json.dumps(state, separators=(",", ":")),
-    }
+    state_json = json.dumps(state, separators=(",", ":"))
+    metadata = {**metadata, "form": CHECKPOINT_FORMAT, "state": state_json}
     try:
-        return write_tensors(path, starmap(tensor_entry, tensors.items()), texts, beat)
+        return write_tensors(path, starmap(tensor_entry, tensors.items()), metadata, beat)
     except OSError as error:
         raise DiskError(
-            f"the checkpoint can't be written to {path.parent}: {error}; make room there."
+            f"the checkpoint can't be written to {path.parent}: {error}; make room there.",
+            subject=str(path.parent),
         ) from None
 
 
 class CheckpointFile:
-    """Opened checkpoint.
+    """An open checkpoint. Tensors are loaded on demand.
 
-    `steps`: local steps of the model in it; `state`: everything that isn't a tensor.
+    Attributes:
+        names: Names of all tensors.
+        schema: Digest of the model's schema, in hex.
+        steps: Number of local steps that the model has seen.
+        state: Everything that is not a tensor.
 
-    Raises ConfigError, one sentence, when it can't be read. Nothing is loaded before a call of
-    `tensor`.
+    Raises:
+        ConfigError: The file is missing, damaged or not a checkpoint.
     """
 
     def __init__(self, path: Path) -> None:
@@ -65,26 +73,25 @@ class CheckpointFile:
             metadata = self._file.metadata() or {}
             self.names: frozenset[str] = frozenset(self._file.keys())
             if metadata.get("form") != CHECKPOINT_FORMAT:
-                raise ValueError("it is no checkpoint")
+                raise ValueError("it is not a checkpoint")
             self.schema = metadata.get("schema", "")
             self.steps = int(metadata.get("steps", 0))
             self.state: dict[str, Json] = json.loads(metadata["state"])
             if self.steps < 0 or not isinstance(self.state, dict):
-                raise ValueError("its metadata make no sense")
+                raise ValueError("its metadata is invalid")
         except (OSError, SafetensorError, ValueError, KeyError) as error:
             raise self.unreadable(error) from None
 
-    def unreadable(self, why: object) -> ConfigError:
-        """Return the error for people."""
+    def unreadable(self, reason: object) -> ConfigError:
+        """Return the error that reports this file as damaged."""
         return ConfigError(
-            f"the saved model {self.path} can't be read: {why}; move it away to start again."
+            f"the saved model {self.path} can't be read: {reason}; move it away to start again.",
+            code=ErrorCode.UNREADABLE_CHECKPOINT,
+            subject=str(self.path),
         )
 
     def tensor(self, name: str) -> Tensor:
-        """Return a copy of a tensor, in host memory: nothing keeps the file open afterwards.
-
-        Raises ConfigError.
-        """
+        """Return a copy of a tensor that does not keep the file open. Raises ConfigError."""
         try:
             value: Tensor = self._file.get_tensor(name)
         except (OSError, SafetensorError, RuntimeError) as error:
@@ -92,52 +99,42 @@ class CheckpointFile:
         return value.clone()
 
     def fits(self, schema: Schema, prefix: str) -> bool:
-        """Return True if the file has a model of that schema under `prefix`. Reads no element."""
+        """Return True if the tensors under `prefix` match `schema`. This reads no values."""
         if self.schema != schema.digest.hex():
             return False
         for spec in schema.tensors:
             name = f"{prefix}.{spec.name}"
             if name not in self.names:
                 return False
-            part = self._file.get_slice(name)
-            if (tuple(part.get_shape()), part.get_dtype()) != (spec.shape, DTYPE_NAMES[spec.dtype]):
+            stored = self._file.get_slice(name)
+            if tuple(stored.get_shape()) != spec.shape:
+                return False
+            if stored.get_dtype() != DTYPE_NAMES[spec.dtype]:
                 return False
         return True
 
-    def into(self, live: Mapping[str, Tensor], prefix: str) -> None:
-        """Copy a model that `fits` into the tensors `live`, one by one.
-
-        Tensors that the file lacks stay. Raises ConfigError.
-        """
+    def copy_into(self, live: Mapping[str, Tensor], prefix: str) -> None:
+        """Overwrite the tensors in `live` that the file has under `prefix`. Raises ConfigError."""
         for name, value in live.items():
             if f"{prefix}.{name}" in self.names:
                 value.copy_(self.tensor(f"{prefix}.{name}"))
 
 
-# Protocols in which all nodes start from one model, and the ledger has the rest.
-FROM_ONE_MODEL = ("scalars", "sparse")
+def open_checkpoint(settings: TrainerSettings, schema: Schema) -> CheckpointFile | None:
+    """Open the checkpoint to resume from, if there is one.
 
-
-def open_checkpoint(
-    settings: TrainerSettings, schema: Schema, warnings: list[str], *, needed: bool
-) -> CheckpointFile | None:
-    """Open the file to resume from.
-
-    Raises ConfigError when it can't be used but is `needed`; else adds a warning.
+    Raises:
+        ConfigError: It cannot be read, or its model does not match `schema`.
     """
     if settings.resume is None:
         return None
-    try:
-        saved = CheckpointFile(settings.resume)
-        if not saved.fits(schema, "model"):
-            raise ConfigError(
-                f"task '{settings.task}' has other layers than the saved model {saved.path}; name "
-                "the task that it is from (--task), bring the layers back, or move the directory "
-                f"{saved.path.parent} away to start again."
-            )
-    except ConfigError as error:
-        if needed and settings.mode not in FROM_ONE_MODEL:
-            raise
-        warnings.append(str(error))
-        return None
-    return saved
+    file = CheckpointFile(settings.resume)
+    if not file.fits(schema, "model"):
+        raise ConfigError(
+            f"task '{settings.task}' has other layers than the saved model {file.path}; name "
+            "the task that it is from (--task), bring the layers back, or move the directory "
+            f"{file.path.parent} away to start again.",
+            code=ErrorCode.CHECKPOINT_MISMATCH,
+            subject=str(file.path),
+        )
+    return file

@@ -1,19 +1,15 @@
-"""Fine-tuning of the shared model on a node's own data, which may be unlike those of others:
-`p2pnode export --for-me`.
+"""Fit the shared model to one node's data, for `p2pnode export --for-me`.
 
 The shared model treats all classes alike, so a member with skewed data would do better with a model
-trained alone. Fifty steps of plain fine-tuning from the shared model do better than both (measured:
+trained alone. Fifty steps of plain fine-tuning from the shared model beat both (measured in
 docs/figures/sparse-updates.md).
-
-Owns these steps, and the choice among the shared model, the node's own local model and the
-fine-tuned one. The caller puts the trained model back.
 """
 
 from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 import numpy as np
@@ -30,59 +26,82 @@ from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.model_files import copy_state, load_state
 from p2pnode.training.watchdog import Heartbeat
 
-STEPS = 50
-RATE = 0.1  # of the learning rate of training
+FINE_TUNING_STEPS = 50
+LEARNING_RATE_FACTOR = 0.1  # Relative to the learning rate in training.
 
-COMMON = "the common one"
-OWN = "the own one"
-TUNED = "the common one, fine-tuned"
+# The candidates, by the names under which they are reported.
+SHARED = "the shared model"
+LOCAL = "the local model"
+FINE_TUNED = "the shared model, fine-tuned"
+
+Score = tuple[float, float | None]  # Loss and metric.
 
 
 def personalize(
     task: Task,
     model: nn.Module,
-    own: State,
-    samples: Samples,
+    local_state: State,
+    *,
+    train: Samples,
     test: Samples,
     rng: np.random.Generator,
     age: int,
     heartbeat: Heartbeat,
 ) -> tuple[str, float, float | None]:
-    """Make `model`, until now the common one, the best of three on `test`: by accuracy if known,
-    else by loss.
+    """Load the best of the shared, the fine-tuned and the local model into `model`.
 
-    Of models whose accuracies differ by chance alone, the one with the lowest loss is taken. `own`:
-    the node's local model. `age`: for the learning-rate schedule. Returns the name, loss and metric
-    of the best.
+    The caller is responsible for restoring `model` afterwards.
+
+    Args:
+        task: Provides the loss, the metric and the optimizer.
+        model: Holds the shared model's weights.
+        local_state: The weights of the local model.
+        train: Data to fine-tune on.
+        test: Data to choose by.
+        rng: Determines the order of `train`.
+        age: Position in the task's learning-rate schedule.
+        heartbeat: Gets a beat after each batch.
+
+    Returns:
+        The name, loss and metric of the chosen model.
     """
-    candidates = {COMMON: copy_state(model)}
-    scores = {COMMON: evaluate_module(task, model, test, heartbeat.beat)}
-    if task.reward:  # without an optimizer there is no other model
-        return COMMON, *scores[COMMON]
-    rate: Callable[[int], float] = task.schedule or (lambda age: 1.0)
-    plain = cross_entropy if isinstance(task.loss, BalancedCrossEntropy) else task.loss
-    tuning = replace(task, model=model, loss=plain, schedule=lambda step: RATE * rate(age))
-    with torch.random.fork_rng(devices=[samples.device] if samples.device.type == "cuda" else []):
-        LocalSteps(tuning, model, samples, rng, threading.Event(), heartbeat).learn(STEPS, age)
-    for name, state in ((TUNED, None), (OWN, own)):
-        if state is not None:
-            load_state(model, state)
+    candidates: dict[str, State] = {}
+    scores: dict[str, Score] = {}
+
+    def add_candidate(name: str) -> None:
         candidates[name] = copy_state(model)
         scores[name] = evaluate_module(task, model, test, heartbeat.beat)
-    best = _best(scores, metric_of(task), len(test))
+
+    add_candidate(SHARED)
+    if task.reward:  # Without an optimizer there is no other model.
+        return SHARED, *scores[SHARED]
+
+    factor = LEARNING_RATE_FACTOR * (task.schedule(age) if task.schedule else 1.0)
+    loss = cross_entropy if isinstance(task.loss, BalancedCrossEntropy) else task.loss
+    tuning_task = replace(task, model=model, loss=loss, schedule=lambda step: factor)
+    with torch.random.fork_rng(devices=[train.device] if train.device.type == "cuda" else []):
+        tuner = LocalSteps(tuning_task, model, train, rng, threading.Event(), heartbeat)
+        tuner.learn(FINE_TUNING_STEPS, age)
+    add_candidate(FINE_TUNED)
+    load_state(model, local_state)
+    add_candidate(LOCAL)
+
+    best = _choose_best(scores, metric_of(task), len(test))
     load_state(model, candidates[best])
     return best, *scores[best]
 
 
-def _best(scores: Mapping[str, tuple[float, float | None]], metric: Metric, samples: int) -> str:
-    left = {name: loss for name, (loss, _) in scores.items() if math.isfinite(loss)} or {
-        COMMON: math.inf
+def _choose_best(scores: Mapping[str, Score], metric: Metric, num_samples: int) -> str:
+    """Return the lowest loss among the candidates within a standard error of the best accuracy."""
+    losses = {name: loss for name, (loss, _) in scores.items() if math.isfinite(loss)}
+    if not losses:
+        return SHARED
+    accuracies = {
+        name: value for name, (_, value) in scores.items() if name in losses and value is not None
     }
-    shares = {
-        name: share for name, (_, share) in scores.items() if name in left and share is not None
-    }
-    if metric.percent and not metric.lower_is_better and len(shares) == len(left):
-        most = max(shares.values())
-        least = most - math.sqrt(max(0.0, most * (1 - most)) / max(1, samples))  # standard error
-        left = {name: loss for name, loss in left.items() if shares[name] >= least}
-    return min(left, key=left.__getitem__)
+    if metric.percent and not metric.lower_is_better and len(accuracies) == len(losses):
+        best = max(accuracies.values())
+        standard_error = math.sqrt(max(0.0, best * (1 - best)) / max(1, num_samples))
+        threshold = best - standard_error
+        losses = {name: loss for name, loss in losses.items() if accuracies[name] >= threshold}
+    return min(losses, key=losses.__getitem__)

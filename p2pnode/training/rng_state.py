@@ -1,46 +1,69 @@
-"""x"""
+"""Derive a node's random number generators, and keep the global ones in a checkpoint."""
 
 from __future__ import annotations
 
 import random
+from enum import IntEnum
 
 import numpy as np
 import torch
 
 from p2pnode.training.checkpoint_file import CheckpointFile
+from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.packing import Json, Tensors
 
 
-def save_rng_state(device: torch.device, shard: np.random.Generator, tensors: Tensors) -> Json:
-    """Return the state of every generator that a task may draw from: torch's, numpy's, Python's and
-    the shard's.
+class RandomStream(IntEnum):
+    """The purpose of a generator. The value is part of its seed."""
+
+    BATCH_ORDER = 3
+    MERGE_VALIDATION = 4
+    TORCH_SEED = 5
+    SCALAR_BATCH_ORDER = 6
+    FINE_TUNING = 7
+    OUTLIER_VALIDATION = 9
+
+
+def make_rng(settings: TrainerSettings, stream: RandomStream, *keys: int) -> np.random.Generator:
+    """Return a generator that is independent for each shard, purpose and `keys`."""
+    return np.random.default_rng([settings.shard_seed, settings.shard_index, stream.value, *keys])
+
+
+def save_rng_state(device: torch.device, shard_rng: np.random.Generator, tensors: Tensors) -> Json:
+    """Return the state of every generator that a task may draw from.
+
+    These are torch's, NumPy's, Python's and the shard's. The large parts are added to `tensors`.
     """
     tensors["rng.torch"] = torch.get_rng_state()
     if device.type == "cuda":
         tensors["rng.cuda"] = torch.cuda.get_rng_state(device)
-    kind, keys, at, has_gauss, gauss = np.random.get_state(legacy=True)
+    algorithm, keys, position, has_gauss, gauss = np.random.get_state(legacy=True)
     version, words, next_gauss = random.getstate()
     tensors["rng.numpy"] = torch.from_numpy(np.asarray(keys, np.uint32))
     tensors["rng.python"] = torch.tensor(words, dtype=torch.int64)
     return {
-        "numpy": [str(kind), int(at), int(has_gauss), float(gauss)],
+        "numpy": [str(algorithm), int(position), int(has_gauss), float(gauss)],
         "python": [version, next_gauss],
-        "shard": dict(shard.bit_generator.state),
+        "shard": dict(shard_rng.bit_generator.state),
     }
 
 
 def restore_rng_state(
-    file: CheckpointFile, tree: Json, device: torch.device, shard: np.random.Generator
+    file: CheckpointFile, state: Json, device: torch.device, shard_rng: np.random.Generator
 ) -> None:
-    """Restore the state of all generators. Raises ConfigError when `tree` has none."""
+    """Restore all generators from the result of `save_rng_state`.
+
+    Raises:
+        ConfigError: The state is missing or damaged.
+    """
     try:
-        kind, at, has_gauss, gauss = tree["numpy"]
-        version, next_gauss = tree["python"]
+        algorithm, position, has_gauss, gauss = state["numpy"]
+        version, next_gauss = state["python"]
         words = tuple(file.tensor("rng.python").tolist())
         torch_state = file.tensor("rng.torch")
-        numpy_state = file.tensor("rng.numpy").numpy()
-        shard.bit_generator.state = tree["shard"]
-        np.random.set_state((kind, numpy_state, at, has_gauss, gauss))
+        keys = file.tensor("rng.numpy").numpy()
+        shard_rng.bit_generator.state = state["shard"]
+        np.random.set_state((algorithm, keys, position, has_gauss, gauss))
         random.setstate((version, words, next_gauss))
         torch.set_rng_state(torch_state)
         if device.type == "cuda" and "rng.cuda" in file.names:

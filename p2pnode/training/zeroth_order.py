@@ -1,143 +1,158 @@
-"""Learning from projected gradients in the training process: measures ours, while `SumLearner` adds
-those of all authors.
+"""Rounds of `scalars` mode: measure gradients along random directions, from two losses each.
 
-Must never change parameters but through the sum.
+Parameters change only through the sum of entries, so they are identical on all nodes.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from pathlib import Path
 from threading import Event
 from typing import Any
 
 import numpy as np
 from torch import nn
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.spsa.model import REACH_MAX, SpsaModel, trainable
 from p2pnode.protocols.wire.entries import EntryRange
-from p2pnode.protocols.wire.identity import PeerId, log_id
-from p2pnode.tasks.samples import Samples, Shuffled, outputs_for
+from p2pnode.protocols.wire.identity import LogId, PeerId, log_id
+from p2pnode.tasks.samples import Indices, Samples, Shuffled, outputs_for
 from p2pnode.tasks.task import Task
 from p2pnode.tasks.user_errors import RewardError
 from p2pnode.training.messages import TrainedLocally, TrainLocally
-from p2pnode.training.sum_learner import SumLearner
+
+COARSE_REWARD = "the reward seldom changes with the model; give a finer one, or a larger batch_size"
 
 
-class ZerothOrderLearner(SumLearner):
-    """Learner of a model that is a sum of directions."""
+class ZerothOrderRounds:
+    """Makes this node's entries, one projected gradient per batch.
+
+    Attributes:
+        saved_state: The result of `state_dict` in a previous process, if there was one.
+    """
 
     def __init__(
         self,
         task: Task,
         model: SpsaModel,
         samples: Samples,
-        scope: bytes,
-        blobs: Path,
+        *,
         beat: Callable[[], None] = lambda: None,
     ) -> None:
-        super().__init__(model, scope, blobs, beat)
-        self.task = task
-        self.model = model
-        self.samples = samples
+        self.saved_state: Mapping[str, Any] | None = None
+        self._task = task
+        self._model = model
+        self._samples = samples
+        self._beat = beat
         self._order: Shuffled | None = None
 
-    def probe(
+    def train(
         self, job: TrainLocally, rng: np.random.Generator, interrupt: Event
     ) -> TrainedLocally:
-        """Measure gradients, each added at once: as many as asked for, or fewer when interrupted or
-        when one isn't finite.
+        """Make the requested entries. Each entry is added to the sum at once.
 
-        Mini-batches come in an order of their own, drawn from `rng` when it begins.
+        Args:
+            job: The entries to make.
+            rng: Determines the order of batches. Only the first call uses it.
+            interrupt: Ends the round early, as does a gradient that is not finite.
         """
-        began = time.perf_counter()
-        first = job.first
+        started = time.perf_counter()
+        if job.log:
+            self._model.log = LogId(job.log)
+        assert self._num_entries == job.first, "all earlier entries must be in the sum"
+        if self._order is None:
+            self._order = self._make_order(job.first, rng)
+
         codes = b""
         losses = []
         trouble = ""
-        assert self.model.counts.get(self.model.log, 0) == first, (
-            "all our entries are in the sum before the next is measured"
-        )
-        if self._order is None:
-            self._order = Shuffled(len(self.samples), self.task.batch_size, rng)
-            # Else it is of other steps.
-            if self.saved is not None and self.saved.get("next") == first:
-                with suppress(ValueError):
-                    self._order.go_to(self.saved.get("order", {}))
-        for step in range(first, first + job.count):
+        for position in range(job.first, job.first + job.count):
             try:
-                gradient, loss = self._measure(step, next(self._order))
+                gradient, loss = self._measure(position, next(self._order))
             except RewardError as error:
-                # The entries before it are in the sum, and must be reported.
                 trouble = str(error)
-                break
+                break  # The earlier entries are in the sum, so they must still be returned.
             if not math.isfinite(gradient):
                 break
-            code = self.model.recipe.encode(gradient)
-            self.model.add(EntryRange(self.model.log, step, code))
+            code = self._model.recipe.encode(gradient)
+            self._model.add(EntryRange(self._model.log, position, code))
             codes += code
             losses.append(loss)
             self._beat()
             if interrupt.is_set():
                 break
-        self.model.materialize()
-        if self.model.reach == REACH_MAX and codes:
-            trouble = (
-                "the reward seldom changes with the model; give a finer one, or a larger batch_size"
-            )
-        loss = sum(losses) / len(losses) if losses else math.nan
-        return TrainedLocally(first, codes, loss, time.perf_counter() - began, trouble=trouble)
+        self._model.materialize()
 
-    def position(self) -> dict[str, Any] | None:
-        """Return the position in the order of mini-batches, for a checkpoint; before the first
-        batch, an earlier process's.
-        """
+        if self._model.reach == REACH_MAX and codes:
+            trouble = COARSE_REWARD
+        return TrainedLocally(
+            first=job.first,
+            codes=codes,
+            loss=sum(losses) / len(losses) if losses else math.nan,
+            seconds=time.perf_counter() - started,
+            trouble=trouble,
+        )
+
+    def state_dict(self) -> Mapping[str, Any] | None:
+        """Return the position in the order of batches, for a checkpoint."""
         if self._order is None:
-            return self.saved
-        return {"next": self.model.counts.get(self.model.log, 0), "order": self._order.position()}
+            return self.saved_state
+        return {"next": self._num_entries, "order": self._order.position()}
 
-    def _measure(
-        self, step: int, indices: np.ndarray[Any, np.dtype[np.int64]]
-    ) -> tuple[float, float]:
-        """Return a projected gradient and the mean loss of its two sides; the parameters are left
-        at one of them.
+    @property
+    def _num_entries(self) -> int:
+        return self._model.counts.get(self._model.log, 0)
+
+    def _make_order(self, first: int, rng: np.random.Generator) -> Shuffled:
+        """Return an order of batches that continues the saved one, if that ended at `first`."""
+        order = Shuffled(len(self._samples), self._task.batch_size, rng)
+        if self.saved_state is not None and self.saved_state.get("next") == first:
+            with suppress(ValueError):
+                order.go_to(self.saved_state.get("order", {}))
+        return order
+
+    def _measure(self, position: int, indices: Indices) -> tuple[float, float]:
+        """Return a projected gradient and the mean of its two losses.
+
+        The parameters stay perturbed until the model is materialized.
         """
-        inputs, targets, _ = self.samples.take(indices)
+        inputs, targets, _ = self._samples.take(indices)
         losses: list[float] = []
 
-        def loss() -> float:
-            losses.append(float(self.task.loss(outputs_for(self.model.model, inputs), targets)))
+        def compute_loss() -> float:
+            losses.append(float(self._task.loss(outputs_for(self._model.model, inputs), targets)))
             return losses[-1]
 
-        return self.model.probe(
-            step, loss, materialize=False, relative=bool(self.task.reward)
-        ), sum(losses) / 2
+        gradient = self._model.probe(
+            position, compute_loss, materialize=False, relative=bool(self._task.reward)
+        )
+        return gradient, sum(losses) / 2
 
 
 def spsa_model(
     task: Task, model: nn.Module, name: str, swarm: bytes, author: bytes, byzantine_max: int = 0
 ) -> SpsaModel:
-    """Return the task's model with an empty sum, counted from its present values. Raises
-    ConfigError, one sentence, if it can't learn so.
+    """Wrap a task's model, with its current weights as the base of an empty sum.
 
-    `byzantine_max`: as of the daemon's key.
+    Raises:
+        ConfigError: The task, which is called `name` in the message, cannot learn from scalars.
     """
     if task.scalars is None:
         raise ConfigError(
-            f"task '{name}' has no recipe for ledger mode; give it one, such as Task(..., "
-            "scalars=p2pnode.Recipe(lr=5e-4, epsilon=1e-2, scale=2.0)), or set mode to models."
+            f"task '{name}' has no recipe for scalars mode; give it one, such as Task(..., "
+            "scalars=p2pnode.Recipe(lr=5e-4, epsilon=1e-2, scale=2.0)), or set mode to models.",
+            code=ErrorCode.UNSUITABLE_MODE,
+            subject="scalars",
         )
+    log = log_id(PeerId(author), 0)
     try:
-        return SpsaModel(
-            model,
-            task.scalars.bounded(byzantine_max),
-            swarm,
-            log_id(PeerId(author), 0),
-            trainable(model),
-        )
+        return SpsaModel(model, task.scalars.bounded(byzantine_max), swarm, log, trainable(model))
     except ValueError as error:
-        raise ConfigError(f"task '{name}' can't learn from scalars: {error}.") from None
+        raise ConfigError(
+            f"task '{name}' can't learn from scalars: {error}.",
+            code=ErrorCode.UNSUITABLE_MODE,
+            subject="model",
+        ) from None

@@ -150,7 +150,16 @@ class SparseLedgerModel(LedgerModel):
         with self.sum.shown():
             common = accuracy(task)
             held_out = Samples.of(task, "test_data", samples.device)
-            personalize(task, task.model, own, samples, held_out, rng, steps, Heartbeat())
+            personalize(
+                task,
+                task.model,
+                own,
+                train=samples,
+                test=held_out,
+                rng=rng,
+                age=steps,
+                heartbeat=Heartbeat(),
+            )
             mine = accuracy(task)
         if author_of(self.sum.log) in odd:
             return MemberResult(index, True, alone, common, mine, 0, self._silent_at)

@@ -21,7 +21,6 @@ from p2pnode.errors import ConfigError, DiskError
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.training.entry_ranges import range_ends
 from p2pnode.training.errors import TrainerError
-from p2pnode.training.learner import Learner
 from p2pnode.training.messages import (
     Apply,
     Ready,
@@ -32,7 +31,7 @@ from p2pnode.training.messages import (
     Start,
     TrainerSettings,
 )
-from p2pnode.training.process import _answer
+from p2pnode.training.session import TrainingSession
 from p2pnode.training.trainer import LedgerContents
 
 _LOADING = threading.Lock()
@@ -50,7 +49,7 @@ class LearnerHere:
         self._blobs = blobs
         self._interrupt = threading.Event()
         self._thread = ThreadPoolExecutor(1, "learner")
-        self._learner: Learner | None = None
+        self._learner: TrainingSession | None = None
         self._stopped = False
 
     async def start(self) -> Ready:
@@ -58,16 +57,16 @@ class LearnerHere:
         self._learner = await self._do(self._load)
         return await self.ask(Start(self._settings, self._blobs))
 
-    def _load(self) -> Learner:
+    def _load(self) -> TrainingSession:
         """One at a time: a task draws its initial weights from torch's generator, of which a
         process has one.
         """
         with _LOADING:
-            return Learner(self._settings, self._blobs, None, self._interrupt)
+            return TrainingSession(self._settings, self._blobs, interrupt=self._interrupt)
 
     async def ask(self, request: Request[Result]) -> Result:
         assert self._learner is not None, "it was started"
-        answer: Result = await self._do(partial(_answer, self._learner, request))
+        answer: Result = await self._do(partial(self._learner.answer, request))
         return answer
 
     async def restore(self, history: LedgerContents) -> RestoreResult:

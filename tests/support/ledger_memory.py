@@ -32,7 +32,8 @@ from p2pnode.tasks.task import Task
 from p2pnode.training.blob_files import map_blob
 from p2pnode.training.messages import TrainLocally
 from p2pnode.training.model_files import save_model
-from p2pnode.training.zeroth_order import ZerothOrderLearner
+from p2pnode.training.sum_store import SumStore
+from p2pnode.training.zeroth_order import ZerothOrderRounds
 from tests.support.schemas import plain_bytes
 
 # 40 MiB
@@ -58,18 +59,19 @@ def learn(model: nn.Module, base: Path, directory: Path) -> None:
         model, Recipe(lr=1e-4, epsilon=1e-3, scale=10.0), bytes(16), ME, trainable(model)
     )
     (blobs := directory / "blobs").mkdir()
-    one = ZerothOrderLearner(task, driver, Samples(data, torch.device("cpu")), bytes(16), blobs)
+    store = SumStore(driver, scope=bytes(16), blobs=blobs)
+    rounds = ZerothOrderRounds(task, driver, Samples(data, torch.device("cpu")))
     driver.rebase(Plain().decode(tensors.schema_of(model), map_blob(base)))
-    one.apply([EntryRange(OTHER, 0, b"\x40" * 300)], [])
-    one.probe(TrainLocally(0, 3), np.random.default_rng(0), threading.Event())
-    one.checkpoint()
+    store.apply([EntryRange(OTHER, 0, b"\x40" * 300)], [])
+    rounds.train(TrainLocally(0, 3), np.random.default_rng(0), threading.Event())
+    store.write_cache()
     save_model(model, directory / "model.safetensors", {})
-    made = one.compact(
+    made = store.compact(
         [PrefixHash(OTHER, 256, bytes(32))],
         [EntryRange(OTHER, 256, b"\x40" * 44), EntryRange(ME, 0, bytes(3))],
     )
-    one.restore(made.digest, {OTHER: 300})
-    one.adopt(made.digest, blobs / made.digest.hex())
+    store.restore(made.digest, {OTHER: 300})
+    store.adopt(made.digest, blobs / made.digest.hex())
 
 
 def in_floats(model: nn.Module) -> None:
@@ -91,16 +93,16 @@ def main(way: str) -> float:
         )
         size = sum(parameter.nbytes for parameter in model.parameters())
         seen = [own_memory()]
-        done = threading.Event()
+        dstore = threading.Event()
 
         def watch() -> None:
-            while not done.wait(0.001):
+            while not dstore.wait(0.001):
                 seen.append(own_memory())
 
         watcher = threading.Thread(target=watch)
         watcher.start()
         learn(model, directory / "base", directory) if way == "sums" else in_floats(model)
-        done.set()
+        dstore.set()
         watcher.join()
         return (max(seen) - seen[0]) / size
 

@@ -11,9 +11,9 @@ from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId, log_id
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings
-from p2pnode.training.zeroth_order import ZerothOrderLearner
+from p2pnode.training.session import TrainingSession
+from p2pnode.training.sum_store import SumStore
 from tests.support.tasks import make_task
 
 SWARM = bytes(range(16))
@@ -41,26 +41,27 @@ def learner(
     task: str = "tests.support.tasks:make_task",
     interrupt: threading.Event | None = None,
     **more: object,
-) -> Learner:
+) -> TrainingSession:
     (directory / "blobs").mkdir(parents=True, exist_ok=True)
     chosen = {"init_seed": 7, "mode": "scalars", "swarm": SWARM, "author": ME, **more}
     chosen["author"] = chosen["author"][:KEY_BYTES]  # of the log's id  # type: ignore[index]
-    return Learner(TrainerSettings(task, **chosen), directory / "blobs", None, interrupt)  # type: ignore[arg-type]
+    return TrainingSession(
+        TrainerSettings(task, **chosen), directory / "blobs", interrupt=interrupt
+    )  # type: ignore[arg-type]
 
 
-def of(node: Learner) -> ZerothOrderLearner:
-    assert node.ledger is not None
-    return node.ledger
+def of(node: TrainingSession) -> SumStore:
+    return node.learner.store
 
 
-def state(node: Learner) -> dict[str, bytes]:
+def state(node: TrainingSession) -> dict[str, bytes]:
     return {
         name: bytes(value.reshape(-1).view(torch.uint8).numpy().data)
         for name, value in node.local.model.state_dict().items()
     }
 
 
-def full(directory: Path, **more: object) -> Learner:
+def full(directory: Path, **more: object) -> TrainingSession:
     """A node that has applied all of the ledger."""
     node = learner(directory, **more)  # type: ignore[arg-type]
     of(node).restore(None, {})

@@ -97,12 +97,12 @@ def _buffers_of(model: nn.Module) -> Callable[[], list[str]]:
     return restore
 
 
-def check_private(task: Task, first_order: bool = True) -> None:
+def check_private(task: Task, *, uses_gradients: bool = True) -> None:
     """Raise ConfigError for scalars, and for layers that mix samples or keep their statistics.
 
     It names the replacement.
     """
-    if task.reward or not first_order:
+    if task.reward or not uses_gradients:
         raise ConfigError(
             "scalars can't be private, since no sample's gradient is computed; take a loss and "
             "sparse updates."
@@ -156,7 +156,7 @@ class PrivateSteps(LocalSteps):
             task = replace(task, loss=nn.functional.cross_entropy)
         super().__init__(task, task.model, samples, np.random.default_rng(0), interrupt, heartbeat)
         self.budget = budget
-        self._loss = 0.0
+        self.last_loss = 0.0
         self._trained = _trained(self.model)
         self._hooks: Any = None
         self._written = set[str]()  # buffers that samples have changed, which was undone
@@ -235,8 +235,8 @@ class PrivateSteps(LocalSteps):
         self.optimizer.zero_grad()
         # A NaN would take the round back, and so tell of the data.
         known = list(filter(math.isfinite, losses))
-        self._loss = sum(known) / len(known) if known else self._loss
-        return self._loss
+        self.last_loss = sum(known) / len(known) if known else self.last_loss
+        return self.last_loss
 
     def _noisy_step(self, rate: float, noise: float) -> float:
         """Make one step; return its mean loss, NaN without a sample."""

@@ -27,7 +27,7 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.storage.store import STATE_FILE
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.messages import EvaluateModel
-from p2pnode.training.sparse import NOT_NORMALISED
+from p2pnode.training.sparse_rounds import NOT_NORMALIZED
 from tests.support.learner_here import LearnerHere
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.tasks import make_task, make_wide_task
@@ -166,7 +166,7 @@ async def test_nodes_learn_an_adapter_by_dense_entries_and_end_with_the_same_bit
         await until(lambda: all(node.status()["ledger"]["own_steps"] > 60 for node in (a, b)))
         await settle((a, b))
         assert a.status()["test_loss"] < 0.8 * a.status()["start_loss"]
-    assert NOT_NORMALISED not in caplog.text, (
+    assert NOT_NORMALIZED not in caplog.text, (
         "the lower bound of dense entries says nothing about the data"
     )
 

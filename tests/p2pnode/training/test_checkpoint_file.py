@@ -7,7 +7,6 @@ from __future__ import annotations
 import json
 import os
 import random
-import threading
 from hashlib import sha256
 from itertools import count
 from pathlib import Path
@@ -26,9 +25,9 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.storage.safetensors import extract, read_header
 from p2pnode.tasks.samples import Shuffled
-from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings, TrainLocally
 from p2pnode.training.packing import UnwritableError, pack_value, unpack_value
+from p2pnode.training.session import TrainingSession
 from tests.project.tally import tally
 from tests.support.schemas import plain_bytes
 
@@ -43,10 +42,12 @@ CUTS = int(os.environ.get("P2PNODE_CHECKPOINT_CUTS", "12"))
 ME, OTHER = (log_id(PeerId(letter * 32), 0) for letter in (b"m", b"o"))
 
 
-def learner(directory: Path, task: str, resume: Path | None = None, **more: object) -> Learner:
+def learner(
+    directory: Path, task: str, resume: Path | None = None, **more: object
+) -> TrainingSession:
     (directory / "blobs").mkdir(parents=True, exist_ok=True)
     chosen = {"init_seed": 7, "swarm": bytes(16), "author": ME[:32], **more}
-    return Learner(TrainerSettings(task, resume=resume, **chosen), directory / "blobs", None)  # type: ignore[arg-type]
+    return TrainingSession(TrainerSettings(task, resume=resume, **chosen), directory / "blobs")  # type: ignore[arg-type]
 
 
 def scramble(seed: int = 0) -> None:
@@ -55,10 +56,10 @@ def scramble(seed: int = 0) -> None:
         draw(seed)  # type: ignore[operator]
 
 
-def everything(node: Learner) -> dict[str, object]:
+def everything(node: TrainingSession) -> dict[str, object]:
     """All that the next step depends on, as bytes where it can be."""
     found: dict[str, object] = {"steps": node.local.steps}
-    for name, trainer in (("own", node.local), ("alone", node.isolated_baseline)):
+    for name, trainer in (("own", node.local), ("alone", node.baseline)):
         if trainer is None:
             continue
         for key, value in tensors.state_of(trainer.model).items():
@@ -72,10 +73,10 @@ def everything(node: Learner) -> dict[str, object]:
     found["torch"] = raw(torch.get_rng_state())
     found["numpy"] = str(np.random.get_state())
     found["python"] = random.getstate()
-    found["shard"] = node.shard.rng.bit_generator.state
-    if node.ledger is not None:
-        found["sum"] = node.ledger.model.digest
-        found["counts"] = dict(node.ledger.model.counts)
+    found["shard"] = node.data.shard.rng.bit_generator.state
+    if node.learner.has_ledger:
+        found["sum"] = node.learner.model.digest
+        found["counts"] = dict(node.learner.model.counts)
     return found
 
 
@@ -83,13 +84,13 @@ def raw(value: torch.Tensor) -> bytes:
     return bytes(value.detach().contiguous().reshape(-1).view(torch.uint8).numpy().data)
 
 
-def act(node: Learner, plan: list[int], peer: Path) -> None:
+def act(node: TrainingSession, plan: list[int], peer: Path) -> None:
     """Local steps, as many as a number says; 0: a merge."""
     for steps in plan:
         if steps:
             node.train(steps)
         else:
-            node.merge(2.0, [(node.tree.digest, peer, 1.0)])
+            node.learner.merge(2.0, [(node.context.offered.tree.digest, peer, 1.0)])
 
 
 plans = st.lists(st.integers(0, 4), min_size=2, max_size=6)
@@ -113,14 +114,21 @@ def test_going_on_from_a_checkpoint_is_not_having_stopped(
     peer = directory / "peer"
     scramble()
     other = learner(directory / "other", task, shard_index=1, shard_count=2)
-    peer.write_bytes(plain_bytes(other.schema, tensors.state_of(other.local.model, other.names)))
+    peer.write_bytes(
+        plain_bytes(
+            other.context.schema,
+            tensors.state_of(
+                other.local.model, {spec.name for spec in other.context.schema.tensors}
+            ),
+        )
+    )
     common = {"evaluate_alone": alone, "shard_count": 2}
     straight = learner(directory / "straight", task, **common)
     act(straight, before, peer)
     straight.evaluate()  # the copy that stays alone catches up
-    state = straight.shard.rng.bit_generator.state
+    state = straight.data.shard.rng.bit_generator.state
     straight.checkpoint(directory / "c.safetensors", {})
-    assert straight.shard.rng.bit_generator.state == state, "a checkpoint changes nothing"
+    assert straight.data.shard.rng.bit_generator.state == state, "a checkpoint changes nothing"
     again_generators = torch.get_rng_state(), np.random.get_state(), random.getstate()
     act(straight, after, peer)
     straight.evaluate()
@@ -141,18 +149,16 @@ def test_so_it_is_with_scalars(tmp_path: Path) -> None:
     """The order of mini-batches included."""
     foreign = EntryRange(OTHER, 0, bytes(i % 127 + 1 for i in range(90)))
 
-    def second_half(node: Learner) -> None:
-        assert node.ledger is not None
-        node.ledger.apply([foreign], [])
-        said = node.ledger.model.counts[ME]
+    def second_half(node: TrainingSession) -> None:
+        node.learner.store.apply([foreign], [])
+        said = node.learner.model.counts[ME]
         for _ in range(3):
-            node.probe(TrainLocally(said, 4))
+            node.train_locally(TrainLocally(said, 4))
             said += 4
 
     straight = learner(tmp_path / "straight", "tests.support.tasks:sgd", mode="scalars")
-    assert straight.ledger is not None
-    straight.ledger.restore(None, {})
-    codes = straight.probe(TrainLocally(0, 6)).codes
+    straight.learner.store.restore(None, {})
+    codes = straight.train_locally(TrainLocally(0, 6)).codes
     straight.checkpoint(tmp_path / "c.safetensors", {})
     second_half(straight)
     expected = everything(straight)
@@ -160,9 +166,8 @@ def test_so_it_is_with_scalars(tmp_path: Path) -> None:
     again = learner(
         tmp_path / "again", "tests.support.tasks:sgd", tmp_path / "c.safetensors", mode="scalars"
     )
-    assert again.ledger is not None
-    again.ledger.restore(None, {})
-    again.ledger.apply([EntryRange(ME, 0, codes)], [])
+    again.learner.store.restore(None, {})
+    again.learner.store.apply([EntryRange(ME, 0, codes)], [])
     second_half(again)
     found = everything(again)
     assert [key for key in expected if expected[key] != found.get(key)] == []
@@ -186,8 +191,8 @@ def test_what_is_in_the_file_and_what_it_says_of_itself(tmp_path: Path) -> None:
         metadata = file.metadata()
         names = set(file.keys())
     assert (metadata["sequence"], metadata["age"], metadata["steps"]) == ("5", "9", "7")
-    assert metadata["schema"] == node.schema.digest.hex()
-    assert {f"model.{spec.name}" for spec in node.schema.tensors} <= names
+    assert metadata["schema"] == node.context.schema.digest.hex()
+    assert {f"model.{spec.name}" for spec in node.context.schema.tensors} <= names
     assert {"rng.torch", "rng.numpy", "rng.python"} <= names
     # Step and three moments of six parameters.
     assert len([name for name in names if name.startswith("optimizer.")]) == 4 * 6
@@ -268,7 +273,7 @@ def test_an_optimizer_that_can_t_be_written_begins_again_and_says_so(tmp_path: P
     )
     again = learner(tmp_path / "again", "tests.support.tasks:secretive", tmp_path / "c.safetensors")
     assert again.local.steps == 3
-    assert again.tree.digest == node.tree.digest
+    assert again.context.offered.tree.digest == node.context.offered.tree.digest
     assert not again.local.optimizer.state
 
 
@@ -346,10 +351,14 @@ def test_a_restarted_process_takes_the_newest_model_and_the_checkpoint_s_optimiz
         for key, value in node.local.optimizer.state_dict()["state"].items()
     }
     node.train(4)
-    blob = node.blobs / node.tree.digest.hex()
+    blob = node.context.offered.directory / node.context.offered.tree.digest.hex()
     asked = TrainerSettings("tests.support.tasks:adam", init_seed=7, resume=path)
-    again = Learner(asked, node.blobs, (blob, 9), threading.Event())
-    assert (again.local.steps, again.tree.digest, again.warnings) == (9, node.tree.digest, [])
+    again = TrainingSession(asked, node.context.offered.directory, last=(blob, 9))
+    assert (again.local.steps, again.context.offered.tree.digest, again.warnings) == (
+        9,
+        node.context.offered.tree.digest,
+        [],
+    )
     assert {
         key: raw(value["exp_avg"])
         for key, value in again.local.optimizer.state_dict()["state"].items()
@@ -359,10 +368,16 @@ def test_a_restarted_process_takes_the_newest_model_and_the_checkpoint_s_optimiz
     state = good.replace(b'\\"steps\\":5', b'\\"stepz\\":5')
     assert state != good
     path.write_bytes(state)
-    assert "can't be read" in Learner(asked, node.blobs, (blob, 9), threading.Event()).warnings[0]
+    assert (
+        "can't be read"
+        in TrainingSession(asked, node.context.offered.directory, last=(blob, 9)).warnings[0]
+    )
     path.write_bytes(b"junk")
-    third = Learner(asked, node.blobs, (blob, 9), threading.Event())
-    assert (third.local.steps, third.tree.digest) == (9, node.tree.digest)
+    third = TrainingSession(asked, node.context.offered.directory, last=(blob, 9))
+    assert (third.local.steps, third.context.offered.tree.digest) == (
+        9,
+        node.context.offered.tree.digest,
+    )
     assert "can't be read" in third.warnings[0]
 
 

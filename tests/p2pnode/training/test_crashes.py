@@ -23,7 +23,6 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.training.child import ChildProcess, CrashError
 from p2pnode.training.errors import TrainerError
-from p2pnode.training.learner import Learner
 from p2pnode.training.messages import (
     Adopt,
     Apply,
@@ -38,6 +37,7 @@ from p2pnode.training.messages import (
     TrainerSettings,
     WriteCheckpoint,
 )
+from p2pnode.training.session import TrainingSession
 from p2pnode.training.supervisor import TrainingProcess
 from p2pnode.training.watchdog import (
     FIRST_S,
@@ -268,7 +268,7 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
     ready = await trainer.start()
     path = tmp_path / "c.safetensors"
     blobs = tmp_path / "one" / "blobs"
-    shutil.copy(peer.blobs / theirs.digest.hex(), blobs)
+    shutil.copy(peer.context.offered.directory / theirs.digest.hex(), blobs)
     before = await trainer.ask(Train(5))
     await trainer.ask(WriteCheckpoint(path, {}))
     pid = trainer.pid
@@ -320,17 +320,16 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
 async def test_a_sum_that_finds_no_room_changes_nothing(make: Make, tmp_path: Path) -> None:
     trainer = make(LARGE, mode="scalars")
     giver = learner(tmp_path / "two", LARGE, mode="scalars")
-    assert giver.ledger is not None
     span = EntryRange(OTHER, 0, bytes(i % 127 + 1 for i in range(300)))
     vector = (PrefixHash(OTHER, 256, b"c" * 32),)
     tail = (EntryRange(OTHER, 256, span.codes[256:]),)
-    giver.ledger.apply([span], [])
-    made = giver.ledger.compact(vector, tail)
+    giver.learner.store.apply([span], [])
+    made = giver.learner.store.compact(vector, tail)
     await trainer.start()
     await trainer.restore(lambda: (None, (span,)))
     before = await trainer.ask(Fingerprint())
     pid = trainer.pid
-    shutil.copy(giver.blobs / made.digest.hex(), tmp_path / "one" / "blobs")
+    shutil.copy(giver.context.offered.directory / made.digest.hex(), tmp_path / "one" / "blobs")
     room(trainer, made.size // 2)
     for _ in range(2):
         with pytest.raises(DiskError, match="the sum can't be kept in"):
@@ -370,7 +369,7 @@ def little_room(size: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-def learner(directory: Path, task: str, **more: object) -> Learner:
+def learner(directory: Path, task: str, **more: object) -> TrainingSession:
     (directory / "blobs").mkdir(parents=True, exist_ok=True)
     chosen = {"init_seed": 7, "swarm": bytes(16), "author": ME, **more}
-    return Learner(TrainerSettings(task, **chosen), directory / "blobs", None)  # type: ignore[arg-type]
+    return TrainingSession(TrainerSettings(task, **chosen), directory / "blobs")  # type: ignore[arg-type]

@@ -12,8 +12,8 @@ import torch
 from p2pnode.protocols.encoding import AUTO, ENCODINGS, PLAIN, encoding_named, settled
 from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.protocols.merging.mean import FedAvg
-from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.session import TrainingSession
 
 
 @pytest.mark.parametrize(
@@ -28,10 +28,12 @@ def test_models_alone_travel_in_fewer_bytes_unless_somebody_wants_them_whole(
 
 def learner(
     directory: Path, encoding: str, shard_index: int = 0, at: tuple[Path, int] | None = None
-) -> Learner:
+) -> TrainingSession:
     directory.mkdir(exist_ok=True)
-    return Learner(
-        TrainerSettings("digits", shard_index, 2, init_seed=7, encoding=encoding), directory, at
+    return TrainingSession(
+        TrainerSettings("digits", shard_index, 2, init_seed=7, encoding=encoding),
+        directory,
+        last=at,
     )
 
 
@@ -42,7 +44,7 @@ def test_two_merge_what_travelled_in_another_encoding(tmp_path: Path, encoding: 
     assert one.ready().schema_digest == other.ready().schema_digest != plain.ready().schema_digest
     for node in (one, other, plain):
         trained = node.train(20)
-        blob = node.blobs / trained.digest.hex()
+        blob = node.context.offered.directory / trained.digest.hex()
         assert blob.stat().st_size == trained.size <= node.ready().size_max
     own = state_of(one.local.model)
     exact = state_of(plain.local.model)
@@ -51,11 +53,21 @@ def test_two_merge_what_travelled_in_another_encoding(tmp_path: Path, encoding: 
     )
 
     sent = encoding_named(encoding).decode(
-        other.schema, (other.blobs / other.tree.digest.hex()).read_bytes()
+        other.context.schema,
+        (other.context.offered.directory / other.context.offered.tree.digest.hex()).read_bytes(),
     )
     expected = {name: (value + sent[name]) / 2 for name, value in own.items()}
     one.merger.rule = FedAvg()
-    merged = one.merge(1.0, [(other.tree.digest, other.blobs / other.tree.digest.hex(), 1.0)])
+    merged = one.learner.merge(
+        1.0,
+        [
+            (
+                other.context.offered.tree.digest,
+                other.context.offered.directory / other.context.offered.tree.digest.hex(),
+                1.0,
+            )
+        ],
+    )
     assert merged.kept, merged
     assert merged.faults == ()
     assert all(
@@ -63,7 +75,11 @@ def test_two_merge_what_travelled_in_another_encoding(tmp_path: Path, encoding: 
         for name, value in state_of(one.local.model).items()
     )
 
-    again = learner(tmp_path / "0", encoding, at=(one.blobs / one.tree.digest.hex(), 20))
-    assert again.tree.digest == one.tree.digest, (
+    again = learner(
+        tmp_path / "0",
+        encoding,
+        at=(one.context.offered.directory / one.context.offered.tree.digest.hex(), 20),
+    )
+    assert again.context.offered.tree.digest == one.context.offered.tree.digest, (
         "a process that takes over goes on from the bytes that peers know"
     )

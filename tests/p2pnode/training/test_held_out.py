@@ -18,7 +18,7 @@ from torch.nn.functional import cross_entropy
 from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Shard, Task
-from p2pnode.training.personal import OWN, personalize
+from p2pnode.training.personal import LOCAL, personalize
 from p2pnode.training.validation import ValidationSet
 from p2pnode.training.watchdog import Heartbeat
 from tests.support.tasks import make_task
@@ -116,8 +116,15 @@ def test_the_model_for_a_node_is_the_one_that_is_right_most_often() -> None:
     }
     samples = Samples.of(task, "train_data", torch.device("cpu"))
     chosen, _, accuracy = personalize(
-        task, task.model, own, samples, test, np.random.default_rng(0), 0, Heartbeat()
+        task,
+        task.model,
+        own,
+        train=samples,
+        test=test,
+        rng=np.random.default_rng(0),
+        age=0,
+        heartbeat=Heartbeat(),
     )
-    assert chosen == OWN
+    assert chosen == LOCAL
     assert accuracy is not None
     assert accuracy > 0.9

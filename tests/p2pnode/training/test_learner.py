@@ -20,8 +20,9 @@ from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.storage.safetensors import extract
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.session import TrainingSession
+from p2pnode.training.watchdog import Heartbeat
 from tests.support.schemas import plain_bytes
 
 
@@ -98,17 +99,22 @@ def spectral(shard: Shard) -> Task:
 
 def learner(
     directory: Path, task: str = "digits", at: tuple[Path, int] | None = None, **settings: object
-) -> Learner:
+) -> TrainingSession:
     directory.mkdir(exist_ok=True)
-    return Learner(TrainerSettings(task, **{"init_seed": 7, **settings}), directory, at)  # type: ignore[arg-type]
+    return TrainingSession(
+        TrainerSettings(task, **{"init_seed": 7, **settings}), directory, last=at
+    )  # type: ignore[arg-type]
 
 
 def here(function: object) -> str:
     return f"{__name__}:{function.__name__}"  # type: ignore[attr-defined]
 
 
-def blob(node: Learner) -> tuple[Digest, Path]:
-    return node.tree.digest, node.blobs / node.tree.digest.hex()
+def blob(node: TrainingSession) -> tuple[Digest, Path]:
+    return (
+        node.context.offered.tree.digest,
+        node.context.offered.directory / node.context.offered.tree.digest.hex(),
+    )
 
 
 def stranger(directory: Path, content: bytes) -> tuple[Digest, Path]:
@@ -118,18 +124,21 @@ def stranger(directory: Path, content: bytes) -> tuple[Digest, Path]:
     return digest, path
 
 
-def altered(node: Learner, change: object) -> bytes:
+def altered(node: TrainingSession, change: object) -> bytes:
     """The node's model with `change` applied to a copy of every floating-point tensor."""
     state = {
         name: value.clone()
-        for name, value in tensors.state_of(node.local.model, node.names).items()
+        for name, value in tensors.state_of(
+            node.local.model, {spec.name for spec in node.context.schema.tensors}
+        ).items()
     }
     return plain_bytes(
-        node.schema, {n: change(v) if v.is_floating_point() else v for n, v in state.items()}
+        node.context.schema,
+        {n: change(v) if v.is_floating_point() else v for n, v in state.items()},
     )  # type: ignore[operator]
 
 
-def state(node: Learner) -> dict[str, torch.Tensor]:
+def state(node: TrainingSession) -> dict[str, torch.Tensor]:
     return {name: value.clone() for name, value in node.local.model.state_dict().items()}
 
 
@@ -150,15 +159,15 @@ def test_four_nodes_learn_together_what_none_learns_alone(tmp_path: Path) -> Non
     nodes = [learner(tmp_path / str(index), shard_index=index, **shards) for index in range(4)]
     rng = np.random.default_rng(0)
     weights = [node.ready().samples for node in nodes]
-    assert len({node.tree.digest for node in nodes}) == 1
+    assert len({node.context.offered.tree.digest for node in nodes}) == 1
     for _ in range(25):
         for node in nodes:
             node.train(20)
         for me, node in enumerate(nodes):
             other = int(rng.choice([i for i in range(4) if i != me]))
-            result = node.merge(weights[me], [(*blob(nodes[other]), weights[other])])
+            result = node.learner.merge(weights[me], [(*blob(nodes[other]), weights[other])])
             assert result.kept
-            assert result.used == (nodes[other].tree.digest,)
+            assert result.used == (nodes[other].context.offered.tree.digest,)
             assert not result.faults
     for node in nodes:
         evaluation = node.evaluate()
@@ -175,7 +184,7 @@ def test_a_merge_is_the_weighted_mean(tmp_path: Path) -> None:
     one.train(10), two.train(10)
     before = state(one)
     other = state(two)
-    result = one.merge(3.0, [(*blob(two), 1.0)])
+    result = one.learner.merge(3.0, [(*blob(two), 1.0)])
     assert result.kept
     assert result.digest == Tree.of(blob(one)[1].read_bytes()).digest
     for name, value in state(one).items():
@@ -186,11 +195,12 @@ def test_a_merge_gives_signs_of_life(tmp_path: Path, monkeypatch: pytest.MonkeyP
     """Else matching the units of strangers is taken for a hang, and ends the process at each
     merge.
     """
-    one, two = (learner(tmp_path / str(i), init_seed=i, merge="Adaptive") for i in range(2))
     beats: list[int] = []
-    monkeypatch.setattr(one.heartbeat, "beat", lambda: beats.append(1))
-    one.merge(1.0, [(*blob(two), 1.0)])
-    assert len(beats) > 2 * len(one.schema.tensors)
+    monkeypatch.setattr(Heartbeat, "beat", lambda heartbeat: beats.append(1))
+    one, two = (learner(tmp_path / str(i), init_seed=i, merge="Adaptive") for i in range(2))
+    beats.clear()
+    one.learner.merge(1.0, [(*blob(two), 1.0)])
+    assert len(beats) > 2 * len(one.context.schema.tensors)
 
 
 def test_faulty_models_are_named_and_the_others_merged(tmp_path: Path) -> None:
@@ -210,7 +220,7 @@ def test_faulty_models_are_named_and_the_others_merged(tmp_path: Path) -> None:
         stranger(tmp_path, altered(two, lambda v: v + math.inf)),
     ]
     missing = (Digest(bytes(32)), tmp_path / "missing")
-    result = one.merge(1.0, [(*m, 1.0) for m in (*bad[:3], missing, good, *bad[3:])])
+    result = one.learner.merge(1.0, [(*m, 1.0) for m in (*bad[:3], missing, good, *bad[3:])])
     assert {digest for digest, _ in result.faults} == {digest for digest, _ in bad}
     assert all(reason for _, reason in result.faults)
     assert result.kept
@@ -224,12 +234,16 @@ def test_a_merge_worse_than_knowing_nothing_changes_no_bit(tmp_path: Path) -> No
     node.train(50)
     before = state(node)
     poison = stranger(tmp_path, altered(node, lambda v: v * -30))
-    result = node.merge(1.0, [(*poison, 1.0)])
+    result = node.learner.merge(1.0, [(*poison, 1.0)])
     assert not result.kept
-    assert result.loss > node.merger.validation.limit(0.0)
-    assert result.digest == node.tree.digest == Tree.of(plain_bytes(node.schema, before)).digest
+    assert result.loss > node.learner.merger.validation.limit(0.0)
+    assert (
+        result.digest
+        == node.context.offered.tree.digest
+        == Tree.of(plain_bytes(node.context.schema, before)).digest
+    )
     assert same(state(node), before)
-    nothing = node.merge(1.0, [(*stranger(tmp_path, b"junk"), 1.0)])
+    nothing = node.learner.merge(1.0, [(*stranger(tmp_path, b"junk"), 1.0)])
     assert (nothing.kept, nothing.used, len(nothing.faults)) == (False, (), 1)
     assert math.isnan(nothing.loss)
     assert same(state(node), before)
@@ -252,11 +266,11 @@ def test_a_model_whose_loss_is_an_error_is_refused_like_any_that_does_harm(tmp_p
             one, lambda v: torch.where(torch.arange(v.numel()).view(v.shape) % 2 == 0, 1e30, -1e30)
         ),
     )
-    assert not one.merge(1.0, [(*poison, 1.0)]).kept
+    assert not one.learner.merge(1.0, [(*poison, 1.0)]).kept
     assert same(state(one), before)
-    result = one.merge(1.0, [(*blob(two), 1.0), (*poison, 1.0)])
+    result = one.learner.merge(1.0, [(*blob(two), 1.0), (*poison, 1.0)])
     assert result.kept
-    assert result.used == (two.tree.digest,)
+    assert result.used == (two.context.offered.tree.digest,)
     assert result.harmful == (poison[0],)
 
 
@@ -274,9 +288,9 @@ def test_who_learned_the_opposite_hardly_moves_a_model(tmp_path: Path) -> None:
         stranger(tmp_path, altered(node, lambda v: v.flip(0) if len(v) == 10 else v))
         for node in (two, three)
     ]
-    result = one.merge(1.0, [(*blob(two), 1.0), *((*attacker, 1.0) for attacker in turned)])
+    result = one.learner.merge(1.0, [(*blob(two), 1.0), *((*attacker, 1.0) for attacker in turned)])
     assert result.kept
-    assert result.used[0] == two.tree.digest
+    assert result.used[0] == two.context.offered.tree.digest
     away = (state(two)["2.weight"].flip(0) + state(three)["2.weight"].flip(0)) / 2 - honest
     assert (state(one)["2.weight"] - honest).norm() < 0.1 * away.norm(), (
         "half of the way, if they counted like the others"
@@ -292,9 +306,11 @@ def test_buffers_and_tied_weights_survive_everything(tmp_path: Path) -> None:
     one.train(30), two.train(10)
     before = state(one)
     assert before["1.num_batches_tracked"] == 30
-    assert not one.merge(1.0, [(*stranger(tmp_path, altered(one, lambda v: v * 1e6)), 1.0)]).kept
+    assert not one.learner.merge(
+        1.0, [(*stranger(tmp_path, altered(one, lambda v: v * 1e6)), 1.0)]
+    ).kept
     assert same(state(one), before)
-    assert one.merge(1.0, [(*blob(two), 1.0)]).kept
+    assert one.learner.merge(1.0, [(*blob(two), 1.0)]).kept
     assert one.local.model[3].weight is one.local.model[0].weight  # type: ignore[index]
     assert not same(state(one), before)
     one.checkpoint(tmp_path / "saved.safetensors", {})
@@ -302,7 +318,7 @@ def test_buffers_and_tied_weights_survive_everything(tmp_path: Path) -> None:
         tmp_path / "again", here(with_buffers), resume=tmp_path / "saved.safetensors", init_seed=99
     )
     assert same(state(again), state(one))
-    assert again.tree.digest == one.tree.digest
+    assert again.context.offered.tree.digest == one.context.offered.tree.digest
 
 
 def test_people_get_the_model_as_last_merged_not_what_the_next_steps_make_of_it(
@@ -316,7 +332,7 @@ def test_people_get_the_model_as_last_merged_not_what_the_next_steps_make_of_it(
         for i in range(2)
     )
     one.train(5), two.train(5)
-    assert one.merge(1.0, [(*blob(two), 1.0)]).kept
+    assert one.learner.merge(1.0, [(*blob(two), 1.0)]).kept
     merged = state(one)
     tested = one.evaluate().test_loss
     published_reader = blob(one)[1]
@@ -344,9 +360,13 @@ def test_a_merged_model_has_statistics_of_its_own(tmp_path: Path) -> None:
         for i in range(2)
     )
     one.train(30), two.train(10)
-    assert one.merge(1.0, [(*blob(two), 1.0)]).kept
+    assert one.learner.merge(1.0, [(*blob(two), 1.0)]).kept
     seen = torch.stack(
-        [one.local.model[0](batch.inputs).mean(0) for batch in one.validation if batch.size > 1]
+        [
+            one.local.model[0](batch.inputs).mean(0)
+            for batch in one.context.signals.batches
+            if batch.size > 1
+        ]
     )  # type: ignore[index]
     torch.testing.assert_close(state(one)["1.running_mean"], seen.mean(0).detach())
 
@@ -357,7 +377,7 @@ def test_training_that_diverges_leaves_the_model_as_it_was(tmp_path: Path) -> No
     for _ in range(2):
         result = node.train(20)
         assert math.isnan(result.loss)
-        assert result.digest == node.tree.digest
+        assert result.digest == node.context.offered.tree.digest
         assert same(state(node), before)
     assert math.isfinite(node.evaluate().test_loss)
 
@@ -405,14 +425,14 @@ def test_a_restarted_process_goes_on_and_the_lonely_copy_catches_up(tmp_path: Pa
     second = learner(
         tmp_path, at=(blob(first)[1], 60), evaluate_alone=True, shard_count=4, alpha=0.3
     )
-    assert second.tree.digest == first.tree.digest
+    assert second.context.offered.tree.digest == first.context.offered.tree.digest
     assert second.ready().steps == 60
     assert second.evaluate().alone_metric == alone
     damaged = blob(first)[1]
     damaged.write_bytes(bytes(len(damaged.read_bytes())))
     third = learner(tmp_path, at=(damaged, 60))
     assert third.ready().steps == 0
-    assert third.tree.digest == learner(tmp_path).tree.digest
+    assert third.context.offered.tree.digest == learner(tmp_path).context.offered.tree.digest
 
 
 @pytest.mark.parametrize(
@@ -481,7 +501,7 @@ def test_a_teacher_that_follows_the_model_makes_no_other_schema_and_is_kept(tmp_
         learner(tmp_path / str(i), here(with_teacher), shard_index=i, shard_count=2)
         for i in range(2)
     )
-    assert one.schema.digest == two.schema.digest
+    assert one.context.schema.digest == two.context.schema.digest
     one.train(30)
     one.checkpoint(tmp_path / "c.safetensors", {})
     again = learner(
@@ -522,7 +542,7 @@ def test_complex_parameters_are_learned_merged_kept_and_exported(tmp_path: Path)
     before = one.evaluate().test_loss
     one.train(30)
     other.train(30)
-    assert one.merge(1.0, [(*blob(other), 1.0)]).kept
+    assert one.learner.merge(1.0, [(*blob(other), 1.0)]).kept
     assert one.evaluate().test_loss < before
     weight = one.local.model.weight.detach().clone()
     one.checkpoint(tmp_path / "kept.safetensors", {})
@@ -558,7 +578,7 @@ def test_local_steps_begin_beyond_a_merge_that_followed_a_merge(
     for _ in range(3):
         one.train(3), two.train(3)
         own.append(state(one))
-        assert one.merge(1.0, [(*blob(two), 1.0)]).kept
+        assert one.learner.merge(1.0, [(*blob(two), 1.0)]).kept
         merged.append(state(one))
     one.train(3)
     assert same(begun[1], merged[0])

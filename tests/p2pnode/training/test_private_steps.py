@@ -29,11 +29,11 @@ from p2pnode.protocols.api.jobs import (
 from p2pnode.storage import durable
 from p2pnode.tasks.samples import Samples
 from p2pnode.training.inspection import inspect_task
-from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.privacy import dp_sgd
 from p2pnode.training.privacy.budget import Budget, open_budget
 from p2pnode.training.privacy.dp_sgd import PrivateSteps, check_private
+from p2pnode.training.session import TrainingSession
 from p2pnode.training.watchdog import Heartbeat
 
 CLIP = 0.1
@@ -292,13 +292,13 @@ def test_what_cannot_be_private_is_named(task: Callable[[], Task], said: str) ->
 
 
 def test_a_directory_is_private_for_ever_or_never(tmp_path: Path) -> None:
-    def start(directory: str, private: Private | None, mode: str = "models") -> Learner:
+    def start(directory: str, private: Private | None, mode: str = "models") -> TrainingSession:
         saved = tmp_path / directory / "checkpoint"
         (tmp_path / directory / "blobs").mkdir(parents=True, exist_ok=True)
         settings = TrainerSettings(
             "digits", mode=mode, private=private, resume=saved if saved.exists() else None
         )
-        learner = Learner(settings, tmp_path / directory / "blobs", None)
+        learner = TrainingSession(settings, tmp_path / directory / "blobs")
         learner.train(2)
         learner.checkpoint(saved, {})
         return learner
@@ -312,7 +312,7 @@ def test_a_directory_is_private_for_ever_or_never(tmp_path: Path) -> None:
     (tmp_path / "private/privacy.txt").unlink()
     with pytest.raises(ConfigError, match="was private, and now isn't"):
         start("private", None)
-    assert count_steps(start("private", Private(8)).budget.history) == 4, (
+    assert count_steps(start("private", Private(8)).ready().spent.history) == 4, (
         "the checkpoint has the steps too"
     )
     with pytest.raises(ConfigError, match="scalars can't be private"):

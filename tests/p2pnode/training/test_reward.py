@@ -19,10 +19,10 @@ from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
 from p2pnode.training.messages import TrainedLocally, TrainLocally
-from p2pnode.training.personal import COMMON, personalize
+from p2pnode.training.personal import SHARED, personalize
 from p2pnode.training.trial import try_task
 from p2pnode.training.watchdog import Heartbeat
-from p2pnode.training.zeroth_order import ZerothOrderLearner, spsa_model
+from p2pnode.training.zeroth_order import ZerothOrderRounds, spsa_model
 from tests.support.commands import command
 from tests.support.daemons import Daemon, close_all
 from tests.support.rewards import linear, plus_50, right, times_1000
@@ -43,8 +43,8 @@ def huge() -> torch.nn.Module:
 
 def learn(task: Task, count: int, directory: Path) -> TrainedLocally:
     model = spsa_model(task, task.model, "task", bytes(32), bytes(32))
-    learner = ZerothOrderLearner(task, model, Samples.of(task, "train_data", CPU), b"", directory)
-    made = learner.probe(TrainLocally(0, count), np.random.default_rng(0), Event())
+    learner = ZerothOrderRounds(task, model, Samples.of(task, "train_data", CPU))
+    made = learner.train(TrainLocally(0, count), np.random.default_rng(0), Event())
     assert sum(model.counts.values()) == len(made.codes), "each entry in the sum is reported"
     return made
 
@@ -133,9 +133,16 @@ def test_export_for_me_gives_the_shared_model() -> None:
     rng = np.random.default_rng(0)
     assert (
         personalize(
-            task, task.model, task.model.state_dict(), samples, samples, rng, 0, Heartbeat()
+            task,
+            task.model,
+            task.model.state_dict(),
+            train=samples,
+            test=samples,
+            rng=rng,
+            age=0,
+            heartbeat=Heartbeat(),
         )[0]
-        == COMMON
+        == SHARED
     )
 
 

@@ -19,10 +19,10 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings, TrainLocally
-from p2pnode.training.sparse import EXCESS_ROUND
-from p2pnode.training.sum_learner import CHECKPOINT_FILE
+from p2pnode.training.session import TrainingSession
+from p2pnode.training.sparse_rounds import EXCESS_ROUND
+from p2pnode.training.sum_store import CACHE_FILE
 from tests.support.tasks import make_task
 
 ADAM, NORMALISED = (
@@ -60,7 +60,7 @@ def learner(
     name: str,
     task: str = "tests.support.tasks:make_task",
     resume: Path | None = None,
-) -> Learner:
+) -> TrainingSession:
     (directory / name / "blobs").mkdir(parents=True, exist_ok=True)
     settings = TrainerSettings(
         task,
@@ -72,19 +72,20 @@ def learner(
         author=name.encode() * 32,
         resume=resume,
     )
-    return Learner(settings, directory / name / "blobs", None)
+    return TrainingSession(settings, directory / name / "blobs")
 
 
-def made(one: Learner, first: int, count: int) -> EntryRange:
+def made(one: TrainingSession, first: int, count: int) -> EntryRange:
     return EntryRange(
-        log_id(PeerId(one.settings.author), 0), first, one.probe(TrainLocally(first, count)).codes
+        log_id(PeerId(one.context.settings.author), 0),
+        first,
+        one.train_locally(TrainLocally(first, count)).codes,
     )
 
 
-def take(nodes: Sequence[Learner], entries: Sequence[EntryRange]) -> None:
+def take(nodes: Sequence[TrainingSession], entries: Sequence[EntryRange]) -> None:
     for node in nodes:
-        assert node.ledger is not None
-        node.ledger.apply(entries, [])
+        node.learner.store.apply(entries, [])
 
 
 @pytest.mark.long
@@ -96,16 +97,14 @@ def test_two_learn_and_show_the_same_model(tmp_path: Path, task: str) -> None:
     before = a.evaluate().test_loss
     for step in range(50):
         take((a, b), (made(a, step, 1), made(b, step, 1)))
-    assert a.ledger is not None
-    assert b.ledger is not None
-    assert a.ledger.digest == b.ledger.digest
+    assert a.learner.model.digest == b.learner.model.digest
     assert a.evaluate().test_loss == b.evaluate().test_loss < 0.8 * before
     a.save(tmp_path / "a.safetensors", {})
     b.save(tmp_path / "b.safetensors", {})
     assert (tmp_path / "a.safetensors").read_bytes()[-100:] == (
         tmp_path / "b.safetensors"
     ).read_bytes()[-100:]
-    assert not torch.equal(a.sparse.model.local, b.sparse.model.local), (
+    assert not torch.equal(a.learner.model.local, b.learner.model.local), (
         "each learns on from its own"
     )  # type: ignore[union-attr]
 
@@ -116,8 +115,8 @@ def test_with_batch_norm_the_shared_model_knows_as_much_as_a_node_alone(tmp_path
     a = learner(tmp_path, "a", NORMALISED)
     b = learner(tmp_path, "b", NORMALISED)
     (tmp_path / "alone").mkdir()
-    alone = Learner(
-        TrainerSettings(NORMALISED, shard_count=2, init_seed=7), tmp_path / "alone", None
+    alone = TrainingSession(
+        TrainerSettings(NORMALISED, shard_count=2, init_seed=7), tmp_path / "alone"
     )
     entry = 0
     for steps in (60, 150):
@@ -132,27 +131,24 @@ def test_a_restart_goes_on_with_what_wasnt_published_unless_it_is_of_another_sum
     tmp_path: Path,
 ) -> None:
     a = learner(tmp_path, "a")
-    assert a.sparse is not None
     entries = made(a, 0, 4)
     a.checkpoint(tmp_path / "checkpoint", {})
-    local = a.sparse.model.local.clone()
+    local = a.learner.model.local.clone()
 
     again = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
-    assert again.sparse is not None
-    again.sparse.restore(None, {entries.log: 4})
-    assert torch.equal(again.sparse.model.local, local)
-    assert again.local.steps == a.local.steps == 4 * steps_of(a.sparse.model.code, 1, 0), (
+    again.learner.store.restore(None, {entries.log: 4})
+    assert torch.equal(again.learner.model.local, local)
+    assert again.local.steps == a.local.steps == 4 * steps_of(a.learner.model.code, 1, 0), (
         "a round has one pace"
     )
     assert made(again, 4, 1).codes
 
-    (tmp_path / "a" / CHECKPOINT_FILE).unlink()
+    (tmp_path / "a" / CACHE_FILE).unlink()
     lost = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
-    assert lost.sparse is not None
-    lost.sparse.restore(None, {entries.log: 4})
+    lost.learner.store.restore(None, {entries.log: 4})
     take((lost,), (entries,))
-    assert lost.sparse.digest == a.sparse.digest
-    assert torch.equal(lost.sparse.model.local, lost.sparse.model.shared_parameters()), (
+    assert lost.learner.model.digest == a.learner.model.digest
+    assert torch.equal(lost.learner.model.local, lost.learner.model.shared_parameters()), (
         "it would publish the others' work, turned round"
     )
 
@@ -163,12 +159,11 @@ def test_what_was_published_since_the_checkpoint_isnt_published_again(tmp_path: 
     a.checkpoint(tmp_path / "checkpoint", {})
     more = made(a, 2, 3)
     again = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
-    assert again.sparse is not None
-    again.sparse.restore(None, {first.log: 5})
+    again.learner.store.restore(None, {first.log: 5})
     take((again,), (more,))
-    assert again.sparse.digest == a.ledger.digest  # type: ignore[union-attr]
+    assert again.learner.model.digest == a.learner.model.digest  # type: ignore[union-attr]
     assert torch.allclose(
-        again.sparse.model.local, again.sparse.model.shared_parameters(), atol=1e-6
+        again.learner.model.local, again.learner.model.shared_parameters(), atol=1e-6
     )
 
 
@@ -177,25 +172,25 @@ def test_a_sum_that_doesnt_fit_the_ledger_is_never_looked_at_again(tmp_path: Pat
     made(a, 0, 4)
     a.checkpoint(tmp_path / "checkpoint", {})
     again = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
-    assert again.sparse is not None
-    assert "no longer knows" in again.sparse.restore(None, {again.sparse.model.log: 3}).warnings[0]
-    assert not (tmp_path / "a" / CHECKPOINT_FILE).exists()
+    assert (
+        "no longer knows"
+        in again.learner.store.restore(None, {again.learner.model.log: 3}).warnings[0]
+    )
+    assert not (tmp_path / "a" / CACHE_FILE).exists()
 
 
 def test_a_model_that_diverges_goes_back_to_the_common_one(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
-    assert a.sparse is not None
-    a.sparse.model.local += torch.nan
-    assert a.probe(TrainLocally(0, 1)).codes == b""
+    a.learner.model.local += torch.nan
+    assert a.train_locally(TrainLocally(0, 1)).codes == b""
     assert made(a, 0, 1).codes, "it goes on from the shared model"
 
 
-def largest(one: Learner, author: bytes, count: int) -> EntryRange:
+def largest(one: TrainingSession, author: bytes, count: int) -> EntryRange:
     """The first `count` entries of an author who moves the same parameters each time, as far as an
     entry may.
     """
-    assert one.sparse is not None
-    code = one.sparse.model.code
+    code = one.learner.model.code
     places = np.tile(np.arange(code.kept), (code.blocks, 1))
     levels = np.full(code.blocks, code.levels - 1)
     nothing = np.zeros_like(places)
@@ -212,21 +207,19 @@ def test_nothing_that_others_publish_ends_training(tmp_path: Path) -> None:
     """
     a = learner(tmp_path, "a")
     take((a,), (largest(a, b"x", 2000),))
-    assert a.sparse is not None
-    assert a.sparse.model.shared_parameters().max() > 128, "more than an int32 holds"
-    result = a.probe(TrainLocally(0, 1))
+    assert a.learner.model.shared_parameters().max() > 128, "more than an int32 holds"
+    result = a.train_locally(TrainLocally(0, 1))
     assert result.codes
     assert not result.trouble
 
 
 def test_who_learns_more_than_entries_carry_is_told_to_normalise(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
-    assert a.sparse is not None
     for step in range(EXCESS_ROUND + 2):
-        a.sparse.model.local[0] += 20.0
-        assert ("normalise inputs and targets" in a.probe(TrainLocally(step, 1)).trouble) == (
-            step == EXCESS_ROUND
-        )
+        a.learner.model.local[0] += 20.0
+        assert (
+            "normalise inputs and targets" in a.train_locally(TrainLocally(step, 1)).trouble
+        ) == (step == EXCESS_ROUND)
 
 
 def test_a_model_that_cannot_is_refused_in_a_sentence(tmp_path: Path) -> None:

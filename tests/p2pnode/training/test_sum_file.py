@@ -14,7 +14,7 @@ from safetensors import safe_open
 
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.storage.store import ledger_checkpoint_path
-from p2pnode.training.learner import Learner
+from p2pnode.training.session import TrainingSession
 from p2pnode.training.sum_file import MARK_BYTES, SumFileError, SumLayout, read_sum, write_sum
 from tests.support.ledger_nodes import BELOW, LEDGER, TAIL, VECTOR, full, learner, of
 
@@ -43,7 +43,7 @@ def change(data: bytes, at: float, new: bytes) -> bytes:
 
 
 @pytest.fixture(scope="module")
-def adopting(tmp_path_factory: pytest.TempPathFactory) -> tuple[Learner, bytes, Path]:
+def adopting(tmp_path_factory: pytest.TempPathFactory) -> tuple[TrainingSession, bytes, Path]:
     """A node with entries, a good ledger checkpoint, and a place for bad ones."""
     directory = tmp_path_factory.mktemp("adopting")
     giver = full(directory / "giver")
@@ -62,7 +62,11 @@ def adopting(tmp_path_factory: pytest.TempPathFactory) -> tuple[Learner, bytes, 
     max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None
 )
 def test_no_malformed_snapshot_gets_in(
-    adopting: tuple[Learner, bytes, Path], at: float, new: bytes, longer: int, to_the_front: bool
+    adopting: tuple[TrainingSession, bytes, Path],
+    at: float,
+    new: bytes,
+    longer: int,
+    to_the_front: bool,
 ) -> None:
     """Bytes changed, cut off or added: refused with a reason and nothing changed, unless what
     differs are numbers.
@@ -96,7 +100,7 @@ def test_no_malformed_snapshot_gets_in(
 @settings(
     max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None
 )
-def test_noise_is_no_snapshot(adopting: tuple[Learner, bytes, Path], data: bytes) -> None:
+def test_noise_is_no_snapshot(adopting: tuple[TrainingSession, bytes, Path], data: bytes) -> None:
     node, good, path = adopting
     for some in (data, good[:8] + data, len(data).to_bytes(8, "little") + data, b"\xff" * 8 + data):
         path.write_bytes(some)

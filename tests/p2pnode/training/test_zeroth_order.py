@@ -20,9 +20,9 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id, past_id
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.store import ledger_checkpoint_path
-from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainLocally
-from p2pnode.training.sum_learner import CHECKPOINT_FILE
+from p2pnode.training.session import TrainingSession
+from p2pnode.training.sum_store import CACHE_FILE
 from p2pnode.training.watchdog import Heartbeat
 from tests.project.tally import tally
 from tests.support.ledger_nodes import AUTHORS, LEDGER, ME, TAIL, VECTOR, full, learner, of, state
@@ -42,7 +42,7 @@ def test_two_nodes_that_heard_the_same_in_other_orders_are_the_same_to_the_bit(
     said: list[bytes] = [b"", b""]
     for turn in range(6):
         for i, node in enumerate(nodes):
-            said[i] += node.probe(TrainLocally(len(said[i]), 3 + i)).codes
+            said[i] += node.train_locally(TrainLocally(len(said[i]), 3 + i)).codes
             if turn % 2 == i:  # hears late
                 of(node).apply([EntryRange(AUTHORS[1 - i], 0, said[1 - i])], [])
     for i, node in enumerate(nodes):
@@ -65,7 +65,7 @@ def test_four_nodes_learn_together_what_none_knows_alone(tmp_path: Path) -> None
     before = nodes[0].evaluate()
     for step in range(0, 200, 5):
         new = [
-            EntryRange(AUTHORS[i], step, node.probe(TrainLocally(step, 5)).codes)
+            EntryRange(AUTHORS[i], step, node.train_locally(TrainLocally(step, 5)).codes)
             for i, node in enumerate(nodes)
         ]
         for node in nodes:
@@ -104,17 +104,16 @@ def test_a_task_without_a_recipe_is_told_what_to_write(tmp_path: Path) -> None:
     ) as caught:
         learner(tmp_path, "tests.support.ledger_nodes:without_recipe")
     assert "\n" not in str(caught.value)
-    assert (
-        learner(tmp_path, "tests.support.ledger_nodes:without_recipe", mode="models").ledger is None
-    )
+    session = learner(tmp_path, "tests.support.ledger_nodes:without_recipe", mode="models")
+    assert not session.learner.has_ledger
 
 
 def test_a_batch_ends_at_a_gradient_that_is_not_finite(tmp_path: Path) -> None:
     node = learner(tmp_path, "tests.support.ledger_nodes:with_bad_moments")
     # Three losses went into the checks of the task.
-    assert len(node.probe(TrainLocally(0, 20)).codes) == 4 - 1
+    assert len(node.train_locally(TrainLocally(0, 20)).codes) == 4 - 1
     began = of(node).model.digest
-    result = node.probe(TrainLocally(3, 20))
+    result = node.train_locally(TrainLocally(3, 20))
     assert len(result.codes) == 5 - 1
     assert result.loss == pytest.approx(0.7, abs=0.2)
     assert of(node).model.counts == {ME: 7}
@@ -127,9 +126,9 @@ def test_a_batch_ends_at_a_gradient_that_is_not_finite(tmp_path: Path) -> None:
 def test_a_hurry_ends_a_batch_of_probes(tmp_path: Path) -> None:
     interrupt = threading.Event()
     node = learner(tmp_path, interrupt=interrupt)
-    assert len(node.probe(TrainLocally(0, 4)).codes) == 4
+    assert len(node.train_locally(TrainLocally(0, 4)).codes) == 4
     interrupt.set()
-    assert len(node.probe(TrainLocally(4, 1000)).codes) == 1
+    assert len(node.train_locally(TrainLocally(4, 1000)).codes) == 1
 
 
 def test_a_night_of_entries_gives_signs_of_life(
@@ -140,8 +139,8 @@ def test_a_night_of_entries_gives_signs_of_life(
     """
     monkeypatch.setattr(p2pnode.training.watchdog, "BEAT_S", 0.0)
     words: list[float] = []
-    node = Learner(
-        learner(tmp_path).settings, tmp_path / "blobs", None, heartbeat=Heartbeat(words.append)
+    node = TrainingSession(
+        learner(tmp_path).context.settings, tmp_path / "blobs", heartbeat=Heartbeat(words.append)
     )
     of(node).apply([EntryRange(AUTHORS[1], 0, b"\x40" * 3 * GROUP)], ())
     assert len(words) >= 3
@@ -213,7 +212,7 @@ def test_a_flipped_bit_in_a_checkpoint_is_noticed_or_has_no_effect(tmp_path: Pat
     node = full(tmp_path)
     ends = {span.log: len(span.codes) for span in LEDGER}
     node.checkpoint(tmp_path / "model.safetensors", {})
-    good = (tmp_path / CHECKPOINT_FILE).read_bytes()
+    good = (tmp_path / CACHE_FILE).read_bytes()
     again = learner(tmp_path)
     rng = random.Random(3)
     noticed = 0
@@ -221,7 +220,7 @@ def test_a_flipped_bit_in_a_checkpoint_is_noticed_or_has_no_effect(tmp_path: Pat
     for bit in [*(rng.randrange(8 * len(good)) for _ in range(FLIPS)), 8 * (len(good) - 33)]:
         data = bytearray(good)
         data[bit // 8] ^= 1 << bit % 8
-        (tmp_path / CHECKPOINT_FILE).write_bytes(data)
+        (tmp_path / CACHE_FILE).write_bytes(data)
         found = of(again).restore(None, dict.fromkeys(ends, 1 << 20))
         noticed += bool(found.warnings)
         assert found.warnings or (of(again).model.counts == ends and state(again) == state(node)), (
@@ -243,7 +242,7 @@ def test_a_checkpoint_spares_work_and_decides_nothing(
     assert of(again).restore(made, ends).warnings == ()
     assert of(again).model.counts == ends  # there's nothing to be applied
     assert state(again) == state(node)
-    path = tmp_path / CHECKPOINT_FILE
+    path = tmp_path / CACHE_FILE
     good = path.read_bytes()
     for damaged in (
         good[:-1],

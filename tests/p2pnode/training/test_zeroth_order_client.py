@@ -26,7 +26,6 @@ from p2pnode.training.entry_ranges import (
     split_ranges,
     truncate_ranges,
 )
-from p2pnode.training.learner import Learner
 from p2pnode.training.messages import (
     Adopt,
     Applied,
@@ -38,6 +37,7 @@ from p2pnode.training.messages import (
     TrainerSettings,
     TrainLocally,
 )
+from p2pnode.training.session import TrainingSession
 from p2pnode.training.supervisor import TrainingProcess
 from tests.support.waiting import COME_S
 
@@ -102,12 +102,11 @@ def kill(trainer: TrainingProcess) -> None:
 def expected(directory: Path, *spans: EntryRange) -> Fingerprinted:
     """The fingerprint of a process that was given exactly these."""
     (directory / "direct" / "blobs").mkdir(parents=True, exist_ok=True)
-    node = Learner(
-        make_settings("tests.support.tasks:make_task"), directory / "direct" / "blobs", None
+    node = TrainingSession(
+        make_settings("tests.support.tasks:make_task"), directory / "direct" / "blobs"
     )
-    assert node.ledger is not None
-    node.ledger.apply(spans, [])
-    return Fingerprinted(node.ledger.model.digest)
+    node.learner.store.apply(spans, [])
+    return Fingerprinted(node.learner.model.digest)
 
 
 async def test_entries_of_others_are_answered_with_the_event_that_the_core_waits_for(

@@ -1,0 +1,133 @@
+"""Evaluate and export a node's model, for the node's owner.
+
+The results depend on local data without any noise. A learner therefore has no reference to the
+evaluator, and the node filters the results before it acts on them (`privacy/disclosure.py`).
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from torch import nn
+
+from p2pnode.protocols.encoding.tensors import State
+from p2pnode.tasks.evaluation import evaluate_module, metric_of, useless_samples
+from p2pnode.training.learners.base import Learner
+from p2pnode.training.local_data import LocalData
+from p2pnode.training.local_steps import LocalSteps
+from p2pnode.training.messages import Evaluation, TrainerSettings
+from p2pnode.training.model_files import copy_state, load_state, save_model
+from p2pnode.training.personal import personalize
+from p2pnode.training.rng_state import RandomStream, make_rng
+from p2pnode.training.watchdog import Heartbeat
+
+
+class Evaluator:
+    """Evaluates and exports the shared model of `learner`.
+
+    Args:
+        learner: Provides the shared model.
+        data: The task and its data.
+        settings: Determine the order of samples in fine-tuning.
+        baseline: Trains a copy of the model that never exchanges anything, for comparison.
+        heartbeat: Gets a beat after each batch.
+    """
+
+    def __init__(
+        self,
+        learner: Learner,
+        data: LocalData,
+        *,
+        settings: TrainerSettings,
+        baseline: LocalSteps | None,
+        heartbeat: Heartbeat,
+    ) -> None:
+        self._learner = learner
+        self._data = data
+        self._model = data.task.model
+        self._settings = settings
+        self._baseline = baseline
+        self._heartbeat = heartbeat
+        self._has_searched_faulty_samples = False
+
+    def evaluate(self, steps: int) -> Evaluation:
+        """Evaluate on all test data. The baseline first catches up to `steps` local steps."""
+        started = time.perf_counter()
+        local_metric = self._score(self._model)[1] if self._learner.has_local_model else None
+        warnings: list[str] = []
+        with self._learner.using_shared_model():
+            loss, metric = self._score(self._model, warnings.append)
+            if not math.isfinite(loss) and not self._has_searched_faulty_samples:
+                self._skip_faulty_samples()
+                loss, metric = self._score(self._model)
+            alone_metric = self._baseline_metric(steps)
+        test = self._data.test
+        return Evaluation(
+            test_loss=loss,
+            test_metric=metric,
+            alone_metric=alone_metric,
+            samples=len(test) - len(test.left_out),
+            seconds=time.perf_counter() - started,
+            trouble=test.trouble or next(iter(warnings), ""),
+            local_metric=local_metric,
+        )
+
+    def export(self, path: Path, metadata: dict[str, str]) -> None:
+        """Write the shared model to `path`, or raise ConfigError."""
+        with self._learner.using_shared_model():
+            save_model(self._model, path, metadata)
+
+    def export_personalized(self, path: Path, metadata: dict[str, str], steps: int) -> None:
+        """Write the model that does best on local test data to `path`, or raise ConfigError."""
+        local_state = copy_state(self._model)
+        with self._learner.using_shared_model():
+            shared_state = copy_state(self._model)
+            try:
+                choice = self._personalize(local_state, steps)
+                save_model(self._model, path, metadata | choice)
+            finally:
+                load_state(self._model, shared_state)
+
+    def _personalize(self, local_state: State, steps: int) -> dict[str, str]:
+        """Load the best candidate into the model, and return metadata that describes it."""
+        data = self._data
+        rng = make_rng(self._settings, RandomStream.FINE_TUNING, steps)
+        name, loss, metric = personalize(
+            data.task,
+            self._model,
+            local_state,
+            train=data.train,
+            test=data.test,
+            rng=rng,
+            age=steps,
+            heartbeat=self._heartbeat,
+        )
+        if metric is None:
+            return {"chosen": name, "metric": "test_loss", "value": str(loss)}
+        return {"chosen": name, "metric": metric_of(data.task).name, "value": str(metric)}
+
+    def _score(
+        self, model: nn.Module, warn: Callable[[str], None] = lambda warning: None
+    ) -> tuple[float, float | None]:
+        return evaluate_module(self._data.task, model, self._data.test, self._heartbeat.beat, warn)
+
+    def _skip_faulty_samples(self) -> None:
+        # Search only once: if the loss is still not finite afterwards, the model is at fault.
+        self._has_searched_faulty_samples = True
+        test = self._data.test
+        test.left_out = useless_samples(
+            self._data.task, self._model, test, range(len(test)), self._heartbeat.beat
+        )
+
+    def _baseline_metric(self, steps: int) -> float | None:
+        baseline = self._baseline
+        if baseline is None:
+            return None
+        if baseline.steps < steps:
+            baseline.learn(steps - baseline.steps, baseline.steps)
+        if baseline.steps != steps:
+            return None  # It was interrupted, so the comparison would be unfair.
+        return self._score(baseline.model)[1]

@@ -1,0 +1,94 @@
+"""The learner for `sparse` mode: local steps, published as sparse ledger entries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.encoding.tensors import state_of
+from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.wire.identity import PeerId, log_id
+from p2pnode.tasks.running_statistics import remember, statistics_of
+from p2pnode.training.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
+from p2pnode.training.learners.base import Learner, LearnerContext
+from p2pnode.training.messages import Request, TrainLocally
+from p2pnode.training.packing import Json, Tensors
+from p2pnode.training.sparse_rounds import SparseRounds
+from p2pnode.training.sum_file import compatibility_digest, ledger_scope
+from p2pnode.training.sum_store import SparseSumStore
+
+
+class SparseLearner(Learner):
+    """Combines `SparseRounds` with the files that keep the sum of entries."""
+
+    has_ledger = True
+    has_local_model = True
+
+    def __init__(self, context: LearnerContext) -> None:
+        settings = context.settings
+        self._context = context
+        self.model = _make_sparse_model(context)
+        self.code = self.model.code.name
+        self.digest = compatibility_digest(
+            context.schema, self.code.encode(), self.model.live, context.offered.tree.digest
+        )
+        compare = context.signals.make_comparator()
+        self._rounds = SparseRounds(
+            self.model,
+            context.local,
+            compare=lambda parameters: compare(self.model.shown(parameters)),
+            interval_s=settings.cycle_s,
+        )
+        self.store = SparseSumStore(
+            self._rounds,
+            scope=ledger_scope(settings.swarm, self.digest),
+            blobs=context.offered.directory,
+            beat=context.beat,
+        )
+
+    def answer(self, request: Request[Any]) -> Any:
+        if isinstance(request, TrainLocally):
+            return self._rounds.train(request, self._context.interrupt)
+        return self.store.answer(request)
+
+    @contextmanager
+    def using_shared_model(self) -> Iterator[None]:
+        with self.model.shown():
+            restore_statistics = remember(statistics_of(self._context.local.model))
+            try:
+                self._context.signals.update_statistics()
+                yield
+            finally:
+                restore_statistics()
+
+    def save_state(self, tensors: Tensors) -> dict[str, Json]:
+        self.store.write_cache()
+        return {LEDGER_STATE_KEY: self._rounds.state_dict()}
+
+    def load_state(self, file: CheckpointFile) -> None:
+        """Load the local model. `SparseSumStore.restore` decides later whether it is kept."""
+        local = self._context.local
+        file.copy_into(state_of(local.model), "model")
+        local.steps = file.steps
+        self._rounds.saved_state = file.state.get(LEDGER_STATE_KEY)
+
+
+def _make_sparse_model(context: LearnerContext) -> SparseModel:
+    settings = context.settings
+    if not context.shares_all:
+        raise ConfigError(
+            f"task '{settings.task}' keeps some parameters local (share); set mode to models.",
+            code=ErrorCode.UNSUITABLE_MODE,
+            subject="share",
+        )
+    log = log_id(PeerId(settings.author), 0)
+    try:
+        return SparseModel(context.local.model, log, settings.byzantine_max)
+    except ValueError as error:
+        raise ConfigError(
+            f"task '{settings.task}' can't learn by sparse updates: {error}.",
+            code=ErrorCode.UNSUITABLE_MODE,
+            subject="model",
+        ) from None

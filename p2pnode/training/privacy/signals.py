@@ -1,0 +1,147 @@
+"""Everything that a learner may find out about local data.
+
+`DataSignals` is what a private learner gets. It holds no data, so it can only return constants. A
+new signal must first be added there, which makes the constant its default under privacy.
+`RawSignals` overrides the constants for a node without a privacy budget.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.encoding.tensors import Schema, state_of
+from p2pnode.protocols.merging.base import MergeRule
+from p2pnode.protocols.merging.merger import adapt_rule, without_alignment
+from p2pnode.protocols.sparse.outliers import ModelComparison
+from p2pnode.tasks.classes import class_names
+from p2pnode.tasks.evaluation import (
+    evaluation_batch,
+    mean_loss,
+    outputs_of,
+    useless_samples,
+    validation_indices,
+)
+from p2pnode.tasks.running_statistics import measure_statistics
+from p2pnode.tasks.samples import Batch
+from p2pnode.training.local_data import LocalData
+from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.rng_state import RandomStream, make_rng
+from p2pnode.training.validation import ValidationSet
+
+# A merge takes two forward passes over these batches, which is the time of about 3 steps.
+MAX_VALIDATION_BATCHES = 4
+
+# Compares the current model with the one that a context manager temporarily puts in its place.
+Comparator = Callable[[AbstractContextManager[None]], ModelComparison]
+
+
+class DataSignals:
+    """The signals of a private node. None of them depends on its data."""
+
+    __slots__ = ()
+
+    def can_validate(self) -> bool:
+        """Return True if there are samples to validate merged models on."""
+        return False
+
+    def untrained_loss(self) -> float:
+        """Return the validation loss of the initial weights."""
+        return 0.0
+
+    def validation_loss(self) -> float:
+        """Return the validation loss of the current model, or NaN without validation data."""
+        return math.nan
+
+    def update_statistics(self) -> None:
+        """Recompute the current model's running statistics, such as BatchNorm's."""
+
+    def class_names(self) -> tuple[str, ...]:
+        """Return the names of the classes, if they are known."""
+        return ()
+
+    def fit_merge_rule(self, rule: MergeRule, schema: Schema) -> MergeRule:
+        """Return `rule`, matching hidden units only if that preserves the model's outputs."""
+        return without_alignment(rule)
+
+    def make_comparator(self) -> Comparator:
+        """Return the comparison for the outlier filter. The model must still be untrained."""
+        return lambda other_model: ModelComparison(0.0)
+
+    def raw_data(self) -> LocalData:
+        """Return the data itself, for a learner that computes its own losses.
+
+        Raises:
+            ConfigError: The node is private.
+        """
+        raise ConfigError(
+            "this mode can't be private, since it reads losses directly; use sparse updates.",
+            code=ErrorCode.PRIVACY_UNSUPPORTED,
+            subject="mode",
+        )
+
+
+class RawSignals(DataSignals):
+    """The signals of a node without a privacy budget.
+
+    Args:
+        data: The task, whose model has its initial weights.
+        settings: Determine the random choice of validation samples.
+        beat: Called regularly during long work.
+    """
+
+    def __init__(
+        self, data: LocalData, settings: TrainerSettings, beat: Callable[[], None]
+    ) -> None:
+        self._data = data
+        self._task = data.task
+        self._model = data.task.model
+        self._settings = settings
+        self.batches, self._untrained_loss = self._choose_batches(beat)
+
+    def can_validate(self) -> bool:
+        return bool(self.batches)
+
+    def untrained_loss(self) -> float:
+        return self._untrained_loss
+
+    def validation_loss(self) -> float:
+        return mean_loss(self._task, self._model, self.batches)
+
+    def update_statistics(self) -> None:
+        measure_statistics(self._model, self.batches)
+
+    def class_names(self) -> tuple[str, ...]:
+        return class_names(self._task)
+
+    def fit_merge_rule(self, rule: MergeRule, schema: Schema) -> MergeRule:
+        outputs = outputs_of(self._model, self.batches[0].inputs)
+        shared = state_of(self._model, {spec.name for spec in schema.tensors})
+        return adapt_rule(rule, schema, shared, outputs)
+
+    def make_comparator(self) -> Comparator:
+        rng = make_rng(self._settings, RandomStream.OUTLIER_VALIDATION)
+        return ValidationSet(self._task, self._model, self._data.test, rng).compare
+
+    def raw_data(self) -> LocalData:
+        return self._data
+
+    def _choose_batches(self, beat: Callable[[], None]) -> tuple[list[Batch], float]:
+        """Return validation batches without faulty samples, and the model's loss on them."""
+        samples = self._data.train
+        size = evaluation_batch(self._task)
+        rng = make_rng(self._settings, RandomStream.MERGE_VALIDATION)
+        indices = validation_indices(len(samples), rng, MAX_VALIDATION_BATCHES * size).tolist()
+        while True:
+            groups = (indices[start : start + size] for start in range(0, len(indices), size))
+            batches = list(samples.readable(groups))
+            loss = mean_loss(self._task, self._model, batches)
+            if math.isfinite(loss):
+                return batches, loss
+            faulty = useless_samples(self._task, self._model, samples, indices, beat)
+            if not faulty:
+                return batches, loss
+            samples.left_out |= faulty
+            indices = samples.kept(indices)

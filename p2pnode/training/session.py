@@ -1,0 +1,255 @@
+"""Assemble the parts of a training process, and route the node's requests to them.
+
+* The **learner** of the mode decides what is sent to peers and what is taken from them.
+* The privacy **policy** decides what the learner may find out about local data.
+* The **evaluator** and the **checkpointer** work for the node's owner, and see all local data.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+
+from p2pnode.errors import ConfigError
+from p2pnode.protocols.encoding import encoding_named, settled
+from p2pnode.protocols.encoding.outline import ENTRIES
+from p2pnode.tasks.evaluation import metric_of
+from p2pnode.tasks.loading import make
+from p2pnode.tasks.task import Shard, Task
+from p2pnode.training import startup
+from p2pnode.training.checkpointer import Checkpointer
+from p2pnode.training.evaluator import Evaluator
+from p2pnode.training.learners.base import LearnerContext
+from p2pnode.training.learners.factory import learner_for, make_merge_rule, may_use_gradients
+from p2pnode.training.messages import (
+    AccountPrivacy,
+    CheckpointResult,
+    EvaluateModel,
+    Evaluation,
+    Ready,
+    Request,
+    SaveModel,
+    Start,
+    Train,
+    Trained,
+    TrainedLocally,
+    TrainerSettings,
+    TrainLocally,
+    WriteCheckpoint,
+)
+from p2pnode.training.mode import resolve_mode
+from p2pnode.training.privacy.policy import policy_for
+from p2pnode.training.rng_state import RandomStream, make_rng
+from p2pnode.training.watchdog import Heartbeat
+
+Round = TypeVar("Round", Trained, TrainedLocally)
+
+
+class TrainingSession:
+    """A loaded task that answers the requests in `messages.py`.
+
+    Args:
+        settings: The task, the mode and the checkpoint to resume from.
+        blobs: Directory in which models are exchanged with the node.
+        last: The blob that a previous process published last, and its number of steps.
+        interrupt: Once another thread sets it, every round ends after its current step.
+        heartbeat: Gets a beat after each piece of work.
+
+    Attributes:
+        warnings: Parts of the checkpoint that could not be restored.
+
+    Raises:
+        ConfigError: The task, a setting or the checkpoint is unusable, or the disk is full.
+    """
+
+    def __init__(
+        self,
+        settings: TrainerSettings,
+        blobs: Path,
+        *,
+        last: tuple[Path, int] | None = None,
+        interrupt: threading.Event | None = None,
+        heartbeat: Heartbeat | None = None,
+    ) -> None:
+        interrupt = interrupt or threading.Event()
+        heartbeat = heartbeat or Heartbeat()
+        self.warnings: list[str] = []
+
+        device = startup.prepare_device(settings, heartbeat)
+        shard = Shard(
+            settings.shard_index, settings.shard_count, settings.shard_seed, settings.alpha
+        )
+        task = make(settings.task, shard, settings.init_seed, may_use_gradients(settings.mode))
+        settings = _with_resolved_mode(settings, task)
+        learner_type = learner_for(settings.mode)
+        uses_gradients = learner_type.uses_gradients
+        self._policy = policy_for(task, settings, blobs.parent, uses_gradients=uses_gradients)
+        self.data = startup.load_data(task, shard, device)
+        schema = startup.find_schema(self.data, settings, heartbeat, uses_gradients=uses_gradients)
+        if settings.is_invited:
+            startup.adopt_initial_weights(task.model, schema, blobs.parent)
+
+        # These need the untrained model, so they come before it is resumed.
+        signals = self._policy.make_signals(self.data, settings, heartbeat.beat)
+        merge_rule = make_merge_rule(settings, schema, signals)
+        self.baseline = None
+        if settings.evaluate_alone and uses_gradients:
+            self.baseline = startup.make_baseline(self.data, settings, interrupt, heartbeat)
+
+        encoding = encoding_named(settled(settings.encoding, settings.mode))
+        resumed = startup.resume_model(
+            task.model,
+            schema,
+            settings,
+            encoding=encoding,
+            last=last,
+            has_ledger=learner_type.has_ledger,
+            warnings=self.warnings,
+        )
+        if resumed.blob is not None:
+            signals.update_statistics()  # A blob has none.
+        batch_rng = make_rng(settings, RandomStream.BATCH_ORDER, resumed.steps)
+        self.local, steps = self._policy.make_steps(self.data, batch_rng, interrupt, heartbeat)
+        self.local.steps = resumed.steps
+        seed_rng = make_rng(settings, RandomStream.TORCH_SEED, resumed.steps)
+        torch.manual_seed(int(seed_rng.integers(1 << 62)))  # For dropout and augmentation.
+
+        self.context = LearnerContext(
+            settings=settings,
+            schema=schema,
+            shares_all=task.share is None,
+            encoding=encoding,
+            offered=startup.offer_model(task.model, schema, encoding, blobs, resumed.blob),
+            local=steps,
+            signals=signals,
+            merge_rule=merge_rule,
+            repeated_merge_rule=self._policy.repeated_merge_rule(merge_rule),
+            interrupt=interrupt,
+            beat=heartbeat.beat,
+        )
+        self.learner = learner_type(self.context)
+        self._evaluator = Evaluator(
+            self.learner, self.data, settings=settings, baseline=self.baseline, heartbeat=heartbeat
+        )
+        self._checkpointer = Checkpointer(
+            schema=schema,
+            data=self.data,
+            local=self.local,
+            baseline=self.baseline,
+            learner=self.learner,
+            policy=self._policy,
+            beat=heartbeat.beat,
+        )
+        self._restore_training_state(resumed)
+
+    def answer(self, request: Request[Any]) -> Any:
+        """Carry out a request, and return the result that it declares."""
+        match request:
+            case Start():
+                return self.ready()
+            case Train(steps, age):
+                return self.train(steps, age)
+            case TrainLocally():
+                return self.train_locally(request)
+            case EvaluateModel():
+                return self.evaluate()
+            case WriteCheckpoint(path, metadata):
+                return self.checkpoint(path, metadata)
+            case SaveModel(path, metadata, for_me):
+                return self.save(path, metadata, for_me=for_me)
+            case AccountPrivacy():
+                return self._policy.spent(request)
+        return self.learner.answer(request)
+
+    def ready(self) -> Ready:
+        """Answer `Start`."""
+        context = self.context
+        task = self.data.task
+        metric = metric_of(task)
+        outline = context.schema.outline
+        if self.learner.code:
+            outline += (f"{ENTRIES} {self.learner.code}",)
+        return Ready(
+            schema_digest=self.learner.digest,
+            size=context.offered.size,
+            size_max=context.encoding.size_max(context.schema),
+            parameters=sum(
+                value.numel() for value in task.model.parameters() if value.requires_grad
+            ),
+            samples=len(self.data.train),
+            batch_size=task.batch_size,
+            device=str(self.data.device),
+            digest=context.offered.tree.digest,
+            leaves=context.offered.tree.levels[0],
+            steps=self.local.steps,
+            metric=metric.name,
+            is_share=metric.percent,
+            lower_is_better=metric.lower_is_better,
+            outline=outline,
+            code=self.learner.code,
+            warnings=tuple(self.warnings),
+            mode=context.settings.mode,
+            classes=context.signals.class_names(),
+            spent=self._policy.spent(),
+        )
+
+    def train(self, steps: int, age: int = 0) -> Trained:
+        """Answer `Train`."""
+        result: Trained = self.learner.answer(Train(steps, age))
+        return self._add_local_details(result)
+
+    def train_locally(self, job: TrainLocally) -> TrainedLocally:
+        """Answer `TrainLocally`."""
+        if not self._policy.allows_round(job):
+            return TrainedLocally(job.first, b"", math.nan, steps=self.local.steps)
+        result: TrainedLocally = self.learner.answer(job)
+        return self._add_local_details(result)
+
+    def evaluate(self) -> Evaluation:
+        """Answer `EvaluateModel`."""
+        return self._evaluator.evaluate(self.local.steps)
+
+    def save(self, path: Path, metadata: dict[str, str], *, for_me: bool = False) -> None:
+        """Answer `SaveModel`."""
+        steps = self.local.steps
+        metadata = metadata | {"steps": str(steps), "schema": self.context.schema.digest.hex()}
+        if for_me:
+            self._evaluator.export_personalized(path, metadata, steps)
+        else:
+            self._evaluator.export(path, metadata)
+
+    def checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
+        """Answer `WriteCheckpoint`."""
+        return self._checkpointer.write(path, metadata)
+
+    def _add_local_details(self, result: Round) -> Round:
+        """Complete a learner's result with the facts that it may have no access to."""
+        return replace(
+            result,
+            loss=self._policy.true_loss(result.loss),
+            samples=self.data.num_usable_samples,
+            trouble=self.local.trouble or result.trouble,
+            spent=self._policy.spent(),
+        )
+
+    def _restore_training_state(self, resumed: startup.ResumePoint) -> None:
+        if resumed.checkpoint is None:
+            return
+        try:
+            self._checkpointer.restore(resumed.checkpoint, self.warnings)
+        except ConfigError as error:
+            if resumed.blob is None:
+                raise
+            self.warnings.append(str(error))
+
+
+def _with_resolved_mode(settings: TrainerSettings, task: Task) -> TrainerSettings:
+    mode = resolve_mode(
+        settings.mode, task.model, has_reward=bool(task.reward), shares_all=task.share is None
+    )
+    return replace(settings, mode=mode)
