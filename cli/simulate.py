@@ -294,9 +294,10 @@ def _runs(screen: Screen, asked: SimulateOptions) -> bool:
     """Run the scenario, or every combination of values; print the results, and write the files
     asked for.
     """
+    from p2pnode.simulations.cluster import trainers_on
     from p2pnode.simulations.result import write_table
     from p2pnode.simulations.scenarios.scenario import load
-    from p2pnode.simulations.seeds import DIED, run_all, trainers_on
+    from p2pnode.simulations.seeds import DIED, run_all
 
     varied = asked.varied()
     if asked.seeds and not varied:
@@ -433,7 +434,7 @@ def _show_baselines(screen: Screen, result: Result) -> None:
 
     Raises ConfigError.
     """
-    from p2pnode.simulations.fast import at_steps, baselines
+    from p2pnode.simulations.baselines import at_steps, baselines
 
     for violation in result.violations:
         screen.message(violation)
@@ -628,9 +629,9 @@ def _seeds(screen: Screen, asked: SimulateOptions) -> bool:
     failed = [one for one in runs if one["violations"]]
     for one in failed:
         one["repeat"] = repeat_command(asked.source, asked.changes, one["seed"])
-    happened = Counter[str]()
+    injected_faults = Counter[str]()
     for one in runs:
-        happened.update(one.get("happened"))
+        injected_faults.update(one.get("injected_faults"))
     document = {
         "scenario": asked.source,
         "first": seeds[0],
@@ -640,7 +641,7 @@ def _seeds(screen: Screen, asked: SimulateOptions) -> bool:
         "virtual_seconds": sum(one.get("virtual_seconds", 0.0) for one in runs),
         "wall_seconds": round(time.perf_counter() - began, 3),
         "events": sum(one.get("events", 0) for one in runs),
-        "happened": dict(sorted(happened.items())),
+        "injected_faults": dict(sorted(injected_faults.items())),
         "runs": runs,
     }
     screen.document(document) if screen.as_json else screen.text(_seeds_summary(document))
@@ -652,7 +653,7 @@ def _seeds(screen: Screen, asked: SimulateOptions) -> bool:
 
 
 def _seeds_summary(document: Document) -> str:
-    wrong = ", ".join(f"{many} {kind}" for kind, many in document["happened"].items())
+    wrong = ", ".join(f"{many} {kind}" for kind, many in document["injected_faults"].items())
     learned = ""
     if ended := [one for one in document["runs"] if one.get("end")]:
         values = [one["end"]["accuracy_mean"] for one in ended]

@@ -125,7 +125,13 @@ class ErrorCode(StrEnum):
     TODO_7 = "todo-7"  # Replace this line with the codes of this section.
 
     # Simulations
-    TODO_8 = "todo-8"  # Replace this line with the codes of this section.
+    UNKNOWN_SCENARIO = "unknown-scenario"
+    IMPOSSIBLE_TOPOLOGY = "impossible-topology"  # No connected graph has that size and degree.
+    TASK_UNFIT_FOR_SCENARIO = "task-unfit-for-scenario"  # A scenario key needs a different task.
+    INCONSISTENT_MODELS = "inconsistent-models"  # Nodes share one model, or their shapes differ.
+    CLUSTER_UNREACHABLE = "cluster-unreachable"
+    CLUSTER_RUN_FAILED = "cluster-run-failed"
+    CLUSTER_PROCESS_LOST = "cluster-process-lost"
 
 
 class P2PNodeError(Exception):

@@ -1,3 +1,1 @@
-"""Many nodes on one machine in virtual time: the same cores, real frames, wires and disasters made
-by a seed.
-"""
+"""Simulate many nodes in virtual time, with the real protocol code and seeded faults."""

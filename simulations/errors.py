@@ -1,13 +1,13 @@
-"""The error of a simulation that can't go on.
-
-What is wrong in a scenario is a `ConfigError`, as in any other input.
-"""
+"""Failures of a running simulation. An invalid scenario raises `ConfigError` instead."""
 
 from __future__ import annotations
 
+from p2pnode.errors import P2PNodeError
 
-class ProcessLost(RuntimeError):
-    """A process with some of a simulation's models is gone.
 
-    The text is one sentence that says what to do next.
-    """
+class ProcessLost(P2PNodeError):
+    """A cluster process that held some of a simulation's models is gone."""
+
+
+class ClusterRunFailed(P2PNodeError):
+    """A run raised an unexpected exception on a cluster, usually for lack of p2pnode there."""

@@ -78,7 +78,8 @@ class Result:
     # Distance between the models at the end of the healed phase (`simulation.spread`).
     spread: float | None = None
     spread_control: float | None = None  # the same in the run without faults, if there was one
-    happened: dict[str, int] = field(default_factory=dict)  # how often each random fault happened
+    # How often each random fault happened.
+    injected_faults: dict[str, int] = field(default_factory=dict)
 
     @property
     def ok(self) -> bool:

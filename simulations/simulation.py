@@ -28,27 +28,21 @@ from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.merging.aligned import match
 from p2pnode.protocols.merging.permutation import chain_of, reordered
 from p2pnode.simulations.environment.disk import BlobCache
-from p2pnode.simulations.environment.network import (
-    PacketRules,
-    SimulatedNetwork,
-    components,
-    neighbors,
-)
+from p2pnode.simulations.environment.network import SimulatedNetwork
+from p2pnode.simulations.environment.rules import PacketRules
+from p2pnode.simulations.environment.topology import components, neighbors
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.fast import FastSimulation
-from p2pnode.simulations.faults.nemesis import (
-    FaultKind,
-    Nemesis,
-    partition_order,
-    partition_side,
-    schedule,
-)
+from p2pnode.simulations.faults.nemesis import Nemesis
+from p2pnode.simulations.faults.partitions import partition_order, partition_side
+from p2pnode.simulations.faults.schedule import FaultKind, schedule
 from p2pnode.simulations.result import Document, Point, Result
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.checks import CHECK_S, FRAMING_BYTES, Checks
 from p2pnode.simulations.swarm.swarm import Environment, SimulatedSwarm
+from p2pnode.simulations.training.distributed import Trainers, check_distributable
 from p2pnode.simulations.training.learners import SWARM, Learners
-from p2pnode.simulations.training.trainers import LocalTrainers, Trainers, check_distributable
+from p2pnode.simulations.training.trainers import LocalTrainers
 
 BAN_S = 0.1  # between two counts of the entries that poisoners have published
 SPREAD_SHARE = 3  # distances between models are averaged over the last third of the healed phase
@@ -295,7 +289,7 @@ class Simulation:
             components=parts,
             rejoined_s=self._rejoined(),
             spread=round(sum(self._spreads) / len(self._spreads), 6) if self._spreads else None,
-            happened=dict(sorted(self._nemesis.happened.items())),
+            injected_faults=dict(sorted(self._nemesis.injected_faults.items())),
             faults=dict(sorted(faults.items())),
             violations=self.checks.sentences,
             series=self.series,

@@ -66,7 +66,7 @@ class Lockstep:
         """
         fleet = self._learners.fleet
         for node in self._nodes:
-            fleet.ask(node, 1)
+            fleet.enqueue(node, 1)
         for node in self._nodes:
             fleet.trained(node)
         if rule is None:

@@ -43,7 +43,7 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import Identity, LogId, log_id, verify
 from p2pnode.simulations.environment.disk import BlobCache
 from p2pnode.simulations.environment.network import SimulatedNetwork
-from p2pnode.simulations.environment.world import Signatures, SimulatedIdentity
+from p2pnode.simulations.environment.signatures import Signatures, SimulatedIdentity
 from p2pnode.simulations.scenarios.scenario import load
 from p2pnode.simulations.simulation import Simulation
 from p2pnode.simulations.swarm.checks import LedgerChecks

@@ -28,7 +28,7 @@ KEPT = (
     "bytes",
     "merges",
     "violations",
-    "happened",
+    "injected_faults",
     "trace_hash",
 )
 

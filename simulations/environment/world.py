@@ -1,12 +1,11 @@
-"""Virtual time: one clock, one event queue, one tree of seeded randomness, one trace.
+"""Virtual time: a clock, an event queue, seeded randomness and a trace.
 
-Owns the order of events. Events due at the same instant happen in the order in which they were
-scheduled, so a run depends on its seed alone. Must never read the real clock. All randomness must
-come from `randomness`, whose seeds are hashes of the run's seed and a name, so that a new consumer
-doesn't change the numbers of the others.
+Actions that are due at the same instant run in the order in which they were scheduled, so a run
+depends only on its seed. All randomness comes from `World.randomness`, which derives a seed from
+the run's seed and a name. A new consumer therefore doesn't affect the others, but changing a name
+changes every trace.
 
-Idea: turmoil (time and the queue live in the harness), TigerBeetle's VOPR (one seed is the whole
-run), iroh-gossip's `sim.rs`.
+The design follows turmoil, TigerBeetle's VOPR and iroh-gossip's `sim.rs`.
 """
 
 from __future__ import annotations
@@ -15,33 +14,19 @@ import heapq
 import random
 import re
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from dataclasses import astuple
 from functools import cache
-from hashlib import blake2b, sha256
+from hashlib import sha256
 
 from p2pnode.protocols.api.events import Event, Frame
-from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.wire.codec import sign_record
-from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, Identity, PeerId, verify
-from p2pnode.protocols.wire.limits import Limits
-from p2pnode.protocols.wire.members import (
-    EXPIRY_MAX,
-    INVITATION_KEY_BYTES,
-    USES_MAX,
-    Admission,
-    sign_creator_admission,
-    sign_invite,
-    sign_ticket,
-    swarm_id_of,
-)
-from p2pnode.protocols.wire.messages import Chunk, RecordKind, SignedRecord
+from p2pnode.protocols.wire.messages import Chunk
 
 Action = Callable[[], None]
-_Due = tuple[float, int, Action]  # time, number of actions scheduled before it, action
+_Scheduled = tuple[float, int, Action]  # Time, sequence number, action.
 
-WHEN_AND_WHO = struct.Struct(">dI")
-CHUNK_HEAD_BYTES = 64  # of a chunk's frame: digest and index are in it, and identify the rest
+TIME_AND_NODE = struct.Struct(">dI")
+CHUNK_HEAD_BYTES = 64  # Includes the digest and the index, which identify the rest.
 
 # Former names of events in the trace, kept so that renaming a class doesn't change the trace's hash
 FORMER_TAGS = {
@@ -59,20 +44,23 @@ def tag_of(name: str) -> str:
 
 
 class World:
-    """The clock (`now`, virtual seconds from 0) and the queue of scheduled actions."""
+    """The clock, the queue of scheduled actions, and the trace.
+
+    Attributes:
+        now: Virtual seconds since the start.
+        events: Number of events in the trace.
+    """
 
     def __init__(self, seed: int) -> None:
         self.now = 0.0
         self.events = 0
         self._seed = seed
-        self._due: list[_Due] = []  # a heap
+        self._queue: list[_Scheduled] = []  # A heap.
         self._order = 0
         self._trace = sha256()
 
     def randomness(self, *names: object) -> random.Random:
-        """Return a generator for the consumer called `names`; it draws the same numbers in every
-        run of this seed.
-        """
+        """Return a generator that depends only on the run's seed and on `names`."""
         return random.Random(self.seed(*names))
 
     def seed(self, *names: object) -> int:
@@ -86,7 +74,7 @@ class World:
     def at(self, time: float, action: Action) -> None:
         """Schedule `action` for `time`, or for now if that is past."""
         self._order += 1
-        heapq.heappush(self._due, (max(time, self.now), self._order, action))
+        heapq.heappush(self._queue, (max(time, self.now), self._order, action))
 
     def after(self, seconds: float, action: Action) -> None:
         """Schedule `action` for `seconds` from now."""
@@ -94,15 +82,15 @@ class World:
 
     def run(self, until: float) -> None:
         """Run all actions that are due up to `until`, and set the clock to it."""
-        while self._due and self._due[0][0] <= until:
-            self.now, _, action = heapq.heappop(self._due)
+        while self._queue and self._queue[0][0] <= until:
+            self.now, _, action = heapq.heappop(self._queue)
             action()
         self.now = max(self.now, until)
 
     def record(self, node: int, event: Event) -> None:
         """Add an event to the trace, before a core handles it."""
         self.events += 1
-        self._trace.update(WHEN_AND_WHO.pack(self.now, node) + _trace_bytes(event))
+        self._trace.update(TIME_AND_NODE.pack(self.now, node) + _trace_bytes(event))
 
     @property
     def trace_hash(self) -> str:
@@ -118,90 +106,7 @@ def _trace_bytes(event: Event) -> bytes:
     if type(event) is not Frame:
         return repr((tag_of(type(event).__name__), *astuple(event))).encode()
     data = event.data
-    shown = (
+    hashed = (
         data[:CHUNK_HEAD_BYTES] if len(data) > CHUNK_HEAD_BYTES and data[1] == Chunk.TYPE else data
     )
-    return b"Frame" + event.peer + struct.pack(">I", len(data)) + shown
-
-
-# --- signatures -----------------------------------------------------------------------------------
-# Signatures that hold within one process: a keyed hash (BLAKE2b), which takes a thirtieth of the
-# time of Ed25519.
-#
-# Owns the keys that check them. Only the owner of a key signs with it, so within a run these
-# signatures prove as much as Ed25519's do between daemons. They have as many bytes, and are checked
-# as often. A signature by a key that isn't known here is verified by Ed25519.
-
-
-class Signatures(dict[PeerId, bytes]):
-    """Keys of one run: what each peer signs with."""
-
-    def verify(self, peer: PeerId, context: bytes, body: bytes, signature: bytes) -> bool:
-        """See `identity.verify`."""
-        key = self.get(peer)
-        return (key is not None and signature == _signature(key, context + body)) or verify(
-            peer, context, body, signature
-        )
-
-
-class SimulatedIdentity(Identity):
-    """Key of a simulated node."""
-
-    __slots__ = ("_key", "_signatures")
-
-    def __init__(self, seed: bytes, signatures: Signatures) -> None:
-        super().__init__(seed)
-        del self._private  # needed only for the peer id, and takes half a kilobyte
-        self._key = seed
-        self._signatures = signatures
-        signatures[self.peer] = seed
-
-    def sign(self, context: bytes, body: bytes) -> bytes:
-        """See `Identity.sign`."""
-        return _signature(self._key, context + body)
-
-    def verify(self, peer: PeerId, context: bytes, body: bytes, signature: bytes) -> bool:
-        """See `Identity.verify`."""
-        return self._signatures.verify(peer, context, body, signature)
-
-
-def _signature(key: bytes, signed: bytes) -> bytes:
-    return blake2b(signed, key=key, digest_size=SIGNATURE_BYTES).digest()
-
-
-# --- invitations ----------------------------------------------------------------------------------
-# Makes a simulated swarm one by invitation: the first node creates it and invites all others.
-#
-# Owns the records of these invitations. Uninvited peers, such as an attacker's made-up names, don't
-# count there.
-
-
-Record = tuple[RecordKind, SignedRecord]
-
-
-class InvitedMembers:
-    """Members of a swarm, `keys` in the order in which they came."""
-
-    def __init__(self, keys: Sequence[Identity], limits: Limits) -> None:
-        creator = keys[0]
-        number = bytes(INVITATION_KEY_BYTES)
-        seed = b"of this run"
-        self._limits = limits
-        self._verify = creator.verify
-        self._id = swarm_id_of(creator.peer, number)
-        invite = sign_invite(creator, self._id, seed, USES_MAX, EXPIRY_MAX)
-        kind = RecordKind.ADMISSION
-        come = (
-            (key.peer, at, sign_ticket(seed, self._id, key.peer, creator.peer))
-            for at, key in enumerate(keys[1:], 1)
-        )
-        others = (Admission(peer, invite, creator.peer, at, ticket) for peer, at, ticket in come)
-        self._records = [
-            sign_creator_admission(creator, number),
-            *(sign_record(creator, kind, self._id, one) for one in others),
-        ]
-
-    def roster(self, more: Iterable[Record]) -> Roster:
-        """Return the members that a node knows when it also has the records `more` on its disk."""
-        records = [(RecordKind.ADMISSION, record) for record in self._records]
-        return Roster(self._id, [*records, *more], self._limits, self._verify)
+    return b"Frame" + event.peer + struct.pack(">I", len(data)) + hashed

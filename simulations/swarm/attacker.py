@@ -33,7 +33,9 @@ from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, Identity, PeerId, a
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, SignedOffer
-from p2pnode.simulations.attacks import SYBIL_IDENTITIES, Attack, AttackerView
+from p2pnode.simulations.attacks import Attack
+from p2pnode.simulations.attacks.claims import SYBIL_IDENTITIES
+from p2pnode.simulations.attacks.models import AttackerView
 
 if TYPE_CHECKING:
     from p2pnode.simulations.swarm.swarm import Environment, SimulatedNode
@@ -189,13 +191,13 @@ class Collusion:
         for change in self.attack.models:
             model = change(
                 AttackerView(
-                    model,
-                    learned[0],
-                    honest,
-                    copied,
-                    self.generator,
-                    damage,
-                    partial(self._agree, index),
+                    learned=model,
+                    earlier=learned[0],
+                    honest=honest,
+                    copied=copied,
+                    generator=self.generator,
+                    damage=damage,
+                    agreed=partial(self._agree, index),
                 )
             )
         return model

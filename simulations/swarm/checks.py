@@ -35,7 +35,8 @@ from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, is_past, p
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, SignedOffer
-from p2pnode.simulations.environment.world import Signatures, World
+from p2pnode.simulations.environment.signatures import Signatures
+from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.training.ledger_model import LedgerModel
 
 CHECK_S = 1.0  # between two checks of each core's tables

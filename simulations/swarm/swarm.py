@@ -57,8 +57,10 @@ from p2pnode.simulations.environment.disk import (
     SimulatedCheckpoint,
     SimulatedDisk,
 )
+from p2pnode.simulations.environment.invitations import InvitedMembers
 from p2pnode.simulations.environment.network import SimulatedNetwork, address_of
-from p2pnode.simulations.environment.world import InvitedMembers, SimulatedIdentity, World
+from p2pnode.simulations.environment.signatures import SimulatedIdentity
+from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.attacker import (
     Attacker,
@@ -69,9 +71,9 @@ from p2pnode.simulations.swarm.attacker import (
     under_other_names,
 )
 from p2pnode.simulations.swarm.checks import Checks, LedgerChecks
+from p2pnode.simulations.training.distributed import Trainers
 from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
-from p2pnode.simulations.training.trainers import Trainers
 from p2pnode.simulations.training.zeroth_order import HASTE
 
 # --- node -----------------------------------------------------------------------------------------

@@ -1,4 +1,1 @@
-"""Training in the simulator: many models at a time, merged as daemons merge them.
-
-Owns all models of a run.
-"""
+"""Train, merge and evaluate the models of many simulated nodes."""

@@ -41,29 +41,31 @@ from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
-from p2pnode.simulations.attacks import BACKDOOR_CLASS, Attack, is_square_image, with_trigger
+from p2pnode.simulations.attacks import Attack
+from p2pnode.simulations.attacks.data import BACKDOOR_CLASS, is_square_image, with_trigger
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.data import (
     Pairs,
-    ParameterArena,
-    Shift,
-    cloned,
     consolidate,
-    convolutional,
-    copy_into,
     is_plain,
-    multilayer_perceptron,
-    pretrain,
     require_tensors,
     select_samples,
-    shift_named,
 )
-from p2pnode.simulations.training.fleet import Fleet, SequentialFleet, batches
+from p2pnode.simulations.training.fleet import Fleet, batches
 from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.members import LIES, ODD_DATA, MemberResult, test_data_like
+from p2pnode.simulations.training.networks import (
+    Shift,
+    convolutional,
+    multilayer_perceptron,
+    shift_named,
+)
 from p2pnode.simulations.training.optimizers import NotBatchable
+from p2pnode.simulations.training.pretraining import pretrain
+from p2pnode.simulations.training.sequential_fleet import SequentialFleet
 from p2pnode.simulations.training.sparse import SparseLedgerModel
+from p2pnode.simulations.training.state import ParameterArena, cloned, copy_into
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import (
@@ -195,7 +197,7 @@ class Learners:
         with partitions_shared():
             for row, node in enumerate(nodes):
                 tasks.append(self._task(node, shards))
-                room.take_in(row, tasks[row].model.to(self.device))
+                room.adopt(row, tasks[row].model.to(self.device))
         self._attack_data(shards, tasks[0])
         shards = consolidate(shards, self.device)
         self._data: list[Samples] = []
@@ -610,14 +612,14 @@ class Learners:
         """True if a merge is the plain weighted mean of stacked models, always kept, and nothing is
         measured after it.
         """
-        plain = isinstance(self.fleet, Fleet) and not self.fleet.is_measured
+        plain = isinstance(self.fleet, Fleet) and not self.fleet.has_running_stats
         return plain and isinstance(self._rule, FedAvg) and not self.is_judged
 
     def measured(self, row: int, state: State) -> State:
         """Return the row's next model, with running statistics measured on its own data if it has
         any.
         """
-        if not self.fleet.is_measured:
+        if not self.fleet.has_running_stats:
             return state
         return state | self.fleet.statistics(row, self.fleet.row(row) | state, self._judged_by(row))
 

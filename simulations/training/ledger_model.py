@@ -19,7 +19,7 @@ from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
-from p2pnode.simulations.training.data import cloned
+from p2pnode.simulations.training.state import cloned
 
 
 class LedgerModel(ABC):

@@ -21,11 +21,12 @@ from p2pnode.protocols.sparse.outliers import OutlierFilter
 from p2pnode.protocols.sparse.pace import steps_of, swarm_age
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
-from p2pnode.simulations.training.data import Pairs, cloned
+from p2pnode.simulations.training.data import Pairs
 from p2pnode.simulations.training.fleet import measured
 from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.members import MemberResult
 from p2pnode.simulations.training.optimizers import check_optimizer_owns_model
+from p2pnode.simulations.training.state import cloned
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import VALIDATION_SAMPLES_MAX, evaluate_module
 from p2pnode.tasks.samples import Samples

@@ -200,7 +200,7 @@ def test_it_learns_and_merges(
     [before] = swarm.accuracies([swarm.fleet.row(0)])
     for age in range(0, 60, 20):
         for row in (0, 1):
-            swarm.fleet.ask(row, 20, age)
+            swarm.fleet.enqueue(row, 20, age)
         assert all(math.isfinite(swarm.trained(row, copied(swarm, row))) for row in (0, 1))
     outcome = swarm.merge(0, 1.0, [(Digest(bytes(32)), 1.0, swarm.decode(swarm.blob(1)))])
     assert outcome.kept

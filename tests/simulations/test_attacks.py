@@ -20,20 +20,11 @@ from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Chunk, ForwardedOffer, Offer, SignedOffer
-from p2pnode.simulations.attacks import (
-    ATTACKS,
-    CLAIMED,
-    SYBIL_IDENTITIES,
-    Attack,
-    AttackerView,
-    adaptive,
-    alie,
-    backdoor,
-    labelflip,
-    mimic,
-    with_trigger,
-)
-from p2pnode.simulations.environment.network import DROP
+from p2pnode.simulations.attacks import ATTACKS, Attack
+from p2pnode.simulations.attacks.claims import INFLATED_VALUE, SYBIL_IDENTITIES
+from p2pnode.simulations.attacks.data import backdoor, labelflip, with_trigger
+from p2pnode.simulations.attacks.models import AttackerView, adaptive, alie, mimic
+from p2pnode.simulations.environment.rules import DROP
 from p2pnode.simulations.scenarios.scenario import load
 from p2pnode.simulations.simulation import Simulation
 
@@ -170,7 +161,7 @@ def test_all_attackers_copy_an_honest_node() -> None:
 @pytest.mark.parametrize(("attack", "field"), [("ages", "age"), ("none+samples", "samples")])
 def test_claims_of_an_age_or_samples(attack: str, field: str) -> None:
     lie = received(attack)
-    assert {getattr(offer, field) for offer in lie.offers} == {CLAIMED}
+    assert {getattr(offer, field) for offer in lie.offers} == {INFLATED_VALUE}
     assert bool(flat(lie.first).any()) == attack.startswith("none"), (
         "zeros, unless joined with a model"
     )

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from p2pnode.cli import main
-from p2pnode.simulations.fast import ALONE, POOLED, SERVER, at_steps, baselines
+from p2pnode.simulations.baselines import ALONE, POOLED, SERVER, at_steps, baselines
 from p2pnode.simulations.result import Point
 from p2pnode.simulations.scenarios.scenario import build
 

@@ -15,22 +15,24 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.api.events import DialFailed, Event, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, Identity, PeerId
 from p2pnode.simulations.environment.network import (
-    DROP,
     FLUSH_S_MAX,
     HANDSHAKE_LATENCIES,
+    SimulatedNetwork,
+    address_of,
+)
+from p2pnode.simulations.environment.rules import (
+    DROP,
     PASS,
     Packet,
     PacketKind,
     PacketRule,
     PacketRules,
-    SimulatedNetwork,
     Verdict,
-    address_of,
-    components,
     loss,
-    neighbors,
 )
-from p2pnode.simulations.environment.world import Signatures, SimulatedIdentity, World, tag_of
+from p2pnode.simulations.environment.signatures import Signatures, SimulatedIdentity
+from p2pnode.simulations.environment.topology import components, neighbors
+from p2pnode.simulations.environment.world import World, tag_of
 from p2pnode.simulations.scenarios.scenario import TOPOLOGIES
 
 LATENCY_S = 0.1
@@ -310,7 +312,7 @@ def test_a_link_that_is_cut_loses_what_is_under_way_and_both_are_told() -> None:
     bench = Bench().connected()
     assert bench.network.up == [(0, 1)]
     bench.send(0, 1, b"x" * 1000)
-    bench.network.cut(0, 1)
+    bench.network.break_link(0, 1)
     assert bench.network.up == []
     bench.world.run(2.0)
     assert [bench.machines[n].last() for n in (0, 1)] == [

@@ -16,8 +16,9 @@ from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.scenario import build
 from p2pnode.simulations.simulation import run
+from p2pnode.simulations.training.batched_merges import MergePlan, merge_together
 from p2pnode.simulations.training.learners import Learners
-from p2pnode.simulations.training.trainers import LocalTrainers, MergePlan, merge_together
+from p2pnode.simulations.training.trainers import LocalTrainers
 
 SWARM = build(
     {

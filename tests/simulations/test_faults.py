@@ -21,7 +21,7 @@ from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Offer
 from p2pnode.simulations.environment.disk import SimulatedCheckpoint, SimulatedDisk
-from p2pnode.simulations.environment.network import (
+from p2pnode.simulations.environment.rules import (
     DROP,
     PASS,
     Packet,
@@ -34,15 +34,9 @@ from p2pnode.simulations.environment.network import (
     reordered,
 )
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.faults.nemesis import (
-    bridged,
-    nights,
-    one_way,
-    only_contacts,
-    partition_of_shape,
-    random_times,
-    read_contacts,
-)
+from p2pnode.simulations.faults.contacts import only_contacts, read_contacts
+from p2pnode.simulations.faults.partitions import bridged, one_way, partition_of_shape
+from p2pnode.simulations.faults.schedule import nights, random_times
 from p2pnode.simulations.scenarios.scenario import Scenario, build, load
 from p2pnode.simulations.simulation import Simulation, run
 from p2pnode.simulations.swarm.checks import Checks
@@ -344,7 +338,7 @@ def test_machines_that_fail_break_no_promise_and_get_well(mode: str, bad: dict[s
     }
     result = run(small(**bad, **scalars, mode=mode, seconds=36.0, heal_s=20.0))
     assert result.ok, result.violations
-    assert sum(result.happened.values()) > 8
+    assert sum(result.injected_faults.values()) > 8
     assert result.left == 0
     assert result.nodes == 6 + bad.get("flash_crowd", 0)
 

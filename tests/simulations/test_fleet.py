@@ -17,10 +17,10 @@ from p2pnode.simulations.training.data import (
     Pairs,
     concatenate_shards,
     consolidate,
-    multilayer_perceptron,
     require_tensors,
 )
 from p2pnode.simulations.training.fleet import Fleet, batches
+from p2pnode.simulations.training.networks import multilayer_perceptron
 from p2pnode.simulations.training.optimizers import NotBatchable
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.samples import Batch
@@ -179,7 +179,7 @@ def test_models_trained_together_are_models_trained_alone(
     world = World(make, optimizer)
     for _ in range(3):
         for row in range(ROWS):
-            world.fleet.ask(row, 4)
+            world.fleet.enqueue(row, 4)
         for row in range(ROWS):
             assert world.fleet.trained(row) == pytest.approx(world.train_alone(row, 4), rel=1e-4)
     world.assert_same()
@@ -194,7 +194,7 @@ def weighted(labels: Tensor) -> Loss:
 def test_each_has_the_loss_of_its_own_labels(loss_for: Callable[[Tensor], Loss]) -> None:
     world = World(loss_for=loss_for)
     for row in (0, 2, 3):
-        world.fleet.ask(row, 4)
+        world.fleet.enqueue(row, 4)
     for row in (0, 2, 3):
         assert world.fleet.trained(row) == pytest.approx(world.train_alone(row, 4), rel=1e-4)
     world.assert_same()
@@ -224,7 +224,7 @@ def test_a_model_that_is_put_in_keeps_its_momentum_until_it_is_calmed() -> None:
     kept = World()
     calmed = World()
     for world in (kept, calmed):
-        world.fleet.ask(0, 3)
+        world.fleet.enqueue(0, 3)
         world.fleet.trained(0)
         world.train_alone(0, 3)
         start = {name: value.clone() for name, value in world.models[1].state_dict().items()}
@@ -233,7 +233,7 @@ def test_a_model_that_is_put_in_keeps_its_momentum_until_it_is_calmed() -> None:
     calmed.fleet.reset_optimizer(0)
     calmed.optimizers[0] = momentum(calmed.models[0].parameters())
     for world in (kept, calmed):
-        world.fleet.ask(0, 1)
+        world.fleet.enqueue(0, 1)
         world.fleet.trained(0)
         world.train_alone(0, 1)
         world.assert_same()
@@ -245,7 +245,7 @@ def test_a_diverged_model_says_so_and_spoils_no_other() -> None:
     world = World()
     world.fleet.put(2, {name: value * math.inf for name, value in world.fleet.row(2).items()})
     for row in range(ROWS):
-        world.fleet.ask(row, 2)
+        world.fleet.enqueue(row, 2)
     assert math.isnan(world.fleet.trained(2))
     for row in (0, 1, 3, 4):
         assert world.fleet.trained(row) == pytest.approx(world.train_alone(row, 2), rel=1e-4)
@@ -253,8 +253,8 @@ def test_a_diverged_model_says_so_and_spoils_no_other() -> None:
 
 def test_a_node_that_is_gone_is_not_trained() -> None:
     world = World()
-    world.fleet.ask(0, 2)
-    world.fleet.ask(1, 2)
+    world.fleet.enqueue(0, 2)
+    world.fleet.enqueue(1, 2)
     world.fleet.cancel(0)
     before = {name: value.clone() for name, value in world.fleet.row(0).items()}
     world.fleet.trained(1)
@@ -278,8 +278,8 @@ def test_outputs_and_losses_are_those_of_each_model(make: Callable[[], nn.Module
 def test_a_schedule_is_that_of_each_model_s_age() -> None:
     world = World(optimizer=adamw, schedule=lambda age: 0.5 if age < 12 else 0.0)
     before = {name: value.clone() for name, value in world.fleet.row(1).items()}
-    world.fleet.ask(0, 2, age=0)
-    world.fleet.ask(1, 2, age=12)
+    world.fleet.enqueue(0, 2, age=0)
+    world.fleet.enqueue(1, 2, age=12)
     for row in (0, 1):
         world.fleet.trained(row)
     for group in world.optimizers[0].param_groups:

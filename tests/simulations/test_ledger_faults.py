@@ -47,15 +47,15 @@ from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.simulations.environment.disk import SimulatedDisk, opened, packed
-from p2pnode.simulations.environment.network import DROP, PASS, Packet, PacketKind, partition
+from p2pnode.simulations.environment.rules import DROP, PASS, Packet, PacketKind, partition
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.faults.nemesis import FaultKind, schedule
+from p2pnode.simulations.faults.schedule import FaultKind, schedule
 from p2pnode.simulations.scenarios.scenario import Scenario, build
 from p2pnode.simulations.swarm.attacker import equivocation, garbage
 from p2pnode.simulations.swarm.checks import Checks, LedgerChecks
-from p2pnode.simulations.training.data import convolutional, shift_named
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
+from p2pnode.simulations.training.networks import convolutional, shift_named
 
 SCOPE = swarm_digest("test") + bytes(16)
 SMALL = {

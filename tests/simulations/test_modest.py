@@ -165,7 +165,7 @@ def test_when_most_nodes_are_gone_the_others_know_as_much() -> None:
     changes = {"nodes": 40, "seconds": 200, "evaluate_s": 100, "cycle_s": 4}
     quiet = of(**changes)
     crashed = of(**changes, gone=0.6, gone_s=30, gone_per_minute=10)
-    assert crashed.happened["vanish"] == 24
+    assert crashed.injected_faults["vanish"] == 24
     assert not quiet.violations + crashed.violations
     lost = quiet.series[-1].accuracy_mean - crashed.series[-1].accuracy_mean
     assert lost < 0.03, "of one seed"

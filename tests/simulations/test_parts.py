@@ -10,14 +10,18 @@ from typing import Any
 import pytest
 
 from p2pnode.errors import ConfigError
+from p2pnode.simulations.cluster import trainers_on
 from p2pnode.simulations.errors import ProcessLost
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.scenario import Scenario, build
-from p2pnode.simulations.seeds import trainers_on
 from p2pnode.simulations.simulation import run
-from p2pnode.simulations.training import trainers as parts_module
+from p2pnode.simulations.training import distributed
+from p2pnode.simulations.training.distributed import (
+    DistributedTrainers,
+    PendingResult,
+    TrainerShard,
+)
 from p2pnode.simulations.training.learners import Learners
-from p2pnode.simulations.training.trainers import DistributedTrainers, PendingResult, TrainerShard
 from tests.support.processes import called
 from tests.support.waiting import wait_for
 
@@ -56,7 +60,7 @@ class Here:
         return wait
 
 
-def split_ranges(count: int) -> Any:
+def in_shards(count: int) -> Any:
     def elsewhere(scenario: Scenario, nodes: int, learners: Learners) -> DistributedTrainers:
         return DistributedTrainers(scenario, nodes, learners, [Here() for _ in range(count)])
 
@@ -88,9 +92,9 @@ def same(one: Result, other: Result) -> None:
 def test_it_is_the_same_run(changes: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = replace(SWARM, **changes)
     # As with models so large that each goes alone.
-    monkeypatch.setattr(parts_module, "SENT_BYTES", 1)
+    monkeypatch.setattr(distributed, "SENT_BYTES", 1)
     whole = run(scenario)
-    divided = run(scenario, elsewhere=split_ranges(3))
+    divided = run(scenario, elsewhere=in_shards(3))
     same(whole, divided)
     assert whole.merges > 0
     assert whole.events > 100
@@ -98,7 +102,7 @@ def test_it_is_the_same_run(changes: dict[str, Any], monkeypatch: pytest.MonkeyP
 
 def test_what_needs_all_models_in_one_process_is_refused() -> None:
     with pytest.raises(ConfigError, match="with this fidelity and attack"):
-        run(replace(SWARM, attack="flip", fidelity="fast"), elsewhere=split_ranges(2))
+        run(replace(SWARM, attack="flip", fidelity="fast"), elsewhere=in_shards(2))
 
 
 # --- on a real cluster, of this machine alone -----------------------------------------------------
@@ -109,11 +113,11 @@ def test_a_cluster_trains_the_nodes_of_one_run_and_losing_a_process_ends_it() ->
     pytest.importorskip("ray", reason="pip install --no-deps -r .ci/requirements-ray.txt")
 
     def lose_one(now: float) -> None:
-        for process in called("ray::Part"):
+        for process in called("ray::TrainerShard"):
             os.kill(process, signal.SIGKILL)
 
     with trainers_on("local") as elsewhere:
         same(run(SWARM), run(SWARM, elsewhere=elsewhere))
         with pytest.raises(ProcessLost, match="is gone, and with it what they had learned last"):
             run(SWARM, lose_one, elsewhere=elsewhere)
-    wait_for(lambda: not called("ray::Part"), "the end of all that it started")
+    wait_for(lambda: not called("ray::TrainerShard"), "the end of all that it started")

@@ -16,8 +16,8 @@ from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.simulations.environment.network import DROP
-from p2pnode.simulations.faults.nemesis import FaultKind, schedule
+from p2pnode.simulations.environment.rules import DROP
+from p2pnode.simulations.faults.schedule import FaultKind, schedule
 from p2pnode.simulations.result import Result, steps_to
 from p2pnode.simulations.scenarios.scenario import Scenario, build, load
 from p2pnode.simulations.simulation import Simulation, run
@@ -304,8 +304,8 @@ def test_the_schedule_of_misfortune() -> None:
     assert faults == schedule(scenario, Random(1)) != schedule(scenario, Random(2))
     assert [one.at for one in faults] == sorted(one.at for one in faults)
     counts = {act: sum(one.kind is act for one in faults) for act in FaultKind}
-    assert (counts[FaultKind.JOIN], counts[FaultKind.CUT]) == (25, 100)
-    assert [one for one in faults if one.kind is not FaultKind.CUT] == schedule(
+    assert (counts[FaultKind.JOIN], counts[FaultKind.LINK_BREAK]) == (25, 100)
+    assert [one for one in faults if one.kind is not FaultKind.LINK_BREAK] == schedule(
         replace(scenario, link_breaks_per_minute=0.0), Random(1)
     )
     assert counts[FaultKind.LEAVE] + counts[FaultKind.VANISH] == 50

@@ -17,8 +17,8 @@ from typer.testing import CliRunner
 
 from p2pnode.cli import commands, main, render
 from p2pnode.cli.plot import check_file
-from p2pnode.errors import ConfigError
-from p2pnode.simulations import seeds as cluster
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.simulations import cluster
 from p2pnode.simulations.errors import ProcessLost
 from p2pnode.simulations.scenarios.scenario import build, load, shipped, sweep_of
 from p2pnode.simulations.simulation import Simulation, run
@@ -380,7 +380,10 @@ def test_a_run_whose_models_are_lost_ends_with_one_and_a_sentence(
     @contextmanager
     def lost(address: str) -> Iterator[Callable[..., None]]:
         def elsewhere(*asked: object) -> None:
-            raise ProcessLost(f"a process at {address} is gone; run it again.")
+            raise ProcessLost(
+                f"a process at {address} is gone; run it again.",
+                code=ErrorCode.CLUSTER_PROCESS_LOST,
+            )
 
         yield elsewhere
 

@@ -59,7 +59,7 @@ def test_no_seed_breaks_a_promise(first: int) -> None:
     assert not failed
     assert [one["seed"] for one in runs] == list(range(first, min(first + PART, SEEDS + 1)))
     assert len(runs) == 1 or {one["mode"] for one in runs} == {"models", "scalars"}
-    assert sum(sum(one["happened"].values()) for one in runs) > len(runs)
+    assert sum(sum(one["injected_faults"].values()) for one in runs) > len(runs)
 
 
 @pytest.mark.long

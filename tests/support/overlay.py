@@ -22,14 +22,9 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Contact
-from p2pnode.simulations.environment.network import (
-    Packet,
-    PacketKind,
-    PacketRules,
-    SimulatedNetwork,
-    address_of,
-    components,
-)
+from p2pnode.simulations.environment.network import SimulatedNetwork, address_of
+from p2pnode.simulations.environment.rules import Packet, PacketKind, PacketRules
+from p2pnode.simulations.environment.topology import components
 from p2pnode.simulations.environment.world import World
 from tests.support.core import identity
 from tests.support.core_tables import check_tables

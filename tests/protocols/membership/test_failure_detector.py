@@ -23,8 +23,8 @@ from p2pnode.protocols.membership.failure_detector import DOUBT_MAX, FailureDete
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Ping, Pong
-from p2pnode.simulations.environment.network import PASS, Packet, PacketKind, Verdict
-from p2pnode.simulations.faults.nemesis import partition_of_shape
+from p2pnode.simulations.environment.rules import PASS, Packet, PacketKind, Verdict
+from p2pnode.simulations.faults.partitions import partition_of_shape
 from tests.project.tally import tally
 from tests.support.core import Bench, identity
 from tests.support.overlay import Overlay

@@ -19,8 +19,8 @@ from p2pnode.protocols.api.events import Join
 from p2pnode.protocols.membership.address_book import AddressBook, DialBackoff
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Contact, Ping
-from p2pnode.simulations.environment.network import partition
-from p2pnode.simulations.faults.nemesis import partition_of_shape
+from p2pnode.simulations.environment.rules import partition
+from p2pnode.simulations.faults.partitions import partition_of_shape
 from tests.project.tally import tally
 from tests.support.core import Bench, address, contact, identity
 from tests.support.overlay import Overlay

@@ -29,7 +29,7 @@ from p2pnode.protocols.wire.messages import (
     Shuffle,
     SignedRecord,
 )
-from p2pnode.simulations.environment.network import DROP, PASS
+from p2pnode.simulations.environment.rules import DROP, PASS
 from p2pnode.simulations.scenarios.scenario import build
 from p2pnode.simulations.simulation import Simulation
 from tests.support.core import (

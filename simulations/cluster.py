@@ -1,0 +1,151 @@
+"""Run simulations on a Ray cluster (Moritz et al. 2018, arXiv 1712.05889).
+
+There are two ways to use a cluster. `RayWorker` runs whole simulations, one per core, and Ray
+repeats a run whose machine is lost. `trainers_on` distributes the models of a single simulation;
+that run ends if a process is lost, because its optimizer state and sample order are gone. Nothing
+is left running on the cluster, even after an interrupt.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, first_line
+from p2pnode.simulations.errors import ClusterRunFailed, ProcessLost
+from p2pnode.simulations.scenarios.scenario import Scenario
+from p2pnode.simulations.simulation import TrainersFactory
+from p2pnode.simulations.training.distributed import DistributedTrainers, Trainers, TrainerShard
+from p2pnode.simulations.training.learners import Learners
+from p2pnode.simulations.worker import RunOutcome, try_run
+
+LOCAL = "local"  # As an address: start a temporary cluster on this machine.
+
+
+@contextmanager
+def ray_connection(address: str) -> Iterator[int]:
+    """Connect to Ray, and yield the cluster's number of cores.
+
+    Raises:
+        ConfigError: Ray is not installed, or the cluster can't be reached.
+    """
+    if find_spec("ray") is None:
+        raise ConfigError(
+            "--ray needs Ray; pip install 'p2pnode[ray]'.",
+            code=ErrorCode.MISSING_PACKAGE,
+            subject="ray",
+        )
+    # By default, Ray sends usage statistics to its developers.
+    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+    import ray
+
+    python_path = os.pathsep.join(
+        [str(Path(__file__).resolve().parent.parent), os.environ.get("PYTHONPATH", "")]
+    )
+    options = {"include_dashboard": False} if address == LOCAL else {"address": address}
+    try:
+        ray.init(
+            log_to_driver=False,
+            logging_level="ERROR",
+            runtime_env={"env_vars": {"PYTHONPATH": python_path}},
+            **options,
+        )
+    except (ConnectionError, ValueError, RuntimeError) as error:
+        text = first_line(error)
+        raise ConfigError(
+            f"no Ray cluster can be used at {address} ({text}); start one with: ray start --head.",
+            code=ErrorCode.CLUSTER_UNREACHABLE,
+            subject="--ray",
+        ) from None
+    try:
+        yield max(1, int(ray.cluster_resources().get("CPU", 1)))
+    finally:
+        ray.shutdown()
+
+
+@contextmanager
+def trainers_on(address: str) -> Iterator[TrainersFactory]:
+    """Yield a factory of trainers that run on a cluster, with one process per core."""
+    with ray_connection(address) as cores:
+        processes: list[RayProcess] = []
+
+        def make_trainers(scenario: Scenario, nodes: int, learners: Learners) -> Trainers:
+            count = min(nodes, cores)
+            # Reuses the processes of the last simulation.
+            processes.extend(RayProcess() for _ in range(count - len(processes)))
+            return DistributedTrainers(scenario, nodes, learners, processes[:count])
+
+        yield make_trainers  # Ray stops the processes when we disconnect.
+
+
+class RayWorker:
+    """Runs scenarios on one core of a cluster. Ray repeats a run whose machine is lost."""
+
+    def __init__(self, seconds_max: float | None) -> None:
+        self._seconds_max = seconds_max
+        self._task: Any = None
+
+    def run(self, scenario: Scenario) -> RunOutcome | None:
+        """Run a scenario. Return None if the run died or timed out."""
+        import ray
+
+        self._task = ray.remote(try_run).remote(scenario)
+        try:
+            outcome: RunOutcome = ray.get(self._task, timeout=self._seconds_max)
+            return outcome
+        except ray.exceptions.RayTaskError as error:
+            return _unwrap(error)
+        except ray.exceptions.RayError:
+            self.stop()
+            return None
+
+    def stop(self) -> None:
+        """Cancel the current run."""
+        import ray
+
+        with suppress(Exception):  # There is no run, or the cluster has stopped.
+            ray.cancel(self._task, force=True)
+
+
+class RayProcess:
+    """A `ShardProcess` on the cluster."""
+
+    def __init__(self) -> None:
+        import ray
+
+        self._actor: Any = ray.remote(TrainerShard).options(num_cpus=1).remote()
+
+    def start(self, method: str, *arguments: Any) -> Callable[[], Any]:
+        """Start a call. The returned function raises `ProcessLost` if the process is gone."""
+        return partial(self._wait, getattr(self._actor, method).remote(*arguments))
+
+    def _wait(self, reference: Any) -> Any:
+        import ray
+
+        try:
+            return ray.get(reference)
+        except ray.exceptions.RayTaskError as error:
+            raise _unwrap(error) from None
+        except ray.exceptions.RayError as error:
+            raise ProcessLost(
+                "a process of the cluster that trained some of the nodes is gone, and with it "
+                f"what they had learned last ({type(error).__name__}); run it again, with more "
+                "memory or more machines if there was too little.",
+                code=ErrorCode.CLUSTER_PROCESS_LOST,
+            ) from None
+
+
+def _unwrap(error: Any) -> P2PNodeError:
+    """Convert a `RayTaskError` into an error for the user."""
+    if isinstance(error.cause, ConfigError):
+        return error.cause
+    last = (str(error).strip().splitlines() or [""])[-1]
+    return ClusterRunFailed(
+        f"a run failed on the cluster: {last}; install this version of p2pnode on its machines.",
+        code=ErrorCode.CLUSTER_RUN_FAILED,
+    )

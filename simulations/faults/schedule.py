@@ -1,0 +1,119 @@
+"""Draw the times of faults before a run, so that the number of identities is known in advance."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from enum import Enum
+from random import Random
+
+from p2pnode.simulations.scenarios.scenario import Scenario
+
+
+def random_times(per_minute: float, until: float, randomness: Random) -> list[float]:
+    """Return the times of a Poisson process up to `until`."""
+    times = []
+    now = 0.0
+    while per_minute > 0:
+        now += randomness.expovariate(per_minute / MINUTE_S)
+        if now >= until:
+            break
+        times.append(now)
+    return times
+
+
+OFF_S_MIN = 2.0  # Longer than a graceful shutdown takes.
+
+
+def nights(scenario: Scenario, randomness: Random, until: float) -> list[tuple[float, float]]:
+    """Return the nights of one node up to `until`, as (from, to) in order.
+
+    Every node begins switched on.
+    """
+    if scenario.on_share == 1:
+        return []
+    spans = []
+    if scenario.day_s:
+        evening = randomness.random() * scenario.day_s
+        while evening < until:
+            spans.append((evening, min(evening + (1 - scenario.on_share) * scenario.day_s, until)))
+            evening += scenario.day_s
+    else:
+        morning = scenario.start_s
+        off_s = scenario.on_s * (1 - scenario.on_share) / scenario.on_share
+        while morning < until:
+            evening = morning + randomness.expovariate(1 / scenario.on_s)
+            morning = evening + max(OFF_S_MIN, randomness.expovariate(1 / off_s))
+            spans.append((evening, min(morning, until)))
+    return [(start, end) for start, end in spans if start > 0 and end - start >= OFF_S_MIN]
+
+
+MINUTE_S = 60.0
+
+
+class FaultKind(Enum):
+    LEAVE = "leave"  # A node shuts down gracefully.
+    VANISH = "vanish"  # A node loses power.
+    JOIN = "join"  # A new node starts.
+    LINK_BREAK = "link-break"  # A link breaks, and its frames in flight are lost.
+    DISASTER = "disaster"  # Many nodes lose power at once, permanently.
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduledFault:
+    """A fault whose victim will be drawn from the nodes that are up.
+
+    Attributes:
+        at: Virtual time of the fault.
+        kind: What happens.
+        returns_at: When the victim restarts from its disk, or infinity if it never does.
+    """
+
+    at: float
+    kind: FaultKind
+    returns_at: float = math.inf
+
+
+def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
+    """Draw the churn, disasters and link breaks of a run, sorted by time.
+
+    Each virtual minute gets its quota of leaves and joins, at random times within it.
+    """
+    until = scenario.seconds - scenario.heal_s
+    faults: list[ScheduledFault] = []
+    owed_leave = 0.0
+    owed_join = 0.0
+    for minute in range(math.ceil(until / MINUTE_S)):
+        owed_leave += scenario.leave_per_minute * scenario.nodes
+        owed_join += scenario.join_per_minute * scenario.nodes
+        for _ in range(int(owed_leave)):
+            kind = (
+                FaultKind.VANISH if randomness.random() < scenario.crash_share else FaultKind.LEAVE
+            )
+            at = (minute + randomness.random()) * MINUTE_S
+            returns_at = math.inf
+            # Before faults end, so that all have the same time to recover.
+            if kind is FaultKind.VANISH and scenario.return_s:
+                returns_at = min(at + scenario.return_s * randomness.uniform(0.5, 1.5), until)
+            faults.append(ScheduledFault(at, kind, returns_at))
+        faults.extend(
+            ScheduledFault((minute + randomness.random()) * MINUTE_S, FaultKind.JOIN)
+            for _ in range(int(owed_join))
+        )
+        owed_leave = owed_leave % 1
+        owed_join = owed_join % 1
+    faults.extend(
+        ScheduledFault(
+            scenario.gone_s + number // scenario.gone_per_minute * MINUTE_S, FaultKind.VANISH
+        )
+        for number in range(round(scenario.gone * scenario.nodes))
+    )
+    faults += [ScheduledFault(scenario.flash_s, FaultKind.JOIN)] * scenario.flash_crowd
+    if scenario.loss_fraction:
+        faults.append(ScheduledFault(scenario.disaster_s, FaultKind.DISASTER))
+    link_breaks = int(scenario.link_breaks_per_minute * scenario.nodes * until / MINUTE_S)
+    faults.extend(
+        ScheduledFault(randomness.random() * until, FaultKind.LINK_BREAK)
+        for _ in range(link_breaks)
+    )
+    return sorted((fault for fault in faults if fault.at < until), key=lambda fault: fault.at)

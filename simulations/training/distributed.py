@@ -1,0 +1,219 @@
+"""Train the nodes of one simulation in several processes.
+
+The process that runs the cores sees models only as bytes. Every node learns exactly as it would in
+one process, except that random layers such as dropout draw other numbers. Each process holds only
+its own nodes' models; Ray holds those in transit, and spills them to disk if necessary.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache, partial
+from typing import Any, Protocol
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.simulations.environment.world import World
+from p2pnode.simulations.scenarios.scenario import Scenario
+from p2pnode.simulations.training.fleet import chunked
+from p2pnode.simulations.training.learners import Learners, MergeOutcome
+from p2pnode.simulations.training.trainers import LocalTrainers, ModelSource, ReceivedSource, Score
+
+SENT_BYTES = 16 << 20  # Models in one remote call or its result.
+
+PendingResult = Callable[[], Any]  # Waits for the result of a remote call.
+
+
+class ShardProcess(Protocol):
+    """A process that hosts a `TrainerShard`."""
+
+    def start(self, method: str, *arguments: Any) -> PendingResult:
+        """Start a call of the shard's method. Calls run in order."""
+
+
+class TrainerShard:
+    """The models of a contiguous range of nodes. Row 0 is the first of them."""
+
+    _learners: Learners
+    _trainers: LocalTrainers
+
+    def begin(self, scenario: Scenario, first: int, count: int) -> list[int]:
+        """Load `count` nodes from `first` on; return the number of samples of each.
+
+        Raises ConfigError.
+        """
+        vars(self).clear()  # Free the models of the previous simulation.
+        self._learners = Learners(scenario, World(scenario.seed), count, first)
+        self._trainers = LocalTrainers(self._learners)
+        return [self._learners.samples(row) for row in range(count)]
+
+    def train(self, requests: Sequence[tuple[int, int, int]]) -> list[tuple[float, bytes]]:
+        """Run (row, steps, age) requests.
+
+        Return each mean loss with its model, unless it is NaN.
+        """
+        for row, steps, age in requests:
+            self._trainers.train(row, steps, age)
+        losses = {row: self._learners.fleet.trained(row) for row, _, _ in requests}
+        return [
+            (loss, self._learners.blob(row) if math.isfinite(loss) else b"")
+            for row, loss in losses.items()
+        ]
+
+    def give_up(self, row: int, before: bytes) -> bytes:
+        """Roll a diverged row back to `before`, and return its model."""
+        self._learners.give_up(row, self._learners.decode(before))
+        return self._learners.blob(row)
+
+    def merge(
+        self,
+        row: int,
+        own_weight: float,
+        received: list[tuple[Digest, float, bytes]],
+        validate: bool,
+    ) -> MergeOutcome:
+        """See `LocalTrainers.merged`."""
+        self._trainers.merge(row, own_weight, lambda: received, judged=validate)
+        return self._trainers.merged(row)
+
+    def call(self, row: int, method: str, *arguments: Any) -> Any:
+        """Call a method of `LocalTrainers` for a row."""
+        return getattr(self._trainers, method)(row, *arguments)
+
+    def test(self, models: list[tuple[int, bytes]]) -> list[Score]:
+        """See `LocalTrainers.test`."""
+        return self._trainers.test([(row, partial(bytes, data)) for row, data in models])
+
+
+class DistributedTrainers:
+    """A replacement for `LocalTrainers` that spreads the nodes evenly over several processes.
+
+    Args:
+        scenario: The scenario.
+        count: Number of nodes, at least one per process.
+        learners: The learners of node 0, which provide the model's size.
+        processes: The processes.
+    """
+
+    def __init__(
+        self, scenario: Scenario, count: int, learners: Learners, processes: Sequence[ShardProcess]
+    ) -> None:
+        self._batch_models = SENT_BYTES // learners.model_bytes_max
+        # By node: its process, and the process's first node.
+        self._places: list[tuple[ShardProcess, int]] = []
+        pending: list[PendingResult] = []
+        for number, process in enumerate(processes, 1):
+            first = len(self._places)
+            end = count * number // len(processes)
+            self._places += [(process, first)] * (end - first)
+            pending.append(process.start("begin", scenario, first, end - first))
+        self._samples: list[int] = [
+            num_samples for pending_result in pending for num_samples in pending_result()
+        ]
+        # Queued training jobs: steps, and the model's age.
+        self._waiting: dict[int, tuple[int, int]] = {}
+        # Jobs that a process is running, each with its position in the result.
+        self._training: dict[int, tuple[PendingResult, int]] = {}
+        self._merging: dict[int, PendingResult] = {}
+
+    def _start(self, method: str, node: int, *arguments: Any) -> PendingResult:
+        """Have a node's process call a method for it."""
+        process, first = self._places[node]
+        return process.start(method, node - first, *arguments)
+
+    def _start_batched(
+        self, method: str, requests: Iterable[tuple[Any, ...]]
+    ) -> dict[int, tuple[PendingResult, int]]:
+        """Start batched calls, and return each node's pending result with its position in it."""
+        result: dict[int, tuple[PendingResult, int]] = {}
+        by_shard = defaultdict[tuple[ShardProcess, int], list[tuple[Any, ...]]](list)
+        for request in requests:
+            by_shard[self._places[request[0]]].append(request)
+        for (process, first), shard_requests in by_shard.items():
+            for chunk in chunked(shard_requests, self._batch_models):
+                pending_result = cache(
+                    process.start(method, [(node - first, *rest) for node, *rest in chunk])
+                )
+                result |= {
+                    request[0]: (pending_result, position) for position, request in enumerate(chunk)
+                }
+        return result
+
+    def samples(self, node: int) -> int:
+        """See `LocalTrainers`."""
+        return self._samples[node]
+
+    def model(self, node: int) -> bytes:
+        """See `LocalTrainers`."""
+        result: bytes = self._start("call", node, "model")()
+        return result
+
+    def restore(self, node: int, model: bytes) -> None:
+        """See `LocalTrainers`."""
+        self._start("call", node, "restore", model)()
+
+    def train(self, node: int, steps: int, age: int) -> None:
+        """See `LocalTrainers`."""
+        self._waiting[node] = steps, age
+
+    def trained(self, node: int, before: ModelSource) -> tuple[float, bytes]:
+        """See `LocalTrainers`. When the first job is due, all queued jobs start, as in `Fleet`."""
+        if node in self._waiting:
+            self._training |= self._start_batched(
+                "train", [(waiting, *requests) for waiting, requests in self._waiting.items()]
+            )
+            self._waiting.clear()
+        pending_result, position = self._training.pop(node)
+        loss, model = pending_result()[position]
+        return loss, model if math.isfinite(loss) else self._start("give_up", node, before())()
+
+    def merge(
+        self, node: int, own_weight: float, received: ReceivedSource, *, judged: bool = True
+    ) -> None:
+        """See `LocalTrainers`. The merge starts at once, because its inputs can't change."""
+        self._merging[node] = self._start("merge", node, own_weight, received(), judged)
+
+    def merged(self, node: int) -> MergeOutcome:
+        """See `LocalTrainers`."""
+        result: MergeOutcome = self._merging.pop(node)()
+        return result
+
+    def cancel(self, node: int) -> None:
+        """See `LocalTrainers`."""
+        for jobs in (self._merging, self._waiting, self._training):
+            jobs.pop(node, None)
+
+    def whole(self, node: int, model: bytes) -> State:
+        """See `LocalTrainers`."""
+        result: State = self._start("call", node, "whole", model)()
+        return result
+
+    def test(self, models: Sequence[tuple[int, ModelSource]]) -> list[Score]:
+        """See `LocalTrainers`. All processes at once."""
+        result = self._start_batched("test", [(node, data()) for node, data in models])
+        return [
+            pending_result()[position]
+            for pending_result, position in (result[node] for node, _ in models)
+        ]
+
+
+Trainers = LocalTrainers | DistributedTrainers
+
+
+def check_distributable(scenario: Scenario) -> None:
+    """Raise ConfigError for keys that need all models in one process."""
+    needs_one_process = {
+        "fidelity": scenario.fidelity == "fast",
+        "mode": scenario.with_ledger,
+        "attack": bool(scenario.attack),
+    }
+    if conflicts := [name for name, needs in needs_one_process.items() if needs]:
+        raise ConfigError(
+            f"this {' and '.join(conflicts)} needs all models in one process; leave it out, or "
+            "--ray.",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject=conflicts[0],
+        )
