@@ -228,8 +228,8 @@ def _merged_accuracy(seed: int, momentum: float, *, alike: bool, alone: bool) ->
         for _ in range(MERGES):
             blobs = [loop.does(Train(ROUND)).digest for loop in loops]
             pairs = torch.randperm(LOOPS, generator=random).tolist()
-            for one, other in zip(pairs, pairs if alone else pairs[1:] + pairs[:1], strict=True):
-                loops[one].does(Merge(1.0, (MergeInput(blobs[other], 1.0),)))
+            for member, other in zip(pairs, pairs if alone else pairs[1:] + pairs[:1], strict=True):
+                loops[member].does(Merge(1.0, (MergeInput(blobs[other], 1.0),)))
         right = []
         for loop in loops:
             inputs, labels = loop.task.test_data

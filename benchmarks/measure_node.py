@@ -106,7 +106,7 @@ def memory(processes: Sequence[psutil.Process], done: Callable[[], bool]) -> dic
     """Return the median and the largest PSS of the processes together (MiB), until `done`."""
     looks: list[float] = []
     while not done():
-        looks.append(sum(one.memory_full_info().pss for one in processes) / 2**20)
+        looks.append(sum(process.memory_full_info().pss for process in processes) / 2**20)
         time.sleep(0.2)
     return {"mib": round(median(looks)), "most_mib": round(max(looks))}
 
@@ -173,12 +173,12 @@ def of_node(name: str, flags: Sequence[str]) -> dict[str, Any]:
             [daemon, trainer], lambda: ask(directory, {"do": "status"}, 60)["steps"] >= STEPS[name]
         )
         after = counters(ask(directory, {"do": "status"}, 60))
-        for one in (directory, Path(place, "b")):
-            ask(one, {"do": "pause"})
+        for data_dir in (directory, Path(place, "b")):
+            ask(data_dir, {"do": "pause"})
         paused = time.monotonic()
         status = status_when(lambda now: now["tested_s"] < time.monotonic() - paused - 1.5, 0.5)
     training_s, daemon_s, wall_s, steps, sent = (
-        one - other for one, other in zip(after, before, strict=True)
+        later - other for later, other in zip(after, before, strict=True)
     )
     each = {"step_ms": training_s, "daemon_ms": daemon_s, "wall_ms": wall_s}
     facts = {key: status[key] for key in ("parameters", "steps", "test_accuracy")}

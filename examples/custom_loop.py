@@ -1,14 +1,13 @@
-"""A training loop of your own, with two lines that make it peer-to-peer: those with `swarm` in
-them.
+"""A custom training loop. The calls to `join` and `step` make it peer-to-peer.
 
-    python examples/custom_loop.py                       # prints an invitation
-    python examples/custom_loop.py 1 node2 INVITATION    # elsewhere: learns the other half of the classes
+    python examples/custom_loop.py                     # prints an invitation
+    python examples/custom_loop.py 1 node2 INVITATION  # on a second machine
 
-Each knows only half of the digits, and both learn all of them.
+Each node trains on half of the digits, and both learn all of them.
 """
 
+import argparse
 import os
-import sys
 import time
 
 import torch
@@ -16,17 +15,21 @@ import torch
 import p2pnode
 from p2pnode.tasks.digits import digits
 
-half, directory, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
+parser = argparse.ArgumentParser()
+parser.add_argument("half", nargs="?", type=int, default=0, help="0: even digits, 1: odd digits")
+parser.add_argument("data_dir", nargs="?", default="node")
+parser.add_argument("invitation", nargs="?")
+args = parser.parse_args()
 seconds = float(os.environ.get("TRAIN_SECONDS", "60"))
 
-torch.manual_seed(1)  # start alike, if you can
+torch.manual_seed(1)
 model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
 optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
 data = digits(p2pnode.Shard())
-mine = data.train_data[1] % 2 == int(half)
-inputs = data.train_data[0][mine]
-labels = data.train_data[1][mine]
-# As cross-entropy, but it doesn't unlearn the classes that are rare here.
+is_local = data.train_data[1] % 2 == args.half
+inputs = data.train_data[0][is_local]
+labels = data.train_data[1][is_local]
+# Like cross-entropy, but the model doesn't forget classes that are rare on this node.
 loss_function = p2pnode.BalancedCrossEntropy(labels)
 
 
@@ -35,11 +38,11 @@ def accuracy() -> float:
         return float((model(data.test_data[0]).argmax(1) == data.test_data[1]).float().mean())
 
 
-with p2pnode.join(model, "digits", invitation=invitation, data_dir=directory) as swarm:
-    if invitation is None:
+with p2pnode.join(model, "digits", invitation=args.invitation, data_dir=args.data_dir) as swarm:
+    if args.invitation is None:
         print(swarm.invite(), flush=True)
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
         batch = torch.randint(len(labels), (32,))
         loss = loss_function(model(inputs[batch]), labels[batch])
         loss.backward()

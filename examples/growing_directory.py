@@ -1,10 +1,9 @@
-"""Measurements that arrive while the node runs: each is a file in a directory, and new ones are
-learned from the next epoch on.
+"""A data set that grows while the node runs. New files are used from the next epoch on.
 
     DIRECTORY=measurements p2pnode run --task examples/growing_directory.py:make_task
 
-A file is one line of text: four numbers, and a class from 0 to 2. One that can't be read is left
-out, and `p2pnode status` names it. Start with thirty files or more.
+Each file holds one sample: four numbers, and a class from 0 to 2. An unreadable file is skipped
+and reported by `p2pnode status`. Start with at least thirty files.
 """
 
 from __future__ import annotations
@@ -17,26 +16,23 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import Dataset
 
-from p2pnode import ConfigError, Shard, Task
+from p2pnode import Shard, Task
+from p2pnode.errors import ConfigError, ErrorCode
 
 
 class Directory(Dataset[tuple[Tensor, int]]):
-    """The files of a directory. Its length is asked at each epoch: then it looks for new ones."""
+    """One sample per file. The node calls `len` before each epoch, which finds new files."""
 
-    def __init__(self, directory: Path, *, tests: bool) -> None:
+    def __init__(self, directory: Path, *, is_test_set: bool) -> None:
         self.directory = directory
-        self.tests = tests
+        self.is_test_set = is_test_set
         self.files: list[Path] = []
 
     def __len__(self) -> int:
         known = set(self.files)
-        mine = (
-            file
-            for file in sorted(self.directory.glob("*.txt"))
-            if (hash_of(file) % 5 == 0) == self.tests
-        )
-        # New ones last: an index is a file for ever.
-        self.files += [file for file in mine if file not in known]
+        for file in sorted(self.directory.glob("*.txt")):
+            if file not in known and is_test_file(file) == self.is_test_set:
+                self.files.append(file)  # Append only, so that an index keeps its file.
         return len(self.files)
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
@@ -44,9 +40,9 @@ class Directory(Dataset[tuple[Tensor, int]]):
         return torch.tensor([float(number) for number in numbers]), int(label)
 
 
-def hash_of(file: Path) -> int:
-    """The same for a name in every run: one file in five is for tests."""
-    return sum(file.name.encode())
+def is_test_file(file: Path) -> bool:
+    """Hold out one file in five, the same ones in every run."""
+    return sum(file.name.encode()) % 5 == 0
 
 
 def make_task(shard: Shard) -> Task:
@@ -54,12 +50,13 @@ def make_task(shard: Shard) -> Task:
     if not any(directory.glob("*.txt")):
         raise ConfigError(
             f"there are no measurements in {directory.absolute()}; put some there, or name "
-            "another DIRECTORY."
+            "another DIRECTORY.",
+            code=ErrorCode.UNREADABLE_FILE,
         )
     return Task(
         nn.Sequential(nn.Linear(4, 32), nn.ReLU(), nn.Linear(32, 3)),
-        train_data=Directory(directory, tests=False),
-        test_data=Directory(directory, tests=True),
+        train_data=Directory(directory, is_test_set=False),
+        test_data=Directory(directory, is_test_set=True),
         loss=cross_entropy,
         optimizer=lambda parameters: torch.optim.SGD(parameters, 0.1),
     )

@@ -1,16 +1,15 @@
-"""A script with Hugging Face's Trainer.
-
-The two lines with `SwarmCallback` in them make it peer-to-peer.
+"""A training script for Hugging Face's Trainer. `SwarmCallback` makes it peer-to-peer.
 
     pip install 'p2pnode[transformers]'
-    python examples/hf_trainer.py                       # `p2pnode invite --data-dir node` prints an invitation
-    python examples/hf_trainer.py 1 node2 INVITATION    # elsewhere: learns the other half of the classes
+    python examples/hf_trainer.py
+    p2pnode invite --data-dir node  # prints an invitation
+    python examples/hf_trainer.py 1 node2 INVITATION  # on a second machine
 
-Each knows only half of the digits, and both learn all of them.
+Each node trains on half of the digits, and both learn all of them.
 """
 
+import argparse
 import os
-import sys
 
 import torch
 from transformers import Trainer, TrainingArguments, ViTConfig, ViTForImageClassification
@@ -19,7 +18,11 @@ import p2pnode
 from p2pnode.integrations.transformers import SwarmCallback
 from p2pnode.tasks.digits import digits
 
-half, directory, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
+parser = argparse.ArgumentParser()
+parser.add_argument("half", nargs="?", type=int, default=0, help="0: even digits, 1: odd digits")
+parser.add_argument("data_dir", nargs="?", default="node")
+parser.add_argument("invitation", nargs="?")
+args = parser.parse_args()
 
 data = digits(p2pnode.Shard())
 train, test = (
@@ -29,9 +32,9 @@ train, test = (
     ]
     for pairs in (data.train_data, data.test_data)
 )
-mine = [sample for sample in train if sample["labels"] % 2 == int(half)]
+local_samples = [sample for sample in train if sample["labels"] % 2 == args.half]
 
-torch.manual_seed(1)  # start alike, if you can
+torch.manual_seed(1)
 model = ViTForImageClassification(
     ViTConfig(
         image_size=8,
@@ -53,7 +56,7 @@ def accuracy(predictions):
 trainer = Trainer(
     model,
     TrainingArguments(
-        f"{directory}-trainer",
+        f"{args.data_dir}-trainer",
         max_steps=int(os.environ.get("TRAIN_STEPS", "5000")),
         learning_rate=2e-3,
         per_device_train_batch_size=32,
@@ -64,10 +67,10 @@ trainer = Trainer(
         disable_tqdm=True,
         report_to=[],
     ),
-    train_dataset=mine,
+    train_dataset=local_samples,
     eval_dataset=test,
     compute_metrics=accuracy,
-    callbacks=[SwarmCallback("digits", invitation=invitation, data_dir=directory)],
+    callbacks=[SwarmCallback("digits", invitation=args.invitation, data_dir=args.data_dir)],
 )
 trainer.train()
 print(f"at the end {trainer.evaluate()['eval_accuracy']:.3f}", flush=True)

@@ -1,14 +1,15 @@
-"""A script with Lightning. The two lines with `SwarmCallback` in them make it peer-to-peer.
+"""A training script for Lightning. `SwarmCallback` makes it peer-to-peer.
 
     pip install 'p2pnode[lightning]'
-    python examples/lightning_module.py                       # `p2pnode invite --data-dir node` prints an invitation
-    python examples/lightning_module.py 1 node2 INVITATION    # elsewhere: learns the other half of the classes
+    python examples/lightning_module.py
+    p2pnode invite --data-dir node  # prints an invitation
+    python examples/lightning_module.py 1 node2 INVITATION  # on a second machine
 
-Each knows only half of the digits, and both learn all of them.
+Each node trains on half of the digits, and both learn all of them.
 """
 
+import argparse
 import os
-import sys
 
 import lightning
 import torch
@@ -19,7 +20,11 @@ import p2pnode
 from p2pnode.integrations.lightning import SwarmCallback
 from p2pnode.tasks.digits import digits
 
-half, directory, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
+parser = argparse.ArgumentParser()
+parser.add_argument("half", nargs="?", type=int, default=0, help="0: even digits, 1: odd digits")
+parser.add_argument("data_dir", nargs="?", default="node")
+parser.add_argument("invitation", nargs="?")
+args = parser.parse_args()
 
 
 class Digits(lightning.LightningModule):
@@ -41,23 +46,22 @@ class Digits(lightning.LightningModule):
 
 data = digits(p2pnode.Shard())
 images, labels = data.train_data
-mine = labels % 2 == int(half)
-train = DataLoader(TensorDataset(images[mine], labels[mine]), batch_size=32, shuffle=True)
+is_local = labels % 2 == args.half
+train = DataLoader(TensorDataset(images[is_local], labels[is_local]), batch_size=32, shuffle=True)
 test = DataLoader(TensorDataset(*data.test_data), batch_size=360)
 
-torch.manual_seed(1)  # start alike, if you can
+torch.manual_seed(1)
 model = Digits()
 trainer = lightning.Trainer(
     max_steps=int(os.environ.get("TRAIN_STEPS", "20000")),
     accelerator="cpu",
     check_val_every_n_epoch=20,
     enable_progress_bar=False,
-    default_root_dir=f"{directory}-lightning",
+    default_root_dir=f"{args.data_dir}-lightning",
     enable_model_summary=False,
     logger=False,
-    callbacks=[SwarmCallback("digits", invitation=invitation, data_dir=directory)],
+    callbacks=[SwarmCallback("digits", invitation=args.invitation, data_dir=args.data_dir)],
 )
 trainer.fit(model, train, test)
-print(
-    f"at the end {trainer.validate(model, test, verbose=False)[0]['val_accuracy']:.3f}", flush=True
-)
+[metrics] = trainer.validate(model, test, verbose=False)
+print(f"at the end {metrics['val_accuracy']:.3f}", flush=True)

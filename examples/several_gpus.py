@@ -1,15 +1,14 @@
-"""A job of several processes (one for each GPU, or here two on a CPU) that is one node: `torchrun`
-and two lines.
+"""A DistributedDataParallel job that joins a swarm as one node. It also runs on a CPU.
 
-    torchrun --nproc-per-node 2 examples/several_gpus.py                       # prints an invitation
-    torchrun --nproc-per-node 2 examples/several_gpus.py 1 node2 INVITATION    # elsewhere: the other half of the classes
+    torchrun --nproc-per-node 2 examples/several_gpus.py                     # prints an invitation
+    torchrun --nproc-per-node 2 examples/several_gpus.py 1 node2 INVITATION  # on a second machine
 
-All processes call `join` and `step`; the first of them speaks with the swarm, and the others get
-what it got.
+All ranks call `join` and `step`. Rank 0 communicates with the swarm, and broadcasts the updates
+that it receives to the other ranks.
 """
 
+import argparse
 import os
-import sys
 import time
 
 import torch
@@ -19,35 +18,39 @@ from torch.nn.functional import cross_entropy
 import p2pnode
 from p2pnode.tasks.digits import digits
 
-half, directory, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
+parser = argparse.ArgumentParser()
+parser.add_argument("half", nargs="?", type=int, default=0, help="0: even digits, 1: odd digits")
+parser.add_argument("data_dir", nargs="?", default="node")
+parser.add_argument("invitation", nargs="?")
+args = parser.parse_args()
 seconds = float(os.environ.get("TRAIN_SECONDS", "60"))
 
-dist.init_process_group("nccl" if torch.cuda.is_available() else "gloo")
-device = (
-    torch.device("cuda", int(os.environ["LOCAL_RANK"]))
-    if torch.cuda.is_available()
-    else torch.device("cpu")
-)
-torch.manual_seed(1)  # start alike, if you can
-model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10)).to(
-    device
-)
-model = torch.nn.parallel.DistributedDataParallel(model)
+if torch.cuda.is_available():
+    dist.init_process_group("nccl")
+    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+else:
+    dist.init_process_group("gloo")
+    device = torch.device("cpu")
+
+torch.manual_seed(1)
+model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
+model = torch.nn.parallel.DistributedDataParallel(model.to(device))
 optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
 data = digits(p2pnode.Shard())
-mine = data.train_data[1] % 2 == int(half)
+is_local = data.train_data[1] % 2 == args.half
 inputs, labels = (
-    values[mine][dist.get_rank() :: dist.get_world_size()].to(device) for values in data.train_data
+    values[is_local][dist.get_rank() :: dist.get_world_size()].to(device)
+    for values in data.train_data
 )
 
 with p2pnode.join(
-    model, "digits", samples=int(mine.sum()), invitation=invitation, data_dir=directory
+    model, "digits", samples=int(is_local.sum()), invitation=args.invitation, data_dir=args.data_dir
 ) as swarm:
-    if dist.get_rank() == 0 and invitation is None:
+    if dist.get_rank() == 0 and args.invitation is None:
         print(swarm.invite(), flush=True)
-    until = time.monotonic() + seconds
-    going = torch.ones(1, device=device)
-    while going:  # all of them make the same number of steps
+    deadline = time.monotonic() + seconds
+    is_running = torch.ones(1, device=device)
+    while is_running:  # All ranks must take the same number of steps.
         batch = torch.randint(len(labels), (32,))
         loss = cross_entropy(model(inputs[batch]), labels[batch])
         loss.backward()
@@ -55,10 +58,10 @@ with p2pnode.join(
         optimizer.zero_grad()
         swarm.step(loss)
         if swarm.steps % 100 == 0:
-            going.fill_(time.monotonic() < until)
-            dist.broadcast(going, 0)
+            is_running.fill_(time.monotonic() < deadline)
+            dist.broadcast(is_running, 0)
 
 with torch.no_grad():
-    right = model.module(data.test_data[0].to(device)).argmax(1).cpu() == data.test_data[1]
-print(f"process {dist.get_rank()}: at the end {right.float().mean():.3f}", flush=True)
+    correct = model.module(data.test_data[0].to(device)).argmax(1).cpu() == data.test_data[1]
+print(f"process {dist.get_rank()}: at the end {correct.float().mean():.3f}", flush=True)
 dist.destroy_process_group()

@@ -1,10 +1,12 @@
-"""The next character of a play, where each node has the lines of some speakers, as in LEAF's
-Shakespeare (arXiv 1812.01097).
+"""Next-character prediction where each node has the lines of a few speakers.
 
-    TEXT=plays.txt p2pnode simulate modest --set task=examples/shakespeare.py:make_task --set split=owners
+This follows the Shakespeare data set of LEAF (arXiv 1812.01097).
 
-TEXT is a file of speeches with an empty line between them. The first line of each is its speaker's
-name and a colon, as in tinyshakespeare:
+    export TEXT=plays.txt
+    p2pnode simulate modest --set task=examples/shakespeare.py:make_task --set split=owners
+
+TEXT names a file of speeches that are separated by empty lines. Each speech begins with a line
+that holds the speaker's name and a colon, as in tinyshakespeare:
 https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt
 """
 
@@ -17,56 +19,58 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode import ConfigError, Shard, Task
+from p2pnode import Shard, Task
+from p2pnode.errors import ConfigError, ErrorCode
 
-# characters before the one to guess, and from one guess to the next
-SEEN = 12
-STEP = 3
-SAID_MIN = 2000  # characters; who says less has no part. In tinyshakespeare 99 speakers say more
+CONTEXT_LENGTH = 12
+STRIDE = 3
+MIN_CHARACTERS = 2000  # Per speaker. In tinyshakespeare, 99 speakers have this many.
 CHARACTERS = 128  # ASCII
 
 
 def speeches() -> dict[str, str]:
-    """All that each speaker says."""
-    if not (given := os.environ.get("TEXT")):
+    """Return the concatenated lines of each speaker."""
+    if not (path := os.environ.get("TEXT")):
         raise ConfigError(
             "there is no play to learn from; name a file in TEXT (examples/shakespeare.py says "
-            "which)."
+            "which).",
+            code=ErrorCode.UNREADABLE_FILE,
         )
-    said = dict[str, str]()
-    for speech in Path(given).read_text("utf-8").split("\n\n"):
+    lines = dict[str, str]()
+    for speech in Path(path).read_text("utf-8").split("\n\n"):
         speaker, _, words = speech.partition(":\n")
-        said[speaker] = said.get(speaker, "") + words + "\n"
-    return {speaker: words for speaker, words in said.items() if len(words) >= SAID_MIN}
+        lines[speaker] = lines.get(speaker, "") + words + "\n"
+    return {speaker: words for speaker, words in lines.items() if len(words) >= MIN_CHARACTERS}
 
 
 def samples(words: str) -> tuple[Tensor, Tensor]:
-    """Characters (n, SEEN), and the one that follows each row of them (n,)."""
+    """Return contexts of shape (n, CONTEXT_LENGTH), and the next characters, of shape (n,)."""
     characters = torch.frombuffer(bytearray(words, "ascii", "replace"), dtype=torch.uint8)
-    windows = characters.long().unfold(0, SEEN + 1, STEP)
-    return windows[:, :SEEN], windows[:, SEEN]
+    windows = characters.long().unfold(0, CONTEXT_LENGTH + 1, STRIDE)
+    return windows[:, :CONTEXT_LENGTH], windows[:, CONTEXT_LENGTH]
 
 
 def make_task(shard: Shard) -> Task:
-    said = speeches()
-    train = [samples(words[: len(words) * 9 // 10]) for words in said.values()]
-    # The end of what each says, for all nodes.
-    test = [samples(words[len(words) * 9 // 10 :]) for words in said.values()]
+    lines = speeches()
+    train = [samples(words[: len(words) * 9 // 10]) for words in lines.values()]
+    # All nodes evaluate on the last tenth of every speaker's lines.
+    test = [samples(words[len(words) * 9 // 10 :]) for words in lines.values()]
     inputs, targets = (torch.cat(parts) for parts in zip(*train, strict=True))
     speakers = torch.arange(len(train)).repeat_interleave(
-        torch.tensor([len(guesses) for _, guesses in train])
+        torch.tensor([len(labels) for _, labels in train])
     )
-    mine = shard.split(targets, owners=speakers)
+    test_inputs, test_targets = (torch.cat(parts) for parts in zip(*test, strict=True))
+    local = shard.split(targets, owners=speakers)
     return Task(
         nn.Sequential(
             nn.Embedding(CHARACTERS, 8),
             nn.Flatten(),
-            nn.Linear(SEEN * 8, 128),
+            nn.Linear(CONTEXT_LENGTH * 8, 128),
             nn.ReLU(),
             nn.Linear(128, CHARACTERS),
         ),
-        train_data=(inputs[mine], targets[mine]),
-        test_data=(torch.cat([one for one, _ in test]), torch.cat([one for _, one in test])),
+        train_data=(inputs[local], targets[local]),
+        test_data=(test_inputs, test_targets),
         loss=cross_entropy,
         optimizer=lambda parameters: torch.optim.Adam(parameters, 0.003),
         batch_size=64,

@@ -42,11 +42,11 @@ COLORS = ("#999999", "#0072b2", "#56b4e9", "#d55e00")
 def villages() -> list[str]:
     """Two villages, all of whose people reach each other all the time."""
     return [
-        f"0 {one} {other} {SECONDS}"
+        f"0 {villager} {other} {SECONDS}"
         for village in VILLAGES
-        for one in village
+        for villager in village
         for other in village
-        if one < other
+        if villager < other
     ]
 
 
@@ -54,9 +54,9 @@ def visits() -> list[str]:
     """The carrier is in one village, on the road, in the other."""
     starts = range(0, SECONDS, VISIT_S + ROAD_S)
     return [
-        f"{start} {CARRIER} {one} {VISIT_S}"
+        f"{start} {CARRIER} {villager} {VISIT_S}"
         for turn, start in enumerate(starts)
-        for one in VILLAGES[turn % 2]
+        for villager in VILLAGES[turn % 2]
     ]
 
 
@@ -104,16 +104,18 @@ def table(runs: dict[str, dict[str, Any]]) -> str:
     worst.
     """
     rows = ["| | mean | worst node | MB | merges | violations |", "|---|---|---|---|---|---|"]
-    for label, one in runs.items():
-        last = [point for point in one["series"] if point["t"] > 0.75 * one["virtual_seconds"]]
+    for label, outcome in runs.items():
+        last = [
+            point for point in outcome["series"] if point["t"] > 0.75 * outcome["virtual_seconds"]
+        ]
         mean, worst = (
             sum(point[key] for point in last) / len(last)
             for key in ("accuracy_mean", "accuracy_min")
         )
-        violations = len(one["violations"])
+        violations = len(outcome["violations"])
         rows.append(
-            f"| {label.strip()} | {mean:.3f} | {worst:.3f} | {one['bytes'] / 1e6:.0f} | "
-            f"{one['merges']} | {violations} |"
+            f"| {label.strip()} | {mean:.3f} | {worst:.3f} | {outcome['bytes'] / 1e6:.0f} | "
+            f"{outcome['merges']} | {violations} |"
         )
     return "\n".join(rows)
 
@@ -129,12 +131,12 @@ def draw(runs: dict[str, dict[str, Any]], path: Path) -> None:
         1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained"
     )
     for axes, name in zip(panels, ("data_mule", "pairwise"), strict=True):
-        chosen = [(label, one) for label, one in runs.items() if RUNS[label][0] == name]
-        for (label, one), color in zip(chosen, COLORS, strict=False):
-            times = [point["t"] for point in one["series"]]
+        chosen = [(label, outcome) for label, outcome in runs.items() if RUNS[label][0] == name]
+        for (label, outcome), color in zip(chosen, COLORS, strict=False):
+            times = [point["t"] for point in outcome["series"]]
             axes.plot(
                 times,
-                [point["accuracy_mean"] for point in one["series"]],
+                [point["accuracy_mean"] for point in outcome["series"]],
                 color=color,
                 label=label.strip(),
             )

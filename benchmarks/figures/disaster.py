@@ -56,12 +56,14 @@ def means(
     runs: dict[str, Any], data: str, way: str, loss: float
 ) -> tuple[float, float, int] | None:
     """Mean final accuracy over seeds, the worst node of all, and how many seeds there are."""
-    found = [one for name, one in runs.items() if name.startswith(key(0, data, way, loss)[:-1])]
+    found = [
+        outcome for name, outcome in runs.items() if name.startswith(key(0, data, way, loss)[:-1])
+    ]
     if not found:
         return None
     return (
-        sum(one["accuracy"] for one in found) / len(found),
-        min(one["worst"] for one in found),
+        sum(outcome["accuracy"] for outcome in found) / len(found),
+        min(outcome["worst"] for outcome in found),
         len(found),
     )
 
@@ -98,8 +100,8 @@ def draw(runs: dict[str, Any], path: Path) -> None:
         for way, color in COLORS.items():
             for loss, style in ((0.0, "--"), (0.5, "-")):
                 curves = [
-                    one["series"]
-                    for name, one in runs.items()
+                    outcome["series"]
+                    for name, outcome in runs.items()
                     if name.startswith(key(0, data, way, loss)[:-1])
                 ]
                 if curves:
@@ -135,9 +137,11 @@ def main() -> None:
         for way in WAYS
         for data in DATA
     ]
-    missing = [one for one in wanted if key(*one) not in runs and not told.draw]
+    missing = [case for case in wanted if key(*case) not in runs and not told.draw]
     with ThreadPoolExecutor(told.jobs) as pool:
-        for done in as_completed(names := {pool.submit(run, *one): key(*one) for one in missing}):
+        for done in as_completed(
+            names := {pool.submit(run, *case): key(*case) for case in missing}
+        ):
             runs[names[done]] = done.result()
             path.write_text(json.dumps(dict(sorted(runs.items())), indent=1) + "\n", "utf-8")
     print(table(runs))

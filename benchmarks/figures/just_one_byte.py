@@ -50,17 +50,17 @@ def draw(runs: dict[str, dict[str, Any]], path: Path) -> None:
     figure, (left, right) = pyplot.subplots(
         1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained"
     )
-    for (label, one), color in zip(runs.items(), COLORS, strict=False):
-        accuracies = [point["accuracy_mean"] for point in one["series"]]
+    for (label, outcome), color in zip(runs.items(), COLORS, strict=False):
+        accuracies = [point["accuracy_mean"] for point in outcome["series"]]
         left.plot(
-            [point["steps"] * one["nodes"] for point in one["series"]],
+            [point["steps"] * outcome["nodes"] for point in outcome["series"]],
             accuracies,
             color=color,
             label=label,
         )
-        if one["bytes"]:
+        if outcome["bytes"]:
             right.plot(
-                [point["bytes"] / 1e6 for point in one["series"][1:]],
+                [point["bytes"] / 1e6 for point in outcome["series"][1:]],
                 accuracies[1:],
                 color=color,
                 marker=".",

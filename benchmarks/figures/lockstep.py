@@ -55,8 +55,8 @@ class Lockstep:
         self._nodes = range(scenario.nodes)
         self._learners = Learners(scenario, World(scenario.seed), scenario.nodes)
         self.islands = [
-            [other for other in self._nodes if scenario.island(other) == scenario.island(one)]
-            for one in self._nodes
+            [other for other in self._nodes if scenario.island(other) == scenario.island(member)]
+            for member in self._nodes
         ]
         self.everybody = [list(self._nodes) for _ in self._nodes]
 
@@ -116,7 +116,10 @@ def table(curves: Curves) -> str:
         cells = []
         for case in CASES:
             runs = list(curves.get(case, {}).get(f"{rule} {share:g}", {}).values())
-            figures = [(one[0], min(one[1:21]), min(one[1:61]), one[40], one[-1]) for one in runs]
+            figures = [
+                (curve[0], min(curve[1:21]), min(curve[1:61]), curve[40], curve[-1])
+                for curve in runs
+            ]
             cells += (
                 [f"{sum(column) / len(figures):.3f}" for column in zip(*figures, strict=True)]
                 if figures

@@ -85,8 +85,8 @@ def learning(mode: str, members: int, seed: int) -> Run:
         if simulation.series[-1].accuracy_mean >= GOOD:
             break
     rows = [
-        [one.t, round(one.bytes / members), round(one.accuracy_mean, 4)]
-        for one in simulation.series
+        [point.t, round(point.bytes / members), round(point.accuracy_mean, 4)]
+        for point in simulation.series
     ]
     return {"series": rows, "violations": simulation.checks.sentences}
 
@@ -218,13 +218,13 @@ def size_of(core: Core) -> int:
     waiting = list[object]([core])
     total = 0
     while waiting:
-        one = waiting.pop()
-        if id(one) not in seen and not isinstance(
-            one, type | ModuleType | FunctionType | BlobCache | Signatures
+        current = waiting.pop()
+        if id(current) not in seen and not isinstance(
+            current, type | ModuleType | FunctionType | BlobCache | Signatures
         ):
-            seen.add(id(one))
-            total += sys.getsizeof(one)
-            waiting += gc.get_referents(one)
+            seen.add(id(current))
+            total += sys.getsizeof(current)
+            waiting += gc.get_referents(current)
     return total
 
 
@@ -283,7 +283,7 @@ def limits(members: int) -> Run:
     )
     with patch.object(LedgerChecks, "after"):
         simulation, modes = untrained(
-            SparseCode(100_000), members, "step_s=0.3", *(f"limits.{one}" for one in small)
+            SparseCode(100_000), members, "step_s=0.3", *(f"limits.{limit}" for limit in small)
         )
         counts = [0]
         for minute in range(1, 11):
@@ -300,7 +300,7 @@ def adding(parameters: int, members: int) -> Run:
     model = SparseModel(torch.nn.Linear(parameters // 1000, 1000, bias=False), log_id(key.peer, 0))
     code = model.code
     rounds = [
-        b"".join(entry_of(code, 100 * seed + one) for one in range(code.slices))
+        b"".join(entry_of(code, 100 * seed + index) for index in range(code.slices))
         for seed in range(3)
     ]
     payload = code.pack(entry_of(code))
@@ -331,7 +331,7 @@ def adding(parameters: int, members: int) -> Run:
 # --- tables ---
 
 FUNCTIONS: dict[str, Callable[..., Run]] = {
-    one.__name__: one for one in (learning, traffic, cores, limits, adding)
+    function.__name__: function for function in (learning, traffic, cores, limits, adding)
 }
 SMALL = 100_000
 LARGE = 10_000_000
@@ -395,12 +395,12 @@ def cost_row(runs: dict[str, Run], parameters: int, members: int) -> str:
     added = runs[f"adding {parameters} {members}"]
     steps = steps_of(code, members, 1 << 20, code.slices)
     mark = "" if (parameters, members) in CORES else "†"
-    sent, held, core_ms = (one * code.slices for one in per_entry(runs, parameters, members))
+    sent, held, core_ms = (cost * code.slices for cost in per_entry(runs, parameters, members))
     ms = core_ms + (added["add_ms"] + added["verify_ms"]) * code.slices
     member = [sent / 1000, held / 1000, ms]
     step = [sent / 1000 * members / steps, ms * members / steps]
-    cells = [f"{one:,.{0 if one >= 10 else 1}f}{mark}" for one in (*member, *step)]
-    cells += [f"{one / 1000:,.0f}†" for one in per_step(runs, parameters, members)]
+    cells = [f"{cost:,.{0 if cost >= 10 else 1}f}{mark}" for cost in (*member, *step)]
+    cells += [f"{cost / 1000:,.0f}†" for cost in per_step(runs, parameters, members)]
     return f"| {parameters / 1e6:g} M | {members:,} | {steps:,} | {' | '.join(cells)} |"
 
 
@@ -430,7 +430,9 @@ def main(again: Sequence[str]) -> None:
     for name in (name for name in NAMES if name not in runs or name.startswith(tuple(again))):
         (kind, *arguments) = name.split()
         began = time.process_time()
-        runs[name] = FUNCTIONS[kind](*(int(one) if one.isdigit() else one for one in arguments))
+        runs[name] = FUNCTIONS[kind](
+            *(int(argument) if argument.isdigit() else argument for argument in arguments)
+        )
         runs[name]["cpu_s"] = round(time.process_time() - began, 1)
         PATH.write_text(
             "{\n"
@@ -456,8 +458,8 @@ def main(again: Sequence[str]) -> None:
     print(
         "",
         *(
-            f"| {one} | {32 * one} | {str(runs[f'limits {one}']['entries'])[1:-1]} |"
-            for one in LIMITS
+            f"| {limit} | {32 * limit} | {str(runs[f'limits {limit}']['entries'])[1:-1]} |"
+            for limit in LIMITS
         ),
         sep="\n",
     )

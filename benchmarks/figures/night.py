@@ -59,9 +59,9 @@ def draw(runs: dict[str, Any], path: Path) -> None:
     figure, (left, right) = pyplot.subplots(
         1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained"
     )
-    for name, one in runs.items():
+    for name, outcome in runs.items():
         share = float(name.split()[1])
-        times, mean, worst, best, steps = zip(*one["series"], strict=True)
+        times, mean, worst, best, steps = zip(*outcome["series"], strict=True)
         label = f"on for {share:.0%} of the time" if name.endswith("seed 1") else None
         left.plot([t / 60 for t in times], mean, color=COLORS[share], label=label)
         left.fill_between(
@@ -92,16 +92,16 @@ def main() -> None:
             if (name := f"on {share} seed {seed}") not in runs:
                 runs[name] = run(seed, share)
                 path.write_text(json.dumps(runs, indent=1) + "\n", "utf-8")
-    for name, one in runs.items():
+    for name, outcome in runs.items():
         print(
             name,
             "accuracy",
-            one["series"][-1][1],
+            outcome["series"][-1][1],
             "worst",
-            one["series"][-1][2],
+            outcome["series"][-1][2],
             "alone",
-            one["isolated"],
-            one["violations"],
+            outcome["isolated"],
+            outcome["violations"],
         )
     draw(runs, HERE.parents[1] / "docs" / "figures" / "night.png")
 

@@ -53,11 +53,11 @@ def run(rule: str, disjoint: str, seed: int) -> dict[str, Any]:
     }
 
 
-def figures(one: dict[str, Any]) -> tuple[float, float, float, float]:
+def figures(outcome: dict[str, Any]) -> tuple[float, float, float, float]:
     """Accuracy just before they can meet, the worst within 60 steps after (it takes them about 20
     to notice), 80 and 160 after.
     """
-    series = list(zip(one["t"], one["accuracy"], strict=True))
+    series = list(zip(outcome["t"], outcome["accuracy"], strict=True))
     after = {
         wanted: min(series, key=lambda point: abs(point[0] - MET - wanted))[1]
         for wanted in (0, 80, 160)
@@ -77,7 +77,7 @@ def table(runs: Runs) -> str:
     for rule in RULES:
         cells = []
         for case in runs:
-            found = [figures(one) for one in runs[case].get(rule, {}).values()]
+            found = [figures(outcome) for outcome in runs[case].get(rule, {}).values()]
             cells += (
                 [f"{sum(column) / len(found):.3f}" for column in zip(*found, strict=True)]
                 if found
@@ -103,7 +103,7 @@ def draw(runs: Runs, path: Path) -> None:
             if seeds:
                 means = [
                     sum(column) / len(seeds)
-                    for column in zip(*(one["accuracy"] for one in seeds), strict=True)
+                    for column in zip(*(outcome["accuracy"] for outcome in seeds), strict=True)
                 ]
                 axes.plot(
                     [t - MET for t in seeds[0]["t"]],

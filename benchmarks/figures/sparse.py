@@ -69,15 +69,15 @@ def draw(runs: dict[str, list[Run]], path: Path) -> None:
 
     figure, axes = pyplot.subplots(figsize=(7.0, 4.0), dpi=144, layout="constrained")
     for (label, seeds), color in zip(runs.items(), COLORS, strict=True):
-        for one in seeds:
-            named = label if one is seeds[0] else None
-            accuracies = [point["accuracy_mean"] for point in one["series"]]
-            if one["nodes"] == 1:
+        for outcome in seeds:
+            named = label if outcome is seeds[0] else None
+            accuracies = [point["accuracy_mean"] for point in outcome["series"]]
+            if outcome["nodes"] == 1:
                 axes.axhline(
                     accuracies[-1], color=color, linestyle="--", linewidth=0.8, label=named
                 )
             else:
-                sent = [point["bytes"] / one["nodes"] / 1e6 for point in one["series"]]
+                sent = [point["bytes"] / outcome["nodes"] / 1e6 for point in outcome["series"]]
                 axes.plot(sent[1:], accuracies[1:], color=color, linewidth=0.9, label=named)
     axes.set(
         xlabel="MB sent by each node, all frames",
@@ -98,14 +98,14 @@ def table(runs: dict[str, list[Run]]) -> str:
     """The ends of all runs: means over seeds, with the standard error where there are several."""
     rows = ["| | accuracy | worst node | MB a node |", "|---|---|---|---|"]
     for label, seeds in runs.items():
-        ends = [one["series"][-1] for one in seeds]
+        ends = [outcome["series"][-1] for outcome in seeds]
         accuracies = [end["accuracy_mean"] for end in ends]
         error = (
             f" ± {stdev(accuracies) / len(accuracies) ** 0.5:.3f}" if len(accuracies) > 1 else ""
         )
         worst = fmean(end["accuracy_min"] for end in ends)
         sent = fmean(
-            end["bytes"] / one["nodes"] / 1e6 for one, end in zip(seeds, ends, strict=True)
+            end["bytes"] / outcome["nodes"] / 1e6 for outcome, end in zip(seeds, ends, strict=True)
         )
         rows.append(f"| {label} | {fmean(accuracies):.3f}{error} | {worst:.3f} | {sent:.2f} |")
     return "\n".join(rows)

@@ -96,12 +96,15 @@ def together(directory: Path, model: str, friend: str, seed: int) -> dict[str, A
     """Return the documents of Ann and a friend, who both stay until the other has finished."""
     ann = start(directory, model, "ann", friend, "--seed", str(seed))
     other = start(directory, line_with(ann, "p2pnode tune ").split()[2], friend, friend)
-    for one in (ann, other):
-        line_with(one, "staying")
+    for process in (ann, other):
+        line_with(process, "staying")
     time.sleep(3)  # the last entries are on their way
-    for one in (ann, other):
-        one.terminate()
-    return {name: json.loads(one.communicate()[0]) for name, one in (("ann", ann), (friend, other))}
+    for process in (ann, other):
+        process.terminate()
+    return {
+        name: json.loads(process.communicate()[0])
+        for name, process in (("ann", ann), (friend, other))
+    }
 
 
 def main(model: str, texts: str, *seeds: str) -> None:
@@ -115,7 +118,9 @@ def main(model: str, texts: str, *seeds: str) -> None:
                 for name in ("ann", "bob", "cat")
             }
             runs = {
-                "alone": {name: json.loads(one.communicate()[0]) for name, one in alone.items()}
+                "alone": {
+                    name: json.loads(process.communicate()[0]) for name, process in alone.items()
+                }
             }
             runs |= {
                 f"ann and {friend}": together(directory, model, friend, seed)
@@ -124,9 +129,9 @@ def main(model: str, texts: str, *seeds: str) -> None:
         for run, members in runs.items():
             for name, document in members.items():
                 last = document.get("at the end", document["after"])
-                figures = {one: last[one]["loss"] for one in ("base", "mine", "common")} | {
-                    "MB": document["bytes_sent"] / 1e6
-                }
+                figures = {
+                    variant: last[variant]["loss"] for variant in ("base", "mine", "common")
+                } | {"MB": document["bytes_sent"] / 1e6}
                 print(json.dumps({"seed": seed, "run": run, "member": name, **figures}), flush=True)
                 for key, value in figures.items():
                     found[f"{run}: {name} {key}"].append(value)

@@ -73,8 +73,8 @@ def transfer(
         ]
         screen.show_table(("MiB", "way", "MB/s", "least", "most", "cpu s/GB", "ours / this"), rows)
         times = {
-            f"round trip, ours, {when.replace('_', ' ')}": one
-            for when, one in document["round_trip"][OURS].items()
+            f"round trip, ours, {when.replace('_', ' ')}": latency
+            for when, latency in document["round_trip"][OURS].items()
         }
         times["connection set-up, ours"] = document["connect"][OURS]
         trips = [
@@ -190,8 +190,8 @@ def simulate(
 
     def show(document: Document, screen: Screen) -> None:
         rows = [
-            [name, *(str(one.get(key, UNKNOWN)) for key in FIGURES)]
-            for name, one in document["runs"].items()
+            [name, *(str(outcome.get(key, UNKNOWN)) for key in FIGURES)]
+            for name, outcome in document["runs"].items()
         ]
         screen.show_table(
             ("run", "nodes", "updates/s", "events/s", "peak MiB", "growth MiB", "accuracy"), rows

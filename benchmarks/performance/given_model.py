@@ -94,7 +94,7 @@ class RandomModelTrainer:
                     self._digest,
                     self._size,
                     True,
-                    tuple(one.digest for one in inputs),
+                    tuple(received.digest for received in inputs),
                     loss=1.0,
                     leaves=self._leaves,
                 )

@@ -94,8 +94,8 @@ async def main() -> None:
         """
         return {
             "cpu": time.process_time(),
-            "dials": sum(one.dials for one in transports),
-            "bytes_sent": sum(one.total.wire_bytes_sent or 0 for one in transports),
+            "dials": sum(transport.dials for transport in transports),
+            "bytes_sent": sum(transport.total.wire_bytes_sent or 0 for transport in transports),
         }
 
     async def idle(seconds: float) -> Document:

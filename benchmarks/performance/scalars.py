@@ -171,11 +171,11 @@ def _add(way: Way, keys: list[bytes], weights: NDArray[np.int64]) -> None:
 def _compare(params: int, keys: list[bytes], weights: NDArray[np.int64]) -> None:
     """Raise BenchError unless our methods give the same bits."""
     if fast := compiled_way():
-        one = np.zeros(params, np.int32)
+        compiled = np.zeros(params, np.int32)
         other = np.zeros(params, np.int32)
-        _add(partial(fast, one), keys, weights)
+        _add(partial(fast, compiled), keys, weights)
         _add(partial(add_numpy.add, other), keys, weights)
-        if not np.array_equal(one, other):
+        if not np.array_equal(compiled, other):
             raise BenchError(
                 f"{OURS} and {PLAIN} differ at {params} parameters and {len(keys)} entries"
             )

@@ -23,7 +23,7 @@ FEWER = 4  # the second measurement has this many times fewer nodes, which gives
 
 def run(rounds: int, share: float) -> Document:
     """Measure `rounds` of each work, with a `share` of its nodes. Raises BenchError."""
-    is_beside = any(one.name == "gossipy-dfl" for one in distributions())
+    is_beside = any(package.name == "gossipy-dfl" for package in distributions())
     measured: dict[str, Document] = {}
     ratios: dict[str, float] = {}
     settled: dict[str, float] = {}

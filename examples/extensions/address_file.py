@@ -1,14 +1,12 @@
-"""Reads addresses of peers from a file that other programs write: an example of a discovery source.
-
-Must never change the file.
+"""Example of a discovery source: reads peer addresses from a file that other programs write.
 
 1. Copy this file to `p2pnode/network/discovery/address_file.py`.
 2. Add it to `SOURCES` in `p2pnode/network/discovery/registry.py`:
 
     "address-file": "p2pnode.network.discovery.address_file:AddressFile",
 
-3. Run its contract test: `python -m pytest tests/p2pnode/network/discovery/test_contract.py -k
-   address-file`
+3. Run its contract test:
+   `python -m pytest tests/p2pnode/network/discovery/test_contract.py -k address-file`
 
 If a source fails, hangs or returns invalid addresses, the node asks it again later, and
 `p2pnode status` reports it. A source that is notified of peers, like multicast DNS, is a
@@ -25,11 +23,9 @@ from p2pnode.network.discovery.interface import NodeContext
 
 
 class AddressFile:
-    """Source of the addresses in `peers.txt` in the data directory, one a line, such as
-    /ip4/192.0.2.7/tcp/4001/p2p/12D3KooW…
-    """
+    """Reads one multiaddr per line from `peers.txt` in the data directory."""
 
-    announces = False  # so it is asked only while peers are missing
+    announces = False  # So it is polled only while the node needs peers.
 
     def __init__(self, node: NodeContext) -> None:
         self._path = node.config.data_dir / "peers.txt"

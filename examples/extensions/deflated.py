@@ -1,6 +1,6 @@
-"""Compresses the plain encoding without loss: an example of a model encoding.
+"""Example of a model encoding: compresses the plain encoding losslessly.
 
-Received bytes are a stranger's: must never unpack more than a model takes.
+Received bytes are untrusted, so decompression stops at the size of a model.
 
 1. Copy this file to `protocols/encoding/deflated.py`.
 2. Add it to `ENCODINGS` in `protocols/encoding/__init__.py`:
@@ -33,26 +33,24 @@ class Deflated:
 
     def encode(self, schema: Schema, model: Model) -> Iterator[Buffer]:
         """See `Encoding.encode`."""
-        packer = zlib.compressobj(level=1)
+        compressor = zlib.compressobj(level=1)
         for piece in Plain().encode(schema, model):
-            yield packer.compress(piece)
-        yield packer.flush()
+            yield compressor.compress(piece)
+        yield compressor.flush()
 
     def decode(self, schema: Schema, data: Buffer) -> Model:
         """See `Encoding.decode`."""
-        unpacker = zlib.decompressobj()
+        decompressor = zlib.decompressobj()
         try:
-            # A byte too many is told from none.
-            plain = unpacker.decompress(data, Plain().size_max(schema) + 1)
+            # Allow one extra byte, so that oversized data is detected.
+            plain = decompressor.decompress(data, Plain().size_max(schema) + 1)
         except zlib.error as error:
             raise ModelError(f"this isn't deflated data: {error}") from None
-        if not unpacker.eof or unpacker.unused_data:
+        if not decompressor.eof or decompressor.unused_data:
             raise ModelError("the deflated data is cut off, or more than one model")
         return Plain().decode(schema, plain)
 
     def size_max(self, schema: Schema) -> int:
-        """Return the size of data that can't be compressed: 5 bytes more for each 16 KB (RFC 1951),
-        and zlib's frame.
-        """
+        """Return the worst-case size: 5 more bytes per 16 KB (RFC 1951), plus zlib's frame."""
         size = Plain().size_max(schema)
         return size + size // 1000 + 64

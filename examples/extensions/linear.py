@@ -132,15 +132,15 @@ class Linear:
         weights = own_weight
         used = []
         faults = []
-        for one in inputs:
+        for received in inputs:
             try:
-                total = total + one.weight * self.read(self.blobs / one.digest.hex())
-                weights = weights + one.weight
-                used.append(one.digest)
+                total = total + received.weight * self.read(self.blobs / received.digest.hex())
+                weights = weights + received.weight
+                used.append(received.digest)
             except FileNotFoundError:
                 continue  # nobody's fault
             except ValueError as error:
-                faults.append((one.digest, str(error)))
+                faults.append((received.digest, str(error)))
         self.weights = (total / weights).astype(np.float32)
         digest, size, leaves = self.hand_over()
         return m.Merged(

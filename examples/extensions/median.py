@@ -1,4 +1,4 @@
-"""The median of each coordinate: an example of a merge rule. Must never write to a received piece.
+"""Example of a merge rule: the coordinate-wise median. Received tensors are never modified.
 
 1. Copy this file to `protocols/merging/median.py`.
 2. Add it to `RULES` in `protocols/merging/__init__.py`:
@@ -6,8 +6,8 @@
     "Median": "p2pnode.protocols.merging.median:Median",
 
 3. Run its contract test: `python -m pytest tests/protocols/merging -k Median`
-4. Compare it: `p2pnode simulate quickstart --compare merge=FedAvg,VarianceCorrected,Median --plot
-   rules.png`
+4. Compare it:
+   `p2pnode simulate quickstart --compare merge=FedAvg,VarianceCorrected,Median --plot rules.png`
 """
 
 from __future__ import annotations
@@ -24,9 +24,7 @@ from p2pnode.protocols.merging.base import merge_tensors, running_shares
 
 @dataclass(frozen=True, slots=True)
 class Median:
-    """The median of each coordinate; of an even number of models, the mean of the two in the
-    middle.
-    """
+    """Coordinate-wise median. For an even number of models, the middle two are averaged."""
 
     name = "Median"
 
@@ -41,12 +39,12 @@ class Median:
         return merge_tensors(schema, own, [model for _, model in received], _median)
 
 
-def _median(_: TensorSpec, mine: Tensor, theirs: Sequence[Iterator[Tensor]]) -> Tensor:
-    """`mine` may be written over; `theirs` come checked, piece by piece."""
-    for here, *there in zip(blocks(mine), *theirs, strict=True):
-        models = torch.stack([here, *there])
-        # torch takes the lower of two in the middle
+def _median(_: TensorSpec, local: Tensor, received: Sequence[Iterator[Tensor]]) -> Tensor:
+    """`local` is overwritten. `received` yields validated blocks."""
+    for local_block, *received_blocks in zip(blocks(local), *received, strict=True):
+        models = torch.stack([local_block, *received_blocks])
+        # torch.median returns the lower of the middle two values.
         low = models.median(dim=0).values
         high = -(-models).median(dim=0).values
-        here.copy_(low.lerp(high, 0.5))
-    return mine
+        local_block.copy_(low.lerp(high, 0.5))
+    return local

@@ -1,9 +1,8 @@
-"""Models on a random walk: an example of a learning mode.
+"""Example of a learning mode: models take a random walk through the swarm.
 
-After some local steps a node sends its model to one random peer, which merges it and trains on.
-Owns the one foreign model that is being fetched or waits for its merge. Must never merge a model
-twice, nor one without its author's signature. Source: Ormándi, Hegedűs, Jelasity 2013 (gossip
-learning as random walks of models).
+After some local steps, a node sends its model to one random peer, which merges it and continues
+training. A node handles one visiting model at a time. It merges a model at most once, and only
+with its author's signature. Source: Ormándi, Hegedűs and Jelasity 2013.
 
 1. Copy this file to `protocols/gossip/random_walk.py`.
 2. Add it to `MODES` in `protocols/modes.py`:
@@ -16,8 +15,7 @@ learning as random walks of models).
    target_accuracy=0`
 5. Use it: `p2pnode run --mode random-walk`
 
-A mode of several files is a package beside `protocols/gossip/`, with a place in `FLOORS`
-(`tests/project/house_rules.py`). A mode may also need:
+A mode of several files is a package beside `protocols/gossip/`. A mode may also need:
 
 - a new job of the training process: `protocols/api/jobs.py`, `p2pnode/node/driver.py`,
   `simulations/swarm/swarm.py`;
@@ -71,7 +69,7 @@ class RandomWalk(LearningMode, Requester):
         self._merged = MergedVersions(context.limits)
         self._merged.restore(context.saved.merged)
         self._visitor: SignedOffer | None = None  # of the foreign model
-        self._visitor_here = False  # in full
+        self._visitor_is_fetched = False  # in full
         self._merges = 0
 
     # --- a round: train, hand the model over, merge the visitor -----------------------------------
@@ -86,11 +84,11 @@ class RandomWalk(LearningMode, Requester):
         match event:
             case Trained(digest, size, steps, _):
                 self._replace(digest, size, turn)
-                model.steps = model.steps + steps
-                model.age = model.age + steps
-                model.sequence = model.sequence + 1
-                self._hand_over(turn)
-                if self._visitor is not None and self._visitor_here:
+                model.steps += steps
+                model.age += steps
+                model.sequence += 1
+                self._send_model(turn)
+                if self._visitor is not None and self._visitor_is_fetched:
                     self._merged.merged(self._visitor)
                     turn.add(Merge(1.0, (MergeInput(self._visitor.offer.digest, 1.0),)))
                 else:
@@ -104,7 +102,7 @@ class RandomWalk(LearningMode, Requester):
                 self._replace(digest, size, turn)
                 self._context.refs.release(self._visitor.offer.digest, turn)
                 self._visitor = None
-                self._visitor_here = False
+                self._visitor_is_fetched = False
                 self.deadline = turn.now + self._context.limits.round_s_min
 
     def _replace(self, digest: Digest, size: int, turn: Turn) -> None:
@@ -115,17 +113,22 @@ class RandomWalk(LearningMode, Requester):
         model.digest = digest
         model.size = size
 
-    def _hand_over(self, turn: Turn) -> None:
-        here = self._context
+    def _send_model(self, turn: Turn) -> None:
+        context = self._context
         model = self._context.model
-        here.server.publish(model.digest, model.size, turn)
+        context.server.publish(model.digest, model.size, turn)
         offer = Offer(
-            here.identity.peer, model.sequence, model.age, here.samples, model.digest, model.size
+            context.identity.peer,
+            model.sequence,
+            model.age,
+            context.samples,
+            model.digest,
+            model.size,
         )
-        if here.active:
+        if context.active:
             turn.send(
-                here.randomness.choice(list(here.active)),
-                sign_offer(here.identity, here.scope, offer, pull=False),
+                context.randomness.choice(list(context.active)),
+                sign_offer(context.identity, context.scope, offer, pull=False),
             )
 
     # --- the visitor ------------------------------------------------------------------------------
@@ -133,23 +136,23 @@ class RandomWalk(LearningMode, Requester):
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         assert isinstance(message, SignedOffer), "all that it listens to"
         offer = message.offer
-        here = self._context
-        check_offer(message, here.scope)
-        if offer.size > here.model_bytes_max:
+        context = self._context
+        check_offer(message, context.scope)
+        if offer.size > context.model_bytes_max:
             raise RemoteError("offer of a size that no model of this schema has", PENALTY_BAD_MODEL)
-        known = offer.digest in here.refs or offer.sequence <= self._merged.newest(offer.author)
+        known = offer.digest in context.refs or offer.sequence <= self._merged.newest(offer.author)
         if (
             self._visitor is None
             and not known
-            and offer.author in here.members
-            and here.transfers.room_for(offer.size, 0)
+            and offer.author in context.members
+            and context.transfers.room_for(offer.size, 0)
         ):
             self._visitor = message
-            stale = turn.now + here.limits.offer_age_s_max
-            here.transfers.fetch(offer.digest, offer.size, self, [link.peer], stale, 0, turn)
+            stale = turn.now + context.limits.offer_age_s_max
+            context.transfers.fetch(offer.digest, offer.size, self, [link.peer], stale, 0, turn)
 
     def on_fetched(self, turn: Turn) -> None:
-        self._visitor_here = True
+        self._visitor_is_fetched = True
 
     def on_given_up(self) -> None:
         self._visitor = None

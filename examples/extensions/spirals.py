@@ -1,7 +1,6 @@
-"""Two spirals, told apart by a small network: an example of a task, which is a model, data and a
-loss.
+"""Example of a task (a model, data and a loss): classifies the points of two spirals.
 
-`p2pnode run --task examples/extensions/spirals.py:spirals` learns it from here. To make it a
+`p2pnode run --task examples/extensions/spirals.py:spirals` runs it from here. To make it a
 built-in task:
 
 1. Copy this file to `p2pnode/tasks/spirals.py`.
@@ -30,20 +29,20 @@ TEST_SAMPLES = 500
 def spirals(shard: Shard) -> Task:
     """Return an MLP 2-64-64-2, this shard of the training points, and all test points."""
     # Every node must have the same points before they are divided.
-    chance = torch.Generator().manual_seed(0)
+    generator = torch.Generator().manual_seed(0)
     count = TRAIN_SAMPLES + TEST_SAMPLES
-    labels = torch.randint(2, (count,), generator=chance)
-    angle = 3 * math.pi * torch.rand(count, generator=chance).sqrt()
-    turned = angle + math.pi * labels
-    points = torch.stack([angle * turned.cos(), angle * turned.sin()], 1) / 5 + 0.05 * torch.randn(
-        count, 2, generator=chance
-    )
-    mine = torch.from_numpy(shard.split(labels[:TRAIN_SAMPLES].numpy()))
+    labels = torch.randint(2, (count,), generator=generator)
+    angle = 3 * math.pi * torch.rand(count, generator=generator).sqrt()
+    direction = angle + math.pi * labels
+    points = torch.stack(
+        [angle * direction.cos(), angle * direction.sin()], 1
+    ) / 5 + 0.05 * torch.randn(count, 2, generator=generator)
+    local = torch.from_numpy(shard.split(labels[:TRAIN_SAMPLES].numpy()))
     return Task(
         model=nn.Sequential(
             nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 2)
         ),
-        train_data=(points[mine], labels[mine]),
+        train_data=(points[local], labels[local]),
         test_data=(points[TRAIN_SAMPLES:], labels[TRAIN_SAMPLES:]),
         loss=cross_entropy,
         optimizer=lambda parameters: torch.optim.Adam(parameters, lr=0.01),

@@ -1,14 +1,12 @@
-"""Sends a node's measurements to StatsD as gauges: an example of a metric sink.
+"""Example of a metric sink: sends a node's measurements to StatsD as gauges.
 
-Must never wait for an answer: UDP has none.
-
-1. Copy this file to `p2pnode/integrations/statsd.py`.
+1. Copy this file to `p2pnode/monitoring/sinks/statsd.py`.
 2. Add it to `SINKS` in `p2pnode/monitoring/sinks/recorder.py`:
 
-    "statsd": "p2pnode.integrations.statsd:StatsD",
+    "statsd": "p2pnode.monitoring.sinks.statsd:StatsD",
 
-3. Run its contract test: `python -m pytest tests/p2pnode/monitoring/sinks/test_contract.py -k
-   statsd`
+3. Run its contract test:
+   `python -m pytest tests/p2pnode/monitoring/sinks/test_contract.py -k statsd`
 4. Use it: `p2pnode run --set metrics=statsd`
 
 Each sink has a thread of its own. If a sink waits, fails or hangs, the node isn't slowed, and
@@ -19,18 +17,20 @@ from __future__ import annotations
 
 import socket
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.monitoring.sinks.recorder import Measurements, NodeInfo
 
 
 class StatsD:
-    """`target`: `HOST:PORT`, in place of 127.0.0.1:8125."""
+    """Sends UDP packets to `target`, which is `HOST:PORT` and defaults to 127.0.0.1:8125."""
 
     def __init__(self, node: NodeInfo, target: str) -> None:
         host, _, port = (target or "127.0.0.1:8125").rpartition(":")
         if not host or not port.isdecimal():
             raise ConfigError(
-                f"metrics: '{target}' is no address for statsd; write statsd:HOST:PORT"
+                f"invalid StatsD address '{target}': expected statsd:HOST:PORT",
+                code=ErrorCode.INVALID_VALUE,
+                subject="metrics",
             )
         self._prefix = f"p2pnode.{node.name}"
         self._server = (host, int(port))

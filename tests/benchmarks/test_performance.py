@@ -103,8 +103,8 @@ def test_the_simulator_is_measured_at_all_its_work() -> None:
     assert document["ok"]
     assert {"mlp", "mlp_fast", "logreg", "logreg_fast"} <= document["runs"].keys()
     assert all(
-        one["updates_per_s"] > 0 and one["updates"] >= one["nodes"]
-        for one in document["runs"].values()
+        run["updates_per_s"] > 0 and run["updates"] >= run["nodes"]
+        for run in document["runs"].values()
     )
 
 

@@ -61,17 +61,17 @@ async def write() -> None:
         for mode in LEARNING_MODES:
             network = MemoryNetwork()
             directory = Path(place) / mode
-            one = make_node(directory, mode, network, swarm="golden")
-            async with one:
-                invitation = one.admission.invitation
+            node = make_node(directory, mode, network, swarm="golden")
+            async with node:
+                invitation = node.admission.invitation
                 assert invitation is not None
                 other = make_node(
                     Path(place) / f"other {mode}", mode, network, join=[invitation], shard_index=1
                 )
                 async with other:
-                    await other.join(one.addresses[0])
-                    await until(partial(_taught, one))
-            facts = {key: one.status()[key] for key in KEPT}
+                    await other.join(node.addresses[0])
+                    await until(partial(_taught, node))
+            facts = {key: node.status()[key] for key in KEPT}
             shutil.copytree(directory, release / mode, ignore=shutil.ignore_patterns("lock"))
             (release / mode / FACTS).write_text(json.dumps(facts, indent=1) + "\n", "utf-8")
 

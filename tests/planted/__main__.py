@@ -176,8 +176,8 @@ def main(arguments: list[str]) -> int:
         for outcome in pool.map(lambda bug: try_out(bug, sound), picked):
             outcomes.append(outcome)
             tell(outcome)
-    escaped = sum(one.escaped for one in outcomes)
-    troubled = sum(bool(one.trouble) for one in outcomes)
+    escaped = sum(outcome.escaped for outcome in outcomes)
+    troubled = sum(bool(outcome.trouble) for outcome in outcomes)
     tally("planted bugs", escaped, len(outcomes) - troubled)
     if options.json:
         print(

@@ -44,7 +44,7 @@ STEPS = re.compile(
     r"^1\. Copy this file to `(?P<path>[^`]+)`\.\n"
     r"2\. Add it to `(?P<registry>\w+)` in `(?P<file>[^`]+)`:\n\n"
     r"(?P<entry>(?: {4}.*\n)+)\n"
-    r"3\. Run its contract test: `python -m pytest (?P<tests>[^`]+) -k (?P<name>[^` ]+)`$",
+    r"3\. Run its contract test:\s+`python -m pytest (?P<tests>[^`]+) -k (?P<name>[^` ]+)`$",
     re.MULTILINE,
 )
 

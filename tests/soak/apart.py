@@ -93,14 +93,14 @@ class Villagers:
     def cut(self) -> None:
         """Cut the village into halves, and wait until each has noticed."""
         self.village.cut()
-        for number, one in enumerate(self.daemons):
-            _linked_only_to(one, self.of_side(SIDES[number]) - {self.peers[number]})
+        for number, member in enumerate(self.daemons):
+            _linked_only_to(member, self.of_side(SIDES[number]) - {self.peers[number]})
 
     def fix(self) -> None:
         """Make it one again, and wait until all are linked."""
         self.village.fix()
-        for one, peer in zip(self.daemons, self.peers, strict=True):
-            _linked_to(one, set(self.peers) - {peer})
+        for member, peer in zip(self.daemons, self.peers, strict=True):
+            _linked_to(member, set(self.peers) - {peer})
 
     def of_side(self, side: str) -> set[str]:
         """The peer ids of a half."""
@@ -114,14 +114,17 @@ def villagers(directory: Path, **settings: Any) -> Iterator[Villagers]:
         daemons = [
             _daemon(directory, home, number, settings) for number, home in enumerate(made.homes)
         ]
-        for one in daemons:
-            stack.callback(one.close)
+        for member in daemons:
+            stack.callback(member.close)
         daemons[0].start()
         invitation = daemons[0].ready()["join"]
-        for one in daemons[1:]:
-            one.settings["join"] = invitation
-            one.start()
-        peers = [daemons[0].status()["peer_id"], *(one.ready()["peer_id"] for one in daemons[1:])]
+        for member in daemons[1:]:
+            member.settings["join"] = invitation
+            member.start()
+        peers = [
+            daemons[0].status()["peer_id"],
+            *(member.ready()["peer_id"] for member in daemons[1:]),
+        ]
         all_of_them = Villagers(made, daemons, peers)
         all_of_them.fix()
         yield all_of_them
@@ -137,9 +140,9 @@ def apart(directory: Path, outcome: Outcome, times: int = 1, **settings: Any) ->
             try:
                 _partition(made, apart_s, together_s)
                 wrong = [
-                    f"{one.name}: {trouble}"
-                    for one in made.daemons
-                    for trouble in troubles(one.said())
+                    f"{member.name}: {trouble}"
+                    for member in made.daemons
+                    for trouble in troubles(member.said())
                 ]
                 outcome.tried(PARTITION, "; ".join(wrong))
             except SoakError as error:
@@ -172,33 +175,33 @@ def _partition(made: Villagers, apart_s: list[float], together_s: list[float]) -
     _all_learn(made)
     began = time.monotonic()
     made.fix()
-    for number, one in enumerate(made.daemons):
-        _merges_from(one, set(made.peers) - made.of_side(SIDES[number]), began)
+    for number, member in enumerate(made.daemons):
+        _merges_from(member, set(made.peers) - made.of_side(SIDES[number]), began)
     together_s.append(time.monotonic() - began)
 
 
 def _all_learn(made: Villagers) -> None:
-    for one in made.daemons:
-        learns_and_merges(one, soak.UNTIL_S_MAX)
+    for member in made.daemons:
+        learns_and_merges(member, soak.UNTIL_S_MAX)
 
 
-def _linked_only_to(one: Daemon, mine: set[str]) -> None:
-    one.until(lambda status: linked(status) == mine, "links to its own half only", APART_S_MAX)
+def _linked_only_to(member: Daemon, mine: set[str]) -> None:
+    member.until(lambda status: linked(status) == mine, "links to its own half only", APART_S_MAX)
 
 
-def _linked_to(one: Daemon, others: set[str]) -> None:
-    one.until(
+def _linked_to(member: Daemon, others: set[str]) -> None:
+    member.until(
         lambda status: others <= linked(status),
         f"links to all {len(others)} others",
         TOGETHER_S_MAX,
     )
 
 
-def _merges_from(one: Daemon, theirs: set[str], since: float) -> None:
+def _merges_from(member: Daemon, theirs: set[str], since: float) -> None:
     """Wait until it has merged a model that came from the other half since then."""
 
     def merged(status: Status) -> bool:
         ago = [row["last_merged_s"] for row in status["peer_list"] if row["peer_id"] in theirs]
         return any(seconds is not None and seconds < time.monotonic() - since for seconds in ago)
 
-    one.until(merged, "a merge with a model of the other half", TOGETHER_S_MAX)
+    member.until(merged, "a merge with a model of the other half", TOGETHER_S_MAX)

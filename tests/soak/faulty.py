@@ -57,9 +57,9 @@ def _addresses(proxy: Proxy) -> dict[str, str]:
 def _free_port() -> int:
     import socket
 
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        return int(listener.getsockname()[1])
 
 
 def faulty(
@@ -67,7 +67,7 @@ def faulty(
 ) -> Outcome:
     """Faults for `seconds`, then the judgment."""
     made.learning(60.0)
-    before = {one.name: one.usage() for one in made.all}
+    before = {member.name: member.usage() for member in made.all}
     carried = sum(proxy.carried for proxy in proxies)
     count = _misbehave(proxies, seconds, seed)
     for proxy in proxies:
@@ -75,7 +75,9 @@ def faulty(
     began = time.monotonic()
     complaints = [*_healed(made), *made.errors(), *made.wrong()]
     healed_s = time.monotonic() - began
-    complaints += [complaint for one in made.all if (complaint := _back(one, before[one.name]))]
+    complaints += [
+        complaint for member in made.all if (complaint := _back(member, before[member.name]))
+    ]
     outcome.tried(FAULTS, "; ".join(complaints), count)
     outcome.figures |= {
         "faults": count,
@@ -115,11 +117,11 @@ def _healed(made: Swarm) -> list[str]:
     return []
 
 
-def _back(one: Daemon, before: Usage) -> str:
+def _back(member: Daemon, before: Usage) -> str:
     """Wait until it holds what it held before; what it holds too much, or ''."""
     end = time.monotonic() + BACK_S_MAX
     while True:
-        now = one.usage()
+        now = member.usage()
         files = now.files - before.files
         memory = now.memory - before.memory
         if (
@@ -130,7 +132,7 @@ def _back(one: Daemon, before: Usage) -> str:
             return ""
         if time.monotonic() > end:
             return (
-                f"{one.name} holds {files} descriptors, {now.threads - before.threads} threads, "
+                f"{member.name} holds {files} descriptors, {now.threads - before.threads} threads, "
                 f"{memory >> 20} MiB more"
             )
         threading.Event().wait(0.5)

@@ -68,9 +68,10 @@ def kills(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
     with ThreadPoolExecutor(max(1, min(cpu_count() or 1, len(swarm.victims)))) as pool:
         work = [
             pool.submit(
-                _Victim(swarm, one, outcome, found, random.Random(f"{seed} {one.name}")).die, share
+                _Victim(swarm, member, outcome, found, random.Random(f"{seed} {member.name}")).die,
+                share,
             )
-            for one, share in zip(swarm.victims, shares, strict=True)
+            for member, share in zip(swarm.victims, shares, strict=True)
         ]
         for each in work:
             each.result()

@@ -134,8 +134,8 @@ class Journal:
         newest = dict[str, int]()
         for at, digest in self.merges:
             offers = self.heard.get(digest, [])
-            fresh = [one for one in offers if at - one.at <= age_s_max]
-            newer = [one for one in fresh if one.sequence > newest.get(one.author, -1)]
+            fresh = [offer for offer in offers if at - offer.at <= age_s_max]
+            newer = [offer for offer in fresh if offer.sequence > newest.get(offer.author, -1)]
             if newer:
                 newest[newer[-1].author] = newer[-1].sequence
                 continue
@@ -148,7 +148,7 @@ class Journal:
             )
             found.append(
                 f"{digest[:12]} {what}: "
-                f"{[(one.author[-8:], one.sequence, round(at - one.at)) for one in offers]}"
+                f"{[(offer.author[-8:], offer.sequence, round(at - offer.at)) for offer in offers]}"
             )
         return found
 

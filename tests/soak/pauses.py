@@ -29,15 +29,15 @@ def pauses(swarm: Swarm, lengths: list[float], outcome: Outcome) -> Outcome:
     back: list[float] = []
     everybody = [swarm.observer, *swarm.victims]
     for number, seconds in enumerate(lengths):
-        one = everybody[number % len(everybody)]
+        member = everybody[number % len(everybody)]
         try:
-            back.append(_pause(swarm, one, seconds))
+            back.append(_pause(swarm, member, seconds))
             stale = swarm.journal.read().wrong_merges(LAPTOP.offer_age_s_max)
             outcome.tried(
                 PAUSES, f"merged by {swarm.observer.name}: {'; '.join(stale)}" if stale else ""
             )
         except SoakError as error:
-            outcome.tried(PAUSES, f"{one.name}, {seconds:.0f} s: {error}")
+            outcome.tried(PAUSES, f"{member.name}, {seconds:.0f} s: {error}")
     outcome.figures |= {
         "pauses_s": [min(lengths), max(lengths)],
         "back_after_pause_s_max": quantile(back, 1.0),
@@ -45,57 +45,57 @@ def pauses(swarm: Swarm, lengths: list[float], outcome: Outcome) -> Outcome:
     return outcome
 
 
-def _pause(swarm: Swarm, one: Daemon, seconds: float) -> float:
+def _pause(swarm: Swarm, member: Daemon, seconds: float) -> float:
     """Stop it for so long; the seconds until it was back. Raises SoakError."""
-    before = one.status()
+    before = member.status()
     swarm.journal.read()
-    one.signal(signal.SIGSTOP)
+    member.signal(signal.SIGSTOP)
     began = time.monotonic()
     try:
-        told = swarm.journal.read().latest.get(swarm.peers[one.name], 0)
-        for other in swarm.others(one):  # nobody waits: each learns while it is stopped
+        told = swarm.journal.read().latest.get(swarm.peers[member.name], 0)
+        for other in swarm.others(member):  # nobody waits: each learns while it is stopped
             other.learns_on(other.status()["steps"])
         while time.monotonic() - began < seconds:  # their learning fills the pause
-            other = swarm.others(one)[0]
+            other = swarm.others(member)[0]
             other.learns_on(other.status()["steps"])
     finally:
-        one.signal(signal.SIGCONT)
+        member.signal(signal.SIGCONT)
     resumed = time.monotonic()
-    status = one.learns_on(one.status()["steps"], BACK_S_MAX)
+    status = member.learns_on(member.status()["steps"], BACK_S_MAX)
     if status["pid"] != before["pid"]:
-        raise SoakError(f"{one.name} is another process")
-    _rejoined(swarm, one)
+        raise SoakError(f"{member.name} is another process")
+    _rejoined(swarm, member)
     took = time.monotonic() - resumed
-    _nothing_stale(swarm, one, told, resumed)
+    _nothing_stale(swarm, member, told, resumed)
     return took
 
 
-def _rejoined(swarm: Swarm, one: Daemon) -> None:
+def _rejoined(swarm: Swarm, member: Daemon) -> None:
     """Wait until it is linked to all others, seen from both sides."""
-    swarm.linked_to_all(one, BACK_S_MAX)
-    for other in swarm.others(one):
+    swarm.linked_to_all(member, BACK_S_MAX)
+    for other in swarm.others(member):
         other.until(
-            lambda status: swarm.peers[one.name] in linked(status),
-            f"a link to {one.name}",
+            lambda status: swarm.peers[member.name] in linked(status),
+            f"a link to {member.name}",
             BACK_S_MAX,
         )
 
 
-def _nothing_stale(swarm: Swarm, one: Daemon, told: int, resumed: float) -> None:
+def _nothing_stale(swarm: Swarm, member: Daemon, told: int, resumed: float) -> None:
     """What it said since is newer than what it had said before."""
-    peer = swarm.peers[one.name]
-    heard = (one for offers in swarm.journal.read().heard.values() for one in offers)
+    peer = swarm.peers[member.name]
+    heard = (offer for offers in swarm.journal.read().heard.values() for offer in offers)
     late = [
         offer.sequence
         for offer in heard
         if offer.author == peer and offer.at > resumed and offer.sequence <= told
     ]
     if late:
-        raise SoakError(f"{one.name} offered for the first time numbers {late} after {told}")
+        raise SoakError(f"{member.name} offered for the first time numbers {late} after {told}")
 
 
-def _other_trainer(one: Daemon, pid: int) -> Status:
-    return one.until(
+def _other_trainer(member: Daemon, pid: int) -> Status:
+    return member.until(
         lambda now: now["trainer"]["pid"] not in (None, pid), "another training process", HANG_S_MAX
     )
 
@@ -106,16 +106,16 @@ def hangs(swarm: Swarm, count: int, outcome: Outcome) -> Outcome:
     """
     took: list[float] = []
     for number in range(count):
-        one = swarm.victims[number % len(swarm.victims)]
-        before = one.learns_on(0)
+        member = swarm.victims[number % len(swarm.victims)]
+        before = member.learns_on(0)
         pid = before["trainer"]["pid"]
         kill(pid, signal.SIGSTOP)
         began = time.monotonic()
         try:
-            again = _other_trainer(one, pid)
-            one.learns_on(again["steps"], HANG_S_MAX)
+            again = _other_trainer(member, pid)
+            member.learns_on(again["steps"], HANG_S_MAX)
             outcome.tried(
-                HANGS, "" if again["pid"] == before["pid"] else f"{one.name} is another process"
+                HANGS, "" if again["pid"] == before["pid"] else f"{member.name} is another process"
             )
         except SoakError as error:
             outcome.tried(HANGS, str(error))

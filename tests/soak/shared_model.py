@@ -48,7 +48,9 @@ def shared_model(directory: Path, outcome: Outcome, task: str, seconds: float) -
         try:
             ending = one_end(made, tested=True)
             wrong = [
-                f"{one.name}: {trouble}" for one in made.daemons for trouble in troubles(one.said())
+                f"{member.name}: {trouble}"
+                for member in made.daemons
+                for trouble in troubles(member.said())
             ]
             outcome.tried(ONE_END, "; ".join(wrong))
         except SoakError as error:
@@ -59,7 +61,7 @@ def shared_model(directory: Path, outcome: Outcome, task: str, seconds: float) -
             for key in ("ledger_entries", "test_loss", "test_accuracy", "state_digest")
         }
         outcome.figures["own_entries"] = [
-            one.status()["ledger"]["own_steps"] for one in made.daemons
+            member.status()["ledger"]["own_steps"] for member in made.daemons
         ]
         outcome.figures["mb_sent_and_received"] = [
             _moved_mb(made, number) for number in range(len(SIDES))
@@ -73,8 +75,8 @@ def one_end(made: Villagers, *, tested: bool = False) -> Status:
 
     `tested`: wait until that model was tested, too.
     """
-    for one in made.daemons:
-        ask(one.directory, {"do": "pause"})
+    for member in made.daemons:
+        ask(member.directory, {"do": "pause"})
     first, *others = made.daemons
 
     def agrees(status: Status) -> bool:
@@ -86,17 +88,17 @@ def one_end(made: Villagers, *, tested: bool = False) -> Status:
         )
         return ready and all(status[key] == ours[key] for key in ("ledger_digest", "state_digest"))
 
-    return [one.until(agrees, "the ledger and the model of the first") for one in others][-1]
+    return [member.until(agrees, "the ledger and the model of the first") for member in others][-1]
 
 
 def _kill(made: Villagers) -> None:
     """Two daemons end in the middle of what they do, and are started again."""
     for number in KILLED:
-        one = made.daemons[number]
-        one.signal(signal.SIGKILL)
-        one.wait(soak.UNTIL_S_MAX, "SIGKILL")
-        one.settings.pop("join", None)  # a member finds the others again by what it has kept
-        one.start()
+        member = made.daemons[number]
+        member.signal(signal.SIGKILL)
+        member.wait(soak.UNTIL_S_MAX, "SIGKILL")
+        member.settings.pop("join", None)  # a member finds the others again by what it has kept
+        member.start()
     for number in KILLED:
         made.daemons[number].ready()
 

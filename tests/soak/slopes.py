@@ -54,7 +54,7 @@ def soak(swarm: Swarm, minutes: float, outcome: Outcome) -> Outcome:
     judged_s = (1 - WARM_SHARE) * 60 * minutes
     for row in rows:
         outcome.tried(SLOPES, _complaint(row, judged_s))
-    restarts = sum(one.status()["trainer"]["restarts"] for one in swarm.all)
+    restarts = sum(member.status()["trainer"]["restarts"] for member in swarm.all)
     outcome.figures |= {
         "minutes": minutes,
         "trainer_restarts": restarts,
@@ -66,10 +66,10 @@ def soak(swarm: Swarm, minutes: float, outcome: Outcome) -> Outcome:
 def _processes(swarm: Swarm) -> dict[str, int]:
     """Every process by name; a training process that is just being replaced is left out."""
     found = {}
-    for one in swarm.all:
-        found[one.name] = one.pid
-        if trainer := one.status()["trainer"]["pid"]:
-            found[f"{one.name} trainer"] = trainer
+    for member in swarm.all:
+        found[member.name] = member.pid
+        if trainer := member.status()["trainer"]["pid"]:
+            found[f"{member.name} trainer"] = trainer
     return found
 
 

@@ -52,36 +52,40 @@ class Swarm:
     def all(self) -> list[Daemon]:
         return [*self.victims, self.observer]
 
-    def others(self, one: Daemon) -> list[Daemon]:
-        return [daemon for daemon in self.all if daemon is not one]
+    def others(self, member: Daemon) -> list[Daemon]:
+        return [daemon for daemon in self.all if daemon is not member]
 
     def connected(self, seconds: float) -> None:
         """Wait until each is linked to all others."""
-        for one in self.all:
-            self.linked_to_all(one, seconds)
+        for member in self.all:
+            self.linked_to_all(member, seconds)
 
-    def linked_to_all(self, one: Daemon, seconds: float) -> Status:
+    def linked_to_all(self, member: Daemon, seconds: float) -> Status:
         """Wait until it is linked to all others."""
-        ids = {self.peers[other.name] for other in self.others(one)}
-        return one.until(
+        ids = {self.peers[other.name] for other in self.others(member)}
+        return member.until(
             lambda status: ids <= linked(status), f"links to all {len(ids)} others", seconds
         )
 
     def learning(self, seconds: float) -> None:
         """Wait until each has learned and merged more."""
-        for one in self.all:
-            learns_and_merges(one, seconds)
+        for member in self.all:
+            learns_and_merges(member, seconds)
 
     def wrong(self) -> list[str]:
         """Lines in logs that no fault excuses."""
-        return [f"{one.name}: {trouble}" for one in self.all for trouble in troubles(one.said())]
+        return [
+            f"{member.name}: {trouble}"
+            for member in self.all
+            for trouble in troubles(member.said())
+        ]
 
     def errors(self) -> list[str]:
         """Who counts exceptions that should not have been."""
         return [
-            f"{one.name} counts {n} errors"
-            for one in self.all
-            if one.running and (n := one.status()["errors"])
+            f"{member.name} counts {n} errors"
+            for member in self.all
+            if member.running and (n := member.status()["errors"])
         ]
 
 
@@ -99,14 +103,14 @@ def troubles(log: str) -> list[str]:
     return found
 
 
-def learns_and_merges(one: Daemon, seconds: float) -> Status:
+def learns_and_merges(member: Daemon, seconds: float) -> Status:
     """Wait until it has learned and merged more than it had."""
-    was = one.status()
+    was = member.status()
 
     def more(status: Status) -> bool:
         return bool(status["steps"] > was["steps"] and status["merges"] > was["merges"])
 
-    return one.until(more, "more steps and merges", seconds)
+    return member.until(more, "more steps and merges", seconds)
 
 
 def linked(status: Status) -> set[str]:
@@ -140,15 +144,15 @@ def swarm(
     try:
         observer.start()
         invitation = observer.ready()["join"]
-        for one in made.victims:
-            one.settings["join"] = invitation
-            one.start()
-        for one in made.victims:
-            one.ready()
-        made.peers = {one.name: one.status()["peer_id"] for one in made.all}
+        for member in made.victims:
+            member.settings["join"] = invitation
+            member.start()
+        for member in made.victims:
+            member.ready()
+        made.peers = {member.name: member.status()["peer_id"] for member in made.all}
         made.connected(60.0)
-        for one in made.victims:
-            del one.settings["join"]  # a member finds the others again by what it has kept
+        for member in made.victims:
+            del member.settings["join"]  # a member finds the others again by what it has kept
         yield made
     finally:
         close_all(made.all)

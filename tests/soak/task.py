@@ -49,13 +49,14 @@ class Momentum(Optimizer):
 
     def state_dict(self) -> dict[str, Any]:
         velocities = {
-            i: dict(self.state[one]) for i, one in enumerate(self.param_groups[0]["params"])
+            i: dict(self.state[parameter])
+            for i, parameter in enumerate(self.param_groups[0]["params"])
         }
         return {"state": velocities, "param_groups": [{"lr": RATE, "params": list(velocities)}]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        for i, one in enumerate(self.param_groups[0]["params"]):
-            self.state[one] = {
+        for i, parameter in enumerate(self.param_groups[0]["params"]):
+            self.state[parameter] = {
                 key: value.clone() for key, value in state_dict["state"].get(i, {}).items()
             }
 

@@ -48,9 +48,9 @@ def terms(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
     with ThreadPoolExecutor(max(1, min(cpu_count() or 1, len(swarm.victims)))) as pool:
         work = [
             pool.submit(
-                _Ended(one, outcome, took, random.Random(f"{seed} {one.name}")).often, share
+                _Ended(member, outcome, took, random.Random(f"{seed} {member.name}")).often, share
             )
-            for one, share in zip(swarm.victims, shares, strict=True)
+            for member, share in zip(swarm.victims, shares, strict=True)
         ]
         for each in work:
             each.result()
@@ -168,12 +168,12 @@ def _orphans(pid: int, below: dict[int, str]) -> list[str]:
     """
     theirs = {
         **below,
-        **{one: line for one, line in _trainers() if line.split()[-2:-1] == [str(pid)]},
+        **{child: line for child, line in _trainers() if line.split()[-2:-1] == [str(pid)]},
     }
     found = []
-    for one, line in theirs.items():
+    for child, line in theirs.items():
         try:
-            gone(one, ORPHAN_S_MAX, line[-80:])
+            gone(child, ORPHAN_S_MAX, line[-80:])
         except SoakError as error:
             found.append(str(error))
     return found

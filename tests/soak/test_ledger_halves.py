@@ -31,17 +31,17 @@ pytestmark = [
 
 def own_entries(made: Villagers) -> list[int]:
     """How many entries each has made."""
-    return [one.status()["ledger"]["own_steps"] for one in made.daemons]
+    return [member.status()["ledger"]["own_steps"] for member in made.daemons]
 
 
 def all_publish(made: Villagers) -> None:
     """Wait until each has made `NEW` entries more."""
-    for one, before in zip(made.daemons, own_entries(made), strict=True):
+    for member, before in zip(made.daemons, own_entries(made), strict=True):
 
         def enough(status: Status, count: int = before + NEW) -> bool:
             return bool(status["ledger"]["own_steps"] >= count)
 
-        one.until(enough, f"{NEW} more entries")
+        member.until(enough, f"{NEW} more entries")
 
 
 def test_halves_that_learned_apart_by_sparse_updates_end_with_one_model(tmp_path: Path) -> None:
@@ -51,7 +51,8 @@ def test_halves_that_learned_apart_by_sparse_updates_end_with_one_model(tmp_path
         before = sum(own_entries(made))
         all_publish(made)
         halves = {
-            SIDES[number]: one.status()["ledger_entries"] for number, one in enumerate(made.daemons)
+            SIDES[number]: member.status()["ledger_entries"]
+            for number, member in enumerate(made.daemons)
         }
         assert max(halves.values()) < sum(own_entries(made)), (
             "nobody has heard of all entries: the halves are apart"
@@ -64,5 +65,7 @@ def test_halves_that_learned_apart_by_sparse_updates_end_with_one_model(tmp_path
         assert ending["ledger"]["authors"] == len(SIDES)
         assert ending["ledger"]["forked"] == []
         assert not [
-            f"{one.name}: {trouble}" for one in made.daemons for trouble in troubles(one.said())
+            f"{member.name}: {trouble}"
+            for member in made.daemons
+            for trouble in troubles(member.said())
         ]

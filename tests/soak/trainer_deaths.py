@@ -34,8 +34,8 @@ def trainer_deaths(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) ->
             for i in range(len(swarm.victims))
         ]
         work = [
-            pool.submit(_deaths, one, share, outcome, took, random.Random(rng.random()))
-            for one, share in zip(swarm.victims, shares, strict=True)
+            pool.submit(_deaths, member, share, outcome, took, random.Random(rng.random()))
+            for member, share in zip(swarm.victims, shares, strict=True)
         ]
         for each in work:
             each.result()
