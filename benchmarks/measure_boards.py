@@ -22,9 +22,10 @@ from typing import Any
 import psutil
 
 from p2pnode.cli.demo import Plan, start
-from p2pnode.cli.demo_nodes import DemoNode, SharedModelTarget, stop
+from p2pnode.cli.demo_nodes import DemoNode, stop
+from p2pnode.cli.demo_targets import SharedModelTarget
 from p2pnode.monitoring.client import ask_async
-from p2pnode.node.training_queue import CHECKPOINT_S_MAX, CHECKPOINT_S_MIN, WEAR_BYTES_PER_S
+from p2pnode.node.scheduling import CHECKPOINT_S_MAX, CHECKPOINT_S_MIN, WEAR_BYTES_PER_S
 
 FILE = Path(__file__).resolve()
 WIDTHS = {"small": 32, "medium": 500, "large": 1600}  # of the hidden layers

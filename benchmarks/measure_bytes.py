@@ -19,7 +19,8 @@ from statistics import fmean
 from typing import Any
 
 from p2pnode.cli.demo import Plan, start
-from p2pnode.cli.demo_nodes import DemoNode, SharedModelTarget, stop
+from p2pnode.cli.demo_nodes import DemoNode, stop
+from p2pnode.cli.demo_targets import SharedModelTarget
 
 WARM_UP_S = 30.0  # from the first gradients until nobody greets anybody any more
 Figures = dict[str, Any]

@@ -19,7 +19,8 @@ from p2pnode.cli.render import ExitStatus
 COMMANDS = {
     "p2pnode.cli.demo": ("demo",),
     "p2pnode.cli.tune": ("tune",),
-    "p2pnode.cli.run": ("init", "run", "renew"),
+    "p2pnode.cli.run": ("init", "run"),
+    "p2pnode.cli.renew": ("renew",),
     "p2pnode.cli.check": ("check",),
     "p2pnode.cli.control": ("invite", "status", "pause", "resume", "stop", "export", "peers"),
     "p2pnode.cli.plot": ("plot",),

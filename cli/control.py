@@ -303,10 +303,10 @@ def stop(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = 
                 )
             time.sleep(0.02)
     # Imports numpy, which other commands don't need.
-    from p2pnode.storage.checkpoints import DIRECTORY, noted_in
+    from p2pnode.storage.checkpoints import DIRECTORY, list_checkpoints
 
     saved = not answer["saves"] or any(
-        one.created >= asked for one in noted_in(directory / DIRECTORY, [])
+        one.created >= asked for one in list_checkpoints(directory / DIRECTORY, [])
     )
     message = (
         "stopped"
@@ -424,7 +424,7 @@ def _replaceable(path: Path) -> bool:
 
 def _export_best(directory: Path, path: Path) -> Document:
     """Export the best model so far, with or without a daemon."""
-    from p2pnode.storage.checkpoints import export_best
+    from p2pnode.storage.best_model import export_best
 
     try:
         size = export_best(directory, path)

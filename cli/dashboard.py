@@ -26,7 +26,7 @@ from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Screen
 from p2pnode.config.loading import child_environment, data_directory
 from p2pnode.errors import ConfigError
-from p2pnode.storage.durable import write_whole
+from p2pnode.storage.durable import write_atomically
 
 if TYPE_CHECKING:
     from p2pnode.monitoring.dashboard.server import Address
@@ -173,7 +173,7 @@ def token_of(directory: Path) -> str:
             return token
     token = secrets.token_urlsafe(16)
     try:
-        write_whole(path, token.encode() + b"\n")
+        write_atomically(path, token.encode() + b"\n")
     except OSError as error:
         raise ConfigError(f"{path} can't be written ({error.strerror}); make room there") from None
     return token

@@ -21,28 +21,24 @@ from typing import Annotated, Any
 
 import typer
 
-from p2pnode.cli.demo_nodes import (
+from p2pnode.cli.demo_display import status_display
+from p2pnode.cli.demo_nodes import DaemonEnded, DemoNode, Team, kill_now, refresh, stop
+from p2pnode.cli.demo_targets import (
     LOSS_MARGIN,
     LOSS_MARGINS,
     TARGET_ACCURACY,
     TARGETS,
     AccuracyTarget,
-    DaemonEnded,
-    DemoNode,
     DemoTarget,
     SharedModelTarget,
-    Team,
-    kill_now,
-    refresh,
-    status_display,
-    stop,
 )
 from p2pnode.cli.options import AsJson, Dashboard
 from p2pnode.cli.render import Document, ExitStatus, Screen
 from p2pnode.config.config import DEFAULT_MERGE, MERGE_RULES, Config
-from p2pnode.config.invitation import AUTO, DEFAULT_MODE, LEARNING_MODES, MODELS_MODE
+from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE
 from p2pnode.errors import ConfigError
 from p2pnode.network.access.key_file import create_swarm_ahead
+from p2pnode.protocols.modes import LEARNING_MODES
 
 POLL_S = 0.5  # between two status requests; a person can't read faster
 NODES_MAX = 64  # processes that load torch each; more nodes are for `p2pnode simulate`

@@ -13,45 +13,56 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
-import json
 import logging
 import os
-import queue
 import shlex
 import signal
 import socket
 import stat
 import threading
-import time
-import tomllib
-from collections.abc import Container, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import fields, replace
+from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from p2pnode.cli.argv import read_invitations
-from p2pnode.cli.control import peer_called, request
 from p2pnode.cli.dashboard import page_beside, stop_when_stdin_closes
-from p2pnode.cli.options import AsJson, ConfigFile, Dashboard, DataDir
-from p2pnode.cli.render import Document, Screen, counted
-from p2pnode.config.config import DEFAULT_SWARM, Config, check_peer, command, key_of
-from p2pnode.config.invitation import AUTO, OPEN, USES_MAX
-from p2pnode.config.loading import (
-    CONFIG_FILE,
-    commented_toml,
-    data_directory,
-    load,
-    parse,
-    toml_value,
+from p2pnode.cli.last_run import (
+    dropped_settings,
+    save_run_settings,
 )
-from p2pnode.errors import ConfigError, NotRunning, redact
-from p2pnode.monitoring.client import ask
-from p2pnode.storage.directory import BUDGET_FILE, HANDED_ON_FILE, peer_id, prepare_directory
-from p2pnode.storage.durable import FILE_MODE, write_whole
+from p2pnode.cli.log_handler import StderrHandler
+from p2pnode.cli.node_options import (
+    DataCap,
+    Join,
+    Listen,
+    MaxDownload,
+    MaxUpload,
+    MetricsAddress,
+    ModeOption,
+    Name,
+    Open,
+    Relay,
+    Sets,
+    ShardCount,
+    ShardIndex,
+    Swarm,
+    TaskName,
+    Track,
+    Via,
+    load_config,
+)
+from p2pnode.cli.options import AsJson, ConfigFile, Dashboard, DataDir
+from p2pnode.cli.render import Screen
+from p2pnode.cli.renew_invitations import RENEWED_FILE, invite_members
+from p2pnode.config.config import DEFAULT_SWARM, command
+from p2pnode.config.invitation import OPEN
+from p2pnode.config.loading import CONFIG_FILE
+from p2pnode.config.template import render_config_file
+from p2pnode.errors import ConfigError
+from p2pnode.storage.directory import peer_id, prepare_directory
+from p2pnode.storage.durable import FILE_MODE
 
 if TYPE_CHECKING:
     from p2pnode.node.node import Node
@@ -62,111 +73,6 @@ log = logging.getLogger("p2pnode.run")
 # Environment variables by which `run` finds the data directory.
 DIRECTORY_VARIABLES = ("HOME", "XDG_DATA_HOME", "P2PNODE_DATA_DIR")
 START_KEYS = ("name", "pid", "peer_id", "swarm", "task", "mode", "data_dir", "addresses", "access")
-
-
-Sets = Annotated[
-    list[str] | None,
-    typer.Option("--set", metavar="KEY=VALUE", help="Any key of the config file; may be repeated."),
-]
-Swarm = Annotated[str | None, typer.Option(help="Name of the swarm; nodes of others are refused.")]
-Name = Annotated[str | None, typer.Option(help="What people call this node.")]
-TaskName = Annotated[
-    str | None,
-    typer.Option(
-        "--task",
-        help=(
-            "digits, fashion-mnist, mnist, sentiment, or yours: module:function, path.py:function."
-        ),
-    ),
-]
-ModeOption = Annotated[
-    str | None,
-    typer.Option(
-        help=(
-            "What nodes exchange: auto (what the invitation says), models, sparse updates, "
-            "scalars (a byte a gradient) or modest (models; a few nodes train at a time)."
-        )
-    ),
-]
-Join = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="INVITATION",
-        help=(
-            "An invitation, as a member's `p2pnode invite` prints it and mail or chat may have "
-            "changed it, or a member's multiaddr; may be repeated. @FILE reads it from a file, - "
-            "from stdin: so it isn't in the list of processes."
-        ),
-    ),
-]
-Open = Annotated[
-    bool | None,
-    typer.Option("--open", help="Admit all nodes that know the swarm's name and train its model."),
-]
-MaxUpload = Annotated[
-    str | None, typer.Option(metavar="SIZE", help="Most that is sent in a second, such as 200 kB.")
-]
-MaxDownload = Annotated[
-    str | None,
-    typer.Option(metavar="SIZE", help="Most that is received in a second, such as 1.5 MB."),
-]
-DataCap = Annotated[
-    str | None,
-    typer.Option(
-        metavar="SIZE", help="Most that is sent and received in a day (UTC), such as 2 GB."
-    ),
-]
-Relay = Annotated[
-    bool | None,
-    typer.Option(
-        "--relay",
-        help="Serve as a public relay: forward connections, answer lookups, dial back.",
-    ),
-]
-Via = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="MULTIADDR",
-        help=(
-            "A public relay (a node with --relay) that makes us reachable from afar; may be "
-            "repeated."
-        ),
-    ),
-]
-Track = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="NAME[:TARGET]",
-        help=(
-            "Log measurements to tensorboard, wandb, mlflow or trackio (TARGET: a directory, "
-            "project or server); may be repeated."
-        ),
-    ),
-]
-MetricsAddress = Annotated[
-    str | None,
-    typer.Option(
-        "--metrics",
-        metavar="HOST:PORT",
-        help="Serve measurements to Prometheus there, at /metrics.",
-    ),
-]
-ShardIndex = Annotated[
-    int | None, typer.Option(min=0, help="Which part of the data is this node's, from 0.")
-]
-ShardCount = Annotated[
-    int | None, typer.Option(min=1, help="How many parts the data is cut into; the same for all.")
-]
-Listen = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="MULTIADDR",
-        help=(
-            "Where to listen; may be repeated. /ip4/127.0.0.1/tcp/0 keeps other machines out. "
-            "[default: /ip4/0.0.0.0/tcp/0, every IPv4 address, on a free port]"
-        ),
-    ),
-]
 
 
 def init(
@@ -184,7 +90,7 @@ def init(
     Flags given here go into the file. An existing key or file is never overwritten.
     """
     where = {name: os.environ[name] for name in DIRECTORY_VARIABLES if name in os.environ}
-    config = _config(
+    config = load_config(
         sets,
         None,
         where,
@@ -201,7 +107,7 @@ def init(
     try:
         # It may hold an invitation.
         with open(path, "x", encoding="utf-8", opener=partial(os.open, mode=FILE_MODE)) as file:
-            file.write(commented_toml(config))
+            file.write(render_config_file(config))
     except FileExistsError:
         raise ConfigError(
             f"{path} is there already; edit it, or remove it and run init again"
@@ -246,7 +152,7 @@ def run(
     when no peer is reachable, and keeps trying. Ctrl-C, SIGTERM or `p2pnode stop` stop it cleanly
     and save its model; the next run, with the same flags, continues.
     """
-    config_of_run = _config(
+    config_of_run = load_config(
         sets,
         config,
         data_dir=data_dir,
@@ -356,288 +262,3 @@ def _is_own_file(fd: int) -> bool:
     return (
         stat.S_ISREG(found.st_mode) and not is_appended and not os.path.samestat(found, os.fstat(2))
     )
-
-
-def assignments(sets: Sequence[str] | None) -> Document:
-    """Return the values of `--set` by config key.
-
-    Raises ConfigError; `p2pnode.config.loading.load` reports unknown keys.
-    """
-    hints = {key_of(name): hint for name, hint in get_type_hints(Config).items()}
-    values: Document = {}
-    for text in sets or ():
-        key, equals, value = text.partition("=")
-        if not equals:
-            raise ConfigError(f"--set {text} has no value; write --set {text}=VALUE")
-        try:
-            if (inner := key.strip().removeprefix("private.")) != key.strip():
-                values["private"] = values.get("private", {}) | parse(
-                    hints["private"], f"{inner} = {value}"
-                )
-            else:
-                values[key.strip()] = parse(hints.get(key.strip(), str), value.strip())
-        except ValueError as error:
-            raise ConfigError(f"--set {key} is '{value}', {error}") from None
-    return values
-
-
-def _config(
-    sets: list[str] | None,
-    file: Path | None,
-    environ: Mapping[str, str] = os.environ,
-    /,
-    **flags: Any,
-) -> Config:
-    given = {key: value for key, value in flags.items() if value not in (None, [])}
-    return load({**assignments(sets), **given}, environ, file)
-
-
-LAST_RUN_FILE = "last-run.json"
-# Lists the members to invite into a swarm that was created again (`renew`).
-RENEWED_FILE = "renewed.json"
-# Settings that the data directory itself keeps, once a node is in a swarm.
-KEPT_BY_DIRECTORY = ("data_dir", "join", "swarm")
-# What the swarm exchanges: the keys of an invited one say so.
-KEPT_BY_KEYS = ("mode", "byzantine_max")
-HARMLESS = ("log_level",)
-
-
-def _changed_settings(config: Config) -> dict[str, str]:
-    """Return the settings that differ from their defaults, as lines of a config file."""
-    chosen = [one.name for one in fields(config) if getattr(config, one.name) != one.default]
-    kept = (*KEPT_BY_DIRECTORY, *HARMLESS, *(() if config.open else KEPT_BY_KEYS))
-    return {name: toml_value(getattr(config, name)) for name in chosen if name not in kept}
-
-
-def dropped_settings(config: Config) -> list[str]:
-    """Return the settings of the last run that this run leaves at their defaults, as lines of a
-    config file.
-    """
-    return _last_run(config.data_dir, _changed_settings(config))
-
-
-def _last_run(directory: Path, but: Container[str] = ()) -> list[str]:
-    """Return the settings of the last run in `directory`, `but` some, as lines of a config file."""
-    with suppress(OSError, ValueError, TypeError):
-        last = dict(json.loads((directory / LAST_RUN_FILE).read_bytes()))
-        return [f"{name} = {value}" for name, value in last.items() if name not in but]
-    return []
-
-
-def save_run_settings(config: Config) -> None:
-    """Remember the settings of this run for the next one."""
-    with suppress(OSError):
-        write_whole(
-            config.data_dir / LAST_RUN_FILE,
-            json.dumps(_changed_settings(config), indent=1).encode(),
-        )
-
-
-QUEUED_LINES_MAX = 1000  # lines, about 200 kB
-FLUSH_S_MAX = 0.5  # for writing the last lines when the process ends
-
-
-class StderrHandler(logging.Handler):
-    """Writes log lines to stderr in a thread of its own, with invitations removed."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-        self._dropped = 0
-        self._queue: queue.Queue[str] = queue.Queue(QUEUED_LINES_MAX)
-        threading.Thread(target=self._write_for_ever, name="log", daemon=True).start()
-
-    def emit(self, record: logging.LogRecord) -> None:
-        """Queue a line, or drop it when the queue is full. Never waits."""
-        lost = f" ({self._dropped} lines before this one were lost)" if self._dropped else ""
-        try:
-            self._queue.put_nowait(redact(self.format(record)) + lost)
-            self._dropped = 0
-        except queue.Full:
-            self._dropped += 1
-
-    def flush(self) -> None:
-        """Wait for the last lines when the process ends."""
-        end = time.monotonic() + FLUSH_S_MAX
-        while self._queue.unfinished_tasks and time.monotonic() < end:
-            time.sleep(0.005)
-
-    def _write_for_ever(self) -> None:
-        while True:
-            data = self._queue.get().encode(errors="replace") + b"\n"
-            try:
-                while data:
-                    data = data[os.write(2, data) :]
-            except OSError:  # a full disk, or a closed pipe
-                pass
-            self._queue.task_done()
-
-
-# --- renew ----------------------------------------------------------------------------------------
-# Creates the swarm of a node again after damage, or goes with a member that has done so.
-#
-# Owns the new data directory: its settings are the old one's, and its first model is the best that
-# the old node has kept. The old directory and its swarm stay as they are, until a person stops that
-# node.
-
-
-def renew(
-    directory: Annotated[
-        Path,
-        typer.Argument(metavar="NEW_DIR", help="Data directory for the node of the new swarm."),
-    ],
-    without: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="PEER", help="Member to leave out, beside those banned before; may be repeated."
-        ),
-    ] = None,
-    with_: Annotated[
-        str | None,
-        typer.Option(
-            "--with", metavar="PEER", help="Join the new swarm that this member has created."
-        ),
-    ] = None,
-    data_dir: DataDir = None,
-    config: ConfigFile = None,
-) -> None:
-    """Found the swarm again, from the best model that this node has kept, and run a node of it.
-
-    All members but those you leave out are invited, and each decides. The old swarm goes on until
-    then; stop its node when you want.
-    """
-    old = data_directory(data_dir, file=config)
-    directory = directory.expanduser().absolute()
-    if directory.exists() and any(directory.iterdir()):
-        raise ConfigError(
-            f"{directory} isn't empty; give another directory, or go on there with "
-            f"{command('run', directory)}"
-        )
-    flags = Document()  # of the last run there
-    with suppress(ValueError):
-        flags = tomllib.loads("\n".join(_last_run(old)))
-    settings = replace(load({**flags, "data_dir": old}, file=config), data_dir=directory, join=())
-    if with_ is not None:
-        invitation = _invitation_of(peer_called(with_, old), old)
-        with _handing_on_budget(old, directory):
-            _write(replace(settings, join=(invitation,)))
-    else:
-        left_out = [peer_called(peer, old) for peer in without or ()]
-        for peer in left_out:
-            check_peer(peer, old)
-        from p2pnode.node.renewal import recreate
-
-        with suppress(NotRunning):
-            if settings.mode == AUTO and (ask(old, {"do": "status"}).get("ledger") or {}).get(
-                "outgrown"
-            ):
-                settings = replace(settings, mode="modest")
-        with _handing_on_budget(old, directory):
-            settings = recreate(old, settings)
-            _write(settings)
-        kept = "last" if (old / BUDGET_FILE).exists() else "best"
-        Screen().message(
-            f"created '{settings.swarm}' again in {directory}, from the {kept} model in {old}"
-        )
-        write_whole(
-            directory / RENEWED_FILE,
-            json.dumps({"directory": str(old), "without": left_out}).encode(),
-        )
-    run(data_dir=directory)
-
-
-def _write(settings: Config) -> None:
-    prepare_directory(settings.data_dir)
-    write_whole(settings.data_dir / CONFIG_FILE, commented_toml(settings).encode())
-
-
-@contextmanager
-def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
-    """Move the privacy budget, if any, to the node that this context makes; after a failure it
-    stays.
-
-    Raises ConfigError.
-    """
-    if not (old / BUDGET_FILE).exists():
-        yield
-        return
-    if (mark := old / HANDED_ON_FILE).exists():
-        raise ConfigError(
-            f"the node in {old} has handed its privacy budget on to {mark.read_text()}; use that "
-            f"node, or, if it has made no step, delete its directory and {mark}"
-        )
-    status: dict[str, Any] = {}
-    with suppress(NotRunning):
-        status = ask(old, {"do": "status"})
-    if (status.get("privacy") or {}).get("state") in (None, "waiting"):
-        raise ConfigError(
-            f"the node in {old} must hear from a peer what it has spent; run it until it has met "
-            "one, then renew"
-        )
-
-    def copy() -> None:
-        with suppress(NotRunning):
-            ask(old, {"do": "checkpoint"})  # answered after the last round
-        write_whole(new / BUDGET_FILE, (old / BUDGET_FILE).read_bytes())
-
-    prepare_directory(new)
-    ask(old, {"do": "pause"})
-    try:
-        copy()
-        yield
-        write_whole(mark, bytes(new))
-        copy()  # a restart or the active hours may have ended the pause
-    except BaseException:
-        for path in (new / BUDGET_FILE, mark):
-            path.unlink(missing_ok=True)
-        raise
-    finally:
-        with suppress(NotRunning):
-            ask(old, {"do": "pause" if status["paused"] else "resume"})
-    Screen().message(
-        f"the new node continues the privacy budget; the node in {old} will train no more"
-    )
-
-
-def _invitation_of(peer: str, directory: Path) -> str:
-    """Return the invitation of a member that has created the swarm again.
-
-    Raises ConfigError if it has sent none.
-    """
-    renewals = request({"do": "renewals"}, directory)["renewals"]
-    for one in renewals:
-        if one["by"] == peer:
-            return str(one["invitation"])
-    by = ", ".join(one["by"] for one in renewals) or "nobody"
-    raise ConfigError(f"{peer} hasn't invited this node into a new swarm; {by} has")
-
-
-def invite_members(node: Node) -> None:
-    """Invite the members of the old swarm into the one that `node` has created in its place: once,
-    in a thread of its own.
-    """
-    path = node.config.data_dir / RENEWED_FILE
-    try:
-        told = json.loads(path.read_bytes())
-        invitation = node.admission.invite(uses=USES_MAX)
-        answer = request(
-            {"do": "renew", "invitation": invitation, "without": told["without"]},
-            Path(told["directory"]),
-        )
-        if "at_rest" in answer:
-            start = command("run", Path(told["directory"]))
-            log.warning(
-                "the members of the old swarm hear of this one when the old node runs again: %s",
-                start,
-            )
-        else:
-            log.info(
-                "invited %s of the old swarm; `p2pnode peers` lists those that join",
-                counted(answer["invited"], "member"),
-            )
-        path.unlink()
-    except (ConfigError, NotRunning, OSError, ValueError) as error:
-        log.warning(
-            "the members of the old swarm can't be told (%s); give them an invitation yourself",
-            error,
-        )

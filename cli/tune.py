@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.cli.argv import read_invitations
+from p2pnode.cli.node_options import Name, Sets, assignments
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Document, Screen, counted, size
-from p2pnode.cli.run import Name, Sets, assignments
 from p2pnode.config.invitation import decode, is_invitation
 from p2pnode.errors import ConfigError
 from p2pnode.recipes.tuning.examples import read_examples

@@ -16,9 +16,11 @@ from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
 from p2pnode.config import invitation
-from p2pnode.config.invitation import AUTO, DEFAULT_MODE, MODELS_MODE, SwarmMode
+from p2pnode.config.hours import Hours
 from p2pnode.config.privacy import EXAMPLE, SAMPLES_MIN, Private, parse_private
-from p2pnode.config.units import Hours, Rates, format_size, parse_rate, parse_size, patience_s
+from p2pnode.config.rates import Rates, patience_s
+from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE, SPARSE_AUTHORS_MAX, SwarmMode
+from p2pnode.config.units import format_size, parse_rate, parse_size
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding import ENCODINGS
 from p2pnode.protocols.merging import RULES
@@ -181,7 +183,7 @@ class Config:
         "(models, in rounds in which a few members train and the others rest). auto: as the "
         "invitation says. A new swarm gets a mode that uses all keys that are set: sparse if "
         "possible, and models if it is open, or if encoding, merge or trainer is set. `renew` "
-        f"changes from sparse to modest beyond {invitation.SPARSE_AUTHORS_MAX} members, where "
+        f"changes from sparse to modest beyond {SPARSE_AUTHORS_MAX} members, where "
         "that takes fewer bytes.",
         choices=(AUTO, *LEARNING_MODES),
     )

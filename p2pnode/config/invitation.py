@@ -31,54 +31,14 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import compress, product
-from typing import NamedTuple
 
 import base58
 
+from p2pnode.config.swarm_mode import MODELS_MODE, SwarmMode
 from p2pnode.errors import INVITATION_START, ConfigError
-from p2pnode.protocols.modes import LEARNING_MODES as LEARNING_MODES
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, PeerId, peer_text
-from p2pnode.protocols.wire.members import SKEW_S_MAX as SKEW_S_MAX
-from p2pnode.protocols.wire.members import SWARM_ID_BYTES, Invite, invitation_key
-from p2pnode.protocols.wire.members import USES_MAX as USES_MAX
+from p2pnode.protocols.wire.members import SKEW_S_MAX, SWARM_ID_BYTES, Invite, invitation_key
 
-# --- exchange -------------------------------------------------------------------------------------
-# Protocol and settings by which the members of a swarm exchange: chosen by its creator, and part of
-# each invitation.
-#
-# Owns their two bytes in an invitation. So a new member needn't know what the swarm uses:
-# `mode = "auto"` takes it from the invitation.
-
-
-AUTO = "auto"
-DEFAULT_MODE = "sparse"  # by default, where the model suits it
-# With more, modest takes fewer bytes for the same accuracy (extrapolated: docs/figures/members.md).
-SPARSE_AUTHORS_MAX = 130
-
-
-class SwarmMode(NamedTuple):
-    """Config keys that are the same for all members.
-
-    `mode`: a mode; `byzantine_max`: of sparse updates and scalars.
-    """
-
-    mode: str
-    byzantine_max: int = 0
-
-    def encode(self) -> bytes:
-        """Return the keys as two bytes."""
-        return bytes([[*LEARNING_MODES].index(self.mode), self.byzantine_max])
-
-    @classmethod
-    def decode(cls, data: bytes) -> SwarmMode:
-        """Return the keys in `data`, two bytes. Raises ValueError for an unknown mode."""
-        number, byzantine_max = data
-        if number >= len(LEARNING_MODES):
-            raise ValueError("no such mode")
-        return cls([*LEARNING_MODES][number], byzantine_max)
-
-
-MODELS_MODE = SwarmMode("models")
 # values of `access` in a status; `access/policy.py` has the others
 OPEN = "open"
 BANNED = "banned by the members"

@@ -11,14 +11,12 @@ Precedence as in flower and psyche: defaults < file < environment < flags.
 from __future__ import annotations
 
 import difflib
-import json
 import os
 import re
 import sys
-import textwrap
 import tomllib
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, fields
+from dataclasses import fields
 from pathlib import Path
 from typing import Any, get_type_hints
 
@@ -246,35 +244,3 @@ def parse(kind: Any, text: str) -> Any:
         found = pasted(text)  # the text around an invitation may have commas
         return (*found, *(item for item in items if item.startswith("/"))) if found else items
     return text
-
-
-# --- the file that `p2pnode init` writes ----------------------------------------------------------
-
-
-def toml_value(value: Any) -> str:
-    """Return a key's value as a config file has it."""
-    if value is None or isinstance(value, Private | dict):
-        table = asdict(value) if isinstance(value, Private) else value or {}
-        return f"{{{', '.join(f'{key} = {number}' for key, number in table.items())}}}"
-    # For printable text and finite numbers JSON and TOML agree.
-    return json.dumps(value, ensure_ascii=False, default=str)
-
-
-def commented_toml(config: Config) -> str:
-    """Return a config file with every key and its description; keys that have their default are
-    commented out.
-    """
-    lines = [
-        (
-            "# Configuration of a p2pnode daemon. P2PNODE_* variables and flags stand above what "
-            "is set here."
-        ),
-        "",
-    ]
-    for f in fields(Config):
-        if f.name == "data_dir":
-            continue  # the file is in that directory
-        lines += [f"# {row}" for row in textwrap.wrap(f.metadata["doc"], 118)]
-        value = getattr(config, f.name)
-        lines += [f"{'# ' if value == f.default else ''}{key_of(f.name)} = {toml_value(value)}", ""]
-    return "\n".join(lines)

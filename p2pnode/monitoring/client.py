@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pnode.config.config import command
 from p2pnode.errors import ControlError, ErrorCode, NotRunning
-from p2pnode.storage.directory import SOCKET_FILE, holder_of, socket_address
+from p2pnode.storage.directory import SOCKET_FILE, lock_holder, socket_address
 from p2pnode.storage.durable import is_full
 
 RESPONSE_BYTES_MAX = 4 << 20  # a status with a few hundred peers is under 100 KiB
@@ -55,7 +55,7 @@ def _why_nobody(directory: Path) -> str:
                 f"no daemon answers in {directory}, whose disk is full; make room: one that waits "
                 "for it goes on by itself"
             )
-    if holder := holder_of(directory):
+    if holder := lock_holder(directory):
         return (
             f"process {holder} runs in {directory}, but its control socket is gone; run `kill "
             f"{holder}`, then start it again"

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from p2pnode.errors import ConfigError
-from p2pnode.storage.durable import write_whole
+from p2pnode.storage.durable import write_atomically
 
 NEWEST = "metrics.jsonl"
 FULL = "metrics.1.jsonl"
@@ -68,7 +68,7 @@ def _rotate(directory: Path) -> None:
         lines = full.read_bytes().splitlines(True)
         # Else a kill came between the next two steps, and all of it is there already.
         if old[-1:] != lines[-1:]:
-            write_whole(thinned, _thin_out(old + lines))
+            write_atomically(thinned, _thin_out(old + lines))
     (directory / NEWEST).replace(full)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pnode.config.units import RATE_MIN
+from p2pnode.config.rates import RATE_MIN
 
 # An idle link may catch up on so much time; more would let the seconds after a stall exceed the
 # rate.

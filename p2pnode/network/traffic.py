@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from p2pnode.config.units import Rates
+from p2pnode.config.rates import Rates
 from p2pnode.network.rate_limit import RateLimiter
 
 

@@ -1,151 +1,94 @@
-"""Checkpoints of a running node: their paths, their commits and their cost.
+"""Commit the checkpoints of a running node, and measure their cost.
 
-Owns the order: the training process has made the file durable → the row is committed, with the
-core's memory. Only then does the checkpoint count. Never touches the model. `TrainingQueue` decides
-when.
-
-After a start the core's memory comes back from the newest checkpoint, older by the time that the
-node was off, as far as its chunks are on the disk. Never hands on a chunk whose
-bytes don't match its digest; missing bytes are fetched again.
+The training process first makes the model file durable. Only then is the checkpoint's note
+committed, together with the core's saved state, and only from then on does the checkpoint count.
+`CheckpointScheduler` decides when this happens.
 """
 
 from __future__ import annotations
 
-import logging
 import time
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from p2pnode.node.disk_writer import DiskWriter
-from p2pnode.protocols.api.saved_state import (
-    EMPTY_SAVED_STATE,
-    Partial,
-    SavedState,
-    after_downtime,
-    decode_saved_state,
-    encode_saved_state,
-)
+from p2pnode.protocols.api.saved_state import SavedState, encode_saved_state
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.wire.limits import Limits
-from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import Checkpoint
-from p2pnode.storage.store import Store
-
-log = logging.getLogger(__name__)
 
 
 class CheckpointWriter:
-    """Writer of checkpoints.
+    """Commits the checkpoint files that the training process writes.
 
-    `schema`: digest in hex.
+    Args:
+        disk: The node's store.
+        schema: The model's schema digest, in hexadecimal.
+        core_status: Returns the core's status.
+        saved_state: Returns the part of the core's state that survives a restart.
     """
 
     def __init__(
         self,
-        records: DiskWriter,
-        blobs: Blobs,
+        disk: DiskWriter,
+        *,
         schema: str,
-        snapshot: Callable[[], CoreStatus],
-        core_memory: Callable[[], SavedState],
+        core_status: Callable[[], CoreStatus],
+        saved_state: Callable[[], SavedState],
     ) -> None:
-        self._records = records
-        self._blobs = blobs
+        self._disk = disk
         self._schema = schema
-        self._snapshot = snapshot
-        self._core_memory = core_memory
-        self._index = records.store.checkpoints
+        self._core_status = core_status
+        self._saved_state = saved_state
+        self._checkpoints = disk.store.checkpoints
         self._number = 0
-        self._began = 0.0
-        self._start = time.monotonic()
-        self._spent_s = self._last_s = 0.0
+        self._created_at = time.monotonic()
+        self._started_at = 0.0
+        self._last_duration_s = 0.0
+        self._total_duration_s = 0.0
 
     def begin(self) -> Path:
-        """Return the path for the next checkpoint, and start to measure its cost."""
-        self._began = time.monotonic()
-        self._number, path = self._index.next()
+        """Start timing the next checkpoint, and return the path of its file."""
+        self._started_at = time.monotonic()
+        self._number, path = self._checkpoints.next()
         return path
 
-    async def commit(self, sha256: bytes, size: int, steps: int) -> None:
-        """Commit the file of the last `begin`: `sha256` and `size` of the whole file, `steps` of
-        the model in it.
+    async def commit(self, sha256: bytes, *, size: int, steps: int) -> None:
+        """Commit the file of the last `begin`. Call this before the model changes again.
 
-        Call it before the model changes again. Raises OSError or sqlite3.Error if the checkpoint
-        doesn't count; make a new one later.
+        Args:
+            sha256: Hash of the whole file.
+            size: Size of the file in bytes.
+            steps: Local steps of the model in the file.
+
+        Raises:
+            OSError, sqlite3.Error: The checkpoint doesn't count. Write a new one later.
         """
-        seen = self._snapshot()
-        memory = self._core_memory()
+        status = self._core_status()
         checkpoint = Checkpoint(
-            self._number,
-            sha256,
-            size,
-            seen.sequence,
-            seen.age,
-            steps,
-            self._schema,
-            time.time(),
-            encode_saved_state(memory),
+            number=self._number,
+            sha256=sha256,
+            size=size,
+            sequence=status.sequence,
+            age=status.age,
+            steps=steps,
+            schema=self._schema,
+            created=time.time(),
+            memory=encode_saved_state(self._saved_state()),
         )
-        await self._records.do(lambda: self._index.commit(checkpoint))
-        self._last_s = time.monotonic() - self._began
-        self._spent_s += self._last_s
+        await self._disk.run(lambda: self._checkpoints.commit(checkpoint))
+        self._last_duration_s = time.monotonic() - self._started_at
+        self._total_duration_s += self._last_duration_s
 
     def status(self) -> dict[str, Any]:
-        """Return the last checkpoint's figures for the status document, in JSON types; None for
-        those not known yet.
-        """
-        last = self._index.newest
-        up = max(time.monotonic() - self._start, 1e-9)
+        """Return figures about the last checkpoint as JSON values. Unknown ones are None."""
+        last = self._checkpoints.newest
+        uptime_s = max(time.monotonic() - self._created_at, 1e-9)
         return {
             "number": last.number if last else None,
             "age_s": round(max(0.0, time.time() - last.created), 3) if last else None,
             "bytes": last.size if last else None,
             "steps": last.steps if last else None,
-            "seconds": round(self._last_s, 3) if self._spent_s else None,
-            "share": round(self._spent_s / up, 4),
+            "seconds": round(self._last_duration_s, 3) if self._total_duration_s else None,
+            "share": round(self._total_duration_s / uptime_s, 4),
         }
-
-
-# --- after a start --------------------------------------------------------------------------------
-
-
-def recover(store: Store, blobs: Blobs, limits: Limits) -> SavedState:
-    """Return the memory in the newest checkpoint; remove all other files from `blobs`.
-
-    Raises OSError.
-    """
-    memory = EMPTY_SAVED_STATE
-    newest = store.checkpoints.newest
-    if newest is not None and newest.memory:
-        try:
-            memory = after_downtime(
-                decode_saved_state(newest.memory, limits), time.time() - newest.created
-            )
-        except ValueError as error:  # of another version: its checksum is right
-            store.warnings.append(
-                f"what the last checkpoint remembers of peers can't be read ({error}); it is "
-                "forgotten"
-            )
-    blobs.clear(keep=[one.signed.offer.digest for one in memory.partials])
-    return memory
-
-
-def verified(blobs: Blobs, memory: SavedState) -> SavedState:
-    """Return `memory` without the chunks whose bytes `blobs` lacks."""
-    return replace(memory, partials=tuple(_partials(blobs, memory)))
-
-
-def _partials(blobs: Blobs, memory: SavedState) -> Iterator[Partial]:
-    for one in memory.partials:
-        offer = one.signed.offer
-        with suppress(OSError):
-            if chunks := blobs.resume(offer.digest, offer.size):
-                log.info(
-                    "%d of %d chunks of model %s were restored",
-                    len(chunks),
-                    len(one.chunks),
-                    offer.digest.hex()[:16],
-                )
-                yield replace(one, chunks=tuple(sorted(chunks)))

@@ -21,9 +21,9 @@ from typing import Any
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import pasted
 from p2pnode.errors import ConfigError, redact
-from p2pnode.node.assembly import TransportFactory
 from p2pnode.node.control import control_server
 from p2pnode.node.node import Node
+from p2pnode.node.transport_setup import TransportFactory
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training.attached import CUSTOM_LOOP, NO_LOOP
 from p2pnode.training.errors import TrainerError

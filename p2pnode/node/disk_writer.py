@@ -10,24 +10,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
-from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from p2pnode.errors import ConfigError
-from p2pnode.network.access.joining import save_change
 from p2pnode.network.access.offline import note_addresses
-from p2pnode.network.access.policy import Access, AccessChange
-from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Contact
+from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.directory import InUseError
 from p2pnode.storage.durable import is_full
-from p2pnode.storage.store import STATE_FILE, LedgerStore, Snapshot, Store
+from p2pnode.storage.store import Store
 
 T = TypeVar("T")
 
@@ -70,7 +67,7 @@ class DiskWriter:
         wait_s = RETRY_S_MIN
         while True:
             try:
-                await self.do(work)
+                await self.run(work)
             except DISK_ERRORS as error:
                 if not self._failing:
                     log.error(
@@ -92,15 +89,15 @@ class DiskWriter:
         Ignores disk errors: other writes report them.
         """
         with suppress(*DISK_ERRORS):
-            await self.do(partial(self.store.remember, contacts, dict(links)))
-            await self.do(lambda: note_addresses(self.store, addresses))
+            await self.run(partial(self.store.remember, contacts, dict(links)))
+            await self.run(lambda: note_addresses(self.store, addresses))
 
     async def close(self) -> None:
         """Close the store after all pending writes."""
-        await self.do(self.store.close)
+        await self.run(self.store.close)
         self._disk.shutdown(wait=False)
 
-    async def do(self, work: Callable[[], T]) -> T:
+    async def run(self, work: Callable[[], T]) -> T:
         """Return the result of `work` with the store.
 
         A write is durable on return. Raises what `work` does.
@@ -132,99 +129,3 @@ async def _opened(disk: ThreadPoolExecutor, directory: Path) -> Store:
                 log.error("waiting for room on the disk: %s", error)
         await asyncio.sleep(wait_s)
         wait_s = min(2 * wait_s, RETRY_S_MAX)
-
-
-SETTLE_S_MAX = 1.0  # at a stop, to save the latest bans; a clean stop takes 5 s at most
-
-
-class AccessWriter:
-    """Writer of each change of `access` from now on.
-
-    `spawn`: runs a coroutine in the background of this loop.
-
-    Changes are written in order, so a ban still holds after a restart, however often the disk has
-    failed. A transport's thread never waits for the disk.
-    """
-
-    def __init__(
-        self, disk: DiskWriter, access: Access, spawn: Callable[[Coroutine[Any, Any, None]], None]
-    ) -> None:
-        self._disk = disk
-        self._access = access
-        self._spawn = spawn
-        self._turn = asyncio.Lock()
-        self._waiting: deque[AccessChange] = deque()  # not durable yet
-        loop = asyncio.get_running_loop()
-        # Called in any thread.
-        access.changed = lambda change: loop.call_soon_threadsafe(self._put, change)
-
-    async def settle(self) -> None:
-        """Write all pending changes, within `SETTLE_S_MAX` seconds."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(SETTLE_S_MAX):
-                await self._write()
-
-    def _put(self, change: AccessChange) -> None:
-        if change.keyring is not None and change.keyring.invitation is None:
-            log.info("this node has the keys of swarm '%s': it is a member", self._access.swarm)
-        self._waiting.append(change)
-        self._spawn(self._write())
-
-    async def _write(self) -> None:
-        async with self._turn:
-            while self._waiting:
-                write = partial(save_change, self._disk.store, self._access, self._waiting[0])
-                await self._disk.retry_until_written(write)
-                self._waiting.popleft()
-
-
-WAIT_S = 60.0  # between two writes: each costs about 60 kB, however little it holds (measured)
-
-
-class LedgerWriter:
-    """Writer of `AppendLedger` and `TrimLedger` effects to the disk. Run `run` as a task.
-
-    Many logs and trims go in one transaction (group commit). Nothing depends on their being
-    durable: peers send again what a power cut loses. On a full disk the same write is tried again
-    until there is room.
-    """
-
-    def __init__(self, records: DiskWriter, store: LedgerStore) -> None:
-        self._records = records
-        self._store = store
-        self._waiting: deque[Callable[[], None]] = deque()  # writes that aren't durable yet
-        self._batch: list[AppendLedger] = []  # of the last of them, while more logs may join it
-        self._hurry = asyncio.Event()
-        self._turn = asyncio.Lock()
-
-    def log(self, effect: AppendLedger) -> None:
-        """Write the effect within a minute."""
-        if not self._batch:
-            self._waiting.append(partial(self._store.log, self._batch))
-        self._batch.append(effect)
-
-    def trim(self, effect: TrimLedger, ledger_checkpoint: Snapshot) -> None:
-        """Write the effect at once, after all earlier ones.
-
-        `ledger_checkpoint`: stands for the compacted entries from then on.
-        """
-        self._batch = []
-        self._waiting.append(partial(self._store.trim, effect.vector, ledger_checkpoint))
-        self._hurry.set()
-
-    async def settle(self) -> None:
-        """Write all earlier effects."""
-        async with self._turn:
-            while self._waiting:
-                self._batch = []
-                await self._records.retry_until_written(self._waiting[0])
-                self._waiting.popleft()
-
-    async def run(self) -> None:
-        """Write until cancelled."""
-        while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(WAIT_S):
-                    await self._hurry.wait()
-            self._hurry.clear()
-            await self.settle()

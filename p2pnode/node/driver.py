@@ -16,38 +16,25 @@ import logging
 import math
 import time
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
-from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any
 
-from p2pnode.config.config import Config, command
-from p2pnode.monitoring.sinks.recorder import MetricsRecorder, NodeInfo
+from p2pnode.config.config import command
 from p2pnode.network.access.joining import refusal_hint
-from p2pnode.network.access.policy import Access, OpenAccess
-from p2pnode.network.discovery.runner import Discovery
-from p2pnode.network.fault_log import peer_fault, until_woken
+from p2pnode.network.access.policy import Access
+from p2pnode.network.fault_log import until_woken
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.transport import Transport
-from p2pnode.node.checkpointing import CheckpointWriter
-from p2pnode.node.daily_limits import ActiveHours, DailyDataCap
-from p2pnode.node.disk_writer import DiskWriter, LedgerWriter
-from p2pnode.node.history_writer import HistoryWriter
-from p2pnode.node.training_queue import TrainingQueue
-from p2pnode.node.uploads import Uploads
+from p2pnode.node.components import Components
+from p2pnode.node.report_log import log_report
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import DialFailed, Event, Frame, Join, PeerDown, PeerUp, Tick
-from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.membership.roster_sync import SHUT_OUT
-from p2pnode.protocols.wire.identity import Identity, PeerId, author_of, peer_text
+from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
 from p2pnode.protocols.wire.members import Admission, Ban, Renewal
-from p2pnode.storage.blobs import Blobs
-from p2pnode.training.messages import Ready
-from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
-peers_log = logging.getLogger("p2pnode.peers")
 
 # Before there is a core (the training process is starting); further frames are dropped.
 EARLY_EVENTS_MAX = 1024
@@ -59,57 +46,6 @@ COPIED_DIRECTORY = (
     "its data directory was copied: stop one of the two, and start it with a new --data-dir"
 )
 REFUSALS_MAX = 64  # remembered peers that refused us
-LINES = {  # of the log, for the core's reports
-    ReportKind.REFUSED: (WARNING, "%(text)s"),
-    ReportKind.JOINED: (INFO, "peer %(peer)s joined at %(address)s"),
-    ReportKind.OTHER_CLASSES: (
-        WARNING,
-        "peer %(peer)s %(text)s; do both mean the same by each number?",
-    ),
-    ReportKind.LEFT: (INFO, "peer %(peer)s left: %(text)s"),
-    ReportKind.OUTDATED: (
-        WARNING,
-        "peer %(peer)s says that %(text)s: its clock went back, or another machine has its "
-        "identity; its models get higher numbers",
-    ),
-    ReportKind.MERGED: (DEBUG, "merged with %(text)s"),
-    ReportKind.FORKED: (WARNING, "peer %(peer)s signed two things at one step: %(text)s"),
-    ReportKind.DIVERGED: (
-        ERROR,
-        "the model differs from that of peer %(peer)s after the same gradients: %(text)s",
-    ),
-    ReportKind.HARMFUL: (
-        WARNING,
-        "%(text)s: peer %(peer)s; to shut it out: p2pnode peers ban %(peer)s",
-    ),
-    ReportKind.MERGE_REFUSED: (INFO, "merge refused: %(text)s, of %(authors)s"),
-    ReportKind.TRANSFER_FAILED: (INFO, "transfer failed: %(text)s"),
-}
-
-
-@dataclass(frozen=True, slots=True)
-class Components:
-    """Parts of a started node. `config`: with the swarm's name and what the swarm exchanges."""
-
-    config: Config
-    info: NodeInfo
-    identity: Identity
-    access: Access | OpenAccess
-    records: DiskWriter
-    blobs: Blobs
-    trainer: Trainer
-    ready: Ready
-    transport: Transport
-    data_cap: DailyDataCap
-    active_hours: ActiveHours
-    uploads: Uploads
-    jobs: TrainingQueue
-    checkpoints: CheckpointWriter
-    discovery: Discovery
-    metrics: MetricsRecorder
-    history: HistoryWriter
-    core: Core
-    ledger_writer: LedgerWriter | None  # None without a ledger
 
 
 class CoreDriver:
@@ -434,19 +370,3 @@ class CoreDriver:
         if not task.cancelled() and (error := task.exception()) is not None:
             self.errors += 1
             log.error("a part of the node failed", exc_info=error)
-
-
-def log_report(report: fx.Report, address: str) -> None:
-    """Log a report in one line.
-
-    A peer's fault has the shape that fail2ban reads; text that a peer may have chosen is quoted.
-    """
-    peer = peer_text(report.peer) if report.peer is not None else "-"
-    if report.kind is ReportKind.PEER_FAULT:
-        peer_fault(peer, address, report.text, report.penalty)
-    elif report.kind in LINES:
-        authors = ", ".join(map(peer_text, report.authors))
-        peers_log.log(
-            *LINES[report.kind],
-            {"peer": peer, "address": address, "text": report.text, "authors": authors},
-        )

@@ -28,7 +28,7 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.blobs import Blobs
-from p2pnode.storage.store import Snapshot, ledger_checkpoint_path
+from p2pnode.storage.ledger_store import Snapshot, ledger_checkpoint_path
 from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
@@ -49,6 +49,7 @@ class LedgerJobs:
         self,
         trainer: Trainer,
         blobs: Blobs,
+        *,
         post_event: Callable[[Event], None],
         ledger_checkpoint: Snapshot | None,
         entries: Callable[[], tuple[EntryRange, ...]],
@@ -62,7 +63,8 @@ class LedgerJobs:
         self._entries = entries
         self.ledger_checkpoint = self._newest = ledger_checkpoint
         self._in_vain = 0  # probes in a row that made no entry
-        self.made = TrainedLocally(0, b"", math.nan, 0.0, steps)  # the result of the last probe
+        # The result of the last probe.
+        self.last_round = TrainedLocally(0, b"", math.nan, 0.0, steps)
         self.merges = 0  # times that entries of others were added to the model
 
     async def restore(self) -> None:
@@ -78,7 +80,7 @@ class LedgerJobs:
         if result.ledger_checkpoint is not None:
             self._blobs.own(result.ledger_checkpoint.digest, result.ledger_checkpoint.leaves)
 
-    async def do(self, job: LedgerJob) -> str:
+    async def run(self, job: LedgerJob) -> str:
         """Carry out `job`.
 
         Return why the disk refused it (the core is told too) or why training diverges; empty if all
@@ -98,8 +100,8 @@ class LedgerJobs:
             return str(error)
         match done:
             case TrainedLocally(codes=codes, ignored=ignored) if isinstance(job, TrainLocally):
-                self._log_change(self.made.ignored, ignored)
-                self.made = done
+                self._log_change(self.last_round.ignored, ignored)
+                self.last_round = done
                 # It has nothing to send, or ignores all others.
                 is_silent = not job.count or math.isfinite(done.loss)
                 self._in_vain = 0 if codes or is_silent else self._in_vain + 1
@@ -114,11 +116,11 @@ class LedgerJobs:
         if isinstance(done, Compacted | Adopted):
             self._remove_refused_checkpoint()
         diverges = isinstance(job, TrainLocally) and self._in_vain >= PROBES_IN_VAIN
-        return why_in_vain(self.made.trouble) if diverges else ""
+        return describe_failed_rounds(self.last_round.trouble) if diverges else ""
 
     def _log_change(self, before: Ignored | None, ignored: Ignored | None) -> None:
         if ignored is not None and (before is None or ignored.members != before.members):
-            log.warning("%s", said_of(ignored, self._name_of))
+            log.warning("%s", describe_ignored(ignored, self._name_of))
         elif ignored is None and before is not None:
             log.info("updates of all members count again")
 
@@ -142,7 +144,7 @@ class LedgerJobs:
         return self.ledger_checkpoint
 
 
-def said_of(ignored: Ignored, name_of: Callable[[PeerId], str]) -> str:
+def describe_ignored(ignored: Ignored, name_of: Callable[[PeerId], str]) -> str:
     """Return the sentences that tell people why updates of some members don't count here."""
     *others, last = [name_of(member) for member in ignored.members]
     names = f"{', '.join(others)} and {last}" if others else last
@@ -160,7 +162,7 @@ def said_of(ignored: Ignored, name_of: Callable[[PeerId], str]) -> str:
     )
 
 
-def why_in_vain(trouble: str) -> str:
+def describe_failed_rounds(trouble: str) -> str:
     """Return why no round of training succeeds.
 
     `trouble`: a known fault of the data or of batches, or empty.

@@ -25,8 +25,9 @@ from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.joining import join_addresses
 from p2pnode.network.dial_trace import ADDRESSES_MAX, parse_dial_target
 from p2pnode.network.discovery.sources import StaticAddresses
-from p2pnode.node.assembly import Overrides, TransportFactory, build_node
-from p2pnode.node.driver import Components, CoreDriver
+from p2pnode.node.assembly import Overrides, build_node
+from p2pnode.node.components import Components
+from p2pnode.node.driver import CoreDriver
 from p2pnode.node.status import (
     NodeReport,
     ReportStream,
@@ -36,6 +37,7 @@ from p2pnode.node.status import (
     roster_rows,
     status_document,
 )
+from p2pnode.node.transport_setup import TransportFactory
 from p2pnode.protocols.api.events import Leave, ModelEvaluated, Pause, PauseModels
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.ledger.status import LedgerStatus
@@ -121,13 +123,18 @@ class Node:
     async def _begin(self) -> None:
         driver = self._driver
         parts = await build_node(
-            self.config, self._task, self._overrides, self._addresses, driver, self._stack
+            self.config,
+            self._task,
+            overrides=self._overrides,
+            addresses=self._addresses,
+            driver=driver,
+            stack=self._stack,
         )
         self._parts = parts
         driver.start(parts)
         self.config = parts.config
         self.state = "running"
-        parts.records.store.log_warnings()
+        parts.disk.store.log_warnings()
         for work in (
             parts.active_hours.run(),  # first: a node that rests from the start must begin nothing
             parts.jobs.run(self._publish),
@@ -240,7 +247,7 @@ class Node:
             log.warning(
                 "the training process can't hand over its model now: %d steps since the last "
                 "checkpoint (%s) are lost",
-                *(parts.jobs.unsaved_steps, parts.jobs.checkpoint_state),
+                *(parts.jobs.progress.unsaved_steps, parts.jobs.checkpoints.state),
             )
             return
         if not _has_model_to_save(parts):
@@ -263,9 +270,7 @@ class Node:
             await self._save_contacts(parts)
 
     async def _save_contacts(self, parts: Components) -> None:
-        await parts.records.remember(
-            self._driver.snapshot().known, self._driver.links, self.addresses
-        )
+        await parts.disk.remember(self._driver.snapshot().known, self._driver.links, self.addresses)
 
     def _publish(self) -> None:
         parts = self._running
@@ -275,7 +280,7 @@ class Node:
         figures = figures_of(parts, report)
         best = parts.jobs.best
         score = best.score_of(report.test_metric, report.test_loss)
-        parts.history.tested(figures, parts.jobs.spent_s, score, best.score)
+        parts.history.tested(figures, parts.jobs.progress.spent_s, score, best.score)
         if parts.config.share_status:
             self._driver.post_event(
                 ModelEvaluated(figures["age"], None if parts.ready.spent else report.test_metric)
@@ -358,7 +363,7 @@ class Node:
         swarm = swarm_digest(parts.config.swarm)
         schema = parts.ready.schema_digest
         identity = DialIdentity(
-            parts.records.store.seed, swarm, schema, parts.access, bounds=parts.config.bounds
+            parts.disk.store.seed, swarm, schema, parts.access, bounds=parts.config.bounds
         )
         linked = [
             address
@@ -428,7 +433,7 @@ def _has_model_to_save(parts: Components) -> bool:
     """Return False if the training process is down and nothing was learned since the last
     checkpoint.
     """
-    return not parts.trainer.trouble or parts.jobs.unsaved_steps > 0
+    return not parts.trainer.trouble or parts.jobs.progress.unsaved_steps > 0
 
 
 def _peer_at(address: str) -> str:

@@ -22,15 +22,16 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from p2pnode.config.config import Config
-from p2pnode.config.invitation import AUTO
+from p2pnode.config.swarm_mode import AUTO
 from p2pnode.errors import ConfigError
 from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import join_or_create
-from p2pnode.node.assembly import trainer_settings
+from p2pnode.node.trainer_setup import trainer_settings
 from p2pnode.protocols.sparse.model import UNIT, SparseModel
 from p2pnode.protocols.wire.entries import CHAIN_BYTES, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.storage import checkpoints
+from p2pnode.storage.best_model import export_best
 from p2pnode.storage.checkpoints import Checkpoint
 from p2pnode.storage.store import Store
 from p2pnode.training.attached import CUSTOM_LOOP
@@ -81,7 +82,7 @@ def _export(old: Path, model: Path) -> None:
 
     Raises ConfigError when there is none.
     """
-    for export in (checkpoints.export_best, checkpoints.export):
+    for export in (export_best, checkpoints.export):
         with suppress(FileNotFoundError):
             export(old, model)
             return

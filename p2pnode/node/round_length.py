@@ -1,10 +1,9 @@
-"""Length of a round in local steps, by measured time: handing models over and merging are to be a
-small part of it.
+"""Choose the number of local steps per round, so that exchanging models takes little of the time.
 
-Owns the times of one step, of handing a model over and of a merge. Nodes that learn alone for long
-drift apart, and merging then undoes what each has learned. So rounds of a small model are long only
-while merges don't do that: two nodes with one class each reach 0.9 with 20 steps a round, 0.6 with
-80 (measured); nodes with alike data lose nothing. Rounds of a large model are always long.
+Nodes that train alone for long drift apart, and a merge then undoes what each has learned. With one
+class each, two nodes reached 0.9 accuracy at 20 steps per round, but only 0.6 at 80. Nodes with
+similar data lost nothing. So the rounds of a small model grow only while merges are harmless. The
+rounds of a large model are always long.
 """
 
 from __future__ import annotations
@@ -13,62 +12,67 @@ import math
 
 from p2pnode.protocols.gossip.settings import GossipSettings
 
-LARGE_BYTES = 8 << 20  # of a model whose exchange takes seconds (guess)
-EXCHANGE_SHARE_MAX = 0.1  # of a round, for handing the model over and merging
-# A merge takes so many times as long as handing a model over, while none was measured.
-MERGE_GUESS = 2
-FACTOR_MAX = 4.0  # times the steps that the core asks for
-GROWTH = 1.5  # of that factor with each harmless merge (guess)
-# By how much a merged model may be worse on our data, as a share of the highest loss; 0.01 cost 0.4
-# points.
-SETBACK_MAX = 0.002
+LARGE_BYTES = 8 << 20  # Exchanging a model of this size takes seconds. Not tuned.
+EXCHANGE_SHARE_MAX = 0.1  # Fraction of a round for publishing and merging.
+MERGE_TO_PUBLISH_RATIO = 2  # Assumed until a merge has been timed.
+FACTOR_MAX = 4.0  # Largest multiple of the steps that the core requests.
+FACTOR_GROWTH = 1.5  # Per harmless merge. Not tuned.
+# A merge is harmless if it raises the local loss by at most this fraction of the highest loss so
+# far. A value of 0.01 cost 0.4 points of accuracy.
+LOSS_INCREASE_MAX = 0.002
 
 
 class RoundLength:
-    """Length of the next round.
+    """Adapts the length of a round to measured durations.
 
-    `step_s`, `handing_s`, `merge_s`: seconds, smoothed; 0 while none was measured.
+    Attributes:
+        step_s: Moving average of the seconds per step, or 0 before the first measurement.
+        publish_s: The same for publishing a model.
+        merge_s: The same for a merge.
     """
 
     def __init__(self) -> None:
         self.step_s = 0.0
-        self.handing_s = 0.0
+        self.publish_s = 0.0
         self.merge_s = 0.0
-        # of the last round, and the highest of any
-        self._loss = math.nan
+        self._last_loss = math.nan
         self._highest_loss = 0.0
-        self._factor = 1.0  # for small models
+        self._small_model_factor = 1.0
 
-    def of(self, asked: int, size: int) -> int:
-        """Return the steps to make where the core asks for `asked`, with a model of `size` bytes.
-
-        Never fewer than `asked`.
-        """
-        is_large = size >= LARGE_BYTES
-        # the core begins with short rounds for a young model; they only pay where an exchange costs
-        # little
-        usual = max(asked, GossipSettings().local_steps) if is_large else asked
+    def choose(self, requested: int, *, model_size: int) -> int:
+        """Return the number of steps for the next round, which is at least `requested`."""
+        min_steps = requested
+        factor = self._small_model_factor
+        if model_size >= LARGE_BYTES:
+            # The core requests short rounds early in training. They only pay off if an exchange
+            # is cheap.
+            min_steps = max(requested, GossipSettings().local_steps)
+            factor = FACTOR_MAX
         if not self.step_s:
-            return usual
-        merge_s = self.merge_s or MERGE_GUESS * self.handing_s
-        wanted = (self.handing_s + merge_s) * (1 / EXCHANGE_SHARE_MAX - 1) / self.step_s
-        return round(min(max(usual, wanted), usual * (FACTOR_MAX if is_large else self._factor)))
+            return min_steps
+        merge_s = self.merge_s or MERGE_TO_PUBLISH_RATIO * self.publish_s
+        ideal_steps = (self.publish_s + merge_s) * (1 / EXCHANGE_SHARE_MAX - 1) / self.step_s
+        return round(min(max(min_steps, ideal_steps), min_steps * factor))
 
-    def trained(self, steps: int, learning_s: float, handing_s: float, loss: float) -> None:
-        """Note a round's times and its mean `loss`; NaN if it diverged."""
-        self._loss = loss
+    def record_training(
+        self, steps: int, *, learning_s: float, publish_s: float, loss: float
+    ) -> None:
+        """Record a round's durations and its mean loss, which is NaN if the round diverged."""
+        self._last_loss = loss
         if steps:
-            self.step_s = _smoothed(self.step_s, learning_s / steps)
-            self.handing_s = _smoothed(self.handing_s, handing_s)
+            self.step_s = _moving_average(self.step_s, learning_s / steps)
+            self.publish_s = _moving_average(self.publish_s, publish_s)
             self._highest_loss = max(self._highest_loss, loss)
 
-    def merged(self, took_s: float, loss: float) -> None:
-        """Note a merge's time, and the merged model's `loss` on our data."""
-        self.merge_s = _smoothed(self.merge_s, took_s)
-        # False if either is NaN.
-        is_harmless = loss - self._loss <= SETBACK_MAX * self._highest_loss
-        self._factor = min(FACTOR_MAX, self._factor * GROWTH) if is_harmless else 1.0
+    def record_merge(self, *, duration_s: float, loss: float) -> None:
+        """Record a merge's duration and the merged model's loss on local data."""
+        self.merge_s = _moving_average(self.merge_s, duration_s)
+        # The comparison is False if either loss is NaN.
+        if loss - self._last_loss <= LOSS_INCREASE_MAX * self._highest_loss:
+            self._small_model_factor = min(FACTOR_MAX, self._small_model_factor * FACTOR_GROWTH)
+        else:
+            self._small_model_factor = 1.0
 
 
-def _smoothed(before: float, now: float) -> float:
-    return 0.8 * before + 0.2 * now if before else now
+def _moving_average(average: float, value: float) -> float:
+    return 0.8 * average + 0.2 * value if average else value

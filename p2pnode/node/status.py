@@ -23,12 +23,18 @@ from typing import Any
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import Config
-from p2pnode.config.invitation import BANNED, SPARSE_AUTHORS_MAX
+from p2pnode.config.invitation import BANNED
+from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.network.addresses import LOOPBACK
 from p2pnode.network.traffic import Traffic
-from p2pnode.node.driver import Components, CoreDriver
-from p2pnode.node.ledger_jobs import said_of
-from p2pnode.node.training_queue import IS_OVER, WAITS, said_of_budget
+from p2pnode.node.components import Components
+from p2pnode.node.driver import CoreDriver
+from p2pnode.node.ledger_jobs import describe_ignored
+from p2pnode.node.privacy_log import (
+    BUDGET_PENDING_NOTICE,
+    BUDGET_SPENT_NOTICE,
+    describe_privacy_spent,
+)
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Ignored, compact_history, count_steps
 from p2pnode.protocols.core.status import CoreStatus, FetchStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
@@ -37,7 +43,7 @@ from p2pnode.protocols.membership.roster_sync import SHUT_OUT
 from p2pnode.protocols.presence.budgets import PrivacyBudgetStatus
 from p2pnode.protocols.presence.mode import LINKS_MAX, Member, PresenceStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
-from p2pnode.storage.directory import HANDED_ON_FILE
+from p2pnode.storage.directory import BUDGET_TRANSFER_FILE
 from p2pnode.training.attached import CUSTOM_LOOP
 
 READER_REPORTS_MAX = 16  # waiting for one reader; the oldest are dropped
@@ -99,7 +105,7 @@ def report_of(parts: Components, uptime_s: float) -> NodeReport:
     """Return the report of this moment."""
     seen = parts.core.status(time.monotonic())
     total = parts.transport.total
-    figures = parts.jobs.metrics
+    figures = parts.jobs.progress.metrics
     gossip = seen.of(GossipStatus) or GossipStatus()
     ledger = seen.of(LedgerStatus)
     entries = parts.jobs.ledger_jobs
@@ -108,8 +114,8 @@ def report_of(parts: Components, uptime_s: float) -> NodeReport:
     merges = gossip.merges
     # The work of others comes as entries, and the number of steps behind these is an estimate.
     if ledger is not None:
-        age = entries.made.steps + ledger.updates
-        steps = entries.made.steps
+        age = entries.last_round.steps + ledger.updates
+        steps = entries.last_round.steps
         merges = entries.merges
     accuracies = (
         (figures.test_metric, figures.alone_metric) if parts.ready.is_share else (None, None)
@@ -209,7 +215,7 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
     """Return the fields that only a running node has."""
     now = time.monotonic()
     seen = parts.core.status(now)
-    figures = parts.jobs.metrics
+    figures = parts.jobs.progress.metrics
     gossip = seen.of(GossipStatus) or GossipStatus()
     access = parts.access
     part = gossip.participation
@@ -243,7 +249,7 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "sequence": seen.sequence,
         "merges_refused": gossip.merges_refused,
         "merged_with": [name_of(seen, peer) for peer in driver.merged_with],
-        "ignored": _ignored(parts.jobs.ledger_jobs.made.ignored, seen),
+        "ignored": _ignored(parts.jobs.ledger_jobs.last_round.ignored, seen),
         "harmful": [peer_text(peer) for peer in gossip.harmful],
         "bytes_written": _bytes_written(parts),
         "fetches": [_fetch_row(one) for one in seen.fetching],
@@ -275,8 +281,8 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         },
         "trouble": figures.trouble,
         "store": {
-            "state": parts.records.state,
-            "model": parts.jobs.checkpoint_state,
+            "state": parts.disk.state,
+            "model": parts.jobs.checkpoints.state,
             "blobs": driver.blobs_state,
             "history": parts.history.state,
             "best": parts.jobs.best.state,
@@ -301,17 +307,17 @@ def _privacy(
     unsent = (
         "; the figure includes steps of your loop beyond the limit, which weren't sent" * is_loop
     )
-    is_handed_on = spent.is_over and (directory / HANDED_ON_FILE).exists()
+    is_handed_on = spent.is_over and (directory / BUDGET_TRANSFER_FILE).exists()
     over = (
         "`renew` has handed the rest of the budget on to a new node, so this one only receives"
         if is_handed_on
-        else IS_OVER
+        else BUDGET_SPENT_NOTICE
     )
     return {
         "state": state,
         "is_handed_on": is_handed_on,
-        "text": said_of_budget(spent),
-        "why": {"spent": over + unsent, "waiting": WAITS}.get(state),
+        "text": describe_privacy_spent(spent),
+        "why": {"spent": over + unsent, "waiting": BUDGET_PENDING_NOTICE}.get(state),
         "steps": count_steps(spent.history),
         "steps_max": None if is_loop else spent.steps_max,
         **{name: getattr(spent, name) for name in ("epsilon", "epsilon_max", "delta")},
@@ -354,7 +360,7 @@ def _members(parts: Components, seen: CoreStatus, age: int, now: float) -> list[
     told = seen.of(PresenceStatus)
     budgets = seen.of(PrivacyBudgetStatus)
     links = tuple(peer.peer for peer in seen.peers if peer.active)[:LINKS_MAX]
-    value = parts.jobs.metrics.test_metric
+    value = parts.jobs.progress.metrics.test_metric
     this = Member(
         parts.identity.peer,
         parts.info.name,
@@ -417,7 +423,7 @@ def _ignored(ignored: Ignored | None, seen: CoreStatus) -> dict[str, Any] | None
     return {
         "members": members,
         "alone": ignored.is_isolated,
-        "text": said_of(ignored, lambda peer: name_of(seen, peer)),
+        "text": describe_ignored(ignored, lambda peer: name_of(seen, peer)),
     }
 
 
@@ -455,7 +461,7 @@ def _peer_list(parts: Components, seen: CoreStatus, now: float) -> list[dict[str
     rows = []
     traffic = parts.transport.traffic()
     round_trips = parts.transport.round_trips()
-    ignored = parts.jobs.ledger_jobs.made.ignored
+    ignored = parts.jobs.ledger_jobs.last_round.ignored
     for peer in sorted(seen.peers, key=lambda p: (not p.active, p.since)):
         moved = traffic.get(peer.peer, Traffic())
         exchanges = [
@@ -536,7 +542,7 @@ def scalar_status(parts: Components, seen: LedgerStatus | None) -> dict[str, Any
             "link_entries": seen.link_entries,
             "settled": seen.settled,
             "paused": seen.paused,
-            "tested": parts.jobs.metrics.tested,
+            "tested": parts.jobs.progress.metrics.tested,
             "believed": seen.authors if trusts_all and seen.authors > FRIENDS_MAX else 0,
             "outgrown": parts.config.mode_spec.uses_optimizer
             and not parts.config.byzantine_max

@@ -64,7 +64,7 @@ class Blobs:
                 path.unlink()
 
     @property
-    def halves(self) -> tuple[Digest, ...]:
+    def partial_digests(self) -> tuple[Digest, ...]:
         """Models that are here in part."""
         return tuple(self._partial)
 

@@ -9,7 +9,6 @@ is put aside.
 from __future__ import annotations
 
 import json
-import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -17,91 +16,8 @@ from hashlib import file_digest
 from pathlib import Path
 
 from p2pnode.storage import durable
-from p2pnode.storage.durable import add_checksum, remove_checksum, replacing, temporary_of, unlink
+from p2pnode.storage.checksums import add_checksum, remove_checksum
 from p2pnode.storage.safetensors import extract, read_header
-
-# --- best model -----------------------------------------------------------------------------------
-# Best model so far, `best.safetensors` in the data directory, beside the newest one in the
-# checkpoints.
-#
-# Owns the comparison: by the task's metric on this node's test data, in its direction, or by the
-# test loss where there is no metric. Writes no model: a training process does. The best score is
-# read from the file, so it outlives a restart.
-
-
-BEST_FILE = "best.safetensors"
-TEST_LOSS = "test loss"
-
-
-@dataclass(frozen=True, slots=True)
-class Score:
-    """Score of a model: a number and the metric's name."""
-
-    metric: str
-    value: float
-    lower_is_better: bool = False
-
-    def beats(self, other: Score | None) -> bool:
-        """Return True if this score is better.
-
-        A metric beats a loss, and two different metrics can't be compared.
-        """
-        if other is None or other.metric != self.metric:
-            return other is None or self.metric != TEST_LOSS
-        return self.value < other.value if self.lower_is_better else self.value > other.value
-
-
-class BestModel:
-    """Best model of the node in `directory`, and its `score`; None until one was saved.
-
-    `schema`: digest in hex.
-    """
-
-    def __init__(self, directory: Path, metric: str, *, lower_is_better: bool, schema: str) -> None:
-        self.path = directory / BEST_FILE
-        self._metric = metric
-        self._lower_is_better = lower_is_better
-        self._schema = schema
-        self.score: Score | None = None
-        self.state = "ok"  # for people: `ok`, or `failing` and why
-        with suppress(OSError):  # the disk may be read-only; the next model overwrites the file
-            unlink(temporary_of(self.path))  # of a run that was killed
-        with suppress(OSError, ValueError, KeyError):  # none yet, or not of this task
-            told = read_header(self.path).metadata
-            if told["agreed"] == schema:
-                self.score = Score(
-                    told["metric"],
-                    float(told["value"]),
-                    told["metric"] == TEST_LOSS or lower_is_better,
-                )
-
-    def score_of(self, metric: float | None, loss: float | None) -> Score | None:
-        """Return the score of a test: of `metric`, or of `loss` if that is None.
-
-        None if both are.
-        """
-        if metric is not None:
-            return Score(self._metric, metric, self._lower_is_better)
-        return None if loss is None else Score(TEST_LOSS, loss, True)
-
-    def told(self, score: Score) -> dict[str, str]:
-        """Return the file's metadata for a model with this score."""
-        return {"metric": score.metric, "value": repr(score.value), "agreed": self._schema}
-
-
-def export_best(directory: Path, out: Path) -> int:
-    """Copy the best model of the node in `directory` to `out`; return its bytes.
-
-    Raises FileNotFoundError without one, OSError.
-    """
-    with (
-        (directory / BEST_FILE).open("rb") as file,
-        replacing(out) as temporary,
-        temporary.open("wb") as copy,
-    ):
-        shutil.copyfileobj(file, copy)
-    return out.stat().st_size
-
 
 DIRECTORY = "checkpoints"
 KEPT = 2  # the newest, and the one before it in case the newest is unreadable
@@ -181,7 +97,7 @@ class Checkpoints:
             "memory": checkpoint.memory.hex(),
         }
         try:
-            durable.write_whole(
+            durable.write_atomically(
                 self._note(checkpoint.number), add_checksum(DIRECTORY, json.dumps(facts))
             )
         except OSError:
@@ -202,7 +118,7 @@ class Checkpoints:
         """Yield the checkpoints whose files are undamaged, the newest first; put the others
         aside.
         """
-        for one in noted_in(self.directory, self._remarks):
+        for one in list_checkpoints(self.directory, self._remarks):
             number = one.number
             path = self.path(one.number)
             why = _damage(path, one)
@@ -236,7 +152,7 @@ def file_of(directory: Path, number: int) -> Path:
     return directory / f"{number:0{_DIGITS}d}{_SUFFIX}"
 
 
-def noted_in(directory: Path, warnings: list[str]) -> list[Checkpoint]:
+def list_checkpoints(directory: Path, warnings: list[str]) -> list[Checkpoint]:
     """Return the notes in the directory of checkpoints, the newest first; also while no daemon
     runs.
     """
@@ -262,7 +178,7 @@ def export(directory: Path, out: Path) -> int:
     Raises FileNotFoundError when there is no sound checkpoint, ValueError, OSError when `out` can't
     be written.
     """
-    for one in noted_in(directory / DIRECTORY, []):
+    for one in list_checkpoints(directory / DIRECTORY, []):
         path = file_of(directory / DIRECTORY, one.number)
         if _damage(path, one) is None:
             told = {

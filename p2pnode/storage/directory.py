@@ -21,10 +21,11 @@ from pathlib import Path
 from p2pnode.config.config import command
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, peer_text
-from p2pnode.storage.durable import CHECKSUM_BYTES, FILE_MODE, checksum_of, write_whole
+from p2pnode.storage.checksums import CHECKSUM_BYTES, compute_checksum
+from p2pnode.storage.durable import FILE_MODE, write_atomically
 
 DIRECTORY_MODE = 0o700
-NO_MODES = "on another disk, if chmod changes nothing"
+CHMOD_HINT = "on another disk, if chmod changes nothing"
 KEY_FILE = "identity.key"
 KEY_FILE_BYTES = KEY_BYTES + CHECKSUM_BYTES
 LOCK_FILE = "lock"
@@ -34,7 +35,7 @@ INITIAL_WEIGHTS_FILE = "initial.safetensors"  # the weights that this node began
 SWARM_WEIGHTS_FILE = "swarm.safetensors"
 BUDGET_FILE = "privacy.txt"  # the noisy steps of a private node
 # Names the directory that spends the rest of that budget, after `renew`.
-HANDED_ON_FILE = "privacy-handed-on.txt"
+BUDGET_TRANSFER_FILE = "privacy-handed-on.txt"
 ADAPTER_FILE = "adapter_config.json"  # of a model with a PEFT adapter, as PEFT names and reads it
 # In the default data directory: the directories of training loops that name none, by swarm.
 LOOPS = "loops"
@@ -64,7 +65,7 @@ def prepare_directory(directory: Path) -> None:
         may = "write in" if mode & (stat.S_IWGRP | stat.S_IWOTH) else "look into"
         raise ConfigError(
             f"others may {may} the data directory {directory}; run `chmod 700 {directory}` or "
-            f"choose another --data-dir ({NO_MODES})"
+            f"choose another --data-dir ({CHMOD_HINT})"
         )
 
 
@@ -116,14 +117,14 @@ def load_seed(directory: Path) -> bytes:
             "a new identity"
         )
     try:
-        return seed_in(data)
+        return parse_seed(data)
     except ValueError as error:
         raise ConfigError(
             f"{path} {error}; restore it, or remove it to get a new identity"
         ) from None
 
 
-def seed_in(data: bytes) -> bytes:
+def parse_seed(data: bytes) -> bytes:
     """Return the seed in the bytes of a key file.
 
     Raises ValueError, whose text names the file's fault.
@@ -132,14 +133,14 @@ def seed_in(data: bytes) -> bytes:
         raise ValueError(f"has {len(data)} bytes instead of {KEY_FILE_BYTES}")
     seed = data[:KEY_BYTES]
     checksum = data[KEY_BYTES:]
-    if checksum != checksum_of(KEY_FILE, seed):
+    if checksum != compute_checksum(KEY_FILE, seed):
         raise ValueError("is damaged: its checksum is wrong")
     return seed
 
 
 def write_seed(path: Path, seed: bytes) -> None:
     """Write a key file, whole or not at all. Raises OSError."""
-    write_whole(path, seed + checksum_of(KEY_FILE, seed))
+    write_atomically(path, seed + compute_checksum(KEY_FILE, seed))
 
 
 def peer_id(directory: Path) -> str:
@@ -150,7 +151,7 @@ def peer_id(directory: Path) -> str:
     return peer_text(Identity(load_seed(directory)).peer)
 
 
-def holder_of(directory: Path) -> str:
+def lock_holder(directory: Path) -> str:
     """Return the id of the process that has locked `directory`; empty if none has."""
     with contextlib.suppress(OSError), (directory / LOCK_FILE).open("rb") as file:
         try:

@@ -16,53 +16,7 @@ import os
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from hashlib import blake2b
 from pathlib import Path
-
-# --- checksums ------------------------------------------------------------------------------------
-# Checksums: a short hash beside all data that is read back from a disk, so that a flipped bit is
-# noticed.
-#
-# Owns the checksums of small files. They help against accidents only: a user who can write to the
-# data directory can make checksums. They don't tell which bit has flipped; damaged data isn't used.
-
-
-CHECKSUM_BYTES = 8  # one damage in 2^64 goes unnoticed
-
-
-def checksum_of(kind: str, value: bytes | str) -> bytes:
-    """Return the checksum of `value`, and of its type.
-
-    `kind`: makes it invalid in a file of another kind.
-    """
-    hasher = blake2b(digest_size=CHECKSUM_BYTES)
-    for part in (kind, value):
-        name, data = (
-            (b"b", part)
-            if isinstance(part, bytes)
-            else (b"s", part.encode("utf-8", "surrogatepass"))
-        )
-        hasher.update(name + len(data).to_bytes(8, "big") + data)
-    return hasher.digest()
-
-
-def add_checksum(kind: str, text: str) -> bytes:
-    """Return a small file's content: `text` (without a newline at its end), and its checksum on a
-    line of its own.
-    """
-    return f"{text}\n{checksum_of(kind, text).hex()}\n".encode()
-
-
-def remove_checksum(kind: str, data: bytes) -> str:
-    """Return the text in a result of `add_checksum`.
-
-    Raises ValueError when text or checksum is damaged.
-    """
-    text, _, checksum = data.decode().removesuffix("\n").rpartition("\n")
-    if add_checksum(kind, text) != data:
-        raise ValueError(f"its checksum is wrong ({checksum[: 2 * CHECKSUM_BYTES]!r})")
-    return text
-
 
 FILE_MODE = 0o600
 # With less a disk counts as full: a database needs 64 KiB to be opened at all.
@@ -134,7 +88,7 @@ def sync_directory(directory: Path) -> None:
     sync_file(directory)
 
 
-def temporary_of(target: Path) -> Path:
+def temporary_path(target: Path) -> Path:
     """Return the name under which `target` is written.
 
     One writer a file: the next one overwrites a killed writer's file.
@@ -142,7 +96,7 @@ def temporary_of(target: Path) -> Path:
     return target.with_name(f".{target.name}.tmp")
 
 
-def write_whole(target: Path, pieces: Buffer | Iterable[Buffer]) -> None:
+def write_atomically(target: Path, pieces: Buffer | Iterable[Buffer]) -> None:
     """Write `pieces`, one after the other, to `target`: durable, or nothing changed.
 
     Raises OSError.
@@ -168,7 +122,7 @@ def replacing(target: Path) -> Iterator[Path]:
 
     For writers that take a path, such as safetensors. Raises OSError.
     """
-    temporary = temporary_of(target)
+    temporary = temporary_path(target)
     try:
         yield temporary
         sync_file(temporary)

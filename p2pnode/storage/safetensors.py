@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 
-from p2pnode.storage.durable import Buffer, write_whole
+from p2pnode.storage.durable import Buffer, write_atomically
 
 HEADER_BYTES_MAX = 100_000_000  # as in the library: a longer header is damage
 PIECE_BYTES = 1 << 23  # written and hashed at a time: a hundredth of a second on a fast disk
@@ -71,11 +71,11 @@ def write_tensors(
             yield piece
             beat()
 
-    write_whole(path, pieces())
+    write_atomically(path, pieces())
     return hasher.digest(), path.stat().st_size
 
 
-def header_of(entries: Iterable[Entry], metadata: Mapping[str, str] | None = None) -> bytes:
+def encode_header(entries: Iterable[Entry], metadata: Mapping[str, str] | None = None) -> bytes:
     """Return the part of a file before the tensors, which lie in the order of `entries`."""
     described: dict[str, object] = {} if metadata is None else {"__metadata__": dict(metadata)}
     at = 0
@@ -92,7 +92,7 @@ def header_of(entries: Iterable[Entry], metadata: Mapping[str, str] | None = Non
 
 
 def _pieces(entries: Sequence[Entry], metadata: Mapping[str, str]) -> Iterator[Buffer]:
-    yield header_of(entries, metadata)
+    yield encode_header(entries, metadata)
     for entry in entries:
         data = memoryview(entry.data()).cast("B")
         assert len(data) == entry.size, f"'{entry.name}' has the bytes of its shape"

@@ -17,7 +17,7 @@ from p2pnode.protocols.encoding.tensors import (
     check,
 )
 from p2pnode.storage.directory import ADAPTER_FILE, INITIAL_WEIGHTS_FILE
-from p2pnode.storage.durable import write_whole
+from p2pnode.storage.durable import write_atomically
 from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
 
 
@@ -61,4 +61,4 @@ def write_initial_weights(directory: Path, model: nn.Module, schema: Schema, sta
         )
     if adapter:
         with suppress(OSError):  # only `export` needs it
-            write_whole(directory / ADAPTER_FILE, adapter.encode())
+            write_atomically(directory / ADAPTER_FILE, adapter.encode())

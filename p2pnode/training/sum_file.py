@@ -19,9 +19,9 @@ from p2pnode.protocols.ledger.author_log import STEPS_MAX
 from p2pnode.protocols.spsa.sums import fits_int32
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.storage.durable import Buffer, write_whole
-from p2pnode.storage.safetensors import Entry, header_of
-from p2pnode.storage.store import MARK, pack_vector, unpack_vector
+from p2pnode.storage.durable import Buffer, write_atomically
+from p2pnode.storage.ledger_store import MARK, pack_vector, unpack_vector
+from p2pnode.storage.safetensors import Entry, encode_header
 
 SCOPE_BYTES = 16
 MARK_BYTES = MARK.size
@@ -55,7 +55,7 @@ class SumLayout:
         (4 or 8).
         """
         sums = (Entry(f"sum.{name}", f"I{8 * width}", shape) for name, shape in self.shapes.items())
-        return header_of(
+        return encode_header(
             [
                 *sums,
                 Entry("scope", "U8", (SCOPE_BYTES,)),
@@ -91,7 +91,7 @@ def write_sum(
         yield layout.scope
         yield pack_vector(ordered)
 
-    write_whole(path, pieces())
+    write_atomically(path, pieces())
 
 
 def read_sum(path: Path, layout: SumLayout) -> SumFile:

@@ -28,7 +28,7 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.storage.durable import rename, sync_directory, sync_file, unlink
-from p2pnode.storage.store import LEDGER_CHECKPOINT_PREFIX, ledger_checkpoint_path
+from p2pnode.storage.ledger_store import LEDGER_CHECKPOINT_PREFIX, ledger_checkpoint_path
 from p2pnode.training.blob_files import map_blob, write_blob
 from p2pnode.training.messages import (
     Adopt,

@@ -32,7 +32,7 @@ from typing import Any
 from p2pnode.errors import ConfigError, DiskError
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.wire.identity import LogId
-from p2pnode.storage.durable import temporary_of
+from p2pnode.storage.durable import temporary_path
 from p2pnode.training import PROGRAMS
 from p2pnode.training.child import ChildProcess, CrashError
 from p2pnode.training.entry_ranges import range_ends, split_ranges, truncate_ranges
@@ -212,7 +212,7 @@ class TrainingProcess:
             *directory.glob("ledger-checkpoint-new.*"),
         ]
         if path is not None:
-            halves.append(temporary_of(path))
+            halves.append(temporary_path(path))
         with suppress(OSError):
             for half in halves:
                 half.unlink(missing_ok=True)

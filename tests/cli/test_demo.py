@@ -23,7 +23,8 @@ from typing import Any
 import pytest
 
 from p2pnode.cli import demo_nodes
-from p2pnode.cli.demo_nodes import DemoNode, SharedModelTarget
+from p2pnode.cli.demo_nodes import DemoNode
+from p2pnode.cli.demo_targets import SharedModelTarget
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.config import Config
 from tests.support.commands import command

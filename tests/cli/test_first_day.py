@@ -19,7 +19,8 @@ from typing import Any
 import pytest
 
 from p2pnode.cli.render import ExitStatus
-from p2pnode.config.invitation import MODELS_MODE, decode
+from p2pnode.config.invitation import decode
+from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.node.control import Handler, control_server
 from p2pnode.storage.checkpoints import Checkpoint

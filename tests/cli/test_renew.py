@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.cli import run
+from p2pnode.cli import renew
 from p2pnode.config.config import Config
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.monitoring.client import ask
@@ -99,10 +99,10 @@ def test_auto_changes_to_modest_when_a_sparse_swarm_has_grown_too_large(
     with closing(Store(old)) as store:
         join_or_create(Config(data_dir=old), store)
     (old / CONFIG_FILE).write_text(f'task = "digits"\nmode = "{mode}"\n')
-    monkeypatch.setattr(run, "ask", lambda *_: {"ledger": {"outgrown": outgrown}})
-    for module, name in ((run, "run"), (renewal, "_export"), (renewal, "_begin_with")):
+    monkeypatch.setattr(renew, "ask", lambda *_: {"ledger": {"outgrown": outgrown}})
+    for module, name in ((renew, "run"), (renewal, "_export"), (renewal, "_begin_with")):
         monkeypatch.setattr(module, name, lambda *_, **__: None)
-    run.renew(new, data_dir=old)
+    renew.renew(new, data_dir=old)
     ring = key_file.load(new)
     assert ring is not None
     assert ring.swarm_mode.mode == created

@@ -11,7 +11,7 @@ from dataclasses import fields
 from pathlib import Path
 
 from p2pnode.config.config import Config, key_of
-from p2pnode.config.loading import toml_value
+from p2pnode.config.template import toml_value
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference-config.md"
 HEAD = """# Settings

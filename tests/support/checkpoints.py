@@ -33,13 +33,16 @@ class Desk:
         self.memory = EMPTY_SAVED_STATE
         self.seen: Any = Bench().core.status(0.0)
         self.keeper = CheckpointWriter(
-            records, self.blobs, "ab" * 32, lambda: self.seen, lambda: self.memory
+            records,
+            schema="ab" * 32,
+            core_status=lambda: self.seen,
+            saved_state=lambda: self.memory,
         )
 
     async def checkpoint(self, content: bytes = b"content") -> None:
         path = self.keeper.begin()
         path.write_bytes(content)
-        await self.keeper.commit(sha256(content).digest(), len(content), 7)
+        await self.keeper.commit(sha256(content).digest(), size=len(content), steps=7)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from p2pnode.config.units import Rates
+from p2pnode.config.rates import Rates
 from p2pnode.errors import ConfigError
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, AdmissionCheck, OpenAdmission
 from p2pnode.network.dial_plan import plan_dial, reason_not_to_dial

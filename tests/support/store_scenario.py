@@ -31,7 +31,8 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Contact, RecordKind, SignedRecord
 from p2pnode.storage import durable
 from p2pnode.storage.checkpoints import Checkpoint
-from p2pnode.storage.store import LedgerStore, Store
+from p2pnode.storage.ledger_store import LedgerStore
+from p2pnode.storage.store import Store
 
 SCOPE = b"s" * 32
 OTHER = Identity(b"o" * 32)
@@ -52,7 +53,7 @@ def checkpoint(store: Store, ack: Ack) -> None:
     content = b"".join(
         number.to_bytes(4, "big") + random.Random(n).randbytes(700) for n in range(3)
     )
-    durable.write_whole(path, (content[:1000], content[1000:]))
+    durable.write_atomically(path, (content[:1000], content[1000:]))
     row = Checkpoint(
         number,
         sha256(content).digest(),

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import TypeVar
 
-from p2pnode.config.units import Rates
+from p2pnode.config.rates import Rates
 from p2pnode.network.admission import AdmissionCheck
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.transport import Transport, TransportEvent

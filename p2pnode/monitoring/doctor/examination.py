@@ -31,8 +31,8 @@ from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.dial_trace import ADDRESSES_MAX, DIAGNOSIS_S_MAX, DialStep, DialTrace
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, PeerId, peer_from_text, peer_text
-from p2pnode.storage.checkpoints import DIRECTORY, noted_in
-from p2pnode.storage.directory import KEY_FILE, holder_of, seed_in
+from p2pnode.storage.checkpoints import DIRECTORY, list_checkpoints
+from p2pnode.storage.directory import KEY_FILE, lock_holder, parse_seed
 
 STATUS_S_MAX = 10.0  # a daemon under load answers in a second or two
 SMALL_S_MAX = 10.0  # listening, multicast DNS: their own deadlines are shorter
@@ -187,7 +187,7 @@ async def _run(
 
 
 async def _ask_daemon(case: Case) -> Finding:
-    holder = holder_of(case.directory)
+    holder = lock_holder(case.directory)
     case.mute = bool(holder)
     try:
         case.status = await ask_async(case.directory, {"do": "status"}, STATUS_S_MAX)
@@ -259,7 +259,7 @@ async def _traces(case: Case, targets: Targets) -> tuple[list[DialTrace], str]:
     from p2pnode.protocols.api.settings import swarm_digest
 
     seed, admission, swarm = credentials(case.directory, case.config, case.keyring, targets)
-    saved = noted_in(case.directory / DIRECTORY, [])
+    saved = list_checkpoints(case.directory / DIRECTORY, [])
     # Of the model that this node saved last.
     schema = bytes.fromhex(saved[0].schema) if saved else None
     identity = DialIdentity(seed, swarm_digest(swarm), schema, admission, bounds=case.config.bounds)
@@ -370,7 +370,7 @@ def credentials(
     Uses a temporary key if the directory has none.
     """
     try:
-        seed = seed_in((directory / KEY_FILE).read_bytes())
+        seed = parse_seed((directory / KEY_FILE).read_bytes())
     except (OSError, ValueError):
         seed = secrets.token_bytes(KEY_BYTES)
     invitation = targets.invitation

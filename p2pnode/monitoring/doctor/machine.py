@@ -31,7 +31,7 @@ from p2pnode.network.dial_trace import parse_dial_target
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.open_files import files_needed
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId
-from p2pnode.storage.directory import DIRECTORY_MODE, KEY_FILE, LOOPS, NO_MODES, seed_in
+from p2pnode.storage.directory import CHMOD_HINT, DIRECTORY_MODE, KEY_FILE, LOOPS, parse_seed
 from p2pnode.storage.durable import FILE_MODE
 
 DISK_BYTES_FAIL = 64 << 20  # with less room, the state or a model of some size can't be written
@@ -77,7 +77,8 @@ def check_directory(directory: Path) -> Iterator[Finding]:
         yield fail(
             "directory",
             text,
-            f"run `chmod {DIRECTORY_MODE:o} {directory}` or choose another --data-dir ({NO_MODES})",
+            f"run `chmod {DIRECTORY_MODE:o} {directory}` or choose another --data-dir "
+            f"({CHMOD_HINT})",
             about,
         )
     elif os.statvfs(directory).f_flag & os.ST_RDONLY:
@@ -133,7 +134,7 @@ def _check_secret(path: Path) -> Iterator[Finding]:
             yield fail("key", f"{path} can't be read by this user", f"{chmod} as its owner", about)
         else:
             if path.name == KEY_FILE:
-                seed_in(path.read_bytes())
+                parse_seed(path.read_bytes())
             yield ok("key", f"{path.name} is closed to others", about=about)
     except FileNotFoundError:
         if path.name == KEY_FILE:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from p2pnode.config.invitation import SKEW_S_MAX
 from p2pnode.monitoring.doctor.finding import Finding, fail, ok, warn
 from p2pnode.monitoring.doctor.machine import is_own_network_address
 from p2pnode.network.dial_trace import DialFault, DialStep, DialTrace, parse_dial_target
+from p2pnode.protocols.wire.members import SKEW_S_MAX
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"  # circuit relay v2: every relay lists this protocol
 SHORT = 8  # last characters of a peer id, which `p2pnode status` shows as a name

@@ -12,16 +12,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pnode.config.config import DEFAULT_SWARM, Config, check_join, command
-from p2pnode.config.invitation import (
-    AUTO,
-    DEFAULT_MODE,
-    NAME_BYTES_MAX,
-    Invitation,
-    SwarmMode,
-    check_time,
-    decode,
-    is_invitation,
-)
+from p2pnode.config.invitation import NAME_BYTES_MAX, Invitation, check_time, decode, is_invitation
+from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, SwarmMode
 from p2pnode.errors import ConfigError
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.keyring import Keyring

@@ -9,17 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config import invitation as invitations
-from p2pnode.config.invitation import (
-    SwarmMode,
-)
+from p2pnode.config.swarm_mode import SwarmMode
 from p2pnode.errors import ConfigError
 from p2pnode.network.access.keyring import KEYS_MAX, Key, Keyring, create_keyring
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.members import (
     SWARM_ID_BYTES,
 )
+from p2pnode.storage.checksums import add_checksum, remove_checksum
 from p2pnode.storage.directory import load_seed, prepare_directory
-from p2pnode.storage.durable import add_checksum, remove_checksum, write_whole
+from p2pnode.storage.durable import write_atomically
 
 FILE = "swarm.key"
 FORMAT = 2
@@ -40,7 +39,7 @@ def save(directory: Path, ring: Keyring) -> None:
         "created": ring.created.hex(),
         "exchange": ring.swarm_mode.encode().hex(),
     }
-    write_whole(directory / FILE, add_checksum(FILE, json.dumps(document)))
+    write_atomically(directory / FILE, add_checksum(FILE, json.dumps(document)))
 
 
 def load(directory: Path) -> Keyring | None:

@@ -22,15 +22,8 @@ import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
-from p2pnode.config.invitation import (
-    EXPIRY_BYTES,
-    MODELS_MODE,
-    SECRET_BYTES,
-    SEED_BYTES,
-    USES,
-    Invitation,
-    SwarmMode,
-)
+from p2pnode.config.invitation import EXPIRY_BYTES, SECRET_BYTES, SEED_BYTES, USES, Invitation
+from p2pnode.config.swarm_mode import MODELS_MODE, SwarmMode
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.members import (
     INVITATION_KEY_BYTES,

@@ -9,16 +9,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import chain
 
-from p2pnode.config.invitation import (
-    EXPIRY_BYTES,
-    MODELS_MODE,
-    OPEN,
-    SEED_BYTES,
-    SKEW_S_MAX,
-    USES_BYTES,
-    Invitation,
-    SwarmMode,
-)
+from p2pnode.config.invitation import EXPIRY_BYTES, OPEN, SEED_BYTES, USES_BYTES, Invitation
+from p2pnode.config.swarm_mode import MODELS_MODE, SwarmMode
 from p2pnode.network.access.credentials import VERSION, Credentials, parse_credentials
 from p2pnode.network.access.keyring import (
     DIALER,
@@ -35,6 +27,7 @@ from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.members import (
+    SKEW_S_MAX,
     Admission,
     Invite,
     check_invite,

@@ -125,7 +125,7 @@ async def _fetch(
                 os.link(directory / INITIAL_WEIGHTS_FILE, directory / SWARM_WEIGHTS_FILE)
             return True
         await trio.to_thread.run_sync(
-            durable.write_whole, directory / SWARM_WEIGHTS_FILE, _pieces(reader, theirs)
+            durable.write_atomically, directory / SWARM_WEIGHTS_FILE, _pieces(reader, theirs)
         )
         fetched.append(True)
         return True

@@ -21,7 +21,7 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
 from p2pnode.config.multiaddr import network_ips
-from p2pnode.config.units import Rates
+from p2pnode.config.rates import Rates
 from p2pnode.errors import ConfigError
 from p2pnode.network.addresses import LISTEN_EXAMPLE
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission

@@ -33,8 +33,9 @@ from p2pnode.protocols.api.jobs import (
     count_steps,
     merge_histories,
 )
-from p2pnode.storage.directory import BUDGET_FILE, HANDED_ON_FILE
-from p2pnode.storage.durable import add_checksum, remove_checksum, write_whole
+from p2pnode.storage.checksums import add_checksum, remove_checksum
+from p2pnode.storage.directory import BUDGET_FILE, BUDGET_TRANSFER_FILE
+from p2pnode.storage.durable import write_atomically
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.messages import TrainerSettings
 
@@ -165,7 +166,7 @@ class Budget:
 
     @property
     def _is_handed_on(self) -> bool:
-        return self._path is not None and self._path.with_name(HANDED_ON_FILE).exists()
+        return self._path is not None and self._path.with_name(BUDGET_TRANSFER_FILE).exists()
 
     def noise_for(self, rate: int) -> int:
         """Return the least noise with which all remaining steps at this sampling `rate` fit the
@@ -204,7 +205,7 @@ class Budget:
             state != self._saved or (always and not self._path.exists())
         ):
             try:
-                write_whole(self._path, add_checksum(BUDGET_FILE, json.dumps(state)))
+                write_atomically(self._path, add_checksum(BUDGET_FILE, json.dumps(state)))
             except OSError as error:
                 raise DiskError(
                     f"the privacy budget can't be kept in {self._path}: {error}; make room there."

@@ -17,7 +17,8 @@ from hypothesis import strategies as st
 
 from p2pnode.config.config import Config, default_data_dir, key_of
 from p2pnode.config.invitation import Invitation, encode
-from p2pnode.config.loading import CONFIG_FILE, commented_toml, data_directory, load
+from p2pnode.config.loading import CONFIG_FILE, data_directory, load
+from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError
 from tests.support import letters
 
@@ -55,7 +56,7 @@ def home(tmp_path: Path) -> dict[str, str]:
 def test_the_written_file_says_the_same(values: dict[str, Any]) -> None:
     config = Config(**values)
     with tempfile.NamedTemporaryFile("w") as file:
-        file.write(commented_toml(config))
+        file.write(render_config_file(config))
         file.flush()
         assert replace(load({}, {}, Path(file.name)), data_dir=config.data_dir) == config
 
@@ -75,7 +76,7 @@ def test_the_environment_says_the_same(values: dict[str, Any]) -> None:
 
 
 def test_every_key_is_in_the_written_file_with_its_meaning() -> None:
-    text = commented_toml(Config())
+    text = render_config_file(Config())
     assert tomllib.loads(text) == {}, "what has its default stays commented out"
     for f in fields(Config):
         if f.name != "data_dir":
@@ -156,7 +157,7 @@ def test_a_task_that_was_typed_is_relative_to_the_working_directory(
     )
     config = load(flags, environ)
     assert config.task == f"{deep}/mine.py:make"
-    (tmp_path / CONFIG_FILE).write_text(commented_toml(config))
+    (tmp_path / CONFIG_FILE).write_text(render_config_file(config))
     assert load({"data_dir": tmp_path}, home).task == config.task
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from p2pnode.config.config import Config
-from p2pnode.config.units import Hours
+from p2pnode.config.hours import Hours
 from p2pnode.errors import ConfigError
 
 

@@ -23,7 +23,6 @@ from p2pnode.config.invitation import (
     CHARACTERS_MIN,
     FILE_BYTES_MAX,
     PREFIX,
-    SKEW_S_MAX,
     Invitation,
     check_time,
     decode,
@@ -33,7 +32,7 @@ from p2pnode.config.invitation import (
 )
 from p2pnode.errors import ConfigError, redact
 from p2pnode.protocols.wire.identity import Identity, peer_text
-from p2pnode.protocols.wire.members import USES_MAX
+from p2pnode.protocols.wire.members import SKEW_S_MAX, USES_MAX
 from tests.support import letters
 
 PEER = Identity(b"p" * 32).peer

@@ -31,7 +31,7 @@ from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.encoding.tensors import parameters_of
-from p2pnode.storage.directory import SOCKET_FILE, holder_of, socket_address
+from p2pnode.storage.directory import SOCKET_FILE, lock_holder, socket_address
 from p2pnode.training.attached import LOOP_SOCKET
 from tests.p2pnode.loop.test_swarm import ALONE, network, trained
 from tests.support.processes import environment
@@ -214,7 +214,7 @@ def test_a_killed_loop_is_no_error_of_its_node(tmp_path: Path) -> None:
         ).returncode
         == -9
     )
-    wait_for(lambda: not holder_of(tmp_path / "n"), "the node's end")
+    wait_for(lambda: not lock_holder(tmp_path / "n"), "the node's end")
     log = (tmp_path / "n" / "node.log").read_text()
     assert "the training loop has ended" in log
     assert "ERROR" not in log

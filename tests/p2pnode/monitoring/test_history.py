@@ -43,7 +43,7 @@ def test_a_kill_between_two_files_repeats_nothing(
     with monkeypatch.context() as killed:
         killed.setattr(Path, "replace", lambda *names: (_ for _ in ()).throw(OSError("killed")))
         killed.setattr(
-            history, "write_whole", lambda path, lines: path.write_bytes(b"".join(lines))
+            history, "write_atomically", lambda path, lines: path.write_bytes(b"".join(lines))
         )
         with pytest.raises(OSError, match="killed"):
             history.append(tmp_path, map(row, range(10, 20)))

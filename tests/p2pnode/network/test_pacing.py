@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.config.units import RATE_MIN, Rates, patience_s
+from p2pnode.config.rates import RATE_MIN, Rates, patience_s
 from p2pnode.errors import ConfigError
 from p2pnode.network.rate_limit import BURST_S, PIECE_S, RateLimiter, piece_bytes, window_bytes
 from p2pnode.network.traffic import DataCap, Flow, TrafficCounter

@@ -10,7 +10,7 @@ from itertools import pairwise
 
 import pytest
 
-from p2pnode.config.units import Rates
+from p2pnode.config.rates import Rates
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.rate_limit import BURST_S
 from p2pnode.network.traffic import DataCap, Flow

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from p2pnode import Node
-from p2pnode.config.units import Hours
-from p2pnode.node import daily_limits
-from p2pnode.node.daily_limits import ActiveHours
+from p2pnode.config.hours import Hours
+from p2pnode.node import active_hours
+from p2pnode.node.active_hours import ActiveHours
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.waiting import until
@@ -65,7 +65,7 @@ def test_rests_begin_and_end_on_the_minute(
 async def test_a_node_rests_outside_of_its_hours_and_then_goes_on(
     make: Callable[..., Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(daily_limits, "LOOK_S", 0.05)
+    monkeypatch.setattr(active_hours, "LOOK_S", 0.05)
     a = make("a", active="08:00-18:00")
     b = make("b")
     clock = Clock(12)

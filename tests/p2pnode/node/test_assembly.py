@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.node.assembly import start_number
+from p2pnode.node.start_number import start_number
 from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import START_BITS
 from p2pnode.storage.store import Store

@@ -20,10 +20,10 @@ from p2pnode.errors import ConfigError
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.network.transport import Transport
-from p2pnode.node import daily_limits as metering_module
-from p2pnode.node.assembly import _warn_if_slow
-from p2pnode.node.daily_limits import BULK_SHARE, DAY_S, NOTE, DailyCount, DailyDataCap
+from p2pnode.node import data_cap as metering_module
+from p2pnode.node.data_cap import BULK_SHARE, DAY_S, NOTE, DailyCount, DailyDataCap
 from p2pnode.node.disk_writer import DiskWriter
+from p2pnode.node.trainer_setup import _warn_if_slow
 from p2pnode.protocols.api.events import BulkAllowed, DialFailed, Frame, PeerDown, PeerUp
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 from tests.support.waiting import COME_S
@@ -303,7 +303,7 @@ async def test_the_count_is_on_the_disk_within_seconds(
     async with asyncio.timeout(COME_S):
         while kept["used"] < 4 * len(CHUNK):
             await asyncio.sleep(0.02)
-            kept = json.loads(await records.do(lambda: records.store.note(NOTE)) or '{"used": 0}')
+            kept = json.loads(await records.run(lambda: records.store.note(NOTE)) or '{"used": 0}')
     assert kept["day"] == 20_000
     running.cancel()  # as a crash would end it: nothing is saved at the end
     await records.close()

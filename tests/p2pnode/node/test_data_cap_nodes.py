@@ -14,7 +14,7 @@ import pytest
 
 from p2pnode import Config, Node
 from p2pnode.config.config import DATA_CAP_MIN
-from p2pnode.node.daily_limits import BULK_SHARE, DAY_S
+from p2pnode.node.data_cap import BULK_SHARE, DAY_S
 from tests.support.learner_here import LearnerHere
 from tests.support.tasks import make_large_task
 from tests.support.waiting import until

@@ -120,7 +120,15 @@ async def test_a_model_is_written_though_nothing_can_be_learned(
     snapshot: Any = lambda: SimpleNamespace(sequence=0, age=0)  # noqa: E731
     ready: Any = SimpleNamespace(batch_size=1, digest=b"", size=1, steps=0, spent=None)
     jobs = p2pnode.node.training_queue.TrainingQueue(
-        Config(mode="models"), trainer, ready, unused, unused, unused, snapshot, unused, unused
+        Config(mode="models"),
+        trainer,
+        ready,
+        blobs=unused,
+        checkpoint_writer=unused,
+        post_event=unused,
+        snapshot=snapshot,
+        ledger_jobs=unused,
+        best=unused,
     )
     running = asyncio.create_task(jobs.run())
     jobs.put(Train(1, 0))
@@ -329,11 +337,11 @@ def test_a_program_does_not_wait_for_what_is_still_being_imported(tmp_path: Path
     (tmp_path / "heavy.py").write_text("import threading; threading.Event().wait()")
     program = f"""
 import asyncio, sys
-from p2pnode.node.assembly import _loaded
+from p2pnode.node.background_import import import_in_thread
 sys.path.append({str(tmp_path)!r})
 async def main():
     async with asyncio.timeout(0.1):
-        await _loaded("heavy")
+        await import_in_thread("heavy")
 asyncio.run(main())
 """
     done = subprocess.run(

@@ -21,10 +21,9 @@ from torch import nn
 from p2pnode import Config, Node
 from p2pnode.config.config import PRESETS
 from p2pnode.config.invitation import decode
-from p2pnode.node import disk_writer
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.storage.store import STATE_FILE
+from p2pnode.storage.database import STATE_FILE
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.messages import EvaluateModel
 from p2pnode.training.sparse_rounds import NOT_NORMALIZED
@@ -297,7 +296,7 @@ async def test_who_lost_its_database_or_had_an_old_one_restored_goes_on_at_once(
 async def test_a_disk_that_refuses_is_a_state_and_what_it_alters_is_left_out(
     make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk_writer, "WAIT_S", 0.1)
+    monkeypatch.setattr("p2pnode.node.ledger_writer.WAIT_S", 0.1)
     a = make("a")
     b = make("b", shard_index=1)
     async with together(b, a):
@@ -305,7 +304,7 @@ async def test_a_disk_that_refuses_is_a_state_and_what_it_alters_is_left_out(
             lambda: a.status()["ledger"]["own_steps"] > 50 and b.status()["ledger"]["authors"] == 2
         )
         assert a._parts is not None
-        db = a._parts.records.store._db
+        db = a._parts.disk.store._db
         db.execute("PRAGMA query_only = ON")
         await until(
             lambda: a.status()["store"]["state"].startswith(

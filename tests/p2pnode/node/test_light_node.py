@@ -15,7 +15,7 @@ import pytest
 
 from p2pnode.config.config import CYCLE_S
 from p2pnode.monitoring.client import ask
-from p2pnode.node.training_queue import HURRY_STEPS
+from p2pnode.node.evaluator import PLATEAU_STEPS_MIN
 from p2pnode.protocols.sparse.pace import STEPS
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import wait_for
@@ -119,4 +119,4 @@ def test_rounds_wait_only_once_the_model_no_longer_improves(node: Path) -> None:
 
     wait_for(has_rested, "the usual pace")
     assert max(paces) > 2
-    assert last["steps"] > HURRY_STEPS
+    assert last["steps"] > PLATEAU_STEPS_MIN

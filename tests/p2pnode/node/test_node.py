@@ -24,7 +24,7 @@ from p2pnode.node.status import NodeReport
 from p2pnode.protocols.api.events import PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.limits import EDGE
-from p2pnode.storage.checkpoints import export_best
+from p2pnode.storage.best_model import export_best
 from p2pnode.storage.safetensors import read_header
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import QUICK

@@ -15,9 +15,10 @@ from typing import Any
 import pytest
 
 from p2pnode import Config, ConfigError, Node, Private, Shard, Task
-from p2pnode.cli.run import assignments
+from p2pnode.cli.node_options import assignments
 from p2pnode.cli.status_view import screen
-from p2pnode.config.loading import CONFIG_FILE, commented_toml, load
+from p2pnode.config.loading import CONFIG_FILE, load
+from p2pnode.config.template import render_config_file
 from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.dashboard.daemons import scene
 from p2pnode.protocols.wire.codec import decode
@@ -189,14 +190,14 @@ def test_after_renew_only_the_new_node_spends_the_budget(mode: str, tmp_path: Pa
         clinic = start("old", join=[lab.invitation], private=private, cycle_s=0.3)
         clinic.until(lambda status: count_steps(status) >= 20)
         (old / CONFIG_FILE).write_text(
-            commented_toml(Config(task="missing.py:task", private=private, **ALONE))
+            render_config_file(Config(task="missing.py:task", private=private, **ALONE))
         )
         bad_input(p2pnode("renew", tmp_path / "failed", "--data-dir", old), "missing.py")
         assert not (tmp_path / "failed" / BUDGET_FILE).exists()
         before = count_steps(clinic.status())
         clinic.until(lambda status: count_steps(status) > before)
         (old / CONFIG_FILE).write_text(
-            commented_toml(Config(task="digits", private=private, **ALONE))
+            render_config_file(Config(task="digits", private=private, **ALONE))
         )
         stack.enter_context(running("renew", new, "--data-dir", old))
         wait_for(lambda: state_of(new) == "running", "the new node")
@@ -228,7 +229,7 @@ def test_file_variable_and_flags_give_the_same_budget(tmp_path: Path) -> None:
     assert load(here, {"P2PNODE_PRIVATE": "epsilon=8, steps=20000, delta=1e-6"}).private == wanted
     for text in (
         "private = {epsilon = 8, steps = 20000, delta = 1e-6}",
-        commented_toml(Config(private=wanted)),
+        render_config_file(Config(private=wanted)),
     ):
         (tmp_path / "config.toml").write_text(text)
         assert load(here, {}).private == wanted

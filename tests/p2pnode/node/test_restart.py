@@ -15,7 +15,7 @@ import pytest
 
 import p2pnode.training.watchdog
 from p2pnode import Config, Node
-from p2pnode.node.training_queue import UPKEEP_SHARE_MAX, TrainingQueue
+from p2pnode.node.scheduling import SAVE_TIME_SHARE_MAX, next_due_time
 from p2pnode.training import PROGRAMS
 from tests.support.learner_here import LearnerHere
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
@@ -106,14 +106,15 @@ async def test_checkpoints_are_made_by_work_and_what_they_cost_is_told(
 
 
 def test_checkpoints_take_no_more_than_a_tenth_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pnode.node.training_queue.time.monotonic", lambda: 107.0)
-    assert TrainingQueue._due_again(100.0, 30.0, UPKEEP_SHARE_MAX) == 170.0, (
+    monkeypatch.setattr("p2pnode.node.scheduling.time.monotonic", lambda: 107.0)
+    assert next_due_time(100.0, interval_s=30.0, time_share=SAVE_TIME_SHARE_MAX) == 170.0, (
         "seven seconds are a tenth of seventy"
     )
-    assert TrainingQueue._due_again(106.0, 30.0, UPKEEP_SHARE_MAX) == 136.0
-    assert TrainingQueue._due_again(100.0, 30.0, UPKEEP_SHARE_MAX, 0.1) == 130.0, (
-        "a process that died meanwhile isn't the test's"
-    )
+    assert next_due_time(106.0, interval_s=30.0, time_share=SAVE_TIME_SHARE_MAX) == 136.0
+    assert (
+        next_due_time(100.0, interval_s=30.0, time_share=SAVE_TIME_SHARE_MAX, duration_s=0.1)
+        == 130.0
+    ), "a process that died meanwhile isn't the test's"
 
 
 @pytest.mark.long

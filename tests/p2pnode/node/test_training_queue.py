@@ -14,8 +14,10 @@ import pytest
 import p2pnode.node.training_queue as training_queue
 from benchmarks.performance.given_model import RandomModelTrainer
 from p2pnode.config.config import Config
+from p2pnode.node import job_runner
 from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.round_length import EXCHANGE_SHARE_MAX, LARGE_BYTES, RoundLength
+from p2pnode.node.scheduling import checkpoint_interval_s
 from p2pnode.node.training_queue import TrainingQueue
 from p2pnode.protocols.api.effects import Merge, MergeInput, Train, TrainLocally
 from p2pnode.protocols.api.events import Event
@@ -57,29 +59,27 @@ class LargeModelTrainer(RandomModelTrainer):
 async def queue_of(
     trainer: RandomModelTrainer,
     directory: Path,
-    limits: str = "laptop",
-    checkpoint_every_s: float = 86_400,
 ) -> tuple[TrainingQueue, asyncio.Queue[Event]]:
     """The queue before a trainer, and what a core would hear of it."""
     events: asyncio.Queue[Event] = asyncio.Queue()
     blobs: Any = SimpleNamespace(own=lambda digest, leaves: None, path=lambda digest: directory)
     snapshot: Any = lambda: SimpleNamespace(age=0, sequence=0)  # noqa: E731
     unused: Any = None
-    ledger_jobs = LedgerJobs(trainer, blobs, events.put_nowait, None, tuple)
-    best: Any = SimpleNamespace(score_of=lambda metric, loss: None)
-    config = Config(
-        mode="models", evaluate_every_s=86_400, limits=limits, checkpoint_every_s=checkpoint_every_s
+    ledger_jobs = LedgerJobs(
+        trainer, blobs, post_event=events.put_nowait, ledger_checkpoint=None, entries=tuple
     )
+    best: Any = SimpleNamespace(score_of=lambda metric, loss: None)
+    config = Config(mode="models", evaluate_every_s=86_400, checkpoint_every_s=86_400)
     jobs = TrainingQueue(
         config,
         trainer,
         await trainer.start(),
-        blobs,
-        unused,
-        events.put_nowait,
-        snapshot,
-        ledger_jobs,
-        best,
+        blobs=blobs,
+        checkpoint_writer=unused,
+        post_event=events.put_nowait,
+        snapshot=snapshot,
+        ledger_jobs=ledger_jobs,
+        best=best,
     )
     return jobs, events
 
@@ -164,7 +164,7 @@ async def test_rounds_of_a_large_model_are_long_enough_from_the_second_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     trainer = LargeModelTrainer(tmp_path)
-    monkeypatch.setattr(training_queue, "time", SimpleNamespace(monotonic=lambda: trainer.now))
+    monkeypatch.setattr(job_runner, "time", SimpleNamespace(monotonic=lambda: trainer.now))
     jobs, events = await queue_of(trainer, tmp_path)
     running = asyncio.create_task(jobs.run())
     for job in (
@@ -191,24 +191,22 @@ def test_rounds_of_a_small_model_are_long_only_while_merges_take_nothing_back(
     loss_after_merges: float, steps: int
 ) -> None:
     length = RoundLength()
-    length.trained(20, learning_s=0.02, handing_s=0.002, loss=2.3)
+    length.record_training(20, learning_s=0.02, publish_s=0.002, loss=2.3)
     for _ in range(10):
-        length.trained(20, learning_s=0.02, handing_s=0.002, loss=0.5)
-        length.merged(0.008, loss_after_merges)
-    assert length.of(20, size=10_000) == steps
-    length.merged(0.008, 0.7)
-    assert length.of(20, size=10_000) == 20, "one merge that does is enough"
+        length.record_training(20, learning_s=0.02, publish_s=0.002, loss=0.5)
+        length.record_merge(duration_s=0.008, loss=loss_after_merges)
+    assert length.choose(20, model_size=10_000) == steps
+    length.record_merge(duration_s=0.008, loss=0.7)
+    assert length.choose(20, model_size=10_000) == 20, "one merge that does is enough"
 
 
 @pytest.mark.parametrize(("limits", "hourly"), [("laptop", 0.4e9), ("edge", 0.2e9)])
-async def test_checkpoints_spare_the_disk_and_a_power_cut_costs_an_hour_at_most(
-    tmp_path: Path, limits: str, hourly: float
+def test_checkpoints_spare_the_disk_and_a_power_cut_costs_an_hour_at_most(
+    limits: str, hourly: float
 ) -> None:
-    jobs, _ = await queue_of(
-        RandomModelTrainer(TrainerSettings("digits"), tmp_path, 8), tmp_path, limits, 0
-    )
-    assert jobs._checkpoint_every_s(53_000) == 60, "digits"
+    config = Config(limits=limits)
+    assert checkpoint_interval_s(config, 53_000) == 60, "digits"
     for size in (1_000_000, 100_000_000, 2_000_000_000):
-        every_s = jobs._checkpoint_every_s(size)
+        every_s = checkpoint_interval_s(config, size)
         assert 60 <= every_s <= 3600
         assert size / every_s * 3600 <= hourly or every_s == 3600

@@ -12,8 +12,8 @@ import pytest
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError
 from p2pnode.network.admission import OpenAdmission
-from p2pnode.node.assembly import start_transport
 from p2pnode.node.status import best_address
+from p2pnode.node.transport_setup import start_transport
 from p2pnode.node.uploads import SEAT_S, WAITING_MAX, Uploads
 from p2pnode.protocols.api.effects import SendBlob
 from p2pnode.protocols.wire.identity import PeerId

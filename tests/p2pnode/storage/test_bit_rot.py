@@ -26,7 +26,7 @@ import pytest
 from p2pnode.errors import ConfigError
 from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import load_roster
-from p2pnode.node.checkpointing import recover, verified
+from p2pnode.node.recovery import recover, verify_blobs
 from p2pnode.protocols.api.saved_state import Partial, decode_saved_state, encode_saved_state
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.codec import sign_offer
@@ -35,7 +35,8 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree
 from p2pnode.protocols.wire.messages import Contact, Offer
 from p2pnode.storage.blobs import Blobs
-from p2pnode.storage.store import STATE_FILE, Store
+from p2pnode.storage.database import STATE_FILE
+from p2pnode.storage.store import Store
 from tests.project.tally import tally
 from tests.support.store_scenario import (
     OTHER,
@@ -116,7 +117,7 @@ def view(directory: Path) -> tuple[View, list[str]]:
     store = Store(directory)
     try:
         blobs = Blobs(directory / "blobs", 1 << 30)
-        memory = verified(blobs, recover(store, blobs, LAPTOP))
+        memory = verify_blobs(blobs, recover(store, blobs, LAPTOP))
         ring = key_file.load(directory)
         newest = store.checkpoints.newest
         roster = load_roster(store, ring) if ring else Roster()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.storage.store import STATE_FILE, TAKEN_OVER, insert, open_state, rows
+from p2pnode.storage.database import SALVAGED_TABLES, STATE_FILE, insert, open_state, rows
 
 PAGE_BYTES = 4096  # SQLite's default
 
@@ -32,7 +32,8 @@ def filled(directory: Path) -> Path:
 def content(directory: Path) -> dict[str, list[tuple[object, ...]]]:
     with closing(open_state(directory, [])) as db:
         return {
-            table: sorted(rows(db, table), key=repr) for table in ("peers", "runs", *TAKEN_OVER)
+            table: sorted(rows(db, table), key=repr)
+            for table in ("peers", "runs", *SALVAGED_TABLES)
         }
 
 

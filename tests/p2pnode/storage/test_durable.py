@@ -34,7 +34,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def test_a_whole_file_is_synced_before_its_name_and_the_name_after(
     tmp_path: Path, steps: list[str]
 ) -> None:
-    durable.write_whole(
+    durable.write_atomically(
         tmp_path / "file",
         (make(b) for make, b in ((bytes, b"one"), (bytearray, b"two"), (memoryview, b"three"))),
     )
@@ -45,21 +45,21 @@ def test_a_whole_file_is_synced_before_its_name_and_the_name_after(
 
 
 def test_a_failed_write_leaves_the_old_file_and_nothing_else(tmp_path: Path) -> None:
-    durable.write_whole(tmp_path / "file", b"old")
+    durable.write_atomically(tmp_path / "file", b"old")
 
     def pieces() -> Iterator[bytes]:
         yield b"new"
         raise OSError(errno.EIO, "no more")
 
     with pytest.raises(OSError, match="no more"):
-        durable.write_whole(tmp_path / "file", pieces())
+        durable.write_atomically(tmp_path / "file", pieces())
     assert (tmp_path / "file").read_bytes() == b"old"
     assert os.listdir(tmp_path) == ["file"]
 
 
 def test_what_a_killed_writer_left_is_in_nobodys_way(tmp_path: Path) -> None:
-    durable.temporary_of(tmp_path / "file").write_bytes(b"much more than what is written now")
-    durable.write_whole(tmp_path / "file", b"new")
+    durable.temporary_path(tmp_path / "file").write_bytes(b"much more than what is written now")
+    durable.write_atomically(tmp_path / "file", b"new")
     assert (tmp_path / "file").read_bytes() == b"new"
 
 

@@ -19,7 +19,8 @@ from p2pnode import Config, Node
 from p2pnode.errors import ConfigError
 from p2pnode.network.access.joining import join_or_create
 from p2pnode.node import disk_writer
-from p2pnode.node.disk_writer import AccessWriter, DiskWriter
+from p2pnode.node.access_writer import AccessWriter
+from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.training_queue import TrainingQueue
 from p2pnode.protocols.api import effects as fx
@@ -29,8 +30,10 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage import durable
 from p2pnode.storage import store as store_module
 from p2pnode.storage.blobs import Blobs
+from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.directory import InUseError
-from p2pnode.storage.store import STATE_FILE, Store, ledger_checkpoint_path
+from p2pnode.storage.ledger_store import ledger_checkpoint_path
+from p2pnode.storage.store import Store
 from p2pnode.training.messages import Request, Train, Trained
 from tests.support.checkpoints import Desk, desk, model  # noqa: F401 - a fixture
 from tests.support.ledger_nodes import AUTHORS, LEDGER, ME, TAIL, VECTOR, full, learner, of
@@ -91,7 +94,7 @@ async def test_a_checkpoint_that_does_not_count_leaves_no_file(
 ) -> None:
     await desk.checkpoint()
     names = set(os.listdir(desk.records.store.checkpoints.directory))
-    monkeypatch.setattr(durable, "write_whole", full_disk)
+    monkeypatch.setattr(durable, "write_atomically", full_disk)
     for _ in range(3):
         with pytest.raises(OSError, match="No space"):
             await desk.checkpoint()
@@ -251,18 +254,18 @@ async def test_a_test_that_finds_no_process_does_not_end_learning() -> None:
     fed: list[Any] = []
     trainer: Any = SimpleNamespace(ask=ask)
     unused: Any = SimpleNamespace(own=lambda *_: None)
-    ledger_checkpoint: Any = lambda: SimpleNamespace(age=0)  # noqa: E731
+    snapshot: Any = lambda: SimpleNamespace(age=0)  # noqa: E731
     ready: Any = SimpleNamespace(batch_size=1, digest=ONE, size=1, steps=0, spent=None)
     jobs = TrainingQueue(
         Config(mode="models"),
         trainer,
         ready,
-        unused,
-        unused,
-        fed.append,
-        ledger_checkpoint,
-        unused,
-        unused,
+        blobs=unused,
+        checkpoint_writer=unused,
+        post_event=fed.append,
+        snapshot=snapshot,
+        ledger_jobs=unused,
+        best=unused,
     )
     running = asyncio.create_task(jobs.run())
     for _ in range(2):

@@ -12,13 +12,14 @@ from typing import Any
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.node import disk_writer
-from p2pnode.node.disk_writer import DiskWriter, LedgerWriter
+from p2pnode.node.disk_writer import DiskWriter
+from p2pnode.node.ledger_writer import LedgerWriter
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger
 from p2pnode.protocols.wire.identity import Identity, log_id, past_id
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.storage.store import LedgerStore, Store
+from p2pnode.storage.ledger_store import LedgerStore
+from p2pnode.storage.store import Store
 from tests.support.ledger_store import SCOPE, reopened, run_of, wrote
 from tests.support.ledger_store import directory as directory
 from tests.support.waiting import COME_S, until
@@ -135,7 +136,7 @@ async def test_what_comes_within_a_minute_is_written_together(
     assert store.written == [[0, 1, 2, 3, 4], "trim", [256, 257, 258]]
     work.cancel()
     await asyncio.gather(work, return_exceptions=True)
-    monkeypatch.setattr(disk_writer, "WAIT_S", 0.01)
+    monkeypatch.setattr("p2pnode.node.ledger_writer.WAIT_S", 0.01)
     work = asyncio.create_task(writer.run())
     writer.log(AppendLedger((run_of(OTHER, 259, 1),)))
     await until(lambda: store.written[-1] == [259])

@@ -18,13 +18,14 @@ from safetensors import safe_open
 from safetensors.numpy import load_file
 from safetensors.numpy import save as saved_as_bytes
 
-from p2pnode.node.checkpointing import recover, verified
+from p2pnode.node.recovery import recover, verify_blobs
 from p2pnode.protocols.api.saved_state import Partial, SavedState, encode_saved_state
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import Checkpoint, export
-from p2pnode.storage.store import STATE_FILE, Store
+from p2pnode.storage.database import STATE_FILE
+from p2pnode.storage.store import Store
 from tests.support.checkpoints import model, offer_of
 
 
@@ -56,7 +57,7 @@ def checkpoint(
 
 
 def recovered(store: Store, blobs: Blobs) -> SavedState:
-    return verified(blobs, recover(store, blobs, LAPTOP))
+    return verify_blobs(blobs, recover(store, blobs, LAPTOP))
 
 
 def opened(directory: Path) -> Store:

@@ -23,8 +23,9 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, chunk_count, leaves
 from p2pnode.protocols.wire.messages import Chunk, Contact
 from p2pnode.storage.blobs import Blobs
+from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.directory import KEY_FILE, LOCK_FILE, SOCKET_FILE, socket_address
-from p2pnode.storage.store import PEERS_MAX, STATE_FILE, Store
+from p2pnode.storage.store import PEERS_MAX, Store
 from tests.support.core import verify_chunk
 from tests.support.store_scenario import admission, checkpoint
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from safetensors import safe_open
 
 from p2pnode.protocols.wire.merkle import Digest, Tree
-from p2pnode.storage.store import ledger_checkpoint_path
+from p2pnode.storage.ledger_store import ledger_checkpoint_path
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.sum_file import MARK_BYTES, SumFileError, SumLayout, read_sum, write_sum
 from tests.support.ledger_nodes import BELOW, LEDGER, TAIL, VECTOR, full, learner, of

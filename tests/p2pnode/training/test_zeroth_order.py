@@ -19,7 +19,7 @@ from p2pnode.protocols.spsa.sums import GROUP
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id, past_id
 from p2pnode.protocols.wire.merkle import Tree
-from p2pnode.storage.store import ledger_checkpoint_path
+from p2pnode.storage.ledger_store import ledger_checkpoint_path
 from p2pnode.training.messages import TrainLocally
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.sum_store import CACHE_FILE

@@ -19,7 +19,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.storage.store import ledger_checkpoint_path
+from p2pnode.storage.ledger_store import ledger_checkpoint_path
 from p2pnode.training.entry_ranges import (
     PART_BYTES_MAX,
     PART_SPANS_MAX,

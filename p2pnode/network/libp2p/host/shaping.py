@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import trio
 
-from p2pnode.config.units import RATE_MIN, Rates, patience_s
+from p2pnode.config.rates import RATE_MIN, Rates, patience_s
 from p2pnode.network.limits import YAMUX_WINDOW_BYTES, TransportLimits
 from p2pnode.network.rate_limit import WINDOW_S, RateLimiter, piece_bytes, window_bytes
 from p2pnode.network.traffic import DataCap, Flow, TrafficCounter

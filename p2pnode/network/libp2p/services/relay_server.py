@@ -25,7 +25,7 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import (
 from multiaddr import Multiaddr
 
 from p2pnode.config.multiaddr import endpoint
-from p2pnode.config.units import Rates
+from p2pnode.config.rates import Rates
 from p2pnode.network.libp2p.host.host import (
     FAULTS,
     circuit_address,

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.config.invitation import SKEW_S_MAX, Invitation
+from p2pnode.config.invitation import Invitation
 from p2pnode.network.access import keyring
 from p2pnode.network.access.keyring import EPOCH_JUMP_MAX, KEYS_MAX, Key, Keyring, create_keyring
 from p2pnode.network.access.policy import (
@@ -33,6 +33,7 @@ from p2pnode.protocols.wire.codec import sign_record
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.members import (
     MEMBERSHIP_DECODERS,
+    SKEW_S_MAX,
     Ban,
     Invite,
     sign_creator_admission,

@@ -24,7 +24,6 @@ from libp2p.network.stream.exceptions import StreamEOF
 from libp2p.peer.peerinfo import info_from_p2p_addr
 from multiaddr import Multiaddr
 
-from p2pnode.config.invitation import SKEW_S_MAX
 from p2pnode.network.access.keyring import Keyring, create_keyring
 from p2pnode.network.access.policy import Access
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
@@ -33,7 +32,7 @@ from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerUp
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
-from p2pnode.protocols.wire.members import sign_creator_admission
+from p2pnode.protocols.wire.members import SKEW_S_MAX, sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind
 from tests.support.hostile_client import line
 from tests.support.transports import Libp2pWorld, Node, seed

@@ -17,7 +17,7 @@ import pytest
 
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import LIFE_S_MAX, OPEN, Invitation, decode, encode
-from p2pnode.config.loading import commented_toml
+from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.admin import AccessAdmin
@@ -30,8 +30,9 @@ from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from p2pnode.protocols.wire.members import USES_MAX, Invite
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
+from p2pnode.storage.checksums import add_checksum
 from p2pnode.storage.directory import KEY_FILE, prepare_directory
-from p2pnode.storage.durable import add_checksum, write_whole
+from p2pnode.storage.durable import write_atomically
 from p2pnode.storage.store import Store
 
 HERE = "/ip4/192.0.2.7/tcp/4001"
@@ -327,7 +328,9 @@ def test_who_was_allowed_and_banned_stays_so(alice: Directory) -> None:
 def test_an_old_swarm_key_gives_way_to_a_new_invitation_only(
     alice: Directory, bob: Directory
 ) -> None:
-    write_whole(bob.path / FILE, add_checksum(FILE, '{"format": 1, "swarm": "x", "created": true}'))
+    write_atomically(
+        bob.path / FILE, add_checksum(FILE, '{"format": 1, "swarm": "x", "created": true}')
+    )
     with pytest.raises(
         ConfigError,
         match=r"is of a swarm of an older p2pnode, .*; join a new swarm with an invitation",
@@ -470,7 +473,7 @@ def test_a_config_never_shows_an_invitation_it_holds(alice: Directory, tmp_path:
         with pytest.raises(ConfigError) as caught:
             Config(**wrong)  # type: ignore[arg-type]
         assert text[20:60] not in str(caught.value)
-    assert text in commented_toml(config), "a file of one's own may hold it"
+    assert text in render_config_file(config), "a file of one's own may hold it"
 
 
 def test_a_fresh_directory_is_private_and_json_holds_the_keys(

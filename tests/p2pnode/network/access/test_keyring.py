@@ -12,14 +12,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.config.invitation import MODELS_MODE, decode
+from p2pnode.config.invitation import decode
+from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ConfigError
 from p2pnode.network.access import key_file
 from p2pnode.network.access.key_file import OldSwarm, create_swarm_ahead
 from p2pnode.network.access.keyring import Key, Keyring, create_keyring, rendezvous
 from p2pnode.protocols.wire.identity import Identity, peer_text
+from p2pnode.storage.checksums import add_checksum
 from p2pnode.storage.directory import peer_id
-from p2pnode.storage.durable import add_checksum, write_whole
+from p2pnode.storage.durable import write_atomically
 
 US = Identity(b"p" * 32)
 
@@ -66,7 +68,7 @@ def test_a_damaged_file_is_one_sentence(tmp_path: Path, text: str) -> None:
 
 
 def test_a_file_of_an_older_version_says_what_to_do(tmp_path: Path) -> None:
-    write_whole(
+    write_atomically(
         tmp_path / key_file.FILE,
         add_checksum(key_file.FILE, '{"format": 1, "swarm": "x", "created": true}'),
     )

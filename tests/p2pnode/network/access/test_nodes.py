@@ -16,7 +16,8 @@ import pytest
 
 from benchmarks.performance.given_model import RandomModelTrainer
 from p2pnode import Config, ConfigError, Node
-from p2pnode.config.invitation import BANNED, SwarmMode, decode, encode
+from p2pnode.config.invitation import BANNED, decode, encode
+from p2pnode.config.swarm_mode import SwarmMode
 from p2pnode.errors import redact
 from p2pnode.network.access.key_file import load
 from p2pnode.network.access.offline import do_offline

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 from multiaddr import Multiaddr
 
-from p2pnode.config.units import Rates
+from p2pnode.config.rates import Rates
 from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from tests.support.proxy import DELAY, THROTTLE, Fault, Proxy

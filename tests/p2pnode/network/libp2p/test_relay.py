@@ -22,7 +22,7 @@ from libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
 from multiaddr import Multiaddr
 
 from p2pnode.config.addresses import CIRCUIT
-from p2pnode.config.units import Rates
+from p2pnode.config.rates import Rates
 from p2pnode.network.libp2p.host.host import connect, open_stream, read_message, write_message
 from p2pnode.network.libp2p.services import autonat, hole_punching
 from p2pnode.network.libp2p.services.hole_punching import DCUTR

@@ -33,7 +33,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from p2pnode.config.units import Hours, clock_text, format_size
+from p2pnode.config.units import format_size
 from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.network.transport import Transport
 from p2pnode.node.disk_writer import DISK_ERRORS, DiskWriter
@@ -51,64 +51,6 @@ NO_LIMIT = DataCap(2**63 - 1, 2**63 - 1)
 STATES = {Flow.ALL: "free", Flow.CONTROL: "no models", Flow.NOTHING: "spent"}
 
 log = logging.getLogger(__name__)
-
-
-LOOK_S = 60.0  # between two looks at the clock, at full minutes: hours are given without seconds
-
-
-class ActiveHours:
-    """Rests of one node.
-
-    `hours`: None for the whole day. `rest`: called with True at a rest's begin, False at its end.
-    """
-
-    def __init__(
-        self,
-        hours: Hours | None,
-        *rest: Callable[[bool], None],
-        clock: Callable[[], float] = time.time,
-    ) -> None:
-        self._hours = hours
-        self._rest = rest
-        self._clock = clock
-        self.resting = False
-
-    async def run(self) -> None:
-        """Begin and end rests until cancelled."""
-        if self._hours is None:
-            return
-        while True:
-            pause_s = self.look(self._hours)
-            await asyncio.sleep(pause_s)
-
-    def look(self, hours: Hours) -> float:
-        """Begin or end a rest if it is time to. Return the seconds until the next look."""
-        now = self._clock()
-        local = time.localtime(now)
-        resting = not hours.include(local.tm_hour * 60 + local.tm_min)
-        if resting is not self.resting:
-            self.resting = resting
-            if resting:
-                log.info(
-                    "outside of its hours (%s) this node rests, until %s",
-                    hours,
-                    clock_text(hours.start),
-                )
-            else:
-                log.info("this node takes part again, until %s", clock_text(hours.end))
-            for tell in self._rest:
-                tell(resting)
-        return LOOK_S - now % LOOK_S
-
-    def status(self) -> dict[str, Any] | None:
-        """Return `hours`, `resting`, and `until`: the local time at which that changes.
-
-        None for the whole day.
-        """
-        if self._hours is None:
-            return None
-        until = self._hours.start if self.resting else self._hours.end
-        return {"hours": str(self._hours), "resting": self.resting, "until": clock_text(until)}
 
 
 @dataclass(slots=True)
@@ -200,7 +142,7 @@ class DailyDataCap:
     def _crossed(self) -> int:
         return self._transport.total.wire_bytes
 
-    def rest(self, resting: bool) -> None:
+    def set_suspended(self, resting: bool) -> None:
         """Stop all traffic while the node rests; afterwards allow what the budget allows."""
         self._resting = resting
         self._set_quota()
@@ -258,7 +200,7 @@ class DailyDataCap:
         """Save the count to the disk. Ignores disk errors: other writes report them."""
         if self._budget and (note := self._meter.note(self._crossed)) != self._saved:
             with suppress(*DISK_ERRORS):
-                await self._records.do(partial(self._records.store.put_note, NOTE, note))
+                await self._records.run(partial(self._records.store.put_note, NOTE, note))
                 self._saved = note
 
     def _until(self) -> str:

@@ -1,0 +1,316 @@
+"""The goals that end a demo, and the verdict on them.
+
+A value that a node hasn't reported yet counts as missing. It is never guessed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Any, ClassVar
+
+from p2pnode.cli.demo_nodes import STATUS_S_MAX, DemoNode, Team
+from p2pnode.cli.render import Document, number, percent, size
+from p2pnode.config.swarm_mode import MODELS_MODE
+from p2pnode.errors import ControlError, NotRunning
+from p2pnode.monitoring.client import ask_async
+from p2pnode.protocols.modes import LEARNING_MODES
+
+TARGET_ACCURACY = 0.93  # every node reaches it by exchanging, none alone (`p2pnode demo`)
+# There alone 0.56 to 0.65.
+TARGETS = {"digits": TARGET_ACCURACY, "mnist": TARGET_ACCURACY, "fashion-mnist": 0.75}
+TRAINERS = 2  # wanted in a round of modest: now and then one of the usual four nodes rests
+# Nodes stop learning this far above the target, so that the last updates can't undo it (guess).
+ACCURACY_MARGIN = 0.005
+
+LOSS_MARGIN = 0.05  # for unknown tasks
+LOSS_MARGINS = {"digits": 1.0}  # from 2.3, the loss of guessing
+# Nodes stop measuring at this multiple of the margin, so that the last entries can't undo it.
+MARGIN_FACTOR = 1.2
+# From the last gradient until all nodes have it: a few exchanges between processes, on a loaded
+# machine.
+SETTLE_S_MAX = 20.0
+
+NODE_KEYS = (
+    "pid",
+    "peer_id",
+    "peers",
+    "age",
+    "steps",
+    "merges",
+    "bytes_sent",
+    "bytes_received",
+    "test_loss",
+    "test_accuracy",
+    "alone_accuracy",
+)
+
+COLUMNS = (
+    "state",
+    "peers",
+    "age",
+    "merges",
+    "sent",
+    "received",
+    "test loss",
+    "test accuracy",
+    "alone",
+)
+SCALAR_COLUMNS = (
+    "state",
+    "peers",
+    "gradients",
+    "bytes each",
+    "sent",
+    "received",
+    "test loss",
+    "test accuracy",
+    "bits",
+)
+SPARSE_COLUMNS = (
+    "state",
+    "peers",
+    "updates",
+    "sent",
+    "received",
+    "test loss",
+    "test accuracy",
+    "alone",
+    "bits",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class AccuracyTarget:
+    """Every node reaches the target accuracy by exchanging models, which its own data alone would
+    not allow.
+    """
+
+    task: str
+    merge: str
+    target: float
+    mode: str = MODELS_MODE.mode
+
+    node_keys: ClassVar[tuple[str, ...]] = NODE_KEYS
+    columns: ClassVar[tuple[str, ...]] = COLUMNS
+
+    @property
+    def settings(self) -> Document:
+        few = {"trainers": TRAINERS} if "trainers" in LEARNING_MODES[self.mode].keys else {}
+        return {"mode": self.mode, "merge": self.merge, "evaluate_alone": True, **few}
+
+    @property
+    def headline(self) -> str:
+        return f"learn {self.task} together; target {percent(self.target)}"
+
+    async def steer(self, team: Team, seconds: float, seconds_max: float) -> None:
+        """Do nothing: these nodes need no instructions."""
+
+    def finished(self, team: Team) -> bool:
+        """Return True if the target is reached, and the accuracy of each node alone is known."""
+        return self.reached(team) and None not in _each(team, "alone_accuracy")
+
+    def reached(self, team: Team) -> bool:
+        return not self._missed_by(team)
+
+    def _missed_by(self, team: Team) -> list[str]:
+        """Return the nodes that are below the target, or reached it without merging a model."""
+        return [
+            node.config.name
+            for node in team
+            if _accuracy(node) < self.target or not node.status.get("merges")
+        ]
+
+    def figures(self, team: Team) -> Document:
+        return {"merge": self.merge, "target_accuracy": self.target}
+
+    def verdict(self, team: Team, seconds: float, seconds_max: float) -> str:
+        if missed := self._missed_by(team):
+            return (
+                f"{', '.join(missed)} did not reach {percent(self.target)} by exchanging within "
+                f"{seconds_max:.0f} s"
+            )
+        return (
+            f"all {len(team)} nodes reached {percent(self.target)} in {seconds:.0f} s by "
+            f"exchanging{_alone(team)}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class SharedModelTarget:
+    """All nodes end with the same bits, and the model has learned enough.
+
+    Enough is a test accuracy of at least `accuracy`; without `accuracy`, a mean test loss that has
+    fallen by at least `margin`.
+    """
+
+    task: str
+    margin: float
+    mode: str
+    accuracy: float | None = None
+
+    node_keys: ClassVar[tuple[str, ...]] = (
+        *NODE_KEYS,
+        "ledger_entries",
+        "bytes_per_gradient",
+        "state_digest",
+    )
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """Columns shown for each node."""
+        return SPARSE_COLUMNS if LEARNING_MODES[self.mode].uses_optimizer else SCALAR_COLUMNS
+
+    @property
+    def settings(self) -> Document:
+        return {"mode": self.mode, "evaluate_alone": self.accuracy is not None}
+
+    @property
+    def headline(self) -> str:
+        how = (
+            "by sparse updates" if LEARNING_MODES[self.mode].uses_optimizer else "a byte a gradient"
+        )
+        fall = f"the test loss must fall by {number(self.margin, 2)}"
+        wanted = fall if self.accuracy is None else f"target {percent(self.accuracy)}"
+        return f"learn {self.task} together, {how}; {wanted}"
+
+    async def steer(self, team: Team, seconds: float, seconds_max: float) -> None:
+        """Stop learning once the model is good enough or time runs out, so that the entries under
+        way arrive everywhere.
+        """
+        enough = self._learned(team, more=True)
+        if enough or seconds_max - seconds <= min(SETTLE_S_MAX, seconds_max / 2):
+            await asyncio.gather(
+                *(_pause(node) for node in team if not _scalars(node).get("paused"))
+            )
+
+    def finished(self, team: Team) -> bool:
+        """Return True if all nodes have stopped measuring, hold the same gradients, and have tested
+        the result.
+        """
+        quiet = all(
+            _scalars(node).get(key) for node in team for key in ("paused", "settled", "tested")
+        )
+        return quiet and _digests_equal(team)
+
+    def reached(self, team: Team) -> bool:
+        return self.finished(team) and self._learned(team)
+
+    def _learned(self, team: Team, *, more: bool = False) -> bool:
+        """Return True if the model is good enough; with `more`, whether it exceeds that by a
+        margin.
+        """
+        if self.accuracy is None:
+            before, after = _losses(team)
+            return (
+                before is not None
+                and after is not None
+                and before - after >= self.margin * (MARGIN_FACTOR if more else 1)
+            )
+        wanted = min(1.0, self.accuracy + ACCURACY_MARGIN * more)
+        known = not more or None not in _each(team, "alone_accuracy")
+        return known and all(_accuracy(node) >= wanted for node in team)
+
+    def figures(self, team: Team) -> Document:
+        before, after = _losses(team)
+        wanted = (
+            {"loss_margin": self.margin}
+            if self.accuracy is None
+            else {"target_accuracy": self.accuracy}
+        )
+        return {
+            "start_loss": before,
+            "end_loss": after,
+            **wanted,
+            "digests_equal": _digests_equal(team),
+        }
+
+    def verdict(self, team: Team, seconds: float, seconds_max: float) -> str:
+        if self.accuracy is not None and not self._learned(team):
+            missed = [node.config.name for node in team if _accuracy(node) < self.accuracy]
+            return (
+                f"{', '.join(missed)} did not reach {percent(self.accuracy)} by exchanging within "
+                f"{seconds_max:.0f} s"
+            )
+        before, after = _losses(team)
+        losses = f"the mean test loss went from {number(before)} to {number(after)}"
+        if known := _known(team, "test_accuracy"):
+            losses += f", and the accuracy is {percent(fmean(known))}"
+        if not self.finished(team):
+            return (
+                f"the {len(team)} nodes did not come to the same state within {seconds_max:.0f} "
+                f"s; {losses}"
+            )
+        entries = team[0].status.get("ledger_entries")
+        digest = team[0].status.get("state_digest")
+        if not self.reached(team):
+            return (
+                f"{losses}, and not down by {number(self.margin, 2)}, though all hold the same "
+                f"{entries} entries"
+            )
+        if self.accuracy is not None:
+            sent = max(_known(team, "bytes_sent"), default=0)
+            reached = (
+                f"all {len(team)} nodes reached {percent(self.accuracy)} in {seconds:.0f} s by "
+                "exchanging"
+            )
+            return (
+                f"{reached}: one model, the same bits everywhere, for at most {size(sent)} sent "
+                f"by each{_alone(team)}"
+            )
+        same = f"all {len(team)} nodes hold the same {entries} entries and the same bits ({digest})"
+        return f"{same} after {seconds:.0f} s; {losses}"
+
+
+DemoTarget = AccuracyTarget | SharedModelTarget
+
+
+def _each(team: Team, key: str) -> list[Any]:
+    """Return a figure of each node; None where the node hasn't reported it."""
+    return [node.status.get(key) for node in team]
+
+
+def _known(team: Team, key: str) -> list[float]:
+    return [value for value in _each(team, key) if value is not None]
+
+
+def _digests_equal(team: Team) -> bool:
+    return all(len(set(_each(team, key))) == 1 for key in ("state_digest", "ledger_digest"))
+
+
+def _losses(team: Team) -> list[float | None]:
+    """Return the mean test loss over the nodes, at the start and now."""
+    return [
+        None if None in losses else fmean(losses)
+        for losses in (_each(team, "start_loss"), _each(team, "test_loss"))
+    ]
+
+
+def _accuracy(node: DemoNode) -> float:
+    return node.status.get("test_accuracy") or 0.0
+
+
+def _alone(team: Team) -> str:
+    """Say how well the best and the worst node learned alone."""
+    known = _known(team, "alone_accuracy")
+    return (
+        (
+            f"; alone, on its own data, the best has {percent(max(known))}, the worst "
+            f"{percent(min(known))}"
+        )
+        if known
+        else ""
+    )
+
+
+def _scalars(node: DemoNode) -> Document:
+    """Return the part of a node's status that only ledger modes have."""
+    return node.status.get("ledger") or {}
+
+
+async def _pause(node: DemoNode) -> None:
+    """Have a node stop measuring. If it doesn't answer, it is asked again at the next poll."""
+    with contextlib.suppress(NotRunning, ControlError, TimeoutError):
+        await ask_async(node.config.data_dir, {"do": "pause"}, STATUS_S_MAX)

@@ -1,0 +1,53 @@
+"""Write the daemon's log to stderr without ever blocking.
+
+A pipe that nobody reads, or a terminal after Ctrl-S, would otherwise stop the whole node.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import queue
+import threading
+import time
+
+from p2pnode.errors import redact
+
+QUEUED_LINES_MAX = 1000  # lines, about 200 kB
+FLUSH_S_MAX = 0.5  # for writing the last lines when the process ends
+
+
+class StderrHandler(logging.Handler):
+    """Writes log lines to stderr in a thread of its own, with invitations removed."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+        self._dropped = 0
+        self._queue: queue.Queue[str] = queue.Queue(QUEUED_LINES_MAX)
+        threading.Thread(target=self._write_for_ever, name="log", daemon=True).start()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Queue a line, or drop it when the queue is full. Never waits."""
+        lost = f" ({self._dropped} lines before this one were lost)" if self._dropped else ""
+        try:
+            self._queue.put_nowait(redact(self.format(record)) + lost)
+            self._dropped = 0
+        except queue.Full:
+            self._dropped += 1
+
+    def flush(self) -> None:
+        """Wait for the last lines when the process ends."""
+        end = time.monotonic() + FLUSH_S_MAX
+        while self._queue.unfinished_tasks and time.monotonic() < end:
+            time.sleep(0.005)
+
+    def _write_for_ever(self) -> None:
+        while True:
+            data = self._queue.get().encode(errors="replace") + b"\n"
+            try:
+                while data:
+                    data = data[os.write(2, data) :]
+            except OSError:  # a full disk, or a closed pipe
+                pass
+            self._queue.task_done()

@@ -1,0 +1,153 @@
+"""The flags that configure a node, and their conversion to a `Config`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Any, get_type_hints
+
+import typer
+
+from p2pnode.cli.render import Document
+from p2pnode.config.config import Config, key_of
+from p2pnode.config.loading import load, parse
+from p2pnode.errors import ConfigError
+
+Sets = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="KEY=VALUE", help="Any key of the config file; may be repeated."),
+]
+Swarm = Annotated[str | None, typer.Option(help="Name of the swarm; nodes of others are refused.")]
+Name = Annotated[str | None, typer.Option(help="What people call this node.")]
+TaskName = Annotated[
+    str | None,
+    typer.Option(
+        "--task",
+        help=(
+            "digits, fashion-mnist, mnist, sentiment, or yours: module:function, path.py:function."
+        ),
+    ),
+]
+ModeOption = Annotated[
+    str | None,
+    typer.Option(
+        help=(
+            "What nodes exchange: auto (what the invitation says), models, sparse updates, "
+            "scalars (a byte a gradient) or modest (models; a few nodes train at a time)."
+        )
+    ),
+]
+Join = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="INVITATION",
+        help=(
+            "An invitation, as a member's `p2pnode invite` prints it and mail or chat may have "
+            "changed it, or a member's multiaddr; may be repeated. @FILE reads it from a file, - "
+            "from stdin: so it isn't in the list of processes."
+        ),
+    ),
+]
+Open = Annotated[
+    bool | None,
+    typer.Option("--open", help="Admit all nodes that know the swarm's name and train its model."),
+]
+MaxUpload = Annotated[
+    str | None, typer.Option(metavar="SIZE", help="Most that is sent in a second, such as 200 kB.")
+]
+MaxDownload = Annotated[
+    str | None,
+    typer.Option(metavar="SIZE", help="Most that is received in a second, such as 1.5 MB."),
+]
+DataCap = Annotated[
+    str | None,
+    typer.Option(
+        metavar="SIZE", help="Most that is sent and received in a day (UTC), such as 2 GB."
+    ),
+]
+Relay = Annotated[
+    bool | None,
+    typer.Option(
+        "--relay",
+        help="Serve as a public relay: forward connections, answer lookups, dial back.",
+    ),
+]
+Via = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="MULTIADDR",
+        help=(
+            "A public relay (a node with --relay) that makes us reachable from afar; may be "
+            "repeated."
+        ),
+    ),
+]
+Track = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME[:TARGET]",
+        help=(
+            "Log measurements to tensorboard, wandb, mlflow or trackio (TARGET: a directory, "
+            "project or server); may be repeated."
+        ),
+    ),
+]
+MetricsAddress = Annotated[
+    str | None,
+    typer.Option(
+        "--metrics",
+        metavar="HOST:PORT",
+        help="Serve measurements to Prometheus there, at /metrics.",
+    ),
+]
+ShardIndex = Annotated[
+    int | None, typer.Option(min=0, help="Which part of the data is this node's, from 0.")
+]
+ShardCount = Annotated[
+    int | None, typer.Option(min=1, help="How many parts the data is cut into; the same for all.")
+]
+Listen = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="MULTIADDR",
+        help=(
+            "Where to listen; may be repeated. /ip4/127.0.0.1/tcp/0 keeps other machines out. "
+            "[default: /ip4/0.0.0.0/tcp/0, every IPv4 address, on a free port]"
+        ),
+    ),
+]
+
+
+def assignments(sets: Sequence[str] | None) -> Document:
+    """Return the values of `--set` by config key.
+
+    Raises ConfigError; `p2pnode.config.loading.load` reports unknown keys.
+    """
+    hints = {key_of(name): hint for name, hint in get_type_hints(Config).items()}
+    values: Document = {}
+    for text in sets or ():
+        key, equals, value = text.partition("=")
+        if not equals:
+            raise ConfigError(f"--set {text} has no value; write --set {text}=VALUE")
+        try:
+            if (inner := key.strip().removeprefix("private.")) != key.strip():
+                values["private"] = values.get("private", {}) | parse(
+                    hints["private"], f"{inner} = {value}"
+                )
+            else:
+                values[key.strip()] = parse(hints.get(key.strip(), str), value.strip())
+        except ValueError as error:
+            raise ConfigError(f"--set {key} is '{value}', {error}") from None
+    return values
+
+
+def load_config(
+    sets: list[str] | None,
+    file: Path | None,
+    environ: Mapping[str, str] = os.environ,
+    /,
+    **flags: Any,
+) -> Config:
+    given = {key: value for key, value in flags.items() if value not in (None, [])}
+    return load({**assignments(sets), **given}, environ, file)

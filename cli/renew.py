@@ -1,0 +1,165 @@
+"""`p2pnode renew`: create a replacement for a damaged swarm, or follow a member that has done so.
+
+The new data directory gets the old one's settings, and the old node's best model as its initial
+weights. The old swarm keeps running until the user stops its node.
+"""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from p2pnode.cli.control import peer_called, request
+from p2pnode.cli.last_run import (
+    read_last_run,
+)
+from p2pnode.cli.options import ConfigFile, DataDir
+from p2pnode.cli.render import Document, Screen
+from p2pnode.cli.renew_invitations import RENEWED_FILE
+from p2pnode.cli.run import run
+from p2pnode.config.config import Config, check_peer, command
+from p2pnode.config.loading import CONFIG_FILE, data_directory, load
+from p2pnode.config.swarm_mode import AUTO
+from p2pnode.config.template import render_config_file
+from p2pnode.errors import ConfigError, NotRunning
+from p2pnode.monitoring.client import ask
+from p2pnode.storage.directory import BUDGET_FILE, BUDGET_TRANSFER_FILE, prepare_directory
+from p2pnode.storage.durable import write_atomically
+
+
+def renew(
+    directory: Annotated[
+        Path,
+        typer.Argument(metavar="NEW_DIR", help="Data directory for the node of the new swarm."),
+    ],
+    without: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PEER", help="Member to leave out, beside those banned before; may be repeated."
+        ),
+    ] = None,
+    with_: Annotated[
+        str | None,
+        typer.Option(
+            "--with", metavar="PEER", help="Join the new swarm that this member has created."
+        ),
+    ] = None,
+    data_dir: DataDir = None,
+    config: ConfigFile = None,
+) -> None:
+    """Found the swarm again, from the best model that this node has kept, and run a node of it.
+
+    All members but those you leave out are invited, and each decides. The old swarm goes on until
+    then; stop its node when you want.
+    """
+    old = data_directory(data_dir, file=config)
+    directory = directory.expanduser().absolute()
+    if directory.exists() and any(directory.iterdir()):
+        raise ConfigError(
+            f"{directory} isn't empty; give another directory, or go on there with "
+            f"{command('run', directory)}"
+        )
+    flags = Document()  # of the last run there
+    with suppress(ValueError):
+        flags = tomllib.loads("\n".join(read_last_run(old)))
+    settings = replace(load({**flags, "data_dir": old}, file=config), data_dir=directory, join=())
+    if with_ is not None:
+        invitation = _invitation_of(peer_called(with_, old), old)
+        with _handing_on_budget(old, directory):
+            _write(replace(settings, join=(invitation,)))
+    else:
+        left_out = [peer_called(peer, old) for peer in without or ()]
+        for peer in left_out:
+            check_peer(peer, old)
+        from p2pnode.node.renewal import recreate
+
+        with suppress(NotRunning):
+            if settings.mode == AUTO and (ask(old, {"do": "status"}).get("ledger") or {}).get(
+                "outgrown"
+            ):
+                settings = replace(settings, mode="modest")
+        with _handing_on_budget(old, directory):
+            settings = recreate(old, settings)
+            _write(settings)
+        kept = "last" if (old / BUDGET_FILE).exists() else "best"
+        Screen().message(
+            f"created '{settings.swarm}' again in {directory}, from the {kept} model in {old}"
+        )
+        write_atomically(
+            directory / RENEWED_FILE,
+            json.dumps({"directory": str(old), "without": left_out}).encode(),
+        )
+    run(data_dir=directory)
+
+
+def _write(settings: Config) -> None:
+    prepare_directory(settings.data_dir)
+    write_atomically(settings.data_dir / CONFIG_FILE, render_config_file(settings).encode())
+
+
+@contextmanager
+def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
+    """Move the privacy budget, if any, to the node that this context makes; after a failure it
+    stays.
+
+    Raises ConfigError.
+    """
+    if not (old / BUDGET_FILE).exists():
+        yield
+        return
+    if (mark := old / BUDGET_TRANSFER_FILE).exists():
+        raise ConfigError(
+            f"the node in {old} has handed its privacy budget on to {mark.read_text()}; use that "
+            f"node, or, if it has made no step, delete its directory and {mark}"
+        )
+    status: dict[str, Any] = {}
+    with suppress(NotRunning):
+        status = ask(old, {"do": "status"})
+    if (status.get("privacy") or {}).get("state") in (None, "waiting"):
+        raise ConfigError(
+            f"the node in {old} must hear from a peer what it has spent; run it until it has met "
+            "one, then renew"
+        )
+
+    def copy() -> None:
+        with suppress(NotRunning):
+            ask(old, {"do": "checkpoint"})  # answered after the last round
+        write_atomically(new / BUDGET_FILE, (old / BUDGET_FILE).read_bytes())
+
+    prepare_directory(new)
+    ask(old, {"do": "pause"})
+    try:
+        copy()
+        yield
+        write_atomically(mark, bytes(new))
+        copy()  # a restart or the active hours may have ended the pause
+    except BaseException:
+        for path in (new / BUDGET_FILE, mark):
+            path.unlink(missing_ok=True)
+        raise
+    finally:
+        with suppress(NotRunning):
+            ask(old, {"do": "pause" if status["paused"] else "resume"})
+    Screen().message(
+        f"the new node continues the privacy budget; the node in {old} will train no more"
+    )
+
+
+def _invitation_of(peer: str, directory: Path) -> str:
+    """Return the invitation of a member that has created the swarm again.
+
+    Raises ConfigError if it has sent none.
+    """
+    renewals = request({"do": "renewals"}, directory)["renewals"]
+    for one in renewals:
+        if one["by"] == peer:
+            return str(one["invitation"])
+    by = ", ".join(one["by"] for one in renewals) or "nobody"
+    raise ConfigError(f"{peer} hasn't invited this node into a new swarm; {by} has")

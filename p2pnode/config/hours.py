@@ -1,0 +1,54 @@
+"""Parse a daily time range such as "08:00-18:00", or "22:00-06:00" across midnight.
+
+The end of a range is exclusive, and "24:00" is the end of the day. This module reads no clock.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from p2pnode.errors import ConfigError
+
+_HOURS = re.compile(r"\s*(\d{1,2}):(\d\d)\s*-\s*(\d{1,2}):(\d\d)\s*", re.ASCII)
+DAY_MINUTES = 24 * 60
+
+
+@dataclass(frozen=True, slots=True)
+class Hours:
+    """Part of every day, in minutes after midnight.
+
+    It goes over midnight where `start` is after `end`.
+    """
+
+    start: int
+    end: int
+
+    @classmethod
+    def parse(cls, text: str) -> Hours:
+        """Return the hours in `text`, the setting `active`. Raises ConfigError."""
+        found = _HOURS.fullmatch(text)
+        if found is None or int(found[2]) > 59 or int(found[4]) > 59:
+            raise ConfigError(
+                f"active is '{text}'; write the hours like 08:00-18:00, or 22:00-06:00 over "
+                "midnight"
+            )
+        start = int(found[1]) * 60 + int(found[2])
+        end = int(found[3]) * 60 + int(found[4])
+        if start >= DAY_MINUTES or end > DAY_MINUTES or start == end % DAY_MINUTES:
+            raise ConfigError(
+                f"active is '{text}', which is no part of a day; leave it empty for the whole day"
+            )
+        return cls(start, end)
+
+    def include(self, minute: int) -> bool:
+        """Return True if `minute`, counted from midnight, is within the hours."""
+        return (minute - self.start) % DAY_MINUTES < (self.end - self.start) % DAY_MINUTES
+
+    def __str__(self) -> str:
+        return f"{format_clock(self.start)}-{format_clock(self.end)}"
+
+
+def format_clock(minute: int) -> str:
+    """Return a minute after midnight as a clock shows it."""
+    return f"{minute // 60:02}:{minute % 60:02}"

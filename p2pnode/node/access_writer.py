@@ -1,0 +1,64 @@
+"""Save changes to a swarm's keys and members in the background.
+
+Changes are written in order, so a ban holds after a restart however often the disk has failed. A
+transport's thread never waits for the disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from p2pnode.network.access.joining import save_change
+from p2pnode.network.access.policy import Access, AccessChange
+from p2pnode.node.disk_writer import DiskWriter
+
+log = logging.getLogger(__name__)
+
+SETTLE_S_MAX = 1.0  # at a stop, to save the latest bans; a clean stop takes 5 s at most
+
+
+class AccessWriter:
+    """Writer of each change of `access` from now on.
+
+    `spawn`: runs a coroutine in the background of this loop.
+
+    Changes are written in order, so a ban still holds after a restart, however often the disk has
+    failed. A transport's thread never waits for the disk.
+    """
+
+    def __init__(
+        self, disk: DiskWriter, access: Access, spawn: Callable[[Coroutine[Any, Any, None]], None]
+    ) -> None:
+        self._disk = disk
+        self._access = access
+        self._spawn = spawn
+        self._turn = asyncio.Lock()
+        self._waiting: deque[AccessChange] = deque()  # not durable yet
+        loop = asyncio.get_running_loop()
+        # Called in any thread.
+        access.changed = lambda change: loop.call_soon_threadsafe(self._put, change)
+
+    async def settle(self) -> None:
+        """Write all pending changes, within `SETTLE_S_MAX` seconds."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SETTLE_S_MAX):
+                await self._write()
+
+    def _put(self, change: AccessChange) -> None:
+        if change.keyring is not None and change.keyring.invitation is None:
+            log.info("this node has the keys of swarm '%s': it is a member", self._access.swarm)
+        self._waiting.append(change)
+        self._spawn(self._write())
+
+    async def _write(self) -> None:
+        async with self._turn:
+            while self._waiting:
+                write = partial(save_change, self._disk.store, self._access, self._waiting[0])
+                await self._disk.retry_until_written(write)
+                self._waiting.popleft()

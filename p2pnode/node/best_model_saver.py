@@ -1,0 +1,68 @@
+"""Save the model when an evaluation finds it the best so far."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from p2pnode.config.config import Config
+from p2pnode.errors import ConfigError, DiskError
+from p2pnode.node.progress import TrainingProgress
+from p2pnode.node.scheduling import SAVE_TIME_SHARE_MAX, next_due_time, wear_interval_s
+from p2pnode.storage.best_model import BestModel, Score
+from p2pnode.training.errors import TrainerError, log_level_for
+from p2pnode.training.messages import SaveModel
+from p2pnode.training.trainer import Trainer
+
+log = logging.getLogger(__name__)
+
+
+class BestModelSaver:
+    """Keeps `best` up to date, within the same limits on time and disk wear as checkpoints."""
+
+    def __init__(
+        self, config: Config, trainer: Trainer, best: BestModel, progress: TrainingProgress
+    ) -> None:
+        self._config = config
+        self._trainer = trainer
+        self._best = best
+        self._progress = progress
+        self._not_before = 0.0
+
+    async def save_if_best(self) -> None:
+        """Save the model that was just evaluated if it beats the best score."""
+        progress = self._progress
+        score = self._best.score_of(progress.metrics.test_metric, progress.metrics.test_loss)
+        if score is None or not score.beats(self._best.score):
+            self._best.state = "ok"  # A better model that couldn't be saved is gone by now.
+            return
+        if progress.is_private:
+            self._best.score = score  # Shown locally. No file may depend on it.
+            return
+        started = time.monotonic()
+        if progress.is_stopping or started < self._not_before:
+            return
+        await self._save(score)
+        self._not_before = next_due_time(
+            started,
+            interval_s=wear_interval_s(self._config, progress.model_size),
+            time_share=SAVE_TIME_SHARE_MAX,
+        )
+
+    async def _save(self, score: Score) -> None:
+        best = self._best
+        try:
+            metadata = self._progress.model_metadata() | best.metadata(score)
+            await self._trainer.ask(SaveModel(best.path, metadata))
+        except (ConfigError, DiskError, TrainerError) as error:
+            if best.state == "ok":
+                log.log(
+                    log_level_for(error),
+                    "the best model can't be kept, and is tried again after the next evaluation: "
+                    "%s",
+                    error,
+                )
+            best.state = f"failing: {error}"
+        else:
+            best.state = "ok"
+            best.score = score

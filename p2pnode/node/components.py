@@ -1,0 +1,49 @@
+"""The components of a running node."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from p2pnode.config.config import Config
+from p2pnode.monitoring.sinks.recorder import MetricsRecorder, NodeInfo
+from p2pnode.network.access.policy import Access, OpenAccess
+from p2pnode.network.discovery.runner import Discovery
+from p2pnode.network.transport import Transport
+from p2pnode.node.active_hours import ActiveHours
+from p2pnode.node.checkpointing import CheckpointWriter
+from p2pnode.node.data_cap import DailyDataCap
+from p2pnode.node.disk_writer import DiskWriter
+from p2pnode.node.history_writer import HistoryWriter
+from p2pnode.node.ledger_writer import LedgerWriter
+from p2pnode.node.training_queue import TrainingQueue
+from p2pnode.node.uploads import Uploads
+from p2pnode.protocols.core.core import Core
+from p2pnode.protocols.wire.identity import Identity
+from p2pnode.storage.blobs import Blobs
+from p2pnode.training.messages import Ready
+from p2pnode.training.trainer import Trainer
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Components:
+    """Parts of a started node. `config`: with the swarm's name and what the swarm exchanges."""
+
+    config: Config
+    info: NodeInfo
+    identity: Identity
+    access: Access | OpenAccess
+    disk: DiskWriter
+    blobs: Blobs
+    trainer: Trainer
+    ready: Ready
+    transport: Transport
+    data_cap: DailyDataCap
+    active_hours: ActiveHours
+    uploads: Uploads
+    jobs: TrainingQueue
+    checkpoints: CheckpointWriter
+    discovery: Discovery
+    metrics: MetricsRecorder
+    history: HistoryWriter
+    core: Core
+    ledger_writer: LedgerWriter | None  # None without a ledger

@@ -1,0 +1,93 @@
+"""Create a node's protocol core from its config and its trainer's startup report."""
+
+from __future__ import annotations
+
+import random
+import time
+from dataclasses import fields
+
+from p2pnode.config.config import Config
+from p2pnode.config.privacy import coarse
+from p2pnode.errors import ConfigError
+from p2pnode.monitoring.sinks.recorder import NodeInfo
+from p2pnode.network.transport import Transport
+from p2pnode.node.start_number import start_number
+from p2pnode.node.status import installed_version
+from p2pnode.protocols.api.model_state import ModelState
+from p2pnode.protocols.api.saved_state import SavedState
+from p2pnode.protocols.api.settings import CoreSettings
+from p2pnode.protocols.core.core import Core
+from p2pnode.protocols.encoding import with_encoding
+from p2pnode.protocols.encoding.outline import ENTRIES
+from p2pnode.protocols.membership.roster import Roster
+from p2pnode.protocols.modes import make_settings
+from p2pnode.protocols.presence.budgets import PrivacyBudgetSettings
+from p2pnode.protocols.presence.mode import PresenceSettings
+from p2pnode.protocols.wire.identity import Identity
+from p2pnode.storage.database import STATE_FILE
+from p2pnode.storage.store import Store
+from p2pnode.training.messages import Ready
+
+# In a row, where the config has no number; then `TrainingQueue` may make more of them.
+LOCAL_STEPS = 20
+
+
+def build_core(
+    config: Config,
+    *,
+    info: NodeInfo,
+    identity: Identity,
+    store: Store,
+    roster: Roster,
+    ready: Ready,
+    transport: Transport,
+    rng: random.Random,
+    memory: SavedState,
+    trains_continuously: bool,
+) -> Core:
+    saved = store.checkpoints.newest
+    model = ModelState(
+        ready.digest, ready.size, saved.age if saved else 0, ready.steps, start_number(store)
+    )
+    schema = ready.schema_digest
+    outline = ready.outline
+    # The same models but other messages: the schemas must differ.
+    if config.mode != config.mode_spec.trains:
+        schema = with_encoding(schema, config.mode)
+        outline = (*outline, f"{ENTRIES} {config.mode}")
+    keys = {known.name: getattr(config, known.name) for known in fields(config)}
+    keys |= {
+        "local_steps": config.local_steps or LOCAL_STEPS,
+        "code": ready.code,
+        "trains_continuously": trains_continuously,
+    }
+    modes = [make_settings(config.mode, keys), PrivacyBudgetSettings(ready.spent)]
+    if config.share_status:
+        modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
+    settings = CoreSettings(
+        config.swarm,
+        schema,
+        coarse(ready.samples) if ready.spent else ready.samples,
+        config.bounds,
+        tuple(modes),
+        model_bytes_max=ready.size_max,
+        outline=outline,
+        classes=ready.classes,
+    )
+    try:
+        return Core(
+            identity,
+            settings,
+            model,
+            rng,
+            time.monotonic(),
+            transport.addresses,
+            store.peers(),
+            memory,
+            roster=roster,
+        )
+    except ValueError as error:
+        raise ConfigError(
+            f"the ledger in {store.directory / STATE_FILE} contradicts itself ({error}); move "
+            "that file away, and peers will tell what was in it"
+        ) from None

@@ -1,0 +1,149 @@
+"""Evaluate the model periodically, within a small share of the time.
+
+The results go to the status and the history, and decide which model is kept as the best one. In
+`sparse` mode they also set the pace: rounds run back to back while the test loss is falling.
+Afterwards that would only cost traffic.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable
+
+from p2pnode.config.config import CYCLE_S, Config
+from p2pnode.node.best_model_saver import BestModelSaver
+from p2pnode.node.ledger_jobs import LedgerJobs
+from p2pnode.node.progress import TrainingProgress, finite_or_none
+from p2pnode.node.scheduling import next_due_time
+from p2pnode.protocols.api.events import Event, ModelImproving
+from p2pnode.training.attached import CUSTOM_LOOP
+from p2pnode.training.errors import log_level_for
+from p2pnode.training.messages import EvaluateModel
+from p2pnode.training.trainer import Trainer
+
+log = logging.getLogger(__name__)
+
+# At 0.1, evaluation was the largest cost of a large model (benchmarks/measure_node.py).
+EVALUATION_TIME_SHARE_MAX = 0.03
+IDLE_S = 2.0  # After this long without a job, an evaluation delays nothing. Not tuned.
+PLATEAU_STEPS_MIN = 300
+IMPROVEMENT_MIN = 0.01  # A smaller relative decrease of the loss is noise. Not tuned.
+
+
+class PlateauDetector:
+    """Decides whether the test loss is still falling.
+
+    After each new lowest loss, the model counts as improving until the number of steps since
+    startup has doubled, and for at least `PLATEAU_STEPS_MIN` steps.
+    """
+
+    def __init__(self, initial_steps: int) -> None:
+        self._initial_steps = initial_steps
+        self._lowest_loss = math.inf
+        self._deadline_step: int | None = None  # None while the model is not improving.
+
+    def update(self, *, loss: float, steps: int) -> bool:
+        """Record an evaluation after `steps` local steps. Return True if the model is improving."""
+        if loss < self._lowest_loss - IMPROVEMENT_MIN * abs(loss):
+            self._lowest_loss = loss
+            self._deadline_step = steps + max(PLATEAU_STEPS_MIN, steps - self._initial_steps)
+        elif self.is_overdue(steps):
+            self._deadline_step = None
+        return self._deadline_step is not None
+
+    def is_overdue(self, steps: int) -> bool:
+        """Return True if it takes a new lowest loss for the model to still count as improving."""
+        return self._deadline_step is not None and steps >= self._deadline_step
+
+
+class Evaluator:
+    """Schedules and runs the evaluations of one node's model.
+
+    Attributes:
+        on_evaluated: Called after each evaluation, once `progress.metrics` is up to date.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        trainer: Trainer,
+        *,
+        progress: TrainingProgress,
+        ledger_jobs: LedgerJobs,
+        best_model_saver: BestModelSaver,
+        post_event: Callable[[Event], None],
+    ) -> None:
+        self.on_evaluated: Callable[[], None] = lambda: None
+        self._config = config
+        self._trainer = trainer
+        self._progress = progress
+        self._ledger_jobs = ledger_jobs
+        self._best_model_saver = best_model_saver
+        self._post_event = post_event
+        self._due_at = time.monotonic()
+        self._due_if_idle_at = self._due_at  # An idle trainer is exempt from the time share.
+        sets_pace = (
+            config.mode == "sparse"
+            and config.cycle_s == CYCLE_S
+            and config.task != CUSTOM_LOOP
+            and not progress.is_private
+        )
+        self._plateau = PlateauDetector(progress.initial_steps) if sets_pace else None
+
+    def idle_timeout_s(self) -> float:
+        """Return how long to wait for a job before evaluating instead."""
+        now = time.monotonic()
+        due_at = min(self._due_at, max(self._due_if_idle_at, now + IDLE_S))
+        return max(0.0, due_at - now)
+
+    def make_due(self) -> None:
+        self._due_at = min(self._due_at, time.monotonic())
+
+    def on_local_steps(self) -> None:
+        """Bring the next evaluation forward if the pace depends on it."""
+        steps = self._ledger_jobs.last_round.steps
+        if self._plateau is not None and self._plateau.is_overdue(steps):
+            self.make_due()
+
+    async def evaluate_if_due(self) -> None:
+        """Evaluate the model, and save it if it is the best so far. Errors are only logged."""
+        started = time.monotonic()
+        if started < self._due_at:
+            return
+        duration_s = None
+        try:
+            duration_s = await self._evaluate()
+            await self._best_model_saver.save_if_best()
+        except Exception as error:
+            reason = str(error) or repr(error)
+            log.log(log_level_for(error), "the model can't be evaluated: %s", reason)
+        interval_s = self._config.evaluate_every_s
+        # With `evaluate_alone`, an evaluation includes training the copy.
+        time_share = 1.0 if self._config.evaluate_alone else EVALUATION_TIME_SHARE_MAX
+        self._due_at = next_due_time(
+            started, interval_s=interval_s, time_share=time_share, duration_s=duration_s
+        )
+        self._due_if_idle_at = started + interval_s
+
+    async def _evaluate(self) -> float:
+        """Evaluate the model, and return the duration in seconds."""
+        result = await self._trainer.ask(EvaluateModel())
+        metrics = self._progress.metrics
+        metrics.test_loss = finite_or_none(result.test_loss)
+        metrics.test_metric = finite_or_none(result.test_metric)
+        metrics.alone_metric = finite_or_none(result.alone_metric)
+        metrics.local_metric = finite_or_none(result.local_metric)
+        metrics.tested = True
+        metrics.tested_at = time.monotonic()
+        if metrics.start_loss is None:
+            metrics.start_loss = metrics.test_loss
+        if result.trouble:
+            self._progress.record_data_problem(f"test data: {result.trouble}")
+        self.on_evaluated()
+        if self._plateau is not None:
+            steps = self._ledger_jobs.last_round.steps
+            is_improving = self._plateau.update(loss=result.test_loss, steps=steps)
+            self._post_event(ModelImproving(is_improving))
+        return result.seconds

@@ -1,0 +1,218 @@
+"""Run one of the core's jobs in the training process, and record its outcome.
+
+A full disk never stops training: a failed write is recorded as a failure, and the next job writes
+again. All other errors propagate to `TrainingQueue`, which retries the job.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+
+from p2pnode.config.config import Config
+from p2pnode.config.privacy import coarse
+from p2pnode.node.ledger_jobs import LedgerJob, LedgerJobs, describe_failed_rounds
+from p2pnode.node.privacy_log import PrivacyLog
+from p2pnode.node.progress import FailureKind, TrainingProgress, finite_or_none
+from p2pnode.node.round_length import RoundLength
+from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
+from p2pnode.protocols.api.effects import (
+    AccountPrivacy,
+    Adopt,
+    Compact,
+    Fingerprint,
+    Merge,
+    Train,
+    TrainLocally,
+)
+from p2pnode.protocols.api.events import Event, Merged, Trained
+from p2pnode.storage.blobs import Blobs
+from p2pnode.training.errors import TrainerError, log_level_for
+from p2pnode.training.messages import Ready
+from p2pnode.training.trainer import Trainer
+
+log = logging.getLogger(__name__)
+
+DIVERGENCES_MAX = 3  # This many in a row are no accident.
+_LEDGER_FAILURES: dict[type, FailureKind] = {
+    TrainLocally: FailureKind.DIVERGENCE,
+    Compact: FailureKind.COMPACTION,
+    Adopt: FailureKind.ADOPTION,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreLedger:
+    """The job that loads the ledger's content into the training process."""
+
+
+CoreJob = Train | Merge | AccountPrivacy | LedgerJob
+Job = CoreJob | RestoreLedger
+BackOff = Callable[[float], Awaitable[None]]
+
+
+class JobRunner:
+    """Runs jobs with `trainer`, updates `progress`, and passes each result to `post_event`."""
+
+    def __init__(
+        self,
+        config: Config,
+        trainer: Trainer,
+        ready: Ready,
+        *,
+        blobs: Blobs,
+        ledger_jobs: LedgerJobs,
+        progress: TrainingProgress,
+        post_event: Callable[[Event], None],
+    ) -> None:
+        self._trainer = trainer
+        self._blobs = blobs
+        self._ledger_jobs = ledger_jobs
+        self._progress = progress
+        self._post_event = post_event
+        self._batch_size = ready.batch_size
+        self._adapts_round_length = not (config.local_steps or progress.is_private)
+        self._round_length = RoundLength()
+        self._ledger_step_s = 0.0  # Duration of one step in the last `TrainLocally` job.
+        self._consecutive_divergences = 0
+        self._privacy_log = PrivacyLog(ready.spent)
+
+    @property
+    def expected_interrupt_s(self) -> float:
+        """Expected seconds to finish one step, publish the model and merge."""
+        timing = self._round_length
+        step_s = max(timing.step_s, self._ledger_step_s)
+        publish_s = timing.publish_s or self._progress.model_size / DISK_BYTES_PER_S
+        return step_s + publish_s + timing.merge_s
+
+    async def run(self, job: Job, *, back_off: BackOff) -> None:
+        """Run `job` once.
+
+        Args:
+            job: The job.
+            back_off: Waits for a number of seconds. It is called while training keeps diverging.
+        """
+        if not isinstance(job, Fingerprint | Compact | AccountPrivacy):
+            self._progress.metrics.tested = False
+        match job:
+            case Train():
+                await self._train(job, back_off)
+            case Merge():
+                await self._merge(job)
+            case AccountPrivacy():
+                spent = await self._trainer.ask(job)
+                self._post_event(spent)
+                self._privacy_log.update(spent)
+            case RestoreLedger():
+                await self._ledger_jobs.restore()
+            case TrainLocally():
+                await self._train_locally(job)
+            case _:
+                duration_s = await self._run_ledger_job(job)
+                self._progress.spent_s["exchanging"] += duration_s
+
+    def abandon_merge(self, job: Merge, error: TrainerError) -> None:
+        """Report a failed merge to the core as one that left the model unchanged."""
+        log.log(
+            log_level_for(error),
+            "a merge of %d models failed and isn't tried again: %s",
+            len(job.inputs),
+            error,
+        )
+        digest = self._progress.model_digest
+        size = self._progress.model_size
+        self._post_event(Merged(digest, size, kept=False, used=(), faults=(), loss=math.nan))
+
+    async def _train(self, job: Train, back_off: BackOff) -> None:
+        progress = self._progress
+        started = time.monotonic()
+        steps = job.steps
+        if self._adapts_round_length:
+            steps = self._round_length.choose(steps, model_size=progress.model_size)
+        result = await self._trainer.ask(Train(steps, job.age))
+
+        learning_s = result.learning_s or result.seconds
+        publish_s = time.monotonic() - started - learning_s
+        progress.spent_s["learning"] += learning_s
+        progress.spent_s["exchanging"] += publish_s
+        self._round_length.record_training(
+            result.steps, learning_s=learning_s, publish_s=publish_s, loss=result.loss
+        )
+        self._blobs.own(result.digest, result.leaves)
+        progress.record_data_problem(result.trouble)
+        progress.metrics.samples = result.samples or progress.metrics.samples
+        diverged = await self._handle_divergence(result, back_off)
+        self._record_round(result)
+
+        if progress.is_private and result.samples:
+            result = replace(result, samples=coarse(result.samples))
+        self._post_event(replace(result, steps=0) if diverged else result)
+
+    async def _handle_divergence(self, result: Trained, back_off: BackOff) -> bool:
+        """Return True if the round diverged. The trainer has then already rolled it back."""
+        diverged = not math.isfinite(result.loss)
+        self._consecutive_divergences = self._consecutive_divergences + 1 if diverged else 0
+        excess = self._consecutive_divergences - DIVERGENCES_MAX
+        if excess >= 0:
+            reason = describe_failed_rounds(result.trouble)
+            self._progress.set_failure(FailureKind.DIVERGENCE, reason)
+            # An immediate retry would diverge too.
+            await back_off(min(RETRY_S_MIN * 2**excess, RETRY_S_MAX))
+        else:
+            self._progress.failures.pop(FailureKind.DIVERGENCE, None)
+            if diverged:
+                log.warning("training diverged; it continues from the model before")
+        return diverged
+
+    def _record_round(self, result: Trained) -> None:
+        progress = self._progress
+        progress.model_digest = result.digest
+        progress.model_size = result.size
+        progress.set_failure(FailureKind.TRAINED_MODEL_WRITE, result.write_error)
+        if not result.write_error:
+            # The disk has space again. Without peers, no merge would clear this failure.
+            progress.failures.pop(FailureKind.MERGED_MODEL_WRITE, None)
+            samples = result.steps * self._batch_size
+            rate = samples / result.seconds if result.seconds > 0 else None
+            progress.metrics.samples_per_second = rate
+        progress.unsaved_steps += result.steps
+        progress.metrics.train_loss = finite_or_none(result.loss)
+        self._privacy_log.update(result.spent)
+
+    async def _merge(self, job: Merge) -> None:
+        progress = self._progress
+        started = time.monotonic()
+        result = await self._trainer.ask(job)
+        duration_s = time.monotonic() - started
+        progress.spent_s["exchanging"] += duration_s
+        self._round_length.record_merge(duration_s=duration_s, loss=result.loss)
+        progress.model_digest = result.digest
+        progress.model_size = result.size
+        progress.set_failure(FailureKind.MERGED_MODEL_WRITE, result.write_error)
+        self._blobs.own(result.digest, result.leaves)
+        self._post_event(result)
+
+    async def _train_locally(self, job: TrainLocally) -> None:
+        progress = self._progress
+        steps_before = self._ledger_jobs.last_round.steps
+        duration_s = await self._run_ledger_job(job)
+        result = self._ledger_jobs.last_round
+        steps_taken = result.steps - steps_before if steps_before else job.count
+        self._ledger_step_s = duration_s / max(1, steps_taken)
+        progress.spent_s["learning"] += duration_s
+        progress.metrics.train_loss = finite_or_none(result.loss)
+        progress.metrics.samples = result.samples or progress.metrics.samples
+        progress.record_data_problem(result.trouble)
+        progress.unsaved_steps += job.count
+        self._privacy_log.update(result.spent)
+
+    async def _run_ledger_job(self, job: LedgerJob) -> float:
+        """Run `job`, and return its duration in seconds."""
+        started = time.monotonic()
+        reason = await self._ledger_jobs.run(job)
+        if (kind := _LEDGER_FAILURES.get(type(job))) is not None:
+            self._progress.set_failure(kind, reason)
+        return time.monotonic() - started

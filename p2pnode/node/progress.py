@@ -1,0 +1,105 @@
+"""The state of training that jobs, evaluations, checkpoints and the status share."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from p2pnode.protocols.core.status import CoreStatus
+from p2pnode.training.messages import Ready
+
+log = logging.getLogger(__name__)
+
+
+class FailureKind(Enum):
+    """What keeps failing. Each kind is cleared by its own next success."""
+
+    TRAINER = auto()  # A job fails altogether, and so delays all others.
+    DIVERGENCE = auto()
+    TRAINED_MODEL_WRITE = auto()
+    MERGED_MODEL_WRITE = auto()
+    COMPACTION = auto()
+    ADOPTION = auto()
+
+
+@dataclass(slots=True, kw_only=True)
+class ModelMetrics:
+    """The latest measurements of the model. A value is None if it is unknown or not finite.
+
+    Attributes:
+        alone_metric: Test metric of the copy that trains without peers.
+        local_metric: Test metric of the local model, if that is not the shared model.
+        start_loss: Test loss at the first evaluation.
+        tested: True if the model has not changed since its last evaluation.
+        tested_at: Monotonic time at which the last evaluation ended.
+        samples: Number of training samples, or None if it has not changed since startup.
+        trouble: Which samples are skipped and why, or an empty string.
+    """
+
+    train_loss: float | None = None
+    test_loss: float | None = None
+    test_metric: float | None = None
+    alone_metric: float | None = None
+    local_metric: float | None = None
+    samples_per_second: float | None = None
+    start_loss: float | None = None
+    tested: bool = False
+    tested_at: float | None = None
+    samples: int | None = None
+    trouble: str = ""
+
+
+class TrainingProgress:
+    """What a node knows about its model and its training.
+
+    Attributes:
+        is_private: True if the node has a privacy budget. Losses must then influence neither the
+            pace of training nor which model is saved.
+        is_stopping: True once the node has begun to stop.
+        model_digest: Digest of the model that the trainer published last.
+        model_size: Size of that model in bytes.
+        unsaved_steps: Local steps since the last checkpoint.
+        spent_s: Total seconds spent on local steps, and on publishing and merging.
+        failures: The reason for each ongoing failure, oldest first.
+    """
+
+    def __init__(self, ready: Ready, core_status: Callable[[], CoreStatus]) -> None:
+        self._core_status = core_status
+        self.is_private = ready.spent is not None
+        self.is_stopping = False
+        self.initial_steps = ready.steps
+        self.model_digest = ready.digest
+        self.model_size = ready.size
+        self.unsaved_steps = 0
+        self.metrics = ModelMetrics()
+        self.spent_s = {"learning": 0.0, "exchanging": 0.0}
+        self.failures: dict[FailureKind, str] = {}
+
+    def model_metadata(self) -> dict[str, str]:
+        """Return metadata for a model file. The training process adds the steps and the schema."""
+        status = self._core_status()
+        return {"sequence": str(status.sequence), "age": str(status.age)}
+
+    def set_failure(self, kind: FailureKind, reason: str) -> None:
+        """Record a failure and log its onset. An empty `reason` clears the failure."""
+        if not reason:
+            self.failures.pop(kind, None)
+            return
+        if kind not in self.failures:
+            log.error("%s; it is tried again until it succeeds", reason)
+        self.failures[kind] = reason
+
+    def record_data_problem(self, problem: str) -> None:
+        """Keep the latest problem with the data for the status, and log only the first."""
+        if not problem:
+            return
+        if not self.metrics.trouble:
+            log.warning("%s; correct the data", problem)
+        self.metrics.trouble = problem
+
+
+def finite_or_none(value: float | None) -> float | None:
+    return value if value is not None and math.isfinite(value) else None

@@ -1,0 +1,55 @@
+"""Log the core's reports, one line each."""
+
+from __future__ import annotations
+
+import logging
+from logging import DEBUG, ERROR, INFO, WARNING
+
+from p2pnode.network.fault_log import peer_fault
+from p2pnode.protocols.api import effects as fx
+from p2pnode.protocols.api.effects import ReportKind
+from p2pnode.protocols.wire.identity import peer_text
+
+peers_log = logging.getLogger("p2pnode.peers")
+LINES = {  # of the log, for the core's reports
+    ReportKind.REFUSED: (WARNING, "%(text)s"),
+    ReportKind.JOINED: (INFO, "peer %(peer)s joined at %(address)s"),
+    ReportKind.OTHER_CLASSES: (
+        WARNING,
+        "peer %(peer)s %(text)s; do both mean the same by each number?",
+    ),
+    ReportKind.LEFT: (INFO, "peer %(peer)s left: %(text)s"),
+    ReportKind.OUTDATED: (
+        WARNING,
+        "peer %(peer)s says that %(text)s: its clock went back, or another machine has its "
+        "identity; its models get higher numbers",
+    ),
+    ReportKind.MERGED: (DEBUG, "merged with %(text)s"),
+    ReportKind.FORKED: (WARNING, "peer %(peer)s signed two things at one step: %(text)s"),
+    ReportKind.DIVERGED: (
+        ERROR,
+        "the model differs from that of peer %(peer)s after the same gradients: %(text)s",
+    ),
+    ReportKind.HARMFUL: (
+        WARNING,
+        "%(text)s: peer %(peer)s; to shut it out: p2pnode peers ban %(peer)s",
+    ),
+    ReportKind.MERGE_REFUSED: (INFO, "merge refused: %(text)s, of %(authors)s"),
+    ReportKind.TRANSFER_FAILED: (INFO, "transfer failed: %(text)s"),
+}
+
+
+def log_report(report: fx.Report, address: str) -> None:
+    """Log a report in one line.
+
+    A peer's fault has the shape that fail2ban reads; text that a peer may have chosen is quoted.
+    """
+    peer = peer_text(report.peer) if report.peer is not None else "-"
+    if report.kind is ReportKind.PEER_FAULT:
+        peer_fault(peer, address, report.text, report.penalty)
+    elif report.kind in LINES:
+        authors = ", ".join(map(peer_text, report.authors))
+        peers_log.log(
+            *LINES[report.kind],
+            {"peer": peer, "address": address, "text": report.text, "authors": authors},
+        )

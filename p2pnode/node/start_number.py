@@ -1,0 +1,31 @@
+"""Number the starts of a node, so that no two of its runs sign the same position (S3)."""
+
+from __future__ import annotations
+
+import secrets
+import sqlite3
+import time
+from contextlib import suppress
+
+from p2pnode.protocols.wire.identity import START_BITS
+from p2pnode.storage.store import Store
+
+CLOCK_S_MAX = 0xF0 << 24  # 2097: a later clock is wrong, and numbers must be left for later starts
+START_NOTE = "start"  # the note with the number of the last start
+
+
+def start_number(store: Store) -> int:
+    """Return this start's number, above all earlier numbers in `store`: seconds since 1970, then
+    random bits.
+
+    Below the number of the next second is room for a million models. If the clock went back and the
+    store is an old copy, peers report it (`p2pnode.protocols.gossip.offers`).
+    """
+    newest = store.checkpoints.newest
+    noted = store.note(START_NOTE) or ""
+    last = max(newest.sequence if newest else 0, int(noted) if noted.isdecimal() else 0)
+    seconds = max(min(int(time.time()), CLOCK_S_MAX), (last >> START_BITS) + 1)
+    number = seconds << START_BITS | secrets.randbits(START_BITS - 1)
+    with suppress(sqlite3.Error):
+        store.put_note(START_NOTE, str(number))
+    return number

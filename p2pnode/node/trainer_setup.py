@@ -1,0 +1,201 @@
+"""Choose, start and validate a node's trainer."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from hashlib import sha256
+from pathlib import Path
+
+from p2pnode.config.config import DEFAULT_TRAINER, Config
+from p2pnode.config.privacy import few_samples_warning
+from p2pnode.config.swarm_mode import AUTO
+from p2pnode.config.units import format_size
+from p2pnode.errors import ConfigError
+from p2pnode.network.access.keyring import Keyring
+from p2pnode.network.access.policy import Access, OpenAccess
+from p2pnode.network.dial_trace import ADDRESSES_MAX
+from p2pnode.node.background_import import import_in_thread
+from p2pnode.node.start_number import START_NOTE
+from p2pnode.protocols.api.settings import swarm_digest
+from p2pnode.protocols.wire.identity import Identity
+from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
+from p2pnode.storage.store import Store
+from p2pnode.tasks.loading import place_and_name
+from p2pnode.training import find_program
+from p2pnode.training.attached import CUSTOM_LOOP, AttachedLoop
+from p2pnode.training.errors import TrainerError, last_line
+from p2pnode.training.messages import Ready, TrainerSettings
+from p2pnode.training.supervisor import TrainingProcess
+from p2pnode.training.trainer import Trainer
+
+log = logging.getLogger(__name__)
+
+
+def default_trainer_factory(
+    config: Config, task: str
+) -> Callable[[TrainerSettings, Path], Trainer]:
+    """Return the factory of the trainer for `task`.
+
+    Raises ConfigError for a typo, before a swarm is created for it.
+    """
+    if task == CUSTOM_LOOP:
+        return AttachedLoop
+    if config.trainer == DEFAULT_TRAINER:
+        place_and_name(task)
+    return partial(TrainingProcess, program=find_program(config.trainer))
+
+
+async def start_trainer(
+    make: Callable[[], Trainer],
+    fetch: Callable[[], Awaitable[bool]],
+    stack: AsyncExitStack,
+    *,
+    is_loop: bool,
+) -> tuple[Trainer, Ready, bool]:
+    """Start a trainer at the swarm's initial weights, and tell whether they have just replaced the
+    node's own.
+
+    A loop has written its own by now; a task writes them when it starts.
+    """
+    stack.push_async_callback((trainer := make()).stop)
+    is_new = is_loop and await fetch()
+    ready = await trainer.start()
+    if not is_loop and (is_new := await fetch()):
+        await trainer.stop()
+        stack.push_async_callback((trainer := make()).stop)
+        ready = await trainer.start()
+    return trainer, ready, is_new
+
+
+async def sync_initial_weights(
+    config: Config, store: Store, access: Access | OpenAccess | None, former: Keyring | None
+) -> bool:
+    """Ask the member that invited this node for the swarm's initial weights, until one has
+    answered.
+
+    Return True if they differ.
+    """
+    if not isinstance(access, Access):
+        return False
+    if former is None or former.swarm_id != access.keyring.swarm_id:
+        (store.directory / SWARM_WEIGHTS_FILE).unlink(missing_ok=True)
+    if not access.join or access.keyring.created or (store.directory / SWARM_WEIGHTS_FILE).exists():
+        return False
+    await import_in_thread("p2pnode.network.libp2p.transport")
+    from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
+    from p2pnode.network.libp2p.initial_weights import fetch_initial_weights
+
+    # The swarm's keys come with the first link, once the node has started.
+    admission = copy.copy(access)
+    admission.changed = lambda change: None
+    identity = DialIdentity(store.seed, b"", admission=admission, bounds=config.bounds)
+    if differ := await fetch_initial_weights(
+        identity, access.join[:ADDRESSES_MAX], store.directory
+    ):
+        log.info(
+            "the swarm began with other weights than this node's; it takes them over if they fit "
+            "its model"
+        )
+    return differ
+
+
+def trainer_start_error(error: TrainerError) -> ConfigError:
+    log.error("%s", error)
+    return ConfigError(
+        f"the training process doesn't start ({last_line(error)}); the log has its traceback"
+    )
+
+
+def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
+    """Raise ConfigError for a model larger than the limits, or a trainer that ignores `private`.
+
+    Warn of few samples.
+    """
+    if config.private is not None and ready.spent is None:
+        raise ConfigError(
+            f"trainer '{config.trainer}' keeps no privacy budget; take the trainer torch, or "
+            "leave private out"
+        )
+    # `join` warns a loop, if it knows the number.
+    if not is_loop and ready.samples < config.samples_min:
+        log.warning("%s", few_samples_warning(ready.samples, is_private=ready.spent is not None))
+    if (size := ready.size_max) > config.bounds.model_bytes_max:
+        raise ConfigError(
+            f"the model has {size:,} bytes, and limits '{config.limits}' allow "
+            f"{config.bounds.model_bytes_max:,}; train a smaller one or set limits to laptop"
+        )
+    if config.mode_spec.exchanges_models:
+        _warn_if_slow(config, size)
+
+
+def _warn_if_slow(config: Config, size: int) -> None:
+    """Warn if the rates are too low for a model of `size` bytes: it is old when it arrives, or
+    never arrives.
+    """
+    for name, rate in (
+        ("max_upload", config.rates.upload),
+        ("max_download", config.rates.download),
+    ):
+        if rate and size / rate > config.bounds.offer_age_s_max / 2:
+            log.warning(
+                "a model takes %.0f minutes at %s %s a second: few will arrive, and none that "
+                "takes more than %.0f minutes",
+                size / rate / 60,
+                name,
+                format_size(rate),
+                config.bounds.fetch_s_max / 60,
+            )
+
+
+def init_seed(swarm: str) -> int:
+    """Return the seed of the first model, the same for every member of `swarm`."""
+    return int.from_bytes(sha256(b"p2pnode init" + swarm.encode()).digest()[:8], "big")
+
+
+def trainer_settings(
+    config: Config, task: str, store: Store, *, may_choose: bool
+) -> TrainerSettings:
+    """Return the settings for a node's training process.
+
+    `may_choose`: the task decides what is exchanged.
+    """
+    return TrainerSettings(
+        task=task,
+        shard_index=config.shard_index,
+        shard_count=config.shard_count,
+        shard_seed=config.shard_seed,
+        alpha=config.alpha or None,
+        init_seed=init_seed(config.swarm),
+        merge=config.merge,
+        encoding=config.encoding,
+        device=config.device,
+        threads=training_threads(config),
+        evaluate_alone=config.evaluate_alone,
+        merge_tolerance=config.merge_tolerance,
+        merge_momentum=config.merge_momentum
+        if may_choose or "merge_momentum" in config.mode_spec.keys
+        else 0.0,
+        resume=store.checkpoints.newest_path,
+        mode=AUTO if may_choose else config.mode_spec.trains,
+        swarm=swarm_digest(config.swarm),
+        author=Identity(store.seed).peer,
+        byzantine_max=config.byzantine_max,
+        cycle_s=config.cycle_s,
+        is_invited=not config.open,
+        private=config.private,
+        has_run=store.note(START_NOTE) is not None,
+    )
+
+
+def training_threads(config: Config) -> int:
+    """Return the number of torch threads. The default leaves half of the CPUs to the network."""
+    if config.threads:
+        return config.threads
+    if hasattr(os, "sched_getaffinity"):
+        return max(1, len(os.sched_getaffinity(0)) // 2)
+    return max(1, (os.cpu_count() or 1) // 2)

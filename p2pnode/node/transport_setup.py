@@ -1,0 +1,119 @@
+"""Create and start a node's transport.
+
+If the config allows any port, the node reuses the port of its last run, so that an address that
+someone has written down stays valid. If that port is taken, the node picks another.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import socket
+import sqlite3
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+
+from p2pnode.config.config import Config
+from p2pnode.config.multiaddr import EVERY_IPV6, network_ips, with_ipv6
+from p2pnode.config.rates import Rates
+from p2pnode.errors import ConfigError
+from p2pnode.network.admission import AdmissionCheck
+from p2pnode.network.limits import TransportLimits
+from p2pnode.network.transport import OnEvent, Transport
+from p2pnode.node.background_import import import_in_thread
+from p2pnode.storage.store import Store
+
+log = logging.getLogger(__name__)
+
+TransportFactory = Callable[[bytes, AdmissionCheck], Transport]
+
+QUEUE_S = 2.0  # of the upload rate, in one peer's bulk queue: refilled every 50 ms
+_NOTE = "listen port"
+_ANY_PORT = re.compile(r"/(tcp|udp)/0(?=/|$)")
+_PORT = re.compile(r"/(?:tcp|udp)/(\d+)")
+
+
+async def start_transport(
+    config: Config,
+    store: Store,
+    factory: TransportFactory | None,
+    admission: AdmissionCheck,
+    on_event: OnEvent,
+) -> Transport:
+    """Return the transport, started. Raises ConfigError if it can't listen."""
+    if factory is not None:
+        given = factory(store.seed, admission)
+        await given.start(on_event)
+        return given
+    listen = with_ipv6(config.listen)
+    # One port for IPv4 and IPv6.
+    port = store.note(_NOTE) or ("0" if listen == config.listen else _free_port())
+    usual = tuple(_ANY_PORT.sub(rf"/\1/{port}", address) for address in listen)
+    try:
+        transport = await _libp2p(config, store, usual, admission, on_event)
+    except ConfigError as error:
+        if usual == listen:
+            raise
+        # If this fails too, the port wasn't the reason.
+        transport = await _libp2p(config, store, listen, admission, on_event)
+        log.info("the port of the last run isn't free (%s); another one is used", error)
+    # Not a router's port, nor a relay's.
+    found = _PORT.search(next(iter(transport.local_addresses), ""))
+    if found is not None and found[1] != store.note(_NOTE) and _ANY_PORT.search(" ".join(listen)):
+        with suppress(sqlite3.Error):
+            store.put_note(_NOTE, found[1])
+    if (
+        all(address.startswith("/ip4/0.0.0.0/") for address in listen)
+        and network_ips(6)
+        and not network_ips(4)
+    ):
+        log.warning(
+            "no other machine can reach this node, since this one has only IPv6; listen on %s",
+            EVERY_IPV6,
+        )
+    return transport
+
+
+def _free_port() -> str:
+    with socket.create_server(("", 0)) as any_port:
+        return str(any_port.getsockname()[1])
+
+
+async def _libp2p(
+    config: Config,
+    store: Store,
+    listen: tuple[str, ...],
+    admission: AdmissionCheck,
+    on_event: OnEvent,
+) -> Transport:
+    await import_in_thread("p2pnode.network.libp2p.transport")
+    from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
+
+    reachability = Reachability(config.announce, config.via, config.relay, config.upnp)
+    transport = Libp2pTransport(
+        store.seed,
+        listen,
+        reachability,
+        limits=limits_for(config.rates),
+        admission=admission,
+        rates=config.rates,
+        directory=store.directory,
+    )
+    await transport.start(on_event)
+    return transport
+
+
+def limits_for(rates: Rates) -> TransportLimits:
+    """Return the transport's limits.
+
+    Slow uploads get short queues: queued frames can't be rolled back, and delay other peers.
+    """
+    limits = TransportLimits()
+    if not rates.upload:
+        return limits
+    queue = max(
+        2 * limits.bulk_frame_bytes_max,
+        min(limits.bulk_queue_bytes_max, int(rates.upload * QUEUE_S)),
+    )
+    return replace(limits, bulk_queue_bytes_max=queue)
