@@ -1,0 +1,333 @@
+"""Derive a node's alerts from its status.
+
+Each rule is a pure function of typed state. To add an alert, add its code to `AlertCode`, a rule
+here and a row to docs/alerts.md. The component that detects the condition only records it;
+`AlertLog` logs it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from p2pnode.config.config import command
+from p2pnode.errors import redact
+from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
+from p2pnode.monitoring.status import (
+    DataCapState,
+    IgnoredMembers,
+    NodeStatus,
+    PrivacyState,
+    StoragePart,
+    TrainerState,
+)
+from p2pnode.network.status import AccessState, NatMapping, ReachabilityState, UpnpState
+
+# How long a node may have no peers before that is reported. A node that is joining a swarm knows a
+# member's address, so it should connect sooner. Not tuned.
+NO_PEERS_GRACE_S = 60.0
+JOINING_GRACE_S = 15.0
+
+_STORAGE_NAMES = {
+    StoragePart.STATE: "the node's state",
+    StoragePart.MODEL: "the model",
+    StoragePart.BLOBS: "peers' models",
+    StoragePart.BEST: "the best model",
+    StoragePart.HISTORY: "the metric history",
+}
+_COMPARE_DATA = "check that all members number the classes and prepare their data in the same way"
+
+
+def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
+    """Return the alerts that apply to `status`, the most severe first."""
+    if status.peer_id is None:  # The node has not started yet.
+        return ()
+    rules = (
+        _member_alerts,
+        _training_alerts,
+        _privacy_alerts,
+        _machine_alerts,
+        _limit_alerts,
+        _ledger_alerts,
+        _link_alerts,
+        _nat_alerts,
+    )
+    alerts = [alert for rule in rules for alert in rule(status)]
+    return tuple(sorted(alerts, key=lambda alert: -alert.severity.log_level))
+
+
+def _alert(
+    code: AlertCode, severity: Severity, message: str, *, remedy: str, subject: str | None = None
+) -> Alert:
+    # Messages quote errors and peers, so they could contain an invitation.
+    return Alert(
+        code=code, severity=severity, message=redact(message), remedy=remedy, subject=subject
+    )
+
+
+def _training_alerts(status: NodeStatus) -> Iterator[Alert]:
+    trainer = status.trainer
+    if trainer.state is TrainerState.FAILING:
+        yield _alert(
+            AlertCode.TRAINER_FAILING,
+            Severity.ERROR,
+            f"training keeps failing: {trainer.failure}",
+            remedy="see the node's log for details, fix the cause, and restart the node if needed",
+        )
+    elif trainer.state is TrainerState.NO_LOOP:
+        yield _alert(
+            AlertCode.NO_TRAINING_LOOP,
+            Severity.INFO,
+            "no training loop is attached",
+            remedy="start the script that calls p2pnode.join()",
+        )
+    elif trainer.restarts:
+        yield _alert(
+            AlertCode.TRAINER_RESTARTED,
+            Severity.WARNING,
+            f"restarts of the training process: {trainer.restarts}",
+            remedy="see the node's log for the reason",
+        )
+    if status.data_problem:
+        yield _alert(
+            AlertCode.BAD_DATA, Severity.WARNING, status.data_problem, remedy="correct the data"
+        )
+
+
+def _privacy_alerts(status: NodeStatus) -> Iterator[Alert]:
+    privacy = status.privacy
+    if privacy is None:
+        return
+    if privacy.state is PrivacyState.WAITING:
+        yield _alert(
+            AlertCode.PRIVACY_BUDGET_UNCONFIRMED,
+            Severity.INFO,
+            "this node sends no updates until a peer confirms how much privacy budget it has spent",
+            remedy="connect it to a peer",
+        )
+    elif privacy.state is PrivacyState.SPENT:
+        cause = "the privacy budget is spent"
+        remedy = "to continue, raise epsilon and steps in `private` above the total of all runs"
+        if privacy.is_handed_on:
+            cause = "`renew` has moved the remaining privacy budget to a new node"
+            remedy = "use the new node"
+        figures = privacy.text
+        if privacy.steps_max is None:
+            figures += ", including steps of your loop beyond the limit, which were not sent"
+        yield _alert(
+            AlertCode.PRIVACY_BUDGET_SPENT,
+            Severity.WARNING,
+            f"{cause}, so this node receives updates but sends none ({figures})",
+            remedy=remedy,
+        )
+
+
+def _machine_alerts(status: NodeStatus) -> Iterator[Alert]:
+    for part, failure in status.storage_failures.items():
+        yield _alert(
+            AlertCode.STORAGE_FAILING,
+            Severity.ERROR,
+            f"{_STORAGE_NAMES[part]} can't be written ({failure})",
+            remedy="free disk space or fix the directory's permissions; the node keeps retrying",
+            subject=part.value,
+        )
+    for sink in status.metrics:
+        if sink.error:
+            yield _alert(
+                AlertCode.SINK_FAILING,
+                Severity.WARNING,
+                f"metrics don't reach '{sink.sink}' ({sink.error})",
+                remedy="check the `metrics` setting; the node keeps retrying",
+                subject=sink.sink,
+            )
+    if status.errors:
+        yield _alert(
+            AlertCode.INTERNAL_ERRORS,
+            Severity.WARNING,
+            f"internal errors since the start: {status.errors}",
+            remedy="please report the tracebacks in the node's log",
+        )
+
+
+def _limit_alerts(status: NodeStatus) -> Iterator[Alert]:
+    cap = status.data_cap
+    if cap is not None and cap.state is not DataCapState.FREE:
+        code = AlertCode.DATA_CAP_REACHED
+        message = f"today's data cap is used up: no links until {cap.until}"
+        if cap.state is DataCapState.NO_MODELS:
+            code = AlertCode.DATA_CAP_LOW
+            message = f"today's data cap is nearly used up: no models until {cap.until}"
+        yield _alert(code, Severity.WARNING, message, remedy="wait, or raise the data cap")
+    active = status.active
+    if active is not None and active.idle:
+        yield _alert(
+            AlertCode.OUTSIDE_ACTIVE_HOURS,
+            Severity.INFO,
+            f"this node is idle until {active.until}, outside its active hours ({active.hours})",
+            remedy="wait, or change the `active` setting and restart the node",
+        )
+
+
+def _member_alerts(status: NodeStatus) -> Iterator[Alert]:
+    if status.ignored is not None:
+        yield _alert(
+            AlertCode.MEMBERS_IGNORED,
+            Severity.WARNING,
+            _describe_ignored(status.ignored),
+            remedy=f"{_COMPARE_DATA}; ignored members are retried automatically",
+            subject=",".join(member.id for member in status.ignored.members),
+        )
+    for peer in status.harmful:
+        ban = command(f"peers ban {peer}", Path(status.data_dir))
+        yield _alert(
+            AlertCode.HARMFUL_PEER,
+            Severity.WARNING,
+            f"merges are refused because of the models of {peer}",
+            remedy=f"{_COMPARE_DATA}, or run {ban}",
+            subject=peer,
+        )
+    for reason, times in sorted(status.faults.items(), key=lambda item: (-item[1], item[0])):
+        yield _alert(
+            AlertCode.PEER_FAULTS,
+            Severity.WARNING,
+            f"peers violated the protocol ({times}×): {reason}",
+            remedy="update the peers that the node's log names",
+            subject=reason,
+        )
+
+
+def _describe_ignored(ignored: IgnoredMembers) -> str:
+    *others, last = (member.name for member in ignored.members)
+    names = f"{', '.join(others)} and {last}" if others else last
+    message = f"updates from {names} undo what this node has learned, so it ignores them"
+    if ignored.alone:
+        message += ", trains alone and sends nothing"
+    if ignored.local_accuracy is not None and ignored.shared_accuracy is not None:
+        message += (
+            f" (accuracy on your data: shared model {100 * ignored.shared_accuracy:.0f} %, "
+            f"local model {100 * ignored.local_accuracy:.0f} %)"
+        )
+    return message
+
+
+def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
+    ledger = status.ledger
+    if ledger is None:
+        return
+    if ledger.held_back:
+        yield _alert(
+            AlertCode.PUBLISHING_HELD_BACK,
+            Severity.INFO,
+            f"this node's updates are not being published: {ledger.held_back}",
+            remedy="check again in a few minutes",
+        )
+    if ledger.diverged:
+        yield _alert(
+            AlertCode.STATE_DIVERGED,
+            Severity.ERROR,
+            f"a peer computed different parameters from the same ledger ({ledger.diverged}×)",
+            remedy="test the memory of both machines (the log names the peer) and report this",
+        )
+    for author in ledger.forked:
+        yield _alert(
+            AlertCode.LOG_FORKED,
+            Severity.WARNING,
+            f"member {author} signed conflicting updates",
+            remedy="check whether its identity runs twice, or a VM snapshot was restored",
+            subject=author,
+        )
+    if ledger.lacks_byzantine_bound:
+        yield _alert(
+            AlertCode.NO_BYZANTINE_BOUND,
+            Severity.INFO,
+            f"any of the {ledger.authors} members could spoil the model",
+            remedy="a swarm created with --set byzantine_max=2 tolerates two malicious members",
+        )
+    if ledger.outgrown:
+        yield _alert(
+            AlertCode.SWARM_OUTGROWN,
+            Severity.INFO,
+            "with this many members, `modest` mode would use less bandwidth",
+            remedy="`p2pnode renew NEW_DIR` switches to it if `mode` is auto",
+        )
+
+
+def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
+    if status.identity_in_use_s is not None:
+        yield _alert(
+            AlertCode.DUPLICATE_IDENTITY,
+            Severity.ERROR,
+            f"another running node had this node's identity {status.identity_in_use_s:.0f} s ago",
+            remedy="if the data directory was copied, start one of them with a new --data-dir",
+        )
+    for refusal in status.refusals:
+        yield _alert(
+            AlertCode.LINK_REFUSED,
+            Severity.INFO if status.peers else Severity.WARNING,
+            f"a link to {refusal.peer_id} failed: {refusal.reason}",
+            remedy="docs/refusals.md explains each reason",
+            subject=refusal.peer_id,
+        )
+    grace_s = JOINING_GRACE_S if status.access is AccessState.JOINING else NO_PEERS_GRACE_S
+    if not status.peers and status.uptime_s > grace_s:
+        doctor = command("doctor", Path(status.data_dir))
+        yield _alert(
+            AlertCode.NO_PEERS,
+            Severity.WARNING,
+            "no peer is connected",
+            remedy=f"invite one or name one with --join; {doctor} checks the connections",
+        )
+    for source in status.discovery:
+        if source.error:
+            yield _alert(
+                AlertCode.DISCOVERY_FAILING,
+                Severity.INFO,
+                f"discovery by {source.source} fails ({source.error})",
+                remedy="it is retried, and the other sources still work",
+                subject=source.source,
+            )
+
+
+def _nat_alerts(status: NodeStatus) -> Iterator[Alert]:
+    nat = status.nat
+    if nat is None:
+        return
+    if nat.reachability is ReachabilityState.PRIVATE and not nat.relays:
+        yield _alert(
+            AlertCode.UNREACHABLE,
+            Severity.WARNING,
+            "a router or firewall blocks incoming connections, and no relay serves this node",
+            remedy="forward a port on the router, or name another relay with --via",
+        )
+    if nat.mapping is NatMapping.DIFFERS:
+        yield _alert(
+            AlertCode.SYMMETRIC_NAT,
+            Severity.INFO,
+            "the router uses a new port for each destination (symmetric NAT), so links stay relayed",
+            remedy="forward a port on the router to allow direct links",
+        )
+    upnp = nat.upnp
+    is_public = nat.reachability is ReachabilityState.PUBLIC
+    if upnp and upnp.state is UpnpState.NOT_INSTALLED and not is_public:
+        yield _alert(
+            AlertCode.UPNP_FAILED,
+            Severity.INFO,
+            "no port is mapped by UPnP, because miniupnpc is missing",
+            remedy="run pip install 'p2pnode[upnp]', or forward a port on the router",
+        )
+    elif upnp and upnp.state is UpnpState.FAILED and not is_public:
+        yield _alert(
+            AlertCode.UPNP_FAILED,
+            Severity.INFO,
+            f"no port is mapped by UPnP ({upnp.error})",
+            remedy="enable UPnP on the router, or forward a port there and announce it",
+        )
+    for relay in nat.relay_nodes:
+        if relay.error:
+            yield _alert(
+                AlertCode.RELAY_FAILING,
+                Severity.WARNING if relay.configured else Severity.INFO,
+                f"the relay {relay.address} is unavailable ({relay.error})",
+                remedy="name another relay with --via",
+                subject=relay.address,
+            )

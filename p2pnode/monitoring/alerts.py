@@ -1,0 +1,127 @@
+"""Alerts: conditions of a running node that its user should know about.
+
+`alert_rules.derive_alerts` is the only source of alerts. `p2pnode status`, `p2pnode doctor`, the
+dashboard, the node's log and a training loop's stderr all render that one list. The codes are
+documented in docs/alerts.md.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import StrEnum
+
+log = logging.getLogger(__name__)
+
+
+class AlertCode(StrEnum):
+    """Identifies the condition that an alert reports."""
+
+    # Training
+    TRAINER_FAILING = "trainer-failing"
+    TRAINER_RESTARTED = "trainer-restarted"
+    NO_TRAINING_LOOP = "no-training-loop"
+    BAD_DATA = "bad-data"
+    PRIVACY_BUDGET_SPENT = "privacy-budget-spent"
+    PRIVACY_BUDGET_UNCONFIRMED = "privacy-budget-unconfirmed"
+
+    # This machine
+    STORAGE_FAILING = "storage-failing"
+    SINK_FAILING = "sink-failing"
+    INTERNAL_ERRORS = "internal-errors"
+    DATA_CAP_LOW = "data-cap-low"
+    DATA_CAP_REACHED = "data-cap-reached"
+    OUTSIDE_ACTIVE_HOURS = "outside-active-hours"
+
+    # Other members
+    MEMBERS_IGNORED = "members-ignored"
+    HARMFUL_PEER = "harmful-peer"
+    PEER_FAULTS = "peer-faults"
+    PUBLISHING_HELD_BACK = "publishing-held-back"
+    STATE_DIVERGED = "state-diverged"
+    LOG_FORKED = "log-forked"
+    NO_BYZANTINE_BOUND = "no-byzantine-bound"
+    SWARM_OUTGROWN = "swarm-outgrown"
+
+    # Connectivity
+    DUPLICATE_IDENTITY = "duplicate-identity"
+    NO_PEERS = "no-peers"
+    LINK_REFUSED = "link-refused"
+    DISCOVERY_FAILING = "discovery-failing"
+    UNREACHABLE = "unreachable"
+    SYMMETRIC_NAT = "symmetric-nat"
+    UPNP_FAILED = "upnp-failed"
+    RELAY_FAILING = "relay-failing"
+
+
+class Severity(StrEnum):
+    """How urgently an alert needs attention."""
+
+    INFO = "info"  # Expected or harmless in most setups.
+    WARNING = "warning"  # The node works, but not as well as it could.
+    ERROR = "error"  # The node cannot learn, or cannot keep what it learns.
+
+    @property
+    def log_level(self) -> int:
+        """The matching `logging` level, which also orders severities."""
+        return logging.getLevelNamesMapping()[self.name]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Alert:
+    """A condition that currently holds.
+
+    Attributes:
+        code: The kind of condition. Programs should read this, not the message.
+        severity: How urgently it needs attention.
+        message: What is wrong. It may change while the condition lasts.
+        remedy: What the user can do about it.
+        subject: The peer, sink or other part concerned, if a code can apply to several.
+    """
+
+    code: AlertCode
+    severity: Severity
+    message: str
+    remedy: str
+    subject: str | None = None
+
+    def __str__(self) -> str:
+        return f"{self.message}; {self.remedy} [{self.code}]"
+
+
+class AlertTracker:
+    """Finds the changes between successive lists of alerts.
+
+    An alert is identified by its code and subject, so a new message alone is not a change.
+    """
+
+    def __init__(self) -> None:
+        self._active: dict[tuple[AlertCode, str | None], Alert] = {}
+
+    def update(self, alerts: Iterable[Alert]) -> tuple[list[Alert], list[Alert]]:
+        """Return the alerts that appeared or became more severe, and those that cleared."""
+        previous = self._active
+        self._active = {(alert.code, alert.subject): alert for alert in alerts}
+        raised = [
+            alert
+            for key, alert in self._active.items()
+            if key not in previous or alert.severity.log_level > previous[key].severity.log_level
+        ]
+        cleared = [alert for key, alert in previous.items() if key not in self._active]
+        return raised, cleared
+
+
+class AlertLog:
+    """Logs each alert once when it appears and once when it clears."""
+
+    def __init__(self) -> None:
+        self._tracker = AlertTracker()
+
+    def update(self, alerts: Iterable[Alert]) -> None:
+        """Log the changes since the previous call."""
+        raised, cleared = self._tracker.update(alerts)
+        for alert in cleared:
+            log.info("cleared: %s [%s]", alert.message, alert.code)
+        for alert in raised:
+            log.log(alert.severity.log_level, "%s", alert)

@@ -1,0 +1,417 @@
+"""The status of a node, as typed records.
+
+`p2pnode.node.status` collects a `NodeStatus`, and `p2pnode status --json` prints its JSON form, in
+which each field name is a key. Sizes are in bytes. A name that ends in `_s` is a duration, or the
+time since an event, in seconds. None means unknown or not applicable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from p2pnode.monitoring.alerts import Alert
+from p2pnode.network.status import AccessState, DiscoveryStatus, NatStatus
+
+SHORT_ID_LENGTH = 8  # The last characters of a peer id, which are also a node's default name.
+
+
+class NodeState(StrEnum):
+    """The stage of a node's life cycle."""
+
+    NEW = "new"
+    STARTING = "starting"
+    RUNNING = "running"
+    STOPPING = "stopping"
+    STOPPED = "stopped"
+
+
+class TrainerState(StrEnum):
+    """Whether the training process completes its jobs."""
+
+    WORKING = "working"
+    FAILING = "failing"
+    NO_LOOP = "no-loop"  # The node waits for a custom training loop to attach.
+
+
+class StoragePart(StrEnum):
+    """Something that a node writes to its data directory."""
+
+    STATE = "state"
+    MODEL = "model"
+    BLOBS = "blobs"
+    BEST = "best"
+    HISTORY = "history"
+
+
+class DataCapState(StrEnum):
+    """Which traffic the daily data cap still allows."""
+
+    FREE = "free"
+    NO_MODELS = "no models"
+    SPENT = "spent"
+
+
+class PrivacyState(StrEnum):
+    """Whether the privacy budget allows training."""
+
+    WAITING = "waiting"  # For a peer to confirm what earlier runs have spent.
+    LEARNING = "learning"
+    SPENT = "spent"
+
+
+class RefusalKind(StrEnum):
+    """Why there is no link to a peer."""
+
+    BANNED = "banned"  # The peer reports that this node is banned.
+    HANDSHAKE = "handshake"  # One side rejected the other's swarm, model, version or conduct.
+    NOT_ADMITTED = "not-admitted"
+    BAD_ADDRESS = "bad-address"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainerStatus:
+    """The training process. `failure` is the reason when it is not working."""
+
+    state: TrainerState = TrainerState.WORKING
+    failure: str | None = None
+    restarts: int = 0
+    pid: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CheckpointStatus:
+    """The newest checkpoint.
+
+    Attributes:
+        seconds: How long it took to write.
+        share: Fraction of the node's uptime spent on all checkpoints.
+    """
+
+    number: int | None = None
+    age_s: float | None = None
+    bytes: int | None = None
+    steps: int | None = None
+    seconds: float | None = None
+    share: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SinkStatus:
+    """A metric sink. The next success clears `error`."""
+
+    sink: str
+    recorded: int = 0
+    dropped: int = 0
+    error: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DataCapStatus:
+    """Today's traffic. `until` is the end of the day, in ISO 8601 format (UTC)."""
+
+    used: int
+    limit: int
+    state: DataCapState
+    until: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ActiveHoursStatus:
+    """The node's daily schedule. `until` is the local time at which `idle` next changes."""
+
+    hours: str
+    idle: bool
+    until: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RateLimits:
+    """Bandwidth limits, in bytes per second."""
+
+    upload: float | None = None
+    download: float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrivateSteps:
+    """DP-SGD steps with one sampling rate and one noise multiplier."""
+
+    rate: float
+    noise: float
+    steps: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrivacyStatus:
+    """The privacy budget.
+
+    Attributes:
+        text: Epsilon and delta, rounded up for display.
+        is_handed_on: True if `p2pnode renew` has moved the remaining budget to a new node.
+        steps_max: None for a custom training loop, which chooses its own number of steps.
+        history: All steps, so that an independent accountant can verify `epsilon`.
+    """
+
+    state: PrivacyState
+    text: str
+    epsilon: float
+    epsilon_max: float
+    delta: float
+    is_handed_on: bool = False
+    steps: int = 0
+    steps_max: int | None = None
+    history: tuple[PrivateSteps, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Refusal:
+    """The last failed attempt to link with a peer."""
+
+    peer_id: str
+    kind: RefusalKind
+    reason: str
+    seconds_ago: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BannedPeer:
+    """A banned peer, and the id of the member that banned it."""
+
+    peer_id: str
+    by: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LinkStatus:
+    """A link to a peer.
+
+    Attributes:
+        via: "direct" or "relayed".
+        active: True if the peer is in the active view.
+        ignored: True if the outlier filter excludes the peer's updates.
+        distance: L2 distance between the local model and the peer's last merged model.
+        score: Penalty points.
+    """
+
+    peer_id: str
+    address: str = ""
+    via: str = "direct"
+    addresses: tuple[str, ...] = ()
+    active: bool = False
+    ignored: bool = False
+    since_s: float | None = None
+    round_trip_s: float | None = None
+    offers: int = 0
+    merges: int = 0
+    last_fetched_s: float | None = None
+    last_served_s: float | None = None
+    last_merged_s: float | None = None
+    last_exchange_s: float | None = None
+    distance: float | None = None
+    score: float = 0.0
+    bytes_sent: int = 0
+    bytes_received: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberStatus:
+    """What a member last reported about itself. `links` holds the ids of its active peers."""
+
+    id: str
+    name: str
+    age: int = 0
+    metric: str | None = None
+    value: float | None = None
+    version: str = ""
+    epsilon: float | None = None
+    seconds_ago: float = 0.0
+    links: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NamedPeer:
+    """A peer id with the name under which the peer is shown."""
+
+    id: str
+    name: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IgnoredMembers:
+    """The members that the outlier filter excludes, and the accuracies that led to it.
+
+    Attributes:
+        alone: True if every member is ignored, so that this node trains alone.
+    """
+
+    members: tuple[NamedPeer, ...]
+    alone: bool = False
+    local_accuracy: float | None = None
+    shared_accuracy: float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DownloadStatus:
+    """A model download. It is `parked` while no peer has the missing chunks."""
+
+    digest: str
+    size: int
+    chunks: int
+    chunks_total: int
+    sources: tuple[str, ...] = ()
+    parked: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundStatus:
+    """This node's part in `modest` mode. `trained` and `aggregated` count rounds."""
+
+    activity: str
+    round: int
+    trained: int
+    aggregated: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LedgerSummary:
+    """The ledger of `sparse` and `scalars` mode. Counts are of entries unless noted.
+
+    Attributes:
+        own_steps: Entries that this node has made, including unpublished ones.
+        pending: Accepted, but not applied yet.
+        waiting: Held back by the Byzantine bound.
+        held_back: Why this node does not publish, if it doesn't.
+        missing: Reported by peers, but not received yet.
+        held: Approximate memory use, in bytes.
+        forked: Authors that signed two different entries at one position.
+        diverged: How often a peer had different parameters for the same ledger.
+        link_bytes: All traffic except TCP and IP headers.
+        link_entries: Sum, over new entries, of the number of active peers.
+        settled: True if nothing is pending, unpublished or known to be missing.
+        evaluated: True if the current model has been evaluated.
+        lacks_byzantine_bound: True if the swarm is large and any author could spoil the model.
+        outgrown: True if the swarm is so large that `modest` mode would use less bandwidth.
+    """
+
+    authors: int = 0
+    own_steps: int = 0
+    unpublished: int = 0
+    pending: int = 0
+    waiting: int = 0
+    held_back: str | None = None
+    missing: int = 0
+    held: int = 0
+    compacted: int = 0
+    epoch: int = 0
+    forked: tuple[str, ...] = ()
+    diverged: int = 0
+    link_bytes: int = 0
+    link_entries: int = 0
+    settled: bool = False
+    paused: bool = False
+    evaluated: bool = False
+    lacks_byzantine_bound: bool = False
+    outgrown: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeStatus:
+    """Everything that a node reports about itself.
+
+    Until the node has started, `peer_id` is None and the fields after `alerts` have their default
+    values. The fields that `NodeReport` also has are described there.
+
+    Example:
+        ::
+
+            status = swarm.status()
+            print(status.peers, status.merges)
+            for alert in status.alerts:
+                print(alert.code, alert.message)
+    """
+
+    name: str = ""
+    pid: int | None = None
+    peer_id: str | None = None
+    swarm: str = ""
+    task: str = ""
+    state: NodeState
+    data_dir: str = ""
+    uptime_s: float = 0.0
+    errors: int = 0  # Unexpected exceptions since the start.
+    alerts: tuple[Alert, ...] = ()  # The most severe first.
+
+    # Training
+    mode: str | None = None
+    byzantine_max: int = 0
+    device: str | None = None
+    parameters: int | None = None
+    samples: int | None = None
+    paused: bool = False
+    phase: str | None = None
+    participation: RoundStatus | None = None
+    age: int = 0
+    steps: int = 0
+    sequence: int = 0
+    merges: int = 0
+    merges_refused: int = 0
+    merged_with: tuple[str, ...] = ()  # Names of the authors of the last merge.
+    samples_per_second: float | None = None
+    trainer: TrainerStatus = TrainerStatus()
+    data_problem: str | None = None  # Which samples are skipped, and why.
+    privacy: PrivacyStatus | None = None
+
+    # Evaluation
+    metric: str | None = None  # Name of the task's metric.
+    train_loss: float | None = None
+    start_loss: float | None = None  # The first test loss of this run.
+    test_loss: float | None = None
+    test_metric: float | None = None
+    test_accuracy: float | None = None
+    alone_metric: float | None = None
+    alone_accuracy: float | None = None
+    local_metric: float | None = None  # Of the local model, if it is not the shared model.
+    best_metric: float | None = None
+    evaluated_s: float | None = None
+
+    # Ledger; None in the modes that exchange whole models
+    ledger: LedgerSummary | None = None
+    ledger_entries: int | None = None
+    ledger_digest: str | None = None
+    state_digest: str | None = None
+    bytes_per_gradient: float | None = None
+
+    # Membership
+    access: AccessState | None = None
+    allowed: tuple[str, ...] = ()
+    banned: tuple[BannedPeer, ...] = ()
+    members: tuple[MemberStatus, ...] = ()  # This node first.
+    ignored: IgnoredMembers | None = None
+    harmful: tuple[str, ...] = ()  # Peers whose models repeatedly cause refused merges.
+    faults: Mapping[str, int] = field(default_factory=dict)  # Protocol violations, by reason.
+    identity_in_use_s: float | None = None  # Since a peer saw another node with this identity.
+
+    # Network
+    addresses: tuple[str, ...] = ()
+    join: str | None = None  # The best address to give to others.
+    peers: int = 0
+    peers_known: int = 0
+    peer_list: tuple[LinkStatus, ...] = ()  # Active peers first.
+    refusals: tuple[Refusal, ...] = ()  # The newest first.
+    discovery: tuple[DiscoveryStatus, ...] = ()
+    nat: NatStatus | None = None
+    bytes_sent: int = 0
+    bytes_received: int = 0
+    fetches: tuple[DownloadStatus, ...] = ()
+    bulk: bool = True  # False while the data cap or the schedule forbids model transfers.
+    rates: RateLimits = RateLimits()
+    data_cap: DataCapStatus | None = None
+    active: ActiveHoursStatus | None = None
+
+    # Storage and metric sinks
+    storage_failures: Mapping[StoragePart, str] = field(default_factory=dict)
+    checkpoint: CheckpointStatus = CheckpointStatus()
+    bytes_written: int | None = None
+    metrics: tuple[SinkStatus, ...] = ()

@@ -1,0 +1,120 @@
+"""Records that describe a node's connectivity. They are part of `NodeStatus`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class AccessState(StrEnum):
+    """A node's standing in its swarm."""
+
+    OPEN = "open"  # The swarm admits any node.
+    INVITED = "invited"  # A member of an invitation-only swarm.
+    JOINING = "joining"  # It has an invitation, but no member has admitted it yet.
+    WAITING = "waiting"  # It needs an invitation.
+    BANNED = "banned"
+
+
+class ReachabilityState(StrEnum):
+    """Whether relays could dial this node directly (AutoNAT)."""
+
+    PUBLIC = "public"
+    PRIVATE = "private"
+    UNKNOWN = "unknown"
+
+
+class NatMapping(StrEnum):
+    """Whether different relays observe the same external endpoint."""
+
+    SAME = "same"
+    DIFFERS = "differs"  # Symmetric NAT: hole punching rarely succeeds.
+    UNKNOWN = "unknown"
+
+
+class UpnpState(StrEnum):
+    """Progress of the request for a port mapping."""
+
+    ASKING = "asking"
+    MAPPED = "mapped"
+    FAILED = "failed"
+    NOT_INSTALLED = "not-installed"  # miniupnpc is missing, so the router was not asked.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UpnpStatus:
+    """The router's port mapping: its external `address`, or the `error` that prevents it."""
+
+    state: UpnpState
+    address: str | None = None
+    error: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RelayStatus:
+    """A relay that this node uses or tries to use.
+
+    Attributes:
+        configured: True if the `via` setting names it, False if it was found among the members.
+        error: Why the last attempt failed. None after a success and before the first attempt.
+    """
+
+    address: str
+    configured: bool = False
+    connected: bool = False
+    reserved: bool = False
+    error: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RelayServiceStatus:
+    """The load on a node that relays for others."""
+
+    reservations: int
+    circuits: int
+    bytes_relayed: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NatStatus:
+    """How peers can reach this node.
+
+    Attributes:
+        reachable: Addresses at which a relay has dialed this node.
+        seen_as: External endpoints (`ip:port`) that relays have observed.
+        relays: Circuit addresses at which this node holds a reservation.
+        relay_nodes: Every known relay, with or without a reservation.
+        direct_upgrades: Relayed links that hole punching made direct.
+        serves: None unless this node is itself a relay.
+    """
+
+    reachability: ReachabilityState = ReachabilityState.UNKNOWN
+    reachable: tuple[str, ...] = ()
+    seen_as: tuple[str, ...] = ()
+    mapping: NatMapping = NatMapping.UNKNOWN
+    relays: tuple[str, ...] = ()
+    relay_nodes: tuple[RelayStatus, ...] = ()
+    direct_upgrades: int = 0
+    direct_upgrades_failed: int = 0
+    serves: RelayServiceStatus | None = None
+    upnp: UpnpStatus | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiscoveryStatus:
+    """One discovery source. Times are in seconds from now.
+
+    Attributes:
+        listens: True if the source pushes addresses, False if it is polled.
+        found: Number of addresses in its last answer.
+        error: The current failure, which the next success clears. `last_error` keeps it.
+    """
+
+    source: str
+    listens: bool = False
+    found: int = 0
+    error: str | None = None
+    last_error: str | None = None
+    last_error_s: float | None = None
+    last_success_s: float | None = None
+    next_try_s: float | None = None
