@@ -106,15 +106,15 @@ async def measure(name: str, seconds: float, directory: Path) -> str:
         after = team[0].status
         await ask_async(team[0].config.data_dir, {"do": "checkpoint"}, WARM_UP_S)
         await team[0].refresh()
-        parameters = team[0].status["parameters"]
-        size = team[0].status["checkpoint"]["bytes"]
+        parameters = team[0].status.parameters
+        size = team[0].status.checkpoint.bytes
     finally:
         await stop(team)
-    written = after["bytes_written"] - before["bytes_written"]
+    written = after.bytes_written - before.bytes_written
     # As with these limits.
     every_s = min(CHECKPOINT_S_MAX, max(CHECKPOINT_S_MIN, 2 * size / WEAR_BYTES_PER_S))
     day = (written / seconds + size / every_s) * DAY_S
-    updates = after["ledger_entries"] - before["ledger_entries"]
+    updates = after.ledger_entries - before.ledger_entries
     figures = f"{4 * parameters / 1e6:.2f} | {most / 1e6:.0f} | {size / 1e6:.2f} | {day / 1e9:.1f}"
     return f"| {figures} | <!-- {updates} updates, {written / 1e6:.1f} MB -->"
 

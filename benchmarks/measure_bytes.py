@@ -21,6 +21,7 @@ from typing import Any
 from p2pnode.cli.demo import Plan, start
 from p2pnode.cli.demo_nodes import DemoNode, stop
 from p2pnode.cli.demo_targets import SharedModelTarget
+from p2pnode.monitoring.status import LedgerSummary
 
 WARM_UP_S = 30.0  # from the first gradients until nobody greets anybody any more
 Figures = dict[str, Any]
@@ -52,12 +53,11 @@ async def measure(
     finally:
         await stop(team)
     each = [
-        (then["link_bytes"] - now["link_bytes"]) / (then["link_entries"] - now["link_entries"])
+        (then.link_bytes - now.link_bytes) / (then.link_entries - now.link_entries)
         for now, then in zip(before, after, strict=True)
     ]
     rate = fmean(
-        (then["own_steps"] - now["own_steps"]) / seconds
-        for now, then in zip(before, after, strict=True)
+        (then.own_steps - now.own_steps) / seconds for now, then in zip(before, after, strict=True)
     )
     return (
         f"runs of {batch_entries}: {fmean(each):.2f} bytes per gradient and link ({min(each):.2f} "
@@ -65,9 +65,9 @@ async def measure(
     )
 
 
-async def _look(team: list[DemoNode]) -> list[Figures]:
+async def _look(team: list[DemoNode]) -> list[LedgerSummary]:
     await asyncio.gather(*(node.refresh() for node in team))
-    return [dict(node.status["ledger"]) for node in team]
+    return [node.figure("ledger") for node in team]
 
 
 def main() -> None:

@@ -69,7 +69,7 @@ def _config(given: argparse.Namespace, index: int, directory: Path) -> Config:
 
 
 def _mean(team: list[DemoNode], key: str) -> float | None:
-    known = [node.status[key] for node in team if node.status.get(key) is not None]
+    known = [node.figure(key) for node in team if node.figure(key) is not None]
     return round(fmean(known), 4) if known else None
 
 
@@ -89,14 +89,14 @@ async def _start_again(node: DemoNode) -> None:
 
 
 def _settled(team: list[DemoNode]) -> bool:
-    scalars = [node.status.get("ledger") or {} for node in team]
+    ledgers = [node.figure("ledger") for node in team]
     return _same_bits(team) and all(
-        each.get(key) for each in scalars for key in ("paused", "settled", "tested")
+        ledger and ledger.paused and ledger.settled and ledger.evaluated for ledger in ledgers
     )
 
 
 def _same_bits(team: list[DemoNode]) -> bool:
-    return len({node.status.get("state_digest") or node.config.name for node in team}) == 1
+    return len({node.figure("state_digest") or node.config.name for node in team}) == 1
 
 
 async def _measure(given: argparse.Namespace, directory: Path) -> dict[str, Any]:
@@ -118,7 +118,7 @@ async def _measure(given: argparse.Namespace, directory: Path) -> dict[str, Any]
             look = {"seconds": round(time.monotonic() - began), "loss": _mean(team, "test_loss")}
             look |= {
                 "accuracy": _mean(team, "test_accuracy"),
-                "done": [node.status.get(done) for node in team],
+                "done": [node.figure(done) for node in team],
             }
             looks.append(look)
             print(look, flush=True)
@@ -138,7 +138,7 @@ async def _measure(given: argparse.Namespace, directory: Path) -> dict[str, Any]
             **document,
             "settled": _settled(team),
             "same_bits": _same_bits(team),
-            "nodes": [{key: node.status.get(key) for key in keys} for node in team],
+            "nodes": [{key: node.figure(key) for key in keys} for node in team],
         }
     finally:
         await stop(team)

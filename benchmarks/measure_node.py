@@ -176,7 +176,7 @@ def of_node(name: str, flags: Sequence[str]) -> dict[str, Any]:
         for data_dir in (directory, Path(place, "b")):
             ask(data_dir, {"do": "pause"})
         paused = time.monotonic()
-        status = status_when(lambda now: now["tested_s"] < time.monotonic() - paused - 1.5, 0.5)
+        status = status_when(lambda now: now["evaluated_s"] < time.monotonic() - paused - 1.5, 0.5)
     training_s, daemon_s, wall_s, steps, sent = (
         later - other for later, other in zip(after, before, strict=True)
     )

@@ -27,7 +27,9 @@ from p2pnode.config.config import check_peer, command
 from p2pnode.config.invitation import USES
 from p2pnode.config.loading import data_directory, load
 from p2pnode.errors import ConfigError, NotRunning
-from p2pnode.monitoring.client import ask
+from p2pnode.monitoring.client import ask, fetch_status
+from p2pnode.monitoring.serialization import from_json, to_json
+from p2pnode.monitoring.status import LinkStatus
 from p2pnode.storage.directory import ADAPTER_FILE, BUDGET_FILE
 from p2pnode.storage.safetensors import read_header, rename
 
@@ -68,17 +70,15 @@ def status(
     """Show what the node does and how well it learns."""
     screen = Screen(as_json)
     directory = data_directory(data_dir, file=config)
-    document = ask(directory, {"do": "status"})
+    node_status = fetch_status(directory)
     if as_json:
-        screen.document(document)
+        screen.document(to_json(node_status))
     elif watching:
         _watch(screen, directory, swarm=swarm)
     elif swarm:
-        screen.show_table(
-            status_view.MEMBER_COLUMNS, status_view.member_rows(document.get("members") or ())
-        )
+        screen.show_table(status_view.MEMBER_COLUMNS, status_view.member_rows(node_status.members))
     else:
-        screen.text("\n".join(status_view.screen(document, directory)))
+        screen.text("\n".join(status_view.status_lines(node_status, directory)))
 
 
 def _watch(screen: Screen, directory: Path, *, swarm: bool) -> None:
@@ -89,13 +89,13 @@ def _watch(screen: Screen, directory: Path, *, swarm: bool) -> None:
     from rich.text import Text
 
     def look() -> Any:
-        document = ask(directory, {"do": "status"})
+        node_status = fetch_status(directory)
         if swarm:
-            return table(
-                status_view.MEMBER_COLUMNS, status_view.member_rows(document.get("members") or ())
-            )
+            return table(status_view.MEMBER_COLUMNS, status_view.member_rows(node_status.members))
         return Text(
-            "\n".join(status_view.screen(document, directory)), no_wrap=True, overflow="ellipsis"
+            "\n".join(status_view.status_lines(node_status, directory)),
+            no_wrap=True,
+            overflow="ellipsis",
         )
 
     with (
@@ -115,7 +115,8 @@ def peers(
     if ctx.invoked_subcommand is not None:
         return
     document = ask(data_directory(data_dir, file=config), {"do": "peers"})
-    lines = [line for peer in document["peers"] for line in status_view.peer_lines(peer)]
+    links = [from_json(LinkStatus, peer) for peer in document["peers"]]
+    lines = [line for link in links for line in status_view.peer_lines(link)]
     lines += status_view.roster_lines(document["roster"])
     notes = [] if document["peers"] else ["no peers yet; the node keeps trying"]
     notes += [f"banned: {ban['peer_id']}, by {ban['by']}" for ban in document["banned"]]

@@ -327,7 +327,7 @@ def _document(plan: Plan, team: Team, seconds: float, failure: str | None) -> Do
     nodes = [
         {
             "name": node.config.name,
-            **{key: _rounded(node.status.get(key)) for key in plan.target.node_keys},
+            **{key: _rounded(node.figure(key)) for key in plan.target.node_keys},
         }
         for node in team
     ]

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from p2pnode.cli.demo_nodes import Status, Team
+from p2pnode.cli.demo_nodes import DemoNode, Team
 from p2pnode.cli.render import UNKNOWN, Screen, count, number, percent, size, table
 
 LINES_EVERY_S = 5.0  # often enough to see progress, rarely enough for a log
@@ -30,9 +30,9 @@ FIGURES: Mapping[str, tuple[str, Callable[[Any], str]]] = {
 }
 
 
-def cells(columns: Sequence[str], status: Status) -> tuple[str, ...]:
+def cells(columns: Sequence[str], node: DemoNode) -> tuple[str, ...]:
     """Return the known figures of a node, one for each of `columns`."""
-    return tuple(write(status.get(key)) for key, write in (FIGURES[column] for column in columns))
+    return tuple(write(node.figure(key)) for key, write in (FIGURES[column] for column in columns))
 
 
 @contextlib.contextmanager
@@ -48,7 +48,7 @@ def status_display(
     due = LINES_EVERY_S
 
     def redraw(team: Team, seconds: float, last: bool) -> None:
-        rows = [(node.config.name, *cells(columns, node.status)) for node in team]
+        rows = [(node.config.name, *cells(columns, node)) for node in team]
         live.update(table(("node", *columns), rows, f"{headline}  {seconds:.0f} s"), refresh=True)
 
     def print_lines(team: Team, seconds: float, last: bool) -> None:
@@ -58,8 +58,8 @@ def status_display(
         due = seconds + LINES_EVERY_S
         lines = []
         for node in team:
-            state, *figures = cells(columns, node.status)
-            if state != "starting":
+            state, *figures = cells(columns, node)
+            if node.status is not None:
                 said = ", ".join(
                     f"{column} {cell}" for column, cell in zip(columns[1:], figures, strict=True)
                 )

@@ -15,8 +15,8 @@ import json
 import os
 import signal
 import sys
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,8 @@ from p2pnode.config.config import Config
 from p2pnode.config.loading import child_environment
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, ControlError, NotRunning
-from p2pnode.monitoring.client import ask_async
+from p2pnode.monitoring.client import ask_async, fetch_status_async
+from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.storage.directory import prepare_directory
 
 # For a daemon to print its address: a language model on a busy machine; if it ends, that is noticed
@@ -48,7 +49,11 @@ class DemoNode:
     config: Config
     process: asyncio.subprocess.Process | None = None
     ended: asyncio.Task[int] | None = None
-    status: Status = field(default_factory=dict)
+    status: NodeStatus | None = None  # None until the daemon has started.
+
+    def figure(self, name: str) -> Any:
+        """Return a field of the status, or None if the daemon has not started yet."""
+        return None if self.status is None else getattr(self.status, name)
 
     @property
     def log(self) -> Path:
@@ -122,7 +127,9 @@ class DemoNode:
     async def refresh(self) -> None:
         """Update the status; a daemon that doesn't answer in time keeps its old status."""
         with contextlib.suppress(NotRunning, ControlError, TimeoutError):
-            self.status = await ask_async(self.config.data_dir, {"do": "status"}, STATUS_S_MAX)
+            status = await fetch_status_async(self.config.data_dir, STATUS_S_MAX)
+            if status.state is not NodeState.STARTING:
+                self.status = status
 
     def _log_lines(self) -> list[str]:
         try:
@@ -170,6 +177,3 @@ def kill_now(nodes: Team) -> None:
             # macOS says EPERM for a group of zombies.
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(node.process.pid, signal.SIGKILL)
-
-
-Status = Mapping[str, Any]

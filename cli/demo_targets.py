@@ -16,6 +16,7 @@ from p2pnode.cli.render import Document, number, percent, size
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
+from p2pnode.monitoring.status import LedgerSummary
 from p2pnode.protocols.modes import LEARNING_MODES
 
 TARGET_ACCURACY = 0.93  # every node reaches it by exchanging, none alone (`p2pnode demo`)
@@ -120,7 +121,7 @@ class AccuracyTarget:
         return [
             node.config.name
             for node in team
-            if _accuracy(node) < self.target or not node.status.get("merges")
+            if _accuracy(node) < self.target or not node.figure("merges")
         ]
 
     def figures(self, team: Team) -> Document:
@@ -182,17 +183,14 @@ class SharedModelTarget:
         """
         enough = self._learned(team, more=True)
         if enough or seconds_max - seconds <= min(SETTLE_S_MAX, seconds_max / 2):
-            await asyncio.gather(
-                *(_pause(node) for node in team if not _scalars(node).get("paused"))
-            )
+            await asyncio.gather(*(_pause(node) for node in team if not _ledger(node).paused))
 
     def finished(self, team: Team) -> bool:
         """Return True if all nodes have stopped measuring, hold the same gradients, and have tested
         the result.
         """
-        quiet = all(
-            _scalars(node).get(key) for node in team for key in ("paused", "settled", "tested")
-        )
+        ledgers = [_ledger(node) for node in team]
+        quiet = all(ledger.paused and ledger.settled and ledger.evaluated for ledger in ledgers)
         return quiet and _digests_equal(team)
 
     def reached(self, team: Team) -> bool:
@@ -243,8 +241,8 @@ class SharedModelTarget:
                 f"the {len(team)} nodes did not come to the same state within {seconds_max:.0f} "
                 f"s; {losses}"
             )
-        entries = team[0].status.get("ledger_entries")
-        digest = team[0].status.get("state_digest")
+        entries = team[0].figure("ledger_entries")
+        digest = team[0].figure("state_digest")
         if not self.reached(team):
             return (
                 f"{losses}, and not down by {number(self.margin, 2)}, though all hold the same "
@@ -269,7 +267,7 @@ DemoTarget = AccuracyTarget | SharedModelTarget
 
 def _each(team: Team, key: str) -> list[Any]:
     """Return a figure of each node; None where the node hasn't reported it."""
-    return [node.status.get(key) for node in team]
+    return [node.figure(key) for node in team]
 
 
 def _known(team: Team, key: str) -> list[float]:
@@ -289,7 +287,7 @@ def _losses(team: Team) -> list[float | None]:
 
 
 def _accuracy(node: DemoNode) -> float:
-    return node.status.get("test_accuracy") or 0.0
+    return node.figure("test_accuracy") or 0.0
 
 
 def _alone(team: Team) -> str:
@@ -305,9 +303,8 @@ def _alone(team: Team) -> str:
     )
 
 
-def _scalars(node: DemoNode) -> Document:
-    """Return the part of a node's status that only ledger modes have."""
-    return node.status.get("ledger") or {}
+def _ledger(node: DemoNode) -> LedgerSummary:
+    return (node.status and node.status.ledger) or LedgerSummary()
 
 
 async def _pause(node: DemoNode) -> None:

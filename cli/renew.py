@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -29,7 +29,8 @@ from p2pnode.config.loading import CONFIG_FILE, data_directory, load
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, NotRunning
-from p2pnode.monitoring.client import ask
+from p2pnode.monitoring.client import ask, fetch_status
+from p2pnode.monitoring.status import PrivacyState
 from p2pnode.storage.directory import BUDGET_FILE, BUDGET_TRANSFER_FILE, prepare_directory
 from p2pnode.storage.durable import write_atomically
 
@@ -81,9 +82,8 @@ def renew(
         from p2pnode.node.renewal import recreate
 
         with suppress(NotRunning):
-            if settings.mode == AUTO and (ask(old, {"do": "status"}).get("ledger") or {}).get(
-                "outgrown"
-            ):
+            ledger = fetch_status(old).ledger if settings.mode == AUTO else None
+            if ledger is not None and ledger.outgrown:
                 settings = replace(settings, mode="modest")
         with _handing_on_budget(old, directory):
             settings = recreate(old, settings)
@@ -119,10 +119,10 @@ def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
             f"the node in {old} has handed its privacy budget on to {mark.read_text()}; use that "
             f"node, or, if it has made no step, delete its directory and {mark}"
         )
-    status: dict[str, Any] = {}
+    status = None
     with suppress(NotRunning):
-        status = ask(old, {"do": "status"})
-    if (status.get("privacy") or {}).get("state") in (None, "waiting"):
+        status = fetch_status(old)
+    if status is None or status.privacy is None or status.privacy.state is PrivacyState.WAITING:
         raise ConfigError(
             f"the node in {old} must hear from a peer what it has spent; run it until it has met "
             "one, then renew"
@@ -146,7 +146,7 @@ def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
         raise
     finally:
         with suppress(NotRunning):
-            ask(old, {"do": "pause" if status["paused"] else "resume"})
+            ask(old, {"do": "pause" if status.paused else "resume"})
     Screen().message(
         f"the new node continues the privacy budget; the node in {old} will train no more"
     )

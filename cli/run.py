@@ -57,10 +57,10 @@ from p2pnode.cli.options import AsJson, ConfigFile, Dashboard, DataDir
 from p2pnode.cli.render import Screen
 from p2pnode.cli.renew_invitations import RENEWED_FILE, invite_members
 from p2pnode.config.config import DEFAULT_SWARM, command
-from p2pnode.config.invitation import OPEN
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError
+from p2pnode.network.status import AccessState
 from p2pnode.storage.directory import peer_id, prepare_directory
 from p2pnode.storage.durable import FILE_MODE
 
@@ -232,10 +232,10 @@ def _announce(node: Node, screen: Screen) -> None:
     (`p2pnode run > join.txt`).
     """
     status = node.status()
-    is_open = status["access"] == OPEN
-    join = status["join"] if is_open else node.admission.invitation
+    is_open = status.access is AccessState.OPEN
+    join = status.join if is_open else node.admission.invitation
     if screen.as_json:
-        screen.document({**{key: status[key] for key in START_KEYS}, "join": join})
+        screen.document({**{key: getattr(status, key) for key in START_KEYS}, "join": join})
     elif is_open:
         swarm = (
             ""

@@ -1,26 +1,42 @@
-"""Formats the status document for people: one screen for the whole node, a few lines for each peer.
-
-Owns words and widths only: `p2pnode.node.status` makes the document, and `cli/control.py` asks for
-it. Keys that a daemon of another version leaves out are shown as unknown.
-"""
+"""Format a `NodeStatus` as text for `p2pnode status` and `p2pnode peers`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any
 
-from p2pnode.cli.render import UNKNOWN, Document, count, duration, number, percent, plain, size
+from p2pnode.cli.render import (
+    UNKNOWN,
+    Document,
+    count,
+    counted,
+    duration,
+    number,
+    percent,
+    plain,
+    size,
+)
 from p2pnode.config.config import command
-from p2pnode.config.invitation import BANNED, OPEN
+from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
+from p2pnode.monitoring.status import (
+    SHORT_ID_LENGTH,
+    DownloadStatus,
+    LedgerSummary,
+    LinkStatus,
+    MemberStatus,
+    NodeState,
+    NodeStatus,
+)
+from p2pnode.network.status import AccessState, DiscoveryStatus, NatStatus, ReachabilityState
 
-SCREEN_LINES = 24  # of an ordinary terminal: `status` fits into it, whatever the number of peers
-PEERS_MIN = 2  # peers shown by `status`, whatever the length of the rest
-ID_END = 8  # last characters of a peer id, which are also a node's default name
-DIGEST_SHOWN = 16  # hex digits
-MEMBER_COLUMNS = ("member", "id", "age", "test", "links", "version", "heard")
-BRIEF_COLUMNS = (
+SCREEN_LINES = 24  # The peer table is shortened so that the status fits a standard terminal.
+MIN_PEERS_SHOWN = 2
+MAX_ALERTS_PER_CODE = 3
+DIGEST_DIGITS = 16
+MEMBER_COLUMNS = ("member", "id", "age", "test", "links", "version", "last seen")
+PEER_COLUMNS = (
     "  peer",
     "via",
     "for",
@@ -32,363 +48,295 @@ BRIEF_COLUMNS = (
     "address",
 )
 
-Lines = Iterator[tuple[str, str]]  # labels and texts
+_SEVERITY_LABELS = {Severity.ERROR: "ERROR", Severity.WARNING: "WARNING", Severity.INFO: "note"}
+_REACHABILITY = {
+    ReachabilityState.PUBLIC: "public: others can dial this node",
+    ReachabilityState.PRIVATE: "private: behind a router or firewall",
+    ReachabilityState.UNKNOWN: "unknown: no relay has tried to dial this node",
+}
+
+Row = tuple[str, str]  # A label and its text.
 
 
-def screen(document: Document, directory: Path) -> list[str]:
-    """Return the whole status, in `SCREEN_LINES` lines unless there are many faults.
+def status_lines(status: NodeStatus, directory: Path) -> list[str]:
+    """Return the status screen. It has at most `SCREEN_LINES` lines unless there are alerts.
 
-    `directory`: for the commands that it names.
+    Args:
+        status: The status to show.
+        directory: The data directory, for the commands that the screen suggests.
     """
-    if document.get("state") == "starting":  # it has read neither its keys nor its model
-        up = duration(document.get("uptime_s"))
+    if status.state is NodeState.STARTING:  # It has loaded neither its keys nor its model.
         return [
-            f"node  process {document.get('pid')}, starting for {up}",
-            f"task  {document.get('task')}",
+            f"node  process {status.pid}, starting for {duration(status.uptime_s)}",
+            f"task  {status.task}",
         ]
-    head = list(_node(document, directory))
-    tail = list(_health(document, directory))
-    width = max(len(label) for label, _ in (*head, *tail))
-    upper, lower = (
-        [f"{label.ljust(width)}  {value}" for label, value in lines] for lines in (head, tail)
-    )
-    # The table's head, and "… more".
-    room = max(PEERS_MIN, SCREEN_LINES - len(upper) - len(lower) - 2)
-    return [*upper, *_peers(document.get("peer_list") or [], room, directory), *lower]
+    above = [*_identity_rows(status, directory), *_training_rows(status), *_traffic_rows(status)]
+    below = [*_component_rows(status), *_alert_rows(status.alerts)]
+    width = max(len(label) for label, _ in above + below)
+
+    def align(rows: list[Row]) -> list[str]:
+        return [f"{label.ljust(width)}  {text}" for label, text in rows]
+
+    # Two lines are reserved for the table's header and for "and N more".
+    max_peers = max(MIN_PEERS_SHOWN, SCREEN_LINES - len(above) - len(below) - 2)
+    return [*align(above), *_peer_table(status.peer_list, max_peers, directory), *align(below)]
 
 
-def _node(document: Document, directory: Path) -> Lines:
-    """Yield the state of the node, with what it has learned."""
-
-    def get(key: str) -> Any:
-        value = document.get(key)
-        return UNKNOWN if value is None else value
-
-    field = document.get
-    state = "paused" if field("paused") and get("state") == "running" else get("state")
-    ways = {
-        OPEN: "ANY NODE may join",
-        BANNED: "a member can let this machine in again",
-    }
-    access = ways.get(get("access"), f"others join by {command('invite', directory)}")
-    yield (
-        "node",
-        f"{get('name')} ({get('peer_id')}), process {get('pid')}, {state}, up "
-        f"{duration(field('uptime_s'))}",
-    )
-    yield "swarm", f"{get('swarm')}, task {get('task')}"
-    yield "access", f"{get('access')}: {access}"
-    yield "address", str(get("join"))
-    if nat := field("nat"):
-        yield "reach", _reach(nat)
-    if (refusals := field("refusals")) and not field("peers"):
-        yield (
-            "refused",
-            f"{duration(refusals[0].get('seconds_ago'))} ago: {refusals[0].get('reason')}",
-        )
-    # Since peers met another node with the same identity.
-    if (met := field("identity_in_use_s")) is not None:
-        yield (
-            "IDENTITY",
-            f"another running node had it too {duration(met)} ago: was the data directory copied? "
-            "If both run, stop one",
-        )
-    yield from _learning(document)
-    yield _metric(document)
-    if privacy := field("privacy"):
-        steps = (
-            privacy.get("steps_max")
-            and f"{count(privacy.get('steps'))} of {count(privacy['steps_max'])} steps"
-        )
-        yield "privacy", "; ".join(filter(None, (privacy.get("text"), steps, privacy.get("why"))))
-    if trouble := field("trouble"):
-        yield "DATA", trouble
-    speed = field("samples_per_second")  # ledger modes don't measure it
-    pace = "" if speed is None else f" at {number(speed, 0)} samples per second"
-    yield "loss", f"test {number(field('test_loss'))}, train {number(field('train_loss'))}{pace}"
-    yield (
-        "traffic",
-        f"{size(field('bytes_sent'))} sent, {size(field('bytes_received'))} "
-        f"received{_data_cap(field('data_cap'))}",
-    )
-    if held := [f"{name} {size(rate)}/s" for name, rate in (field("rates") or {}).items() if rate]:
-        yield "held to", ", ".join(held)
-    if active := field("active"):
-        now = "rests" if active.get("resting") else "takes part"
-        yield "active", f"{active.get('hours')}; {now} until {active.get('until')}"
-    if fetches := field("fetches"):
-        yield "fetching", _fetching(fetches)
-    yield "peers", f"{count(field('peers'))} active, {count(field('peers_known'))} more known"
+def _identity_rows(status: NodeStatus, directory: Path) -> Iterator[Row]:
+    state = "paused" if status.paused and status.state is NodeState.RUNNING else status.state
+    process = f"process {status.pid or UNKNOWN}, {state}, up {duration(status.uptime_s)}"
+    yield "node", f"{status.name} ({status.peer_id or UNKNOWN}), {process}"
+    yield "swarm", f"{status.swarm}, task {status.task}"
+    yield "access", f"{status.access or UNKNOWN}: {_explain_access(status.access, directory)}"
+    yield "address", status.join or UNKNOWN
+    if status.nat is not None:
+        yield "reach", _format_nat(status.nat)
 
 
-def _learning(document: Document) -> Lines:
-    """Yield the progress of training: in models, in gradients, or both."""
-    field = document.get
-    if field("mode") not in ("scalars", "sparse"):
-        yield (
-            "age",
-            f"{count(field('age'))} local updates seen, {count(field('steps'))} of them here",
-        )
-        yield "merges", f"{count(field('merges'))}, {count(field('merges_refused'))} refused"
-    if part := field("participation"):
-        rounds = (
-            f"trained for {count(part.get('trained'))}, aggregated {count(part.get('aggregated'))}"
-        )
-        activity = "resting" if (field("active") or {}).get("resting") else part.get("activity")
-        yield "round", f"{count(part.get('round'))}: {activity}; {rounds}"
-    if scalars := field("ledger"):
-        yield from _gradients(document, scalars)
+def _explain_access(access: AccessState | None, directory: Path) -> str:
+    match access:
+        case AccessState.OPEN:
+            return "ANY NODE may join"
+        case AccessState.BANNED:
+            return "a member can admit this machine again"
+        case AccessState.JOINING:
+            return "no member has accepted this node's invitation yet"
+        case AccessState.WAITING:
+            return "this node needs an invitation"
+    return f"others join by {command('invite', directory)}"
 
 
-def _gradients(document: Document, scalars: Document) -> Lines:
-    """Yield the number of gradients or sparse updates, their authors, and the digest of the
-    resulting parameters.
-    """
-    kind, made, learns = (
-        ("updates", "made", "learning")
-        if document.get("mode") == "sparse"
-        else ("gradients", "measured", "measuring")
-    )
-    parts = [f"{count(document.get('ledger_entries'))} of {count(scalars.get('authors'))} nodes"]
-    parts.append(f"{count(scalars.get('own_steps'))} {made} here")
-    if unsaid := scalars.get("unsaid"):
-        parts.append(f"{count(unsaid)} of them not published yet")
-    if cut := scalars.get("cut"):
-        parts.append(f"{count(cut)} compacted")
-    if waiting := scalars.get("waiting"):
-        parts.append(f"{count(waiting)} larger or more than others have made, and not counted yet")
-    each = f"{number(document.get('bytes_per_gradient'), 2)} bytes each on a link"
-    state = "paused" if scalars.get("paused") else learns
-    if missing := scalars.get("missing"):
-        state += f", lacks {count(missing)}"
-    elif scalars.get("settled"):
-        state += ", has all that peers have"
-    bits = [
-        f"{name} {str(document.get(f'{name}_digest') or UNKNOWN)[:DIGEST_SHOWN]}"
-        for name in ("state", "ledger")
-    ]
-    yield kind, f"{', '.join(parts)}; {each}"
-    yield "bits", f"{', '.join(bits)}; {state}"
-
-
-def _alarms(scalars: Document) -> Lines:
-    """Yield the states that need a person's attention."""
-    if held_back := scalars.get("held_back"):
-        yield "held back", f"what this node learns isn't published now: {held_back}"
-    if believed := scalars.get("believed"):
-        yield (
-            "trust",
-            f"each of {believed} members can spoil the model; a swarm created with --set "
-            "byzantine_max=2 bears two attackers",
-        )
-    if scalars.get("outgrown"):
-        yield (
-            "size",
-            "with so many members modest takes fewer bytes; `p2pnode renew NEW_DIR` changes to "
-            "it, if mode is auto",
-        )
-    if diverged := scalars.get("diverged"):
-        yield (
-            "DIVERGED",
-            f"{diverged} times a peer with the same gradients had other bits: a bug or broken "
-            "hardware",
-        )
-    if forked := scalars.get("forked"):
-        names = ", ".join(str(peer)[-ID_END:] for peer in forked)
-        yield (
-            "forked",
-            f"{names} signed two things at one step, as a machine does that was put back while it "
-            "ran",
-        )
-
-
-def _metric(document: Document) -> tuple[str, str]:
-    """Return the last test and its age. The first test is of an untrained model."""
-    tested = document.get("tested_s")
-    name = str(document.get("metric", "accuracy"))
-    ago = "" if tested is None else f" ({duration(tested)} ago)"
-    is_share = document.get("test_metric") is None or document.get("test_accuracy") is not None
-    shown, kind = (percent, "accuracy") if is_share else (number, "metric")
-    own = (
-        ""
-        if document.get("local_metric") is None
-        else f", before exchange {shown(document['local_metric'])}"
-    )
-    return (
-        name,
-        f"test {shown(document.get(f'test_{kind}'))}{ago}{own}, alone "
-        f"{shown(document.get(f'alone_{kind}'))}",
-    )
-
-
-def _reach(nat: Document) -> str:
-    """Say how peers can reach this node, as far as relays have found out."""
-    words = {
-        "public": "public: others can dial us",
-        "private": "private: behind a router or firewall",
-    }
-    parts = [words.get(str(nat.get("reachability")), "unknown: no relay has tried to dial us")]
-    if seen := nat.get("seen_as"):
-        parts.append(f"seen as {', '.join(seen[:2])}")
-    if address := (upnp := nat.get("upnp") or {}).get("address"):
-        parts.append(f"let in by the router at {address}")
-    elif "wasn't asked" in upnp.get("state", ""):
-        parts.append(upnp["state"])
-    if relays := nat.get("relays"):
-        parts.append(f"reached by {len(relays)} relay{'s' if len(relays) > 1 else ''}")
+def _format_nat(nat: NatStatus) -> str:
+    parts = [_REACHABILITY[nat.reachability]]
+    if nat.seen_as:
+        parts.append(f"seen as {', '.join(nat.seen_as[:2])}")
+    if nat.upnp is not None and nat.upnp.address:
+        parts.append(f"mapped by the router at {nat.upnp.address}")
+    if nat.relays:
+        parts.append(f"reached by {counted(len(nat.relays), 'relay')}")
     return ", ".join(parts)
 
 
-def _fetching(fetches: list[Document]) -> str:
-    """Return the models that are being fetched."""
-    done, total = (sum(one.get(key) or 0 for one in fetches) for key in ("chunks", "chunks_total"))
-    sources = {peer for one in fetches for peer in one.get("sources") or ()}
-    parked = sum(bool(one.get("parked")) for one in fetches)
-    waiting = f", {parked} waiting for a peer that has the rest" if parked else ""
-    return f"{len(fetches)} models, {done} of {total} pieces, from {len(sources)} peers{waiting}"
+def _training_rows(status: NodeStatus) -> Iterator[Row]:
+    if status.mode not in ("scalars", "sparse"):
+        yield "age", f"{count(status.age)} local updates seen, {count(status.steps)} of them here"
+        yield "merges", f"{count(status.merges)}, {count(status.merges_refused)} refused"
+    if part := status.participation:
+        # The core does not know the schedule, so it still reports its last activity.
+        activity = "idle" if status.active and status.active.idle else part.activity
+        rounds = f"trained for {count(part.trained)}, aggregated {count(part.aggregated)}"
+        yield "round", f"{count(part.round)}: {activity}; {rounds}"
+    if status.ledger is not None:
+        yield from _ledger_rows(status, status.ledger)
+    yield status.metric or "accuracy", _format_evaluation(status)
+    if privacy := status.privacy:
+        text = privacy.text
+        if privacy.steps_max:
+            text += f"; {count(privacy.steps)} of {count(privacy.steps_max)} steps"
+        yield "privacy", text
+    losses = f"test {number(status.test_loss)}, train {number(status.train_loss)}"
+    if status.samples_per_second is not None:
+        losses += f" at {number(status.samples_per_second, digits=0)} samples per second"
+    yield "loss", losses
 
 
-def _data_cap(data_cap: Document | None) -> str:
-    """Format the use of the daily data cap."""
-    if not data_cap:
-        return ""
-    words = {
-        "no models": f": no models until {data_cap.get('until')}",
-        "spent": f": used up, silent until {data_cap.get('until')}",
-    }
-    return (
-        f"; data cap {size(data_cap.get('used'))} of {size(data_cap.get('limit'))} "
-        f"today{words.get(str(data_cap.get('state')), '')}"
-    )
-
-
-def _health(document: Document, directory: Path) -> Lines:
-    """Yield the state of each part of the node, and how it finds peers."""
-    for source in document.get("discovery") or ():
-        yield f"by {source.get('source')}", _source(source)
-    yield "training", _state(document.get("trainer"))
-    yield "storage", _state(document.get("store"))
-    for one in document.get("metrics") or ():
-        yield (
-            "metrics",
-            f"{one.get('sink')}: {f'failing, {error}' if (error := one.get('error')) else 'ok'}",
-        )
-    if saved := _checkpoint(document):
-        yield "checkpoint", saved
-    for peer in document.get("harmful") or ():
-        yield (
-            "HARMFUL",
-            "merges are refused because of a peer's models; "
-            f"{command(f'peers ban {peer}', directory)} shuts it out",
-        )
-    if ignored := document.get("ignored"):
-        yield "IGNORED", str(ignored.get("text"))
-    yield from _alarms(document.get("ledger") or {})
-    for reason, times in sorted(
-        (document.get("faults") or {}).items(), key=lambda item: (-item[1], item[0])
-    ):
-        yield f"fault ×{times}", reason
-
-
-def _source(source: Document) -> str:
-    """Format last success, last error and next attempt of one discovery source."""
-    success = source.get("last_success_s")
-    next_try = source.get("next_try_s")
+def _ledger_rows(status: NodeStatus, ledger: LedgerSummary) -> Iterator[Row]:
     parts = [
-        f"found {source.get('found') or 0}, {duration(success)} ago"
-        if success is not None
-        else "found no peer yet"
+        f"{count(status.ledger_entries)} of {counted(ledger.authors, 'node')}",
+        f"{count(ledger.own_steps)} made here",
     ]
-    if error := source.get("error") or source.get("last_error"):
-        since = source.get("last_error_s")
-        parts.append(f"failed{'' if since is None else f' {duration(since)} ago'}: {error}")
-    idle = "listens" if source.get("listens") else "waits until peers are missing"
-    parts.append(idle if next_try is None else f"next try in {duration(next_try)}")
-    return "; ".join(parts)
+    if ledger.unpublished:
+        parts.append(f"{count(ledger.unpublished)} of them not published yet")
+    if ledger.compacted:
+        parts.append(f"{count(ledger.compacted)} compacted")
+    if ledger.waiting:
+        parts.append(f"{count(ledger.waiting)} held back by the Byzantine bound")
+    cost = f"{number(status.bytes_per_gradient, digits=2)} bytes each on a link"
+    yield "updates" if status.mode == "sparse" else "gradients", f"{', '.join(parts)}; {cost}"
+
+    progress = "paused" if ledger.paused else "learning"
+    if ledger.missing:
+        progress += f", {count(ledger.missing)} missing"
+    elif ledger.settled:
+        progress += ", in sync with its peers"
+    state_digest = (status.state_digest or UNKNOWN)[:DIGEST_DIGITS]
+    ledger_digest = (status.ledger_digest or UNKNOWN)[:DIGEST_DIGITS]
+    yield "bits", f"state {state_digest}, ledger {ledger_digest}; {progress}"
 
 
-def _checkpoint(document: Document) -> str:
-    """Return the age of the last checkpoint, and the disk space of checkpoints and of everything
-    else.
-    """
-    last = document.get("checkpoint") or {}
+def _format_evaluation(status: NodeStatus) -> str:
+    is_accuracy = status.test_metric is None or status.test_accuracy is not None
+    format_value = percent if is_accuracy else number
+    text = f"test {format_value(status.test_metric)}"
+    if status.evaluated_s is not None:
+        text += f" ({_ago(status.evaluated_s)})"
+    if status.local_metric is not None:
+        text += f", before exchange {format_value(status.local_metric)}"
+    return f"{text}, alone {format_value(status.alone_metric)}"
+
+
+def _traffic_rows(status: NodeStatus) -> Iterator[Row]:
+    traffic = f"{size(status.bytes_sent)} sent, {size(status.bytes_received)} received"
+    if cap := status.data_cap:
+        traffic += f"; data cap {size(cap.used)} of {size(cap.limit)} today"
+    yield "traffic", traffic
+    rates = {"upload": status.rates.upload, "download": status.rates.download}
+    if limits := [f"{direction} {size(rate)}/s" for direction, rate in rates.items() if rate]:
+        yield "rate limit", ", ".join(limits)
+    if active := status.active:
+        yield (
+            "active",
+            f"{active.hours}; {'idle' if active.idle else 'active'} until {active.until}",
+        )
+    if status.fetches:
+        yield "fetching", _format_downloads(status.fetches)
+    yield "peers", f"{count(status.peers)} active, {count(status.peers_known)} more known"
+
+
+def _format_downloads(downloads: Sequence[DownloadStatus]) -> str:
+    done = sum(download.chunks for download in downloads)
+    total = sum(download.chunks_total for download in downloads)
+    sources = {peer for download in downloads for peer in download.sources}
+    text = (
+        f"{counted(len(downloads), 'model')}, {done} of {total} chunks, "
+        f"from {counted(len(sources), 'peer')}"
+    )
+    if parked := sum(download.parked for download in downloads):
+        text += f", {parked} waiting for a peer that has the rest"
+    return text
+
+
+def _component_rows(status: NodeStatus) -> Iterator[Row]:
+    """Yield the state of each component. The reasons for failures are in the alerts."""
+    for source in status.discovery:
+        yield f"by {source.source}", _format_discovery(source)
+    yield "training", f"{status.trainer.state}, {counted(status.trainer.restarts, 'restart')}"
+    yield "storage", "failing" if status.storage_failures else "ok"
+    for sink in status.metrics:
+        yield "metrics", f"{sink.sink}: {'failing' if sink.error else 'ok'}"
+    if checkpoint := _format_checkpoint(status):
+        yield "checkpoint", checkpoint
+
+
+def _format_discovery(source: DiscoveryStatus) -> str:
     parts = []
-    if last.get("number"):
-        parts.append(
-            f"number {last['number']}, {duration(last.get('age_s'))} old, {size(last.get('bytes'))}"
-        )
-        parts.append(
-            f"took {number(last.get('seconds'), 2)} s, all of them {percent(last.get('share'))} "
-            "of the time"
-        )
-    if written := document.get("bytes_written"):
-        parts.append(f"{size(written)} written to disk since the start")
+    if source.last_success_s is None:
+        parts.append("found no peer yet")
+    else:
+        parts.append(f"found {source.found}, {_ago(source.last_success_s)}")
+    if source.last_error:
+        parts.append(f"failed {_ago(source.last_error_s)}: {source.last_error}")
+    if source.next_try_s is not None:
+        parts.append(f"next try in {duration(source.next_try_s)}")
+    else:
+        parts.append("listens" if source.listens else "waits until peers are missing")
     return "; ".join(parts)
 
 
-def _state(parts: Document | None) -> str:
-    """Format the state of a part of the node, such as `state ok, model not yet`."""
-    return (
-        ", ".join(f"{name} {value}" for name, value in (parts or {}).items() if name != "pid")
-        or UNKNOWN
-    )
+def _format_checkpoint(status: NodeStatus) -> str:
+    last = status.checkpoint
+    parts = []
+    if last.number:
+        parts.append(f"number {last.number}, {duration(last.age_s)} old, {size(last.bytes)}")
+        seconds = number(last.seconds, digits=2)
+        parts.append(f"took {seconds} s, all of them {percent(last.share)} of the time")
+    if status.bytes_written:
+        parts.append(f"{size(status.bytes_written)} written to disk since the start")
+    return "; ".join(parts)
 
 
-# --- peers ----------------------------------------------------------------------------------------
+def _alert_rows(alerts: Iterable[Alert]) -> Iterator[Row]:
+    seen: Counter[AlertCode] = Counter()
+    for alert in alerts:
+        seen[alert.code] += 1
+        if seen[alert.code] <= MAX_ALERTS_PER_CODE:
+            yield _SEVERITY_LABELS[alert.severity], str(alert)
+    for code, total in seen.items():
+        if total > MAX_ALERTS_PER_CODE:
+            yield "note", f"and {total - MAX_ALERTS_PER_CODE} more; --json lists all [{code}]"
 
 
-def _peers(peers: list[Document], room: int, directory: Path) -> list[str]:
-    if not peers:
+def _peer_table(links: Sequence[LinkStatus], max_rows: int, directory: Path) -> list[str]:
+    if not links:
         return []
-    rows = map(_brief, peers[:room])
-    more = (
-        [f"  and {len(peers) - room} more: {command('peers', directory)}"]
-        if len(peers) > room
-        else []
-    )
-    return [*plain(BRIEF_COLUMNS, rows), *more]
+    lines = plain(PEER_COLUMNS, [_peer_cells(link) for link in links[:max_rows]])
+    if len(links) > max_rows:
+        lines.append(f"  and {len(links) - max_rows} more: {command('peers', directory)}")
+    return lines
 
 
-def _brief(peer: Document) -> tuple[str, ...]:
-    """Return the cells of `BRIEF_COLUMNS`."""
+def _peer_cells(link: LinkStatus) -> tuple[str, ...]:
     return (
-        f"  …{str(peer['peer_id'])[-ID_END:]}",
-        str(peer.get("via") or UNKNOWN),
-        duration(peer.get("since_s")),
-        _milliseconds(peer.get("round_trip_s")),
-        _ago(peer.get("last_exchange_s")),
-        number(peer.get("score"), 1),
-        size(peer.get("bytes_sent")),
-        size(peer.get("bytes_received")),
-        _address(peer),
+        f"  …{link.peer_id[-SHORT_ID_LENGTH:]}",
+        link.via,
+        duration(link.since_s),
+        _milliseconds(link.round_trip_s),
+        _ago(link.last_exchange_s),
+        number(link.score, digits=1),
+        size(link.bytes_sent),
+        size(link.bytes_received),
+        _short_address(link),
     )
 
 
-def peer_lines(peer: Document) -> list[str]:
-    """Return everything about one peer, in 80 characters.
-
-    The first line is only its id, to be copied for `peers ban`.
-    """
-    get = peer.get
-    active = "active" if get("active") else "not active"
-    active += ", its updates are ignored" if get("ignored") else ""
+def peer_lines(link: LinkStatus) -> list[str]:
+    """Describe one peer in 80 columns. The first line holds only its id, for easy copying."""
+    state = "active" if link.active else "not active"
+    if link.ignored:
+        state += ", its updates are ignored"
+    exchanges = f"{count(link.offers)} offers, {count(link.merges)} merges"
+    quality = f"round trip {_milliseconds(link.round_trip_s)}, score {number(link.score, digits=1)}"
     return [
-        str(peer["peer_id"]),
-        f"  {active}, {get('via') or UNKNOWN} at {_address(peer)} for {duration(get('since_s'))}",
-        (
-            f"  {count(get('offers'))} offers, {count(get('merges'))} merges, last exchange "
-            f"{_ago(get('last_exchange_s'))}"
-        ),
-        (
-            f"  round trip {_milliseconds(get('round_trip_s'))}, score {number(get('score'), 1)}, "
-            f"{size(get('bytes_sent'))} sent, {size(get('bytes_received'))} received"
-        ),
+        link.peer_id,
+        f"  {state}, {link.via} at {_short_address(link)} for {duration(link.since_s)}",
+        f"  {exchanges}, last exchange {_ago(link.last_exchange_s)}",
+        f"  {quality}, {size(link.bytes_sent)} sent, {size(link.bytes_received)} received",
     ]
 
 
-def _address(peer: Document) -> str:
-    """Return the address without the peer id at its end, and without a relay's."""
-    return str(peer.get("address") or UNKNOWN).partition("/p2p/")[0]
+def roster_lines(roster: Iterable[Document]) -> list[str]:
+    """Return a line for each member, with its inviter and the time at which it joined."""
+    lines = []
+    for member in roster:
+        if member["invited_by"]:
+            joined = datetime.fromtimestamp(member["at"]).astimezone().strftime("%Y-%m-%d %H:%M")
+            lines.append(f"{member['name']}  invited by {member['inviter']}, joined {joined}")
+        else:
+            lines.append(f"{member['name']}  created the swarm")
+    return lines
+
+
+def member_rows(members: Iterable[MemberStatus]) -> list[tuple[str, ...]]:
+    """Return the cells of `MEMBER_COLUMNS` for each member. The first member is this node."""
+    rows: list[tuple[str, ...]] = []
+    for index, member in enumerate(members):
+        result = score(member.metric, member.value)
+        if member.epsilon is not None:
+            result = f"private, epsilon {member.epsilon:.1f}"
+        rows.append(
+            (
+                member.name,
+                f"…{member.id[-SHORT_ID_LENGTH:]}",
+                count(member.age),
+                result,
+                count(len(member.links)),
+                member.version or UNKNOWN,
+                "this node" if index == 0 else _ago(member.seconds_ago),
+            )
+        )
+    return rows
+
+
+def score(metric: str | None, value: float | None) -> str:
+    """Format a metric: `accuracy 93.4 %`, `perplexity 12.345`."""
+    if value is None:
+        return UNKNOWN
+    is_accuracy = metric is not None and "accuracy" in metric
+    return f"{metric} {percent(value) if is_accuracy else number(value)}"
+
+
+def _short_address(link: LinkStatus) -> str:
+    return link.address.partition("/p2p/")[0] or UNKNOWN
 
 
 def _milliseconds(seconds: float | None) -> str:
@@ -397,49 +345,3 @@ def _milliseconds(seconds: float | None) -> str:
 
 def _ago(seconds: float | None) -> str:
     return UNKNOWN if seconds is None else f"{duration(seconds)} ago"
-
-
-def roster_lines(roster: Iterable[Document]) -> list[str]:
-    """Return a line for each member with its inviter, in the order in which they joined."""
-    lines = []
-    for one in roster:
-        when = datetime.fromtimestamp(one["at"]).astimezone().strftime("%Y-%m-%d %H:%M")
-        came = (
-            f"invited by {one['inviter']}, came {when}"
-            if one["invited_by"]
-            else "created the swarm"
-        )
-        lines.append(f"{one['name']}  {came}")
-    return lines
-
-
-# --- the swarm ------------------------------------------------------------------------------------
-
-
-def member_rows(members: Iterable[Mapping[str, Any]]) -> list[tuple[str, ...]]:
-    """Return the cells of `MEMBER_COLUMNS`: a row for each member that this node knows, itself
-    first.
-    """
-    return [
-        (
-            str(one.get("name")),
-            "…" + str(one.get("id"))[-ID_END:],
-            count(one.get("age")),
-            score(one.get("metric"), one.get("value"))
-            if one.get("epsilon") is None
-            else f"private, epsilon {one['epsilon']:.1f}",
-            count(len(one.get("links") or ())),
-            str(one.get("version") or UNKNOWN),
-            "this node" if not index else f"{duration(one.get('seconds_ago'))} ago",
-        )
-        for index, one in enumerate(members)
-    ]
-
-
-def score(metric: str | None, value: float | None) -> str:
-    """Format a metric: `accuracy 93.4 %`, `perplexity 12.345`.
-
-    A metric with accuracy in its name is a share.
-    """
-    shown = percent(value) if metric and "accuracy" in metric else number(value)
-    return UNKNOWN if value is None else f"{metric} {shown}"

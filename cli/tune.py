@@ -171,7 +171,7 @@ def _train(session: Session, steps: int, document: Document, screen: Screen, *, 
         if time.monotonic() > said + SAY_S:
             said = time.monotonic()
             screen.message(
-                f"step {swarm.steps} of {steps}, {counted(swarm.status()['peers'], 'friend')} "
+                f"step {swarm.steps} of {steps}, {counted(swarm.status().peers, 'friend')} "
                 "connected"
             )
 
@@ -192,7 +192,7 @@ def _train(session: Session, steps: int, document: Document, screen: Screen, *, 
     test("before")
     session.train(steps, progress)
     session.publish()
-    merges = tested = swarm.status()["merges"]
+    merges = tested = swarm.status().merges
     session.save_common()
     test("after")
     system = system_prompt(session.tokeniser)
@@ -211,12 +211,12 @@ def _train(session: Session, steps: int, document: Document, screen: Screen, *, 
             )
             while True:
                 swarm.idle(SAVE_S)
-                if merges != (merges := swarm.status()["merges"]):
+                if merges != (merges := swarm.status().merges):
                     session.save_common()
-        if swarm.status()["merges"] != tested:
+        if swarm.status().merges != tested:
             session.save_common()
             test("at the end")
-    sent = swarm.status()["bytes_sent"]
+    sent = swarm.status().bytes_sent
     screen.answer(
         document | {"steps": swarm.steps, "bytes_sent": sent},
         message=f"{swarm.steps} steps, {size(sent)} sent",

@@ -18,17 +18,22 @@ if TYPE_CHECKING:
     from p2pnode.config.privacy import Private
     from p2pnode.errors import ConfigError
     from p2pnode.loop.swarm import join
+    from p2pnode.monitoring.alerts import Alert, AlertCode
+    from p2pnode.monitoring.status import NodeStatus
     from p2pnode.node.node import Node
     from p2pnode.protocols.spsa.recipe import Recipe
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.task import Metric, Shard, Task
 
 __all__ = [
+    "Alert",
+    "AlertCode",
     "BalancedCrossEntropy",
     "Config",
     "ConfigError",
     "Metric",
     "Node",
+    "NodeStatus",
     "Private",
     "Recipe",
     "Shard",
@@ -37,10 +42,13 @@ __all__ = [
 ]
 
 _HOMES = {
+    "Alert": "p2pnode.monitoring.alerts",
+    "AlertCode": "p2pnode.monitoring.alerts",
     "BalancedCrossEntropy": "p2pnode.tasks.balanced",
     "Config": "p2pnode.config.config",
     "ConfigError": "p2pnode.errors",
     "Node": "p2pnode.node.node",
+    "NodeStatus": "p2pnode.monitoring.status",
     "Metric": "p2pnode.tasks.task",
     "Private": "p2pnode.config.privacy",
     "Recipe": "p2pnode.protocols.spsa.recipe",

@@ -488,7 +488,8 @@ def picture(simulation: Simulation) -> Document:
         "merges": merges[:MERGES_MAX],
         "split": split or None,
         "findings": [
-            {"level": "fail", "text": text, "next": ""} for text in simulation.checks.sentences
+            {"severity": "error", "message": text, "remedy": ""}
+            for text in simulation.checks.sentences
         ],
     }
 

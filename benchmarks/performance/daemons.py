@@ -84,9 +84,9 @@ async def _look(team: Team, heard: list[int]) -> list[Seen]:
     seen: list[Seen] = []
     for index, node in enumerate(team):
         node.check()
-        active = [peer["peer_id"] for peer in node.status.get("peer_list", ()) if peer["active"]]
-        heard[index] = max(heard[index], len(active) + node.status.get("peers_known", 0))
-        seen.append((node.status.get("peer_id") or node.config.name, active, heard[index]))
+        active = [peer.peer_id for peer in node.figure("peer_list") or () if peer.active]
+        heard[index] = max(heard[index], len(active) + (node.figure("peers_known") or 0))
+        seen.append((node.figure("peer_id") or node.config.name, active, heard[index]))
     return seen
 
 
@@ -105,8 +105,8 @@ def _is_idle(node: DemoNode) -> bool:
 
     A fetch that waits for a peer with the model doesn't count.
     """
-    return node.status.get("phase") == "resting" and all(
-        fetch["parked"] for fetch in node.status.get("fetches", ())
+    return node.figure("phase") == "resting" and all(
+        fetch.parked for fetch in node.figure("fetches")
     )
 
 
@@ -114,8 +114,8 @@ async def _measure_idle(team: Team, idle_s: float) -> Document:
     """Measure memory, and CPU time over `idle_s` seconds without any request."""
     await refresh(team)
     try:
-        nodes = [psutil.Process(node.status["pid"]) for node in team]
-        trainers = [psutil.Process(node.status["trainer"]["pid"]) for node in team]
+        nodes = [psutil.Process(node.status.pid) for node in team]
+        trainers = [psutil.Process(node.status.trainer.pid) for node in team]
         before = {process: _cpu_s(process) for process in nodes + trainers}
         began = time.monotonic()
         await asyncio.sleep(idle_s)

@@ -114,7 +114,7 @@ async def main() -> None:
             "mib": memory_mib(psutil.Process()),
             "threads": threading.active_count(),
             "open_files": psutil.Process().num_fds(),
-            "links": sum(len(node.status()["peer_list"]) for node in nodes),
+            "links": sum(len(node.status().peer_list) for node in nodes),
         }
 
     async def stop() -> None:

@@ -126,7 +126,7 @@ async def _serve_node(
         """
         async with within(MOVE_S_MAX, "the model didn't arrive"):
             while not (await asyncio.wait([transport.arrival], timeout=POLL_S))[0]:
-                if faults := node.status()["faults"]:
+                if faults := node.status().faults:
                     raise BenchError(
                         f"the model didn't arrive, the reader found: {', '.join(faults)}"
                     )

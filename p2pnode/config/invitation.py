@@ -39,11 +39,6 @@ from p2pnode.errors import INVITATION_START, ConfigError
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, PeerId, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX, SWARM_ID_BYTES, Invite, invitation_key
 
-# values of `access` in a status; `access/policy.py` has the others
-OPEN = "open"
-BANNED = "banned by the members"
-
-
 PREFIX = "p2pnode1"
 VERSION = 1
 # After the prefix: without a secret and addresses, for a swarm whose name has one letter.

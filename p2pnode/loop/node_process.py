@@ -19,7 +19,7 @@ from p2pnode.config.privacy import parse_private
 from p2pnode.config.template import toml_value
 from p2pnode.errors import ConfigError, ControlError, NotRunning
 from p2pnode.loop.notices import notify
-from p2pnode.monitoring.client import ask
+from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.storage.directory import prepare_directory, socket_address
 from p2pnode.training.attached import CUSTOM_LOOP, LOOP_SOCKET
 from p2pnode.training.child import child_environment, python_executable
@@ -76,7 +76,7 @@ class NodeProcess:
         """
         if self._process is None:
             try:
-                its_swarm = ask(self._directory, {"do": "status"})["swarm"]
+                its_swarm = fetch_status(self._directory).swarm
             except TimeoutError as error:  # a suspended daemon still takes connections
                 raise ConfigError(f"{error}.") from None
             began.result()

@@ -303,7 +303,8 @@ def _nat_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.SYMMETRIC_NAT,
             Severity.INFO,
-            "the router uses a new port for each destination (symmetric NAT), so links stay relayed",
+            "the router uses a new port for each destination (symmetric NAT), so links stay "
+            "relayed",
             remedy="forward a port on the router to allow direct links",
         )
     upnp = nat.upnp

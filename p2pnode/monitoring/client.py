@@ -11,6 +11,8 @@ from typing import Any
 
 from p2pnode.config.config import command
 from p2pnode.errors import ControlError, ErrorCode, NotRunning
+from p2pnode.monitoring.serialization import from_json
+from p2pnode.monitoring.status import NodeStatus
 from p2pnode.storage.directory import SOCKET_FILE, lock_holder, socket_address
 from p2pnode.storage.durable import is_full
 
@@ -71,3 +73,23 @@ def ask(directory: Path, request: dict[str, Any], timeout: float = 10.0) -> dict
         return asyncio.run(ask_async(directory, request, timeout))
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, ask_async(directory, request, timeout)).result()
+
+
+async def fetch_status_async(directory: Path, timeout: float = 10.0) -> NodeStatus:
+    """Return the status of the daemon in `directory`. Raises the errors of `ask_async`."""
+    return _parse_status(await ask_async(directory, {"do": "status"}, timeout))
+
+
+def fetch_status(directory: Path, timeout: float = 10.0) -> NodeStatus:
+    """Blocking version of `fetch_status_async`."""
+    return _parse_status(ask(directory, {"do": "status"}, timeout))
+
+
+def _parse_status(answer: dict[str, Any]) -> NodeStatus:
+    try:
+        return from_json(NodeStatus, answer)
+    except ValueError as error:
+        raise ControlError(
+            f"the daemon's status can't be read ({error}); restart it with this version of p2pnode",
+            code=ErrorCode.INVALID_RESPONSE,
+        ) from None

@@ -130,8 +130,8 @@ class ActiveHoursStatus:
 class RateLimits:
     """Bandwidth limits, in bytes per second."""
 
-    upload: float | None = None
-    download: float | None = None
+    upload: int | None = None
+    download: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,6 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from p2pnode.errors import ConfigError
+from p2pnode.network.status import NatStatus
 from p2pnode.network.traffic import DataCap, Flow, Traffic
 from p2pnode.protocols.api.events import (
     DialFailed,
@@ -131,11 +132,9 @@ class Transport(ABC):
         """
         return {}
 
-    def nat_status(self) -> dict[str, object]:
-        """Return how peers reach us, and through which relays, as JSON types; empty when this
-        transport can't know.
-        """
-        return {}
+    def nat_status(self) -> NatStatus | None:
+        """Return how peers can reach this node, or None if the transport does not know."""
+        return None
 
     @property
     @abstractmethod

@@ -8,14 +8,11 @@ daylight saving time need no special handling.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable
-from typing import Any
 
 from p2pnode.config.hours import Hours, format_clock
-
-log = logging.getLogger(__name__)
+from p2pnode.monitoring.status import ActiveHoursStatus
 
 LOOK_S = 60.0  # between two looks at the clock, at full minutes: hours are given without seconds
 
@@ -52,24 +49,15 @@ class ActiveHours:
         resting = not hours.include(local.tm_hour * 60 + local.tm_min)
         if resting is not self.resting:
             self.resting = resting
-            if resting:
-                log.info(
-                    "outside of its hours (%s) this node rests, until %s",
-                    hours,
-                    format_clock(hours.start),
-                )
-            else:
-                log.info("this node takes part again, until %s", format_clock(hours.end))
             for tell in self._rest:
                 tell(resting)
         return LOOK_S - now % LOOK_S
 
-    def status(self) -> dict[str, Any] | None:
-        """Return `hours`, `resting`, and `until`: the local time at which that changes.
-
-        None for the whole day.
-        """
+    def status(self) -> ActiveHoursStatus | None:
+        """Describe the schedule, or return None if the node is active all day."""
         if self._hours is None:
             return None
         until = self._hours.start if self.resting else self._hours.end
-        return {"hours": str(self._hours), "resting": self.resting, "until": format_clock(until)}
+        return ActiveHoursStatus(
+            hours=str(self._hours), idle=self.resting, until=format_clock(until)
+        )

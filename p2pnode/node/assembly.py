@@ -26,11 +26,12 @@ from p2pnode.monitoring.sinks.recorder import MetricsRecorder, NodeInfo
 from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import join_or_create, settle, undo_join
 from p2pnode.network.access.keyring import Keyring
-from p2pnode.network.access.policy import WAITING, Access, OpenAccess
+from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.discovery.interface import NodeContext
 from p2pnode.network.discovery.registry import enabled_sources
 from p2pnode.network.discovery.runner import Discovery
 from p2pnode.network.discovery.sources import StaticAddresses
+from p2pnode.network.status import AccessState
 from p2pnode.network.transport import Transport
 from p2pnode.node.access_writer import AccessWriter
 from p2pnode.node.active_hours import ActiveHours
@@ -44,7 +45,6 @@ from p2pnode.node.history_writer import HistoryWriter
 from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.ledger_writer import LedgerWriter
 from p2pnode.node.recovery import recover, verify_blobs
-from p2pnode.node.status import name_of
 from p2pnode.node.trainer_setup import (
     check_trainer,
     default_trainer_factory,
@@ -218,7 +218,7 @@ class _NodeBuilder:
         writer = self._watch_access(access, disk) if isinstance(access, Access) else None
         for address in access.join:
             addresses.add(address)
-        if access.status == WAITING:
+        if access.status is AccessState.WAITING:
             peer = peer_text(Identity(store.seed).peer)
             log.warning("waiting for admission: a member must run `p2pnode peers allow %s`", peer)
         task_chooses_mode = (
@@ -403,7 +403,6 @@ class _NodeBuilder:
             ledger_checkpoint=services.ledger.ledger_checkpoint if services.ledger else None,
             entries=ledger_mode.entries if ledger_mode else tuple,
             steps=ready.steps,
-            name_of=lambda peer: name_of(core.status(time.monotonic()), peer),
         )
         best = BestModel(
             self._config.data_dir,

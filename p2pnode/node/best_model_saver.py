@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 
 from p2pnode.config.config import Config
@@ -10,11 +9,9 @@ from p2pnode.errors import ConfigError, DiskError
 from p2pnode.node.progress import TrainingProgress
 from p2pnode.node.scheduling import SAVE_TIME_SHARE_MAX, next_due_time, wear_interval_s
 from p2pnode.storage.best_model import BestModel, Score
-from p2pnode.training.errors import TrainerError, log_level_for
+from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import SaveModel
 from p2pnode.training.trainer import Trainer
-
-log = logging.getLogger(__name__)
 
 
 class BestModelSaver:
@@ -34,7 +31,7 @@ class BestModelSaver:
         progress = self._progress
         score = self._best.score_of(progress.metrics.test_metric, progress.metrics.test_loss)
         if score is None or not score.beats(self._best.score):
-            self._best.state = "ok"  # A better model that couldn't be saved is gone by now.
+            self._best.failure = None  # A better model that couldn't be saved is gone by now.
             return
         if progress.is_private:
             self._best.score = score  # Shown locally. No file may depend on it.
@@ -55,14 +52,7 @@ class BestModelSaver:
             metadata = self._progress.model_metadata() | best.metadata(score)
             await self._trainer.ask(SaveModel(best.path, metadata))
         except (ConfigError, DiskError, TrainerError) as error:
-            if best.state == "ok":
-                log.log(
-                    log_level_for(error),
-                    "the best model can't be kept, and is tried again after the next evaluation: "
-                    "%s",
-                    error,
-                )
-            best.state = f"failing: {error}"
+            best.failure = str(error)
         else:
-            best.state = "ok"
+            best.failure = None
             best.score = score

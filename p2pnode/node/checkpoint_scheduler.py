@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import time
+from contextlib import suppress
 
 from p2pnode.config.config import Config
 from p2pnode.node.checkpointing import CheckpointWriter
@@ -15,25 +15,22 @@ from p2pnode.node.scheduling import (
     checkpoint_interval_s,
     next_due_time,
 )
-from p2pnode.training.errors import log_level_for
 from p2pnode.training.messages import WriteCheckpoint
 from p2pnode.training.trainer import Trainer
-
-log = logging.getLogger(__name__)
 
 
 class CheckpointScheduler:
     """Has the trainer write checkpoints, and retries failed ones with exponential backoff.
 
     Attributes:
-        state: One of `not yet`, `ok`, or `failing` and the reason.
+        failure: Why the last checkpoint failed, or None.
         last_duration_s: Duration of the last successful checkpoint, or 0 if there was none.
     """
 
     def __init__(
         self, config: Config, trainer: Trainer, writer: CheckpointWriter, progress: TrainingProgress
     ) -> None:
-        self.state = "not yet"
+        self.failure: str | None = None
         self.last_duration_s = 0.0
         self._config = config
         self._trainer = trainer
@@ -49,11 +46,8 @@ class CheckpointScheduler:
         is_due_by_steps = 0 < self._config.checkpoint_every_steps <= self._progress.unsaved_steps
         if now < self._not_before or not (is_due_by_steps or now >= self._due_at):
             return
-        try:
+        with suppress(Exception):  # `failure` records it, and the node raises an alert.
             await self.write()
-        except Exception as error:
-            level = log_level_for(error)
-            log.log(level, "the checkpoint failed, and the one before stays: %s", error)
 
     async def write(self) -> None:
         """Write a checkpoint now. On failure, schedule a retry and raise the error."""
@@ -63,12 +57,12 @@ class CheckpointScheduler:
             result = await self._trainer.ask(request)
             await self._writer.commit(result.sha256, size=result.size, steps=result.steps)
         except Exception as error:
-            self.state = f"failing: {error}"
+            self.failure = str(error)
             self._not_before = time.monotonic() + self._retry_delay_s
             self._due_at = self._not_before
             self._retry_delay_s = min(2 * self._retry_delay_s, RETRY_S_MAX)
             raise
-        self.state = "ok"
+        self.failure = None
         self.last_duration_s = time.monotonic() - started
         self._progress.unsaved_steps = 0
         self._retry_delay_s = RETRY_S_MIN

@@ -10,8 +10,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
+from p2pnode.monitoring.status import CheckpointStatus
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.protocols.api.saved_state import SavedState, encode_saved_state
 from p2pnode.protocols.core.status import CoreStatus
@@ -80,15 +80,17 @@ class CheckpointWriter:
         self._last_duration_s = time.monotonic() - self._started_at
         self._total_duration_s += self._last_duration_s
 
-    def status(self) -> dict[str, Any]:
-        """Return figures about the last checkpoint as JSON values. Unknown ones are None."""
+    def status(self) -> CheckpointStatus:
+        """Describe the newest checkpoint."""
         last = self._checkpoints.newest
+        if last is None:
+            return CheckpointStatus()
         uptime_s = max(time.monotonic() - self._created_at, 1e-9)
-        return {
-            "number": last.number if last else None,
-            "age_s": round(max(0.0, time.time() - last.created), 3) if last else None,
-            "bytes": last.size if last else None,
-            "steps": last.steps if last else None,
-            "seconds": round(self._last_duration_s, 3) if self._total_duration_s else None,
-            "share": round(self._total_duration_s / uptime_s, 4),
-        }
+        return CheckpointStatus(
+            number=last.number,
+            age_s=round(max(0.0, time.time() - last.created), 3),
+            bytes=last.size,
+            steps=last.steps,
+            seconds=round(self._last_duration_s, 3) if self._total_duration_s else None,
+            share=round(self._total_duration_s / uptime_s, 4),
+        )

@@ -21,6 +21,8 @@ from typing import Any
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import pasted
 from p2pnode.errors import ConfigError, redact
+from p2pnode.monitoring.serialization import to_json
+from p2pnode.monitoring.status import NodeState
 from p2pnode.node.control import control_server
 from p2pnode.node.node import Node
 from p2pnode.node.transport_setup import TransportFactory
@@ -108,11 +110,15 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
         await node.until_started(START_S_MAX)
     match request:
         case {"do": "status"}:
-            return node.status()
+            return dict(to_json(node.status()))
         case {"do": "peers"}:
             status = node.status()
-            told = {key: status.get(key, []) for key in ("allowed", "banned")}
-            return {"peers": status.get("peer_list", []), "roster": node.roster, **told}
+            return {
+                "peers": to_json(status.peer_list),
+                "roster": node.roster,
+                "allowed": to_json(status.allowed),
+                "banned": to_json(status.banned),
+            }
         case {"do": "stop"}:
             stop()
             return {
@@ -121,8 +127,8 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
                 "saves": node.saves_at_end,
                 "within_s": node.stop_s_max,
             }
-        case _ if node.state != "running":
-            waits = node.state == "starting" and node.config.task == CUSTOM_LOOP
+        case _ if node.state is not NodeState.RUNNING:
+            waits = node.state is NodeState.STARTING and node.config.task == CUSTOM_LOOP
             raise ConfigError(
                 NO_LOOP if waits else f"the node is {node.state}; try again in a moment"
             )
@@ -141,7 +147,7 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
             return {"path": str(path), "bytes": path.stat().st_size}  # noqa: ASYNC240 - one stat of a file just written
         case {"do": "checkpoint"}:
             await node.checkpoint()
-            return {"steps": node.status()["steps"]}
+            return {"steps": node.status().steps}
         case {"do": "join", "address": str(address)}:
             await node.join(address)
             return {"joining": redact("".join(pasted(address)) or address)}

@@ -31,9 +31,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
 
-from p2pnode.config.units import format_size
+from p2pnode.monitoring.status import DataCapState, DataCapStatus
 from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.network.transport import Transport
 from p2pnode.node.disk_writer import DISK_ERRORS, DiskWriter
@@ -48,7 +47,11 @@ SAVE_SHARE = 0.01  # of the budget between two saves
 LOOK_S_MAX = 60.0  # when nothing crosses: a laptop may have slept over midnight
 SILENCE = DataCap(0, 0)
 NO_LIMIT = DataCap(2**63 - 1, 2**63 - 1)
-STATES = {Flow.ALL: "free", Flow.CONTROL: "no models", Flow.NOTHING: "spent"}
+STATES = {
+    Flow.ALL: DataCapState.FREE,
+    Flow.CONTROL: DataCapState.NO_MODELS,
+    Flow.NOTHING: DataCapState.SPENT,
+}
 
 log = logging.getLogger(__name__)
 
@@ -155,25 +158,7 @@ class DailyDataCap:
         if flow is self._flow:
             return
         self._flow = flow
-        if self._budget and not self._resting:
-            self._log(flow)
         self._post_event(BulkAllowed(flow is Flow.ALL))
-
-    def _log(self, flow: Flow) -> None:
-        used = f"{format_size(self._meter.used(self._crossed))} of {format_size(self._budget)}"
-        match flow:
-            case Flow.ALL:
-                log.info("models are exchanged again: %s are used today", used)
-            case Flow.CONTROL:
-                log.warning(
-                    "today's budget is nearly used up (%s): no more models until %s",
-                    used,
-                    self._until(),
-                )
-            case Flow.NOTHING:
-                log.warning(
-                    "today's budget is used up (%s): no links until %s", used, self._until()
-                )
 
     async def run(self) -> None:
         """Save the count and begin new days, until cancelled. Needs a running core."""
@@ -206,16 +191,14 @@ class DailyDataCap:
     def _until(self) -> str:
         return datetime.fromtimestamp(self._meter.until, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
-    def status(self) -> dict[str, Any] | None:
-        """Return `used` and `limit` in bytes, `state`, and `until`, the end of the day (UTC); None
-        without a budget.
-        """
+    def status(self) -> DataCapStatus | None:
+        """Describe today's traffic, or return None if there is no data cap."""
         if not self._budget:
             return None
         flow = self._meter.quota.flow(self._crossed) if self._resting else self._flow
-        return {
-            "used": self._meter.used(self._crossed),
-            "limit": self._budget,
-            "state": STATES[flow],
-            "until": self._until(),
-        }
+        return DataCapStatus(
+            used=self._meter.used(self._crossed),
+            limit=self._budget,
+            state=STATES[flow],
+            until=self._until(),
+        )

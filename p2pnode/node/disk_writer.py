@@ -45,9 +45,9 @@ class DiskWriter:
         self._failing: dict[object, str] = {}  # writes that are being tried again, and why
 
     @property
-    def state(self) -> str:
-        """State for people, the line "storage" of `p2pnode status`: `ok`, or `failing` and why."""
-        return next((f"failing: {why}" for why in self._failing.values()), "ok")
+    def failure(self) -> str | None:
+        """Why a write is being retried, or None if none is."""
+        return next(iter(self._failing.values()), None)
 
     @classmethod
     async def open(cls, directory: Path) -> DiskWriter:
@@ -69,16 +69,11 @@ class DiskWriter:
             try:
                 await self.run(work)
             except DISK_ERRORS as error:
-                if not self._failing:
-                    log.error(
-                        "the state can't be stored, and is tried again until it can: %s", error
-                    )
                 self._failing[work] = str(error)
                 await asyncio.sleep(wait_s)
                 wait_s = min(2 * wait_s, RETRY_S_MAX)
             else:
-                if self._failing.pop(work, None) and not self._failing:
-                    log.info("the state can be stored again")
+                self._failing.pop(work, None)
                 return
 
     async def remember(

@@ -16,9 +16,11 @@ import logging
 import math
 import time
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from typing import Any
 
 from p2pnode.config.config import command
+from p2pnode.monitoring.status import RefusalKind
 from p2pnode.network.access.joining import refusal_hint
 from p2pnode.network.access.policy import Access
 from p2pnode.network.fault_log import until_woken
@@ -30,7 +32,6 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import DialFailed, Event, Frame, Join, PeerDown, PeerUp, Tick
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.membership.roster_sync import SHUT_OUT
 from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
 from p2pnode.protocols.wire.members import Admission, Ban, Renewal
 
@@ -40,7 +41,7 @@ log = logging.getLogger(__name__)
 EARLY_EVENTS_MAX = 1024
 # After an internal error, before the core gets the next tick: else it may fail in a tight loop.
 ERROR_PAUSE_S = 1.0
-# How long a report that our identity runs elsewhere holds; a later one is logged again.
+# How long a report that our identity runs elsewhere holds.
 IN_USE_S = 600.0
 COPIED_DIRECTORY = (
     "its data directory was copied: stop one of the two, and start it with a new --data-dir"
@@ -48,18 +49,27 @@ COPIED_DIRECTORY = (
 REFUSALS_MAX = 64  # remembered peers that refused us
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RefusedLink:
+    """Why a link to a peer last failed, and the monotonic time at which it did."""
+
+    kind: RefusalKind
+    reason: str
+    at: float
+
+
 class CoreDriver:
     """Driver of one core.
 
     `links`: connected peers and their addresses. `errors`: count of unexpected exceptions.
 
-    `blobs_state`: of writing peers' models, for people: `ok`, or `failing` and why.
+    `blobs_failure`: why peers' models can't be written, or None.
     """
 
     def __init__(self) -> None:
         self.links: dict[PeerId, str] = {}
         self.errors = 0
-        self.blobs_state = "ok"
+        self.blobs_failure: str | None = None
         self._parts: Components | None = None
         self._early: list[Event] | None = []  # None once there is a core, or after the end
         self._timer: asyncio.TimerHandle | None = None
@@ -69,7 +79,7 @@ class CoreDriver:
         self._identity_in_use_at = -math.inf
         self._told_of_itself = False  # logged already that another node may run with our identity
         # Lasting reasons why peers give no link, with the last time.
-        self.refusals: dict[PeerId, tuple[str, float]] = {}
+        self.refusals: dict[PeerId, RefusedLink] = {}
         self.merged_with: tuple[PeerId, ...] = ()  # authors of the last merge, kept or not
         self._unconnected = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -101,35 +111,29 @@ class CoreDriver:
         ago = now - self._identity_in_use_at
         return None if ago > IN_USE_S else round(ago, 3)
 
-    def _note_identity_in_use(self, peer: PeerId) -> None:
-        now = time.monotonic()
-        before = self._identity_in_use_at
-        self._identity_in_use_at = now
-        if now - before > IN_USE_S:
-            log.error(
-                "another running node has this node's identity, says %s; %s",
-                peer_text(peer),
-                COPIED_DIRECTORY,
-            )
-
     def _note_report(self, report: fx.Report) -> None:
         """Remember peers that refuse a link, until they become active peers, and reports that our
         identity runs elsewhere.
         """
         match report:
             case fx.Report(ReportKind.REFUSED, bytes() as peer, text):
-                self._refused(peer, text)
+                self._refused(peer, RefusalKind.HANDSHAKE, text)
+            case fx.Report(ReportKind.BANNED, bytes() as peer, text):
+                self._refused(peer, RefusalKind.BANNED, text)
             case fx.Report(ReportKind.JOINED, bytes() as peer):
                 self.refusals.pop(peer, None)
             case fx.Report(ReportKind.MERGED | ReportKind.MERGE_REFUSED):
                 self.merged_with = report.authors
-            case fx.Report(ReportKind.COPIED, bytes() as peer):
-                self._note_identity_in_use(peer)
+            case fx.Report(ReportKind.COPIED, bytes()):
+                self._identity_in_use_at = time.monotonic()
 
-    def _refused(self, peer: PeerId, why: str) -> None:
-        told, _ = self.refusals.pop(peer, ("", 0.0))
-        # Later refusals of a banned node say less.
-        self.refusals[peer] = told if SHUT_OUT in told else why, time.monotonic()
+    def _refused(self, peer: PeerId, kind: RefusalKind, reason: str) -> None:
+        previous = self.refusals.pop(peer, None)
+        if previous is not None and previous.kind is RefusalKind.BANNED:
+            # Later refusals of a banned node are less specific.
+            kind = previous.kind
+            reason = previous.reason
+        self.refusals[peer] = RefusedLink(kind=kind, reason=reason, at=time.monotonic())
         if len(self.refusals) > REFUSALS_MAX:
             del self.refusals[next(iter(self.refusals))]
 
@@ -162,16 +166,13 @@ class CoreDriver:
                 LinkFailure.UNRESOLVED_NAME,
                 LinkFailure.OWN_ADDRESS,
             ):
-                hint = refusal_hint(parts.access)
-                if peer not in self.refusals and reason == LinkFailure.NOT_ADMITTED:
-                    log.warning("%s doesn't let this node in: %s", peer_text(peer), hint)
-                elif peer not in self.refusals:
-                    log.warning("%s can't be dialed: %s", peer_text(peer), reason)
-                self._refused(
-                    peer, f"{reason}: {hint}" if reason == LinkFailure.NOT_ADMITTED else reason
-                )
-            case DialFailed(bytes() as peer, _, reason) if reason == LinkFailure.IDENTITY_IN_USE:
-                self._note_identity_in_use(peer)
+                if reason == LinkFailure.NOT_ADMITTED:
+                    hint = refusal_hint(parts.access)
+                    self._refused(peer, RefusalKind.NOT_ADMITTED, f"{reason}: {hint}")
+                else:
+                    self._refused(peer, RefusalKind.BAD_ADDRESS, reason)
+            case DialFailed(bytes(), _, reason) if reason == LinkFailure.IDENTITY_IN_USE:
+                self._identity_in_use_at = time.monotonic()
         wanted: list[fx.Effect] = []
         try:
             wanted = parts.core.handle(event, time.monotonic())
@@ -225,7 +226,7 @@ class CoreDriver:
                 parts.uploads.add(effect)
             case fx.WriteChunk(digest, size, offset, data, leaf):
                 if self._try_blobs(lambda: parts.blobs.write(digest, size, offset, data, leaf)):
-                    self.blobs_state = "ok"
+                    self.blobs_failure = None
             case fx.Discard(digest):
                 self._try_blobs(lambda: parts.blobs.discard(digest))
             case fx.Dial(target, addresses):
@@ -298,9 +299,7 @@ class CoreDriver:
             change()
             return True
         except OSError as error:
-            if self.blobs_state == "ok":
-                log.error("models of peers can't be kept: %s", error)
-            self.blobs_state = f"failing: {error}"
+            self.blobs_failure = str(error)
             return False
 
     # --- interface for the parts ------------------------------------------------------------------

@@ -49,7 +49,7 @@ class HistoryWriter:
         self._spent_s: dict[str, float] = {}  # by kind of work, until the last test
         self._news = asyncio.Event()
         self._disk = threading.Lock()  # a write goes on after its waiter was cancelled
-        self.state = "ok"
+        self.failure: str | None = None  # Of the last write.
 
     def tested(
         self,
@@ -133,11 +133,9 @@ class HistoryWriter:
         try:
             await asyncio.to_thread(self._append, rows)
         except OSError as error:
-            if self.state == "ok":
-                log.error("the history of measurements can't be written: %s", error)
-            self.state = f"failing: {error}"
+            self.failure = str(error)
         else:
-            self.state = "ok"
+            self.failure = None
 
     def _append(self, rows: list[Figures]) -> None:
         with self._disk:

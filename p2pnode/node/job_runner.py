@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from p2pnode.config.config import Config
 from p2pnode.config.privacy import coarse
 from p2pnode.node.ledger_jobs import LedgerJob, LedgerJobs, describe_failed_rounds
-from p2pnode.node.privacy_log import PrivacyLog
+from p2pnode.node.privacy_log import describe_privacy_spent
 from p2pnode.node.progress import FailureKind, TrainingProgress, finite_or_none
 from p2pnode.node.round_length import RoundLength
 from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
@@ -78,7 +78,8 @@ class JobRunner:
         self._round_length = RoundLength()
         self._ledger_step_s = 0.0  # Duration of one step in the last `TrainLocally` job.
         self._consecutive_divergences = 0
-        self._privacy_log = PrivacyLog(ready.spent)
+        if ready.spent is not None:
+            log.info("private: %s", describe_privacy_spent(ready.spent))
 
     @property
     def expected_interrupt_s(self) -> float:
@@ -105,7 +106,6 @@ class JobRunner:
             case AccountPrivacy():
                 spent = await self._trainer.ask(job)
                 self._post_event(spent)
-                self._privacy_log.update(spent)
             case RestoreLedger():
                 await self._ledger_jobs.restore()
             case TrainLocally():
@@ -180,7 +180,6 @@ class JobRunner:
             progress.metrics.samples_per_second = rate
         progress.unsaved_steps += result.steps
         progress.metrics.train_loss = finite_or_none(result.loss)
-        self._privacy_log.update(result.spent)
 
     async def _merge(self, job: Merge) -> None:
         progress = self._progress
@@ -207,7 +206,6 @@ class JobRunner:
         progress.metrics.samples = result.samples or progress.metrics.samples
         progress.record_data_problem(result.trouble)
         progress.unsaved_steps += job.count
-        self._privacy_log.update(result.spent)
 
     async def _run_ledger_job(self, job: LedgerJob) -> float:
         """Run `job`, and return its duration in seconds."""

@@ -23,9 +23,7 @@ from p2pnode.protocols.api.events import (
     LedgerEvent,
     TrainedLocally,
 )
-from p2pnode.protocols.api.jobs import Ignored
 from p2pnode.protocols.wire.entries import EntryRange
-from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.ledger_store import Snapshot, ledger_checkpoint_path
@@ -54,9 +52,7 @@ class LedgerJobs:
         ledger_checkpoint: Snapshot | None,
         entries: Callable[[], tuple[EntryRange, ...]],
         steps: int = 0,
-        name_of: Callable[[PeerId], str] = peer_text,
     ) -> None:
-        self._name_of = name_of
         self._trainer = trainer
         self._blobs = blobs
         self._post_event = post_event
@@ -99,8 +95,7 @@ class LedgerJobs:
                 raise
             return str(error)
         match done:
-            case TrainedLocally(codes=codes, ignored=ignored) if isinstance(job, TrainLocally):
-                self._log_change(self.last_round.ignored, ignored)
+            case TrainedLocally(codes=codes) if isinstance(job, TrainLocally):
                 self.last_round = done
                 # It has nothing to send, or ignores all others.
                 is_silent = not job.count or math.isfinite(done.loss)
@@ -117,12 +112,6 @@ class LedgerJobs:
             self._remove_refused_checkpoint()
         diverges = isinstance(job, TrainLocally) and self._in_vain >= PROBES_IN_VAIN
         return describe_failed_rounds(self.last_round.trouble) if diverges else ""
-
-    def _log_change(self, before: Ignored | None, ignored: Ignored | None) -> None:
-        if ignored is not None and (before is None or ignored.members != before.members):
-            log.warning("%s", describe_ignored(ignored, self._name_of))
-        elif ignored is None and before is not None:
-            log.info("updates of all members count again")
 
     def _remove_refused_checkpoint(self) -> None:
         """Remove the ledger checkpoint that was made last if the core doesn't use it; the database
@@ -142,24 +131,6 @@ class LedgerJobs:
         assert self._newest is not None, "a trim follows a ledger checkpoint"
         self.ledger_checkpoint = self._newest
         return self.ledger_checkpoint
-
-
-def describe_ignored(ignored: Ignored, name_of: Callable[[PeerId], str]) -> str:
-    """Return the sentences that tell people why updates of some members don't count here."""
-    *others, last = [name_of(member) for member in ignored.members]
-    names = f"{', '.join(others)} and {last}" if others else last
-    text = "The shared model undoes what this node has learned."
-    if not (math.isnan(ignored.local_accuracy) or math.isnan(ignored.shared_accuracy)):
-        common, own = (
-            f"{100 * value:.0f} %" for value in (ignored.shared_accuracy, ignored.local_accuracy)
-        )
-        text = f"The shared model was right for {common} of your data, yours for {own}."
-    text += f" Updates of {names} work against yours, so this node ignores them"
-    asked = "prepare their data" if math.isnan(ignored.local_accuracy) else "number the classes"
-    return (
-        f"{text}{', learns alone and sends nothing' if ignored.is_isolated else ''}. Do they "
-        f"{asked} as you do?"
-    )
 
 
 def describe_failed_rounds(trouble: str) -> str:

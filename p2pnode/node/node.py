@@ -21,6 +21,8 @@ from typing import Any, Self
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, NodeStartedByImport
+from p2pnode.monitoring.alerts import AlertLog
+from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.joining import join_addresses
 from p2pnode.network.dial_trace import ADDRESSES_MAX, parse_dial_target
@@ -31,11 +33,11 @@ from p2pnode.node.driver import CoreDriver
 from p2pnode.node.status import (
     NodeReport,
     ReportStream,
+    collect_status,
     figures_of,
     measurements,
     report_of,
     roster_rows,
-    status_document,
 )
 from p2pnode.node.transport_setup import TransportFactory
 from p2pnode.protocols.api.events import Leave, ModelEvaluated, Pause, PauseModels
@@ -53,6 +55,7 @@ from p2pnode.training.trainer import Trainer
 log = logging.getLogger(__name__)
 
 SAVE_CONTACTS_S = 30.0  # between two saves of known peers
+ALERT_CHECK_INTERVAL_S = 2.0
 LEDGER_S_MAX = 0.5  # at a stop, for the last entries to be written
 GOODBYE_S_MAX = 0.8  # and for goodbyes to leave
 CLOSE_S_MAX = 2.3  # and for everything but the model
@@ -77,7 +80,7 @@ class Node:
         beside: Callable[[Node], AbstractAsyncContextManager[Any]] | None = None,
     ) -> None:
         self.config = config
-        self.state = "new"
+        self.state = NodeState.NEW
         self._task = spec_of(config.task if task is None else task)
         self._overrides = Overrides(
             transport, trainer, None if beside is None else lambda: beside(self)
@@ -88,7 +91,8 @@ class Node:
         self._driver = CoreDriver()
         self._reports = ReportStream()
         self._began = time.monotonic()
-        self._last: dict[str, Any] = {}  # the final status
+        self._alert_log = AlertLog()
+        self._final_status: NodeStatus | None = None
         self._beginning: asyncio.Task[None] | None = None
         self._ending: asyncio.Task[None] | None = None
 
@@ -111,8 +115,8 @@ class Node:
         """
         if is_trainer():
             raise NodeStartedByImport
-        assert self.state == "new", "a node is started once"
-        self.state = "starting"
+        assert self.state is NodeState.NEW, "a node is started once"
+        self.state = NodeState.STARTING
         self._beginning = asyncio.create_task(self._begin())
         try:
             await asyncio.shield(self._beginning)
@@ -133,7 +137,7 @@ class Node:
         self._parts = parts
         driver.start(parts)
         self.config = parts.config
-        self.state = "running"
+        self.state = NodeState.RUNNING
         parts.disk.store.log_warnings()
         for work in (
             parts.active_hours.run(),  # first: a node that rests from the start must begin nothing
@@ -141,6 +145,7 @@ class Node:
             parts.discovery.run(),
             parts.data_cap.run(),
             self._save_contacts_for_ever(parts),
+            self._log_alerts_forever(),
             parts.metrics.run(lambda: measurements(parts, self.report(), driver.errors)),
             parts.history.run(lambda: figures_of(parts, self.report())),
             driver.reconnect_after_sleep(parts.transport),
@@ -178,7 +183,9 @@ class Node:
     def saves_at_end(self) -> bool:
         """Return True if a clean stop now would make a last checkpoint."""
         return (
-            self.state == "running" and self._parts is not None and _has_model_to_save(self._parts)
+            self.state is NodeState.RUNNING
+            and self._parts is not None
+            and _has_model_to_save(self._parts)
         )
 
     async def stop(self) -> None:
@@ -188,11 +195,11 @@ class Node:
         May be called twice: both calls wait for the end. A caller that is cancelled meanwhile gets
         the cancellation at the end, so that nothing is left behind.
         """
-        if self.state in ("starting", "running"):
+        if self.state in (NodeState.STARTING, NodeState.RUNNING):
             self._ending = asyncio.create_task(
-                self._end() if self.state == "running" else self._give_up()
+                self._end() if self.state is NodeState.RUNNING else self._give_up()
             )
-            self.state = "stopping"
+            self.state = NodeState.STOPPING
         if self._ending is None:
             return
         try:
@@ -214,7 +221,7 @@ class Node:
         try:
             await self._leave_swarm(self._running)
         finally:
-            self._last = {**self.status(), "state": "stopped"}
+            self._final_status = replace(self.status(), state=NodeState.STOPPED)
             self._parts = None
             await self._close()
 
@@ -225,7 +232,7 @@ class Node:
             try:
                 await self._stack.aclose()
             finally:
-                self.state = "stopped"
+                self.state = NodeState.STOPPED
                 self._reports.publish(None)
 
     async def _leave_swarm(self, parts: Components) -> None:
@@ -246,8 +253,8 @@ class Node:
         if not settled:
             log.warning(
                 "the training process can't hand over its model now: %d steps since the last "
-                "checkpoint (%s) are lost",
-                *(parts.jobs.progress.unsaved_steps, parts.jobs.checkpoints.state),
+                "checkpoint are lost",
+                parts.jobs.progress.unsaved_steps,
             )
             return
         if not _has_model_to_save(parts):
@@ -263,6 +270,11 @@ class Node:
             )
 
     # --- contacts and reports ---------------------------------------------------------------------
+
+    async def _log_alerts_forever(self) -> None:
+        while True:
+            await asyncio.sleep(ALERT_CHECK_INTERVAL_S)
+            self.status()
 
     async def _save_contacts_for_ever(self, parts: Components) -> None:
         while True:
@@ -411,7 +423,7 @@ class Node:
         """Yield a report after each test of the model, until the node stops; a slow reader misses
         the oldest.
         """
-        if self.state != "stopped":
+        if self.state is not NodeState.STOPPED:
             async for report in self._reports.listen():
                 yield report
 
@@ -419,14 +431,20 @@ class Node:
         """Return the node's current report. Raises RuntimeError while not running."""
         return report_of(self._running, time.monotonic() - self._began)
 
-    def status(self) -> dict[str, Any]:
-        """Return the status document that `p2pnode status --json` prints. JSON types only."""
-        if self._parts is None and self._last:
-            return self._last
-        uptime_s = time.monotonic() - self._began
-        return status_document(
-            self.config, self._task, self.state, uptime_s, self._driver, self._parts
+    def status(self) -> NodeStatus:
+        """Return the node's status; after it has stopped, its final status."""
+        if self._final_status is not None:
+            return self._final_status
+        status = collect_status(
+            self.config,
+            self._driver,
+            self._parts,
+            task=self._task,
+            state=self.state,
+            uptime_s=time.monotonic() - self._began,
         )
+        self._alert_log.update(status.alerts)  # Any alert that a caller sees is also in the log.
+        return status
 
 
 def _has_model_to_save(parts: Components) -> bool:

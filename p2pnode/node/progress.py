@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -10,8 +9,6 @@ from enum import Enum, auto
 
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.training.messages import Ready
-
-log = logging.getLogger(__name__)
 
 
 class FailureKind(Enum):
@@ -84,21 +81,16 @@ class TrainingProgress:
         return {"sequence": str(status.sequence), "age": str(status.age)}
 
     def set_failure(self, kind: FailureKind, reason: str) -> None:
-        """Record a failure and log its onset. An empty `reason` clears the failure."""
+        """Record a failure. An empty `reason` clears the failure."""
         if not reason:
             self.failures.pop(kind, None)
             return
-        if kind not in self.failures:
-            log.error("%s; it is tried again until it succeeds", reason)
         self.failures[kind] = reason
 
     def record_data_problem(self, problem: str) -> None:
-        """Keep the latest problem with the data for the status, and log only the first."""
-        if not problem:
-            return
-        if not self.metrics.trouble:
-            log.warning("%s; correct the data", problem)
-        self.metrics.trouble = problem
+        """Keep the latest problem with the data for the status."""
+        if problem:
+            self.metrics.trouble = problem
 
 
 def finite_or_none(value: float | None) -> float | None:

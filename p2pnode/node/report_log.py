@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from logging import DEBUG, ERROR, INFO, WARNING
+from logging import DEBUG, INFO, WARNING
 
 from p2pnode.network.fault_log import peer_fault
 from p2pnode.protocols.api import effects as fx
@@ -11,8 +11,10 @@ from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.wire.identity import peer_text
 
 peers_log = logging.getLogger("p2pnode.peers")
+# A report that also raises an alert is logged at a lower level than the alert.
 LINES = {  # of the log, for the core's reports
-    ReportKind.REFUSED: (WARNING, "%(text)s"),
+    ReportKind.BANNED: (DEBUG, "%(text)s"),
+    ReportKind.REFUSED: (DEBUG, "%(text)s"),
     ReportKind.JOINED: (INFO, "peer %(peer)s joined at %(address)s"),
     ReportKind.OTHER_CLASSES: (
         WARNING,
@@ -25,15 +27,12 @@ LINES = {  # of the log, for the core's reports
         "identity; its models get higher numbers",
     ),
     ReportKind.MERGED: (DEBUG, "merged with %(text)s"),
-    ReportKind.FORKED: (WARNING, "peer %(peer)s signed two things at one step: %(text)s"),
+    ReportKind.FORKED: (DEBUG, "peer %(peer)s signed two things at one step: %(text)s"),
     ReportKind.DIVERGED: (
-        ERROR,
+        INFO,
         "the model differs from that of peer %(peer)s after the same gradients: %(text)s",
     ),
-    ReportKind.HARMFUL: (
-        WARNING,
-        "%(text)s: peer %(peer)s; to shut it out: p2pnode peers ban %(peer)s",
-    ),
+    ReportKind.HARMFUL: (DEBUG, "%(text)s: peer %(peer)s"),
     ReportKind.MERGE_REFUSED: (INFO, "merge refused: %(text)s, of %(authors)s"),
     ReportKind.TRANSFER_FAILED: (INFO, "transfer failed: %(text)s"),
 }

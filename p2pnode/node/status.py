@@ -1,12 +1,7 @@
-"""Reports of a node: the report a program iterates over, and the status document.
+"""Collect a node's status, reports and metrics from its components.
 
-Owns names and shapes, nothing live. To add a field to the status document,
-add a line to `status_document` or `_running_status`; parts with several figures of their own
-(`checkpoint`, `data_cap`, `metrics`, `discovery`, `nat`) return them from a method of theirs.
-Metric sinks get `measurements`.
-
-Fields about learning by a ledger (gradients, and bytes for each) are null where only models are
-exchanged.
+This module only reads state. The status records are defined in `p2pnode.monitoring.status`, and
+alerts are derived from them in `p2pnode.monitoring.alert_rules`.
 """
 
 from __future__ import annotations
@@ -16,30 +11,48 @@ import math
 import os
 import time
 from collections.abc import AsyncIterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import Config
-from p2pnode.config.invitation import BANNED
 from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
+from p2pnode.monitoring.alert_rules import derive_alerts
+from p2pnode.monitoring.status import (
+    SHORT_ID_LENGTH,
+    BannedPeer,
+    DownloadStatus,
+    IgnoredMembers,
+    LedgerSummary,
+    LinkStatus,
+    MemberStatus,
+    NamedPeer,
+    NodeState,
+    NodeStatus,
+    PrivacyState,
+    PrivacyStatus,
+    PrivateSteps,
+    RateLimits,
+    Refusal,
+    RefusalKind,
+    RoundStatus,
+    StoragePart,
+    TrainerState,
+    TrainerStatus,
+)
 from p2pnode.network.addresses import LOOPBACK
+from p2pnode.network.status import AccessState, DiscoveryStatus
 from p2pnode.network.traffic import Traffic
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
-from p2pnode.node.ledger_jobs import describe_ignored
-from p2pnode.node.privacy_log import (
-    BUDGET_PENDING_NOTICE,
-    BUDGET_SPENT_NOTICE,
-    describe_privacy_spent,
-)
+from p2pnode.node.privacy_log import describe_privacy_spent
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Ignored, compact_history, count_steps
-from p2pnode.protocols.core.status import CoreStatus, FetchStatus
+from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.membership.roster_sync import SHUT_OUT
 from p2pnode.protocols.presence.budgets import PrivacyBudgetStatus
 from p2pnode.protocols.presence.mode import LINKS_MAX, Member, PresenceStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
@@ -47,6 +60,7 @@ from p2pnode.storage.directory import BUDGET_TRANSFER_FILE
 from p2pnode.training.attached import CUSTOM_LOOP
 
 READER_REPORTS_MAX = 16  # waiting for one reader; the oldest are dropped
+MAX_TRUSTED_AUTHORS = 5  # A larger swarm should be created with `byzantine_max`. Not tuned.
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,372 +194,374 @@ def _age(report: NodeReport) -> int:
     return report.age or report.ledger_entries or 0
 
 
-def status_document(
+def collect_status(
     config: Config,
-    task: str,
-    state: str,
-    uptime_s: float,
     driver: CoreDriver,
     parts: Components | None,
-) -> dict[str, Any]:
-    """Return the document that `p2pnode status --json` prints.
-
-    `parts`: None while the node isn't running. JSON types only.
-    """
+    *,
+    task: str,
+    state: NodeState,
+    uptime_s: float,
+) -> NodeStatus:
+    """Return a node's current status. `parts` is None until the node has started."""
     peer_id = peer_text(parts.identity.peer) if parts else None
-    document: dict[str, Any] = {
-        "name": config.name or (peer_id or "")[-8:],
-        "pid": os.getpid(),
-        "peer_id": peer_id,
-        "swarm": config.swarm,
-        "task": task,
-        "state": state,
-        "data_dir": str(config.data_dir),
-        "uptime_s": round(uptime_s, 3),
-        "errors": driver.errors,
-    }
-    return (
-        document
-        if parts is None
-        else document | _running_status(parts, driver, report_of(parts, uptime_s))
+    status = NodeStatus(
+        name=config.name or (peer_id or "")[-SHORT_ID_LENGTH:],
+        pid=os.getpid(),
+        peer_id=peer_id,
+        swarm=config.swarm,
+        task=task,
+        state=state,
+        data_dir=str(config.data_dir),
+        uptime_s=round(uptime_s, 3),
+        errors=driver.errors,
     )
+    if parts is None:
+        return status
 
-
-def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -> dict[str, Any]:
-    """Return the fields that only a running node has."""
     now = time.monotonic()
-    seen = parts.core.status(now)
-    figures = parts.jobs.progress.metrics
-    gossip = seen.of(GossipStatus) or GossipStatus()
-    access = parts.access
-    part = gossip.participation
-    is_banned = not seen.active_count and any(
-        SHUT_OUT in why for why, _ in driver.refusals.values()
+    core = parts.core.status(now)
+    report = report_of(parts, uptime_s)
+    status = replace(status, **asdict(report))
+    status = _with_training(status, parts, driver, core, now)
+    status = _with_ledger(status, parts, core.of(LedgerStatus))
+    status = _with_membership(status, parts, driver, core, now)
+    status = _with_network(status, parts, driver, core, now)
+    status = _with_storage(status, parts, driver)
+    return replace(status, alerts=derive_alerts(status))
+
+
+def _with_training(
+    status: NodeStatus, parts: Components, driver: CoreDriver, core: CoreStatus, now: float
+) -> NodeStatus:
+    metrics = parts.jobs.progress.metrics
+    gossip = core.of(GossipStatus) or GossipStatus()
+    ledger = core.of(LedgerStatus)
+    participation = gossip.participation
+    best = parts.jobs.best.score
+    return replace(
+        status,
+        mode=parts.config.mode,
+        byzantine_max=parts.config.byzantine_max,
+        device=parts.ready.device,
+        parameters=parts.ready.parameters,
+        samples=metrics.samples or parts.ready.samples,
+        paused=gossip.paused or (ledger is not None and ledger.paused),
+        phase=gossip.phase.value,
+        participation=None if participation is None else RoundStatus(**asdict(participation)),
+        sequence=core.sequence,
+        merges_refused=gossip.merges_refused,
+        merged_with=tuple(member_name(core, peer) for peer in driver.merged_with),
+        harmful=tuple(peer_text(peer) for peer in gossip.harmful),
+        trainer=_trainer(parts),
+        data_problem=metrics.trouble or None,
+        privacy=_privacy(core.of(PrivacyBudgetStatus), parts.config),
+        metric=parts.ready.metric,
+        start_loss=metrics.start_loss,
+        local_metric=metrics.local_metric,
+        best_metric=best.value if best else None,
+        evaluated_s=None if metrics.tested_at is None else round(now - metrics.tested_at, 3),
     )
-    return {
-        **asdict(report),
-        "addresses": list(parts.transport.addresses),
-        "join": best_address(parts.transport.addresses),
-        "access": BANNED if is_banned else access.status,
-        "allowed": [peer_text(peer) for peer in access.allowed],
-        "banned": [
-            {"peer_id": peer_text(one.member), "by": peer_text(one.by)}
-            for one, *_ in access.roster.banned.values()
-        ],
-        "device": parts.ready.device,
-        "parameters": parts.ready.parameters,
-        "samples": figures.samples or parts.ready.samples,
-        "identity_in_use_s": driver.identity_in_use_s(now),
-        "refusals": [
-            {"peer_id": peer_text(peer), "reason": why, "seconds_ago": round(now - at, 3)}
-            for peer, (why, at) in reversed(driver.refusals.items())
-        ],
-        "peers_known": seen.passive_count,
-        "members": _members(parts, seen, _age(report), now),
-        "peer_list": _peer_list(parts, seen, now),
-        "phase": gossip.phase.value,
-        "participation": None if part is None else asdict(part),
-        "paused": gossip.paused or bool((ledger := seen.of(LedgerStatus)) and ledger.paused),
-        "sequence": seen.sequence,
-        "merges_refused": gossip.merges_refused,
-        "merged_with": [name_of(seen, peer) for peer in driver.merged_with],
-        "ignored": _ignored(parts.jobs.ledger_jobs.last_round.ignored, seen),
-        "harmful": [peer_text(peer) for peer in gossip.harmful],
-        "bytes_written": _bytes_written(parts),
-        "fetches": [_fetch_row(one) for one in seen.fetching],
-        "bulk": seen.bulk,
-        "active": parts.active_hours.status(),
-        "data_cap": parts.data_cap.status(),
-        "privacy": _privacy(
-            seen.of(PrivacyBudgetStatus),
-            parts.config.data_dir,
-            is_loop=parts.config.task == CUSTOM_LOOP,
+
+
+def _trainer(parts: Components) -> TrainerStatus:
+    failure = parts.jobs.failure
+    state = TrainerState.WORKING
+    if parts.config.task == CUSTOM_LOOP and parts.trainer.trouble:
+        state = TrainerState.NO_LOOP
+    elif failure is not None:
+        state = TrainerState.FAILING
+    return TrainerStatus(
+        state=state, failure=failure, restarts=parts.trainer.restarts, pid=parts.trainer.pid
+    )
+
+
+def _privacy(budget: PrivacyBudgetStatus | None, config: Config) -> PrivacyStatus | None:
+    if budget is None or budget.spent is None:
+        return None
+    spent = budget.spent
+    state = PrivacyState.LEARNING
+    if spent.is_over:
+        state = PrivacyState.SPENT
+    elif budget.waits:
+        state = PrivacyState.WAITING
+    return PrivacyStatus(
+        state=state,
+        text=describe_privacy_spent(spent),
+        epsilon=spent.epsilon,
+        epsilon_max=spent.epsilon_max,
+        delta=spent.delta,
+        is_handed_on=spent.is_over and (config.data_dir / BUDGET_TRANSFER_FILE).exists(),
+        steps=count_steps(spent.history),
+        steps_max=None if config.task == CUSTOM_LOOP else spent.steps_max,
+        history=tuple(
+            PrivateSteps(rate=run.rate / RATE_UNIT, noise=run.noise / NOISE_UNIT, steps=run.steps)
+            for run in compact_history(spent.history, math.inf)
         ),
-        "rates": {
-            "upload": parts.config.rates.upload or None,
-            "download": parts.config.rates.download or None,
-        },
-        "mode": parts.config.mode,
-        "byzantine_max": parts.config.byzantine_max,
-        **scalar_status(parts, seen.of(LedgerStatus)),
-        "start_loss": figures.start_loss,
-        "metric": parts.ready.metric,
-        "tested_s": None if figures.tested_at is None else round(now - figures.tested_at, 3),
-        "best_metric": best.value if (best := parts.jobs.best.score) else None,
-        "local_metric": figures.local_metric,
-        "faults": seen.faults,
-        "trainer": {
-            "state": parts.jobs.state,
-            "restarts": parts.trainer.restarts,
-            "pid": parts.trainer.pid,
-        },
-        "trouble": figures.trouble,
-        "store": {
-            "state": parts.disk.state,
-            "model": parts.jobs.checkpoints.state,
-            "blobs": driver.blobs_state,
-            "history": parts.history.state,
-            "best": parts.jobs.best.state,
-        },
-        "checkpoint": parts.checkpoints.status(),
-        "metrics": parts.metrics.status(),
-        "discovery": [*parts.discovery.status(now), _told_by_peers(seen.passive_count)],
-        "nat": parts.transport.nat_status() or None,
-    }
+    )
 
 
-def _privacy(
-    seen: PrivacyBudgetStatus | None, directory: Path, *, is_loop: bool
-) -> dict[str, Any] | None:
-    """Return the privacy budget, with all steps, so that people can check its epsilon.
+def _with_ledger(status: NodeStatus, parts: Components, ledger: LedgerStatus | None) -> NodeStatus:
+    if ledger is None or parts.ledger_writer is None:
+        return status
+    wire_bytes = parts.transport.total.wire_bytes
+    is_sparse = parts.config.mode_spec.uses_optimizer
+    is_bounded = parts.config.byzantine_max > 0
+    summary = LedgerSummary(
+        authors=ledger.authors,
+        own_steps=ledger.own_steps,
+        unpublished=ledger.unpublished,
+        pending=ledger.pending,
+        waiting=ledger.waiting,
+        held_back=ledger.held_back or None,
+        missing=ledger.missing,
+        held=ledger.held,
+        compacted=ledger.compacted_entries,
+        epoch=ledger.epoch,
+        forked=tuple(peer_text(author) for author in ledger.forked),
+        diverged=ledger.diverged,
+        link_bytes=wire_bytes,
+        link_entries=ledger.link_entries,
+        settled=ledger.settled,
+        paused=ledger.paused,
+        evaluated=parts.jobs.progress.metrics.tested,
+        lacks_byzantine_bound=(
+            not is_sparse and not is_bounded and ledger.authors > MAX_TRUSTED_AUTHORS
+        ),
+        outgrown=is_sparse and not is_bounded and ledger.authors > SPARSE_AUTHORS_MAX,
+    )
+    return replace(
+        status,
+        ledger=summary,
+        ledger_digest=ledger.ledger,
+        state_digest=ledger.state_digest or None,
+        bytes_per_gradient=wire_bytes / ledger.link_entries if ledger.link_entries else None,
+    )
 
-    None if the node isn't private.
-    """
-    if seen is None or (spent := seen.spent) is None:
+
+def _with_membership(
+    status: NodeStatus, parts: Components, driver: CoreDriver, core: CoreStatus, now: float
+) -> NodeStatus:
+    access = parts.access
+    is_banned = not core.active_count and any(
+        refusal.kind is RefusalKind.BANNED for refusal in driver.refusals.values()
+    )
+    age = status.age or status.ledger_entries or 0
+    return replace(
+        status,
+        access=AccessState.BANNED if is_banned else access.status,
+        allowed=tuple(peer_text(peer) for peer in access.allowed),
+        banned=tuple(
+            BannedPeer(peer_id=peer_text(ban.member), by=peer_text(ban.by))
+            for ban, *_ in access.roster.banned.values()
+        ),
+        members=_members(parts, core, age=age, now=now),
+        ignored=_ignored(parts.jobs.ledger_jobs.last_round.ignored, core),
+        faults=dict(core.faults),
+        identity_in_use_s=driver.identity_in_use_s(now),
+    )
+
+
+def _members(
+    parts: Components, core: CoreStatus, *, age: int, now: float
+) -> tuple[MemberStatus, ...]:
+    """Return this node and, if it shares its own status, the members that share theirs."""
+    presence = core.of(PresenceStatus)
+    budget = core.of(PrivacyBudgetStatus)
+    active_peers = [link.peer for link in core.peers if link.active]
+    this_node = Member(
+        peer=parts.identity.peer,
+        name=parts.info.name,
+        age=age,
+        metric=parts.ready.metric,
+        value=parts.jobs.progress.metrics.test_metric,
+        version=installed_version(),
+        links=tuple(active_peers[:LINKS_MAX]),
+        since=now,
+    )
+    others = presence.members if presence else ()
+    return tuple(
+        MemberStatus(
+            id=peer_text(member.peer),
+            name=member.name or peer_text(member.peer)[-SHORT_ID_LENGTH:],
+            age=member.age,
+            metric=member.metric,
+            value=None if member.value is None else float(f"{member.value:.6g}"),
+            version=member.version,
+            epsilon=budget.epsilons.get(member.peer) if budget else None,
+            seconds_ago=round(now - member.since, 1),
+            links=tuple(peer_text(peer) for peer in member.links),
+        )
+        for member in (this_node, *others)
+    )
+
+
+def _ignored(ignored: Ignored | None, core: CoreStatus) -> IgnoredMembers | None:
+    if ignored is None:
         return None
-    state = "spent" if spent.is_over else "waiting" if seen.waits else "learning"
-    unsent = (
-        "; the figure includes steps of your loop beyond the limit, which weren't sent" * is_loop
+    return IgnoredMembers(
+        members=tuple(
+            NamedPeer(id=peer_text(peer), name=member_name(core, peer)) for peer in ignored.members
+        ),
+        alone=ignored.is_isolated,
+        local_accuracy=_rounded(ignored.local_accuracy),
+        shared_accuracy=_rounded(ignored.shared_accuracy),
     )
-    is_handed_on = spent.is_over and (directory / BUDGET_TRANSFER_FILE).exists()
-    over = (
-        "`renew` has handed the rest of the budget on to a new node, so this one only receives"
-        if is_handed_on
-        else BUDGET_SPENT_NOTICE
-    )
-    return {
-        "state": state,
-        "is_handed_on": is_handed_on,
-        "text": describe_privacy_spent(spent),
-        "why": {"spent": over + unsent, "waiting": BUDGET_PENDING_NOTICE}.get(state),
-        "steps": count_steps(spent.history),
-        "steps_max": None if is_loop else spent.steps_max,
-        **{name: getattr(spent, name) for name in ("epsilon", "epsilon_max", "delta")},
-        "history": [
-            {"rate": one.rate / RATE_UNIT, "noise": one.noise / NOISE_UNIT, "steps": one.steps}
-            for one in compact_history(spent.history, math.inf)
-        ],
-    }
 
 
-def _bytes_written(parts: Components) -> int | None:
-    """Return the bytes that have reached a disk since the start; None where the kernel doesn't say
-    (Linux: proc(5)).
-    """
-    written = 0
-    try:
-        for process in filter(None, ("self", parts.trainer.pid)):
-            counts = dict(
-                line.split(": ")
-                for line in Path(f"/proc/{process}/io").read_text("ascii").splitlines()
+def _with_network(
+    status: NodeStatus, parts: Components, driver: CoreDriver, core: CoreStatus, now: float
+) -> NodeStatus:
+    rates = parts.config.rates
+    refusals = tuple(
+        Refusal(
+            peer_id=peer_text(peer),
+            kind=refusal.kind,
+            reason=refusal.reason,
+            seconds_ago=round(now - refusal.at, 3),
+        )
+        for peer, refusal in reversed(driver.refusals.items())
+    )
+    fetches = tuple(
+        DownloadStatus(
+            digest=fetch.digest.hex(),
+            size=fetch.size,
+            chunks=fetch.chunks,
+            chunks_total=fetch.chunks_total,
+            sources=tuple(peer_text(peer) for peer in fetch.sources),
+            parked=fetch.parked,
+        )
+        for fetch in core.fetching
+    )
+    # Contacts learned from other members are shown as one more discovery source.
+    peer_exchange = DiscoveryStatus(
+        source="peers",
+        listens=True,
+        found=core.passive_count,
+        last_success_s=0.0 if core.passive_count else None,
+    )
+    return replace(
+        status,
+        addresses=parts.transport.addresses,
+        join=best_address(parts.transport.addresses),
+        peers_known=core.passive_count,
+        peer_list=_links(parts, core, now),
+        refusals=refusals,
+        discovery=(*parts.discovery.status(now), peer_exchange),
+        nat=parts.transport.nat_status(),
+        fetches=fetches,
+        bulk=core.bulk,
+        rates=RateLimits(upload=rates.upload or None, download=rates.download or None),
+        data_cap=parts.data_cap.status(),
+        active=parts.active_hours.status(),
+    )
+
+
+def _links(parts: Components, core: CoreStatus, now: float) -> tuple[LinkStatus, ...]:
+    traffic_by_peer = parts.transport.traffic()
+    # The core pings only silent links; the kernel knows the other round-trip times.
+    round_trips = parts.transport.round_trips()
+    ignored = parts.jobs.ledger_jobs.last_round.ignored
+    links = []
+    for link in sorted(core.peers, key=lambda link: (not link.active, link.since)):
+        traffic = traffic_by_peer.get(link.peer, Traffic())
+        exchanges = (link.last_fetched_s, link.last_served_s, link.last_merged_s)
+        links.append(
+            LinkStatus(
+                peer_id=peer_text(link.peer),
+                address=link.address,
+                via="relayed" if CIRCUIT in link.address else "direct",
+                addresses=link.addresses,
+                active=link.active,
+                ignored=ignored is not None and link.peer in ignored.members,
+                since_s=round(now - link.since, 3),
+                round_trip_s=round_trips.get(link.peer, link.round_trip_s),
+                offers=link.offers,
+                merges=link.merges,
+                last_fetched_s=link.last_fetched_s,
+                last_served_s=link.last_served_s,
+                last_merged_s=link.last_merged_s,
+                last_exchange_s=min((ago for ago in exchanges if ago is not None), default=None),
+                distance=_rounded(link.distance),
+                score=round(link.score, 3),
+                bytes_sent=traffic.bytes_sent,
+                bytes_received=traffic.bytes_received,
             )
-            written += int(counts["write_bytes"]) - int(counts["cancelled_write_bytes"])
-    except OSError:
-        return None
+        )
+    return tuple(links)
+
+
+def _with_storage(status: NodeStatus, parts: Components, driver: CoreDriver) -> NodeStatus:
+    failures = {
+        StoragePart.STATE: parts.disk.failure,
+        StoragePart.MODEL: parts.jobs.checkpoints.failure,
+        StoragePart.BLOBS: driver.blobs_failure,
+        StoragePart.BEST: parts.jobs.best.failure,
+        StoragePart.HISTORY: parts.history.failure,
+    }
+    return replace(
+        status,
+        storage_failures={part: error for part, error in failures.items() if error is not None},
+        checkpoint=parts.checkpoints.status(),
+        bytes_written=_bytes_written(parts.trainer.pid),
+        metrics=parts.metrics.status(),
+    )
+
+
+def _bytes_written(trainer_pid: int | None) -> int | None:
+    """Return the bytes that both processes have written to disk. Linux only; see proc(5)."""
+    processes = ["self", trainer_pid] if trainer_pid else ["self"]
+    written = 0
+    for process in processes:
+        try:
+            lines = Path(f"/proc/{process}/io").read_text("ascii").splitlines()
+        except OSError:
+            return None
+        counts = dict(line.split(": ") for line in lines)
+        written += int(counts["write_bytes"]) - int(counts["cancelled_write_bytes"])
     return None if written < 0 else written
 
 
+def _rounded(value: float | None) -> float | None:
+    return None if value is None or not math.isfinite(value) else float(f"{value:.4g}")
+
+
+def roster_rows(parts: Components, core: CoreStatus) -> list[dict[str, Any]]:
+    """List the members and their inviters in order of admission. An open swarm has none."""
+
+    def name(peer: PeerId) -> str:
+        is_this_node = peer == parts.identity.peer
+        return parts.info.name if is_this_node and parts.info.name else member_name(core, peer)
+
+    return [
+        {
+            "peer_id": peer_text(admission.member),
+            "name": name(admission.member),
+            "invited_by": None if admission.is_creator else peer_text(admission.invite.by),
+            "inviter": None if admission.is_creator else name(admission.invite.by),
+            "invitation": admission.invite.id.hex(),
+            "at": admission.at,
+        }
+        for admission in parts.access.roster.members.values()
+    ]
+
+
+def member_name(core: CoreStatus, peer: PeerId) -> str:
+    """Return the name that a member has chosen, or else the end of its id."""
+    presence = core.of(PresenceStatus)
+    names = {member.peer: member.name for member in presence.members} if presence else {}
+    return names.get(peer) or peer_text(peer)[-SHORT_ID_LENGTH:]
+
+
+@cache
 def installed_version(package: str = "p2pnode") -> str:
-    """Return the version of a package; empty where it runs from its source."""
+    """Return the version of a package, or an empty string if it runs from source."""
     try:
         return version(package)
     except PackageNotFoundError:
         return ""
 
 
-def _members(parts: Components, seen: CoreStatus, age: int, now: float) -> list[dict[str, Any]]:
-    """Return this node, and the other members that share their status, if this node shares its
-    own.
-    """
-    told = seen.of(PresenceStatus)
-    budgets = seen.of(PrivacyBudgetStatus)
-    links = tuple(peer.peer for peer in seen.peers if peer.active)[:LINKS_MAX]
-    value = parts.jobs.progress.metrics.test_metric
-    this = Member(
-        parts.identity.peer,
-        parts.info.name,
-        age,
-        parts.ready.metric,
-        value,
-        installed_version(),
-        links,
-        now,
-    )
-    return [
-        {
-            "id": peer_text(one.peer),
-            "name": one.name or peer_text(one.peer)[-8:],
-            "age": one.age,
-            "metric": one.metric,
-            "value": None if one.value is None else float(f"{one.value:.6g}"),
-            "version": one.version,
-            "epsilon": budgets.epsilons.get(one.peer) if budgets else None,
-            "seconds_ago": round(now - one.since, 1),
-            "links": [peer_text(peer) for peer in one.links],
-        }
-        for one in (this, *(told.members if told else ()))
-    ]
-
-
-def roster_rows(parts: Components, seen: CoreStatus) -> list[dict[str, Any]]:
-    """List the members in the order in which they came, with their inviters.
-
-    Empty in an open swarm.
-    """
-    own = {parts.identity.peer: parts.info.name}
-    return [
-        {
-            "peer_id": peer_text(one.member),
-            "name": own.get(one.member) or name_of(seen, one.member),
-            "invited_by": None if one.is_creator else peer_text(one.invite.by),
-            "inviter": None
-            if one.is_creator
-            else own.get(one.invite.by) or name_of(seen, one.invite.by),
-            "invitation": one.invite.id.hex(),
-            "at": one.at,
-        }
-        for one in parts.access.roster.members.values()
-    ]
-
-
-def name_of(seen: CoreStatus, peer: PeerId) -> str:
-    """Return the name that a member has given itself, else the end of its id."""
-    told = seen.of(PresenceStatus)
-    names = {one.peer: one.name for one in (told.members if told else ())}
-    return names.get(peer) or peer_text(peer)[-8:]
-
-
-def _ignored(ignored: Ignored | None, seen: CoreStatus) -> dict[str, Any] | None:
-    """Return the members whose updates don't count here, and the reason as a sentence."""
-    if ignored is None:
-        return None
-    members = [{"id": peer_text(peer), "name": name_of(seen, peer)} for peer in ignored.members]
-    return {
-        "members": members,
-        "alone": ignored.is_isolated,
-        "text": describe_ignored(ignored, lambda peer: name_of(seen, peer)),
-    }
-
-
-def _fetch_row(fetch: FetchStatus) -> dict[str, Any]:
-    """Return the row of a model that is being fetched; `parked`: it waits for a peer that has the
-    missing chunks.
-    """
-    return {
-        **asdict(fetch),
-        "digest": fetch.digest.hex(),
-        "sources": [peer_text(peer) for peer in fetch.sources],
-    }
-
-
-def _told_by_peers(known: int) -> dict[str, Any]:
-    """Return the core's own discovery source, contacts from other members, in the shape of the
-    other sources.
-    """
-    success = 0.0 if known else None
-    return {
-        "source": "peers",
-        "listens": True,
-        "found": known,
-        "error": None,
-        "last_success_s": success,
-        "next_try_s": None,
-    }
-
-
-def _peer_list(parts: Components, seen: CoreStatus, now: float) -> list[dict[str, Any]]:
-    """Return a row for every link, active peers first.
-
-    The core pings only silent links; the kernel knows other round trips.
-    """
-    rows = []
-    traffic = parts.transport.traffic()
-    round_trips = parts.transport.round_trips()
-    ignored = parts.jobs.ledger_jobs.last_round.ignored
-    for peer in sorted(seen.peers, key=lambda p: (not p.active, p.since)):
-        moved = traffic.get(peer.peer, Traffic())
-        exchanges = [
-            one
-            for one in (peer.last_fetched_s, peer.last_served_s, peer.last_merged_s)
-            if one is not None
-        ]
-        rows.append(
-            {
-                "peer_id": peer_text(peer.peer),
-                "address": peer.address,
-                "via": "relayed" if CIRCUIT in peer.address else "direct",
-                "addresses": list(peer.addresses),
-                "active": peer.active,
-                "ignored": ignored is not None and peer.peer in ignored.members,
-                "since_s": round(now - peer.since, 3),
-                "round_trip_s": round_trips.get(peer.peer, peer.round_trip_s),
-                "offers": peer.offers,
-                "merges": peer.merges,
-                "last_fetched_s": peer.last_fetched_s,
-                "last_served_s": peer.last_served_s,
-                "last_merged_s": peer.last_merged_s,
-                "distance": _rounded(peer.distance),
-                "last_exchange_s": min(exchanges, default=None),
-                "score": round(peer.score, 3),
-                "bytes_sent": moved.bytes_sent,
-                "bytes_received": moved.bytes_received,
-            }
-        )
-    return rows
-
-
-def _rounded(distance: float | None) -> float | None:
-    return None if distance is None or not math.isfinite(distance) else float(f"{distance:.4g}")
-
-
 def best_address(addresses: tuple[str, ...]) -> str | None:
-    """Return the address to paste elsewhere: the first that isn't a loopback address, else the
-    first.
-    """
+    """Return the address to give to others: the first that is not a loopback address, if any."""
     return min(addresses, key=lambda address: address.startswith(LOOPBACK), default=None)
-
-
-# Members that trust each other: a larger swarm had better been created with `byzantine_max`
-# (guess).
-FRIENDS_MAX = 5
-HEADLINES = ("ledger_entries", "ledger_digest", "state_digest", "bytes_per_gradient")
-
-
-def scalar_status(parts: Components, seen: LedgerStatus | None) -> dict[str, Any]:
-    """Return the part of the status document about gradients. JSON types only."""
-    if seen is None or parts.ledger_writer is None:
-        return {"ledger": None, **dict.fromkeys(HEADLINES)}
-    # All but the headers of TCP and IP: handshakes, encryption, multiplexing, probes, membership,
-    # snapshots, models.
-    moved = parts.transport.total.wire_bytes
-    # Then each author could spoil the shared model.
-    trusts_all = not (parts.config.mode_spec.uses_optimizer or parts.config.byzantine_max)
-    return {
-        "ledger_entries": seen.entries,
-        "ledger_digest": seen.ledger,
-        "state_digest": seen.state_digest or None,
-        "bytes_per_gradient": moved / seen.link_entries if seen.link_entries else None,
-        "ledger": {
-            "authors": seen.authors,
-            "own_steps": seen.own_steps,
-            "unsaid": seen.unpublished,
-            "pending": seen.pending,
-            "waiting": seen.waiting,
-            "held_back": seen.held_back or None,
-            "missing": seen.missing,
-            "held": seen.held,
-            "cut": seen.compacted_entries,
-            "epoch": seen.epoch,
-            "forked": [peer_text(author) for author in seen.forked],
-            "diverged": seen.diverged,
-            "link_bytes": moved,
-            "link_entries": seen.link_entries,
-            "settled": seen.settled,
-            "paused": seen.paused,
-            "tested": parts.jobs.progress.metrics.tested,
-            "believed": seen.authors if trusts_all and seen.authors > FRIENDS_MAX else 0,
-            "outgrown": parts.config.mode_spec.uses_optimizer
-            and not parts.config.byzantine_max
-            and seen.authors > SPARSE_AUTHORS_MAX,
-        },
-    }

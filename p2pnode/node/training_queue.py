@@ -113,10 +113,10 @@ class TrainingQueue:
         self._wakeup = asyncio.Event()  # Interrupts a suspension or a backoff.
 
     @property
-    def state(self) -> str:
-        """Either `working`, or `failing` and the reason."""
+    def failure(self) -> str | None:
+        """Why training makes no progress, or None if it does."""
         reasons = (*self.progress.failures.values(), self._trainer.trouble)
-        return next((f"failing: {reason}" for reason in reasons if reason), "working")
+        return next((reason for reason in reasons if reason), None)
 
     @property
     def settle_s_max(self) -> float:

@@ -49,7 +49,7 @@ class BestModel:
         self._lower_is_better = lower_is_better
         self._schema = schema
         self.score: Score | None = None
-        self.state = "ok"  # for people: `ok`, or `failing` and why
+        self.failure: str | None = None  # Why the best model could not be written.
         with suppress(OSError):  # the disk may be read-only; the next model overwrites the file
             unlink(temporary_path(self.path))  # of a run that was killed
         with suppress(OSError, ValueError, KeyError):  # none yet, or not of this task

@@ -125,6 +125,7 @@ class ReportKind(Enum):
 
     PEER_FAULT = "peer_fault"  # a peer broke the protocol; text gives the reason and the penalty
     REFUSED = "refused"  # another swarm, schema or version: one sentence, the same on both sides
+    BANNED = "banned"  # a peer refuses this node because the swarm has banned it
     OTHER_CLASSES = "other_classes"  # a peer has other names for some classes; learning goes on
     JOINED = "joined"  # a peer entered our active view
     LEFT = "left"  # a peer left our active view

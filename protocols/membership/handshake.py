@@ -18,6 +18,7 @@ from p2pnode.protocols.encoding.classes import class_hashes, has_others, moved_c
 from p2pnode.protocols.encoding.outline import difference, outline_text
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.membership.hyparview import Membership
+from p2pnode.protocols.membership.roster_sync import SHUT_OUT
 from p2pnode.protocols.wire.codec import VERSION
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.messages import Bye, CloseReason, Hello
@@ -135,7 +136,7 @@ class Handshake:
             return
         self._members.on_bye(link, bye, turn)
         if (bye.reason in REFUSALS or bye.reason is CloseReason.FAULT) and not link.refusal_told:
-            turn.report(
-                ReportKind.REFUSED, link.peer, f"peer {peer_text(link.peer)} refused us: {bye.text}"
-            )
+            # The wire format has no separate code for a ban, only this fixed text.
+            kind = ReportKind.BANNED if bye.text == SHUT_OUT else ReportKind.REFUSED
+            turn.report(kind, link.peer, f"peer {peer_text(link.peer)} refused us: {bye.text}")
         turn.add(Hangup(link.peer, f"the peer said goodbye: {bye.text}"))

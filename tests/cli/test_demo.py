@@ -27,6 +27,8 @@ from p2pnode.cli.demo_nodes import DemoNode
 from p2pnode.cli.demo_targets import SharedModelTarget
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.config import Config
+from p2pnode.monitoring.serialization import from_json
+from p2pnode.monitoring.status import NodeStatus
 from tests.support.commands import command
 from tests.support.processes import (
     ROOT,
@@ -139,7 +141,7 @@ def test_nodes_end_with_the_same_bits(tmp_path: Path) -> None:
 
 
 def team(*statuses: dict[str, Any]) -> list[DemoNode]:
-    rest = {"paused": True, "settled": True, "tested": True}
+    rest = {"paused": True, "settled": True, "evaluated": True}
     figures = {
         "state_digest": "ab",
         "ledger_digest": "cd",
@@ -148,7 +150,10 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
         "ledger_entries": 9,
     }
     return [
-        DemoNode(Config(name="n"), status={**figures, "ledger": rest, **status})
+        DemoNode(
+            Config(name="n"),
+            status=from_json(NodeStatus, {"state": "running", **figures, "ledger": rest, **status}),
+        )
         for status in statuses
     ]
 
@@ -161,7 +166,7 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
         (({}, {"state_digest": "ac"}), "did not come to the same state"),
         (({}, {"ledger_digest": "ce"}), "did not come to the same state"),
         (
-            ({}, {"ledger": {"paused": True, "settled": False, "tested": True}}),
+            ({}, {"ledger": {"paused": True, "settled": False, "evaluated": True}}),
             "did not come to the same state",
         ),
         (
@@ -336,8 +341,9 @@ def test_cells_have_a_place_for_what_is_not_known() -> None:
         "merges": 7,
         "bytes_sent": 1_500_000,
     }
-    row = dict(zip(demo_nodes.COLUMNS, demo_nodes.cells(demo_nodes.COLUMNS, status), strict=True))
-    assert (row["age"], row["sent"], row["received"], row["test accuracy"]) == (
+    node = DemoNode(Config(name="n"), status=from_json(NodeStatus, status))
+    row = dict(zip(demo_nodes.COLUMNS, demo_nodes.cells(demo_nodes.COLUMNS, node), strict=True))
+    assert (row["age"], row["sent"], row["test loss"], row["test accuracy"]) == (
         "1,200",
         "1.5 MB",
         "-",

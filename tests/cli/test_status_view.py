@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from p2pnode.cli import status_view
-from p2pnode.config.invitation import OPEN
+from p2pnode.network.status import AccessState
 
 NEVER_TRIED = {
     "source": "mdns",
@@ -261,7 +261,7 @@ def test_each_source_says_its_last_success_last_error_and_next_try() -> None:
 
 
 def test_an_open_swarm_is_loud_and_faults_are_told() -> None:
-    text = "\n".join(shown(document(access=OPEN, faults={"forged offer": 3})))
+    text = "\n".join(shown(document(access=AccessState.OPEN, faults={"forged offer": 3})))
     assert "ANY NODE may join" in text
     assert "fault ×3" in text
 

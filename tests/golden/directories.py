@@ -71,7 +71,7 @@ async def write() -> None:
                 async with other:
                     await other.join(node.addresses[0])
                     await until(partial(_taught, node))
-            facts = {key: node.status()[key] for key in KEPT}
+            facts = {key: getattr(node.status(), key) for key in KEPT}
             shutil.copytree(directory, release / mode, ignore=shutil.ignore_patterns("lock"))
             (release / mode / FACTS).write_text(json.dumps(facts, indent=1) + "\n", "utf-8")
 
@@ -79,7 +79,5 @@ async def write() -> None:
 def _taught(node: Node) -> bool:
     """Whether it has something from another member."""
     status = node.status()
-    scalars = status["ledger"]
-    return bool(
-        scalars["authors"] > 1 and scalars["own_steps"] > 20 if scalars else status["merges"]
-    )
+    scalars = status.ledger
+    return bool(scalars.authors > 1 and scalars.own_steps > 20 if scalars else status.merges)

@@ -14,8 +14,11 @@ from types import ModuleType
 
 import pytest
 
-from p2pnode.cli.status_view import screen
+from p2pnode.monitoring.alert_rules import derive_alerts
+from p2pnode.monitoring.alerts import AlertCode
+from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.network.libp2p.services import upnp
+from p2pnode.network.status import NatStatus
 from p2pnode.storage.directory import socket_address
 from tests.project.house_rules import ROOT
 from tests.support.processes import environment
@@ -117,8 +120,10 @@ def test_status_reports_missing_miniupnpc(monkeypatch: pytest.MonkeyPatch) -> No
     mapping = upnp.PortMapping(4001, lambda address: None)
     mapping.start()
     mapping.stop()
-    status = {"state": "running", "nat": {"upnp": mapping.status()}}
-    assert "the router wasn't asked" in "".join(screen(status, Path()))
+    nat = NatStatus(upnp=mapping.status())
+    [alert] = derive_alerts(NodeStatus(state=NodeState.RUNNING, peer_id="12D3KooWalice", nat=nat))
+    assert alert.code is AlertCode.UPNP_FAILED
+    assert "p2pnode[upnp]" in alert.remedy
 
 
 @pytest.mark.parametrize(

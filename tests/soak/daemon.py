@@ -322,8 +322,8 @@ def brief(status: Status) -> dict[str, Any]:
         "errors",
         "faults",
         "trainer",
-        "store",
-        "scalars",
+        "storage_failures",
+        "ledger",
     )
     return {key: status.get(key) for key in keys}
 

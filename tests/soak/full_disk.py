@@ -93,21 +93,12 @@ def complains(status: Status) -> bool:
     """Whether the status says that something can't be kept: a state, a checkpoint, a model for
     others.
     """
-    said = [*_values(status["store"]), status["trainer"]["state"]]
-    return any(isinstance(value, str) and "failing" in value for value in said)
+    return bool(status["storage_failures"]) or status["trainer"]["state"] == "failing"
 
 
 def content(status: Status) -> bool:
     """Whether all is kept again."""
     return not complains(status)
-
-
-def _values(store: dict[str, object]) -> list[object]:
-    """What the store's part of the status says, and what parts of it say."""
-    found: list[object] = []
-    for value in store.values():
-        found += _values(value) if isinstance(value, dict) else [value]
-    return found
 
 
 def full_disk(directory: Path, times: int, outcome: Outcome, **more: Any) -> Outcome:

@@ -84,7 +84,7 @@ def one_end(made: Villagers, *, tested: bool = False) -> Status:
         ready = all(
             each["ledger"][key]
             for each in (status, ours)
-            for key in ("settled", *(["tested"] if tested else []))
+            for key in ("settled", *(["evaluated"] if tested else []))
         )
         return ready and all(status[key] == ours[key] for key in ("ledger_digest", "state_digest"))
 

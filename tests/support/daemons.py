@@ -44,7 +44,7 @@ PROGRAMS["plain"] = "tests.support.plain_trainer"  # without torch, where nothin
 try:
     def ready(node):
         sys.addaudithook(audit)
-        print(json.dumps({"address": node.status()["join"], "invitation": node.admission.invitation}), flush=True)
+        print(json.dumps({"address": node.status().join, "invitation": node.admission.invitation}), flush=True)
     asyncio.run(run_daemon(Config(**json.loads(sys.argv[1])), ready))
 except ConfigError as error:
     sys.exit(f"p2pnode: {error}")

@@ -13,6 +13,7 @@ import sys
 from collections import Counter
 
 from p2pnode.config.addresses import CIRCUIT
+from p2pnode.monitoring.serialization import to_json
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 from p2pnode.network.transport import TransportEvent
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp, Reachable
@@ -70,7 +71,7 @@ async def main(number: int, listen: str, *more: str) -> None:
                     await asyncio.sleep(0.002)
                 say(event="sent")
             case ["status"]:
-                say(event="status", frames=dict(frames), **transport.nat_status())
+                say(event="status", frames=dict(frames), **to_json(transport.nat_status()))
     await transport.stop()
 
 

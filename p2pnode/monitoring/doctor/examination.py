@@ -21,14 +21,16 @@ from pathlib import Path
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import Invitation, check_time, date, decode
 from p2pnode.errors import ConfigError, ControlError, NotRunning
-from p2pnode.monitoring.client import ask_async
+from p2pnode.monitoring.client import ask_async, fetch_status_async
 from p2pnode.monitoring.doctor import machine, peers, running
 from p2pnode.monitoring.doctor.finding import Finding, Level, fail, ok, unknown, warn
+from p2pnode.monitoring.status import NodeStatus
 from p2pnode.network.access import key_file
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.dial_trace import ADDRESSES_MAX, DIAGNOSIS_S_MAX, DialStep, DialTrace
+from p2pnode.network.status import AccessState, ReachabilityState
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, PeerId, peer_from_text, peer_text
 from p2pnode.storage.checkpoints import DIRECTORY, list_checkpoints
@@ -54,7 +56,7 @@ class Case:
     config: Config
     given: Sequence[str]
     findings: list[Finding]
-    status: running.Status | None = None
+    status: NodeStatus | None = None
     mute: bool = False  # a daemon has locked the directory, and doesn't answer
     echoed: bool = False  # full-sized packets have come back from a peer
     keyring: Keyring | None = None
@@ -93,8 +95,8 @@ async def _examine(case: Case) -> None:
     findings += await _run("disk", machine.check_disk(directory))
     findings += await _run("clock", machine.check_clock(directory, time.time()))
     findings.append(await _ask_daemon(case))
-    status = case.status or {}
-    findings += await _run("descriptors", machine.check_descriptors(status.get("pid")))
+    status = case.status
+    findings += await _run("descriptors", machine.check_descriptors(status.pid if status else None))
     try:
         case.keyring = key_file.load(directory)
     except (ConfigError, OSError) as error:
@@ -107,7 +109,7 @@ async def _examine(case: Case) -> None:
     findings += about
     if not (case.given or targets.addresses or status):
         targets = Targets(remembered(directory))
-    if config.open or status.get("access") == "open":
+    if config.open or (status and status.access is AccessState.OPEN):
         text = "the swarm is open: every node that finds this one may join"
         findings.append(warn("swarm", text, "run without --open, and send invitations"))
     listen, parts, walks, relays = await asyncio.gather(
@@ -137,16 +139,17 @@ def _untested(case: Case) -> Iterator[Finding]:
     """List what wasn't tested, if no check has failed although the node has no peer or has merged
     nothing.
     """
-    status = case.status or {}
+    status = case.status
     if any(one.level is Level.FAIL for one in case.findings) or (
-        status.get("peers") and status.get("merges")
+        status and status.peers and status.merges
     ):
         return
     tested = {
         "the way to a peer, with full-sized packets": case.echoed,
-        "whether other machines can dial this node": (status.get("nat") or {}).get("reachability")
-        == "public",
-        "whether the task trains": status.get("steps"),
+        "whether other machines can dial this node": status
+        and status.nat
+        and status.nat.reachability is ReachabilityState.PUBLIC,
+        "whether the task trains": status and status.steps,
         "the state, settings and data of the other nodes": False,
     }
     text = "; ".join(what for what, was in tested.items() if not was)
@@ -190,7 +193,7 @@ async def _ask_daemon(case: Case) -> Finding:
     holder = lock_holder(case.directory)
     case.mute = bool(holder)
     try:
-        case.status = await ask_async(case.directory, {"do": "status"}, STATUS_S_MAX)
+        case.status = await fetch_status_async(case.directory, STATUS_S_MAX)
     except NotRunning:
         if not holder:
             return ok("daemon", "no daemon runs on this directory; looking without one")
@@ -210,9 +213,7 @@ async def _ask_daemon(case: Case) -> Finding:
     except (ControlError, ConfigError) as error:
         return fail("daemon", f"the daemon can't say how it is: {error}", "look at its log")
     case.mute = False
-    return ok(
-        "daemon", f"the daemon runs (process {case.status.get('pid')}, {case.status.get('state')})"
-    )
+    return ok("daemon", f"the daemon runs (process {case.status.pid}, {case.status.state})")
 
 
 # --- probes ---------------------------------------------------------------------------------------
@@ -253,7 +254,7 @@ async def _traces(case: Case, targets: Targets) -> tuple[list[DialTrace], str]:
         answer = await ask_async(
             case.directory, {"do": "diagnose", "addresses": addresses}, WALK_S_MAX
         )
-        return list(map(DialTrace.read, answer["traces"])), str(case.status.get("swarm"))
+        return list(map(DialTrace.read, answer["traces"])), case.status.swarm
     # Heavy: only when there is a peer to probe.
     from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
     from p2pnode.protocols.api.settings import swarm_digest

@@ -24,7 +24,7 @@ from p2pnode.config.config import Config, command
 from p2pnode.config.invitation import date
 from p2pnode.config.multiaddr import endpoint, is_loopback, outward, packed, with_ipv6
 from p2pnode.monitoring.doctor.finding import Finding, fail, ok, unknown, warn
-from p2pnode.monitoring.doctor.running import Status
+from p2pnode.monitoring.status import NodeStatus
 from p2pnode.network.access.keyring import RENDEZVOUS_BYTES
 from p2pnode.network.addresses import explain_bind_error
 from p2pnode.network.dial_trace import parse_dial_target
@@ -276,7 +276,7 @@ def _ips(addresses: Iterable[str]) -> list[str]:
 
 
 async def check_listen(
-    config: Config, status: Status | None, *, mute: bool = False
+    config: Config, status: NodeStatus | None, *, mute: bool = False
 ) -> list[Finding]:
     """Check that each listen address can be bound, or that our daemon answers there.
 
@@ -287,11 +287,7 @@ async def check_listen(
             unknown("listen", "the daemon that holds this directory doesn't say where it listens")
         ]
     if status:
-        told = {
-            address: where
-            for address in status.get("addresses", ())
-            if (where := where_of(address))
-        }
+        told = {address: where for address in status.addresses if (where := where_of(address))}
         found = [
             await _answers(address, where) for address, where in told.items() if _is_ours(where[0])
         ]
@@ -442,7 +438,9 @@ async def check_mdns(config: Config) -> list[Finding]:
 # --- reachability ---------------------------------------------------------------------------------
 
 
-def check_reach(config: Config, status: Status, targets: Sequence[str]) -> Iterator[Finding]:
+def check_reach(
+    config: Config, status: NodeStatus | None, targets: Sequence[str]
+) -> Iterator[Finding]:
     """Say from where others can dial us, judged by this machine's own addresses.
 
     `targets`: the peers to meet.
@@ -454,7 +452,7 @@ def check_reach(config: Config, status: Status, targets: Sequence[str]) -> Itera
         )
         return
     # A daemon that is starting has none yet.
-    addresses = status.get("addresses") or with_ipv6(config.listen)
+    addresses = status.addresses if status and status.addresses else with_ipv6(config.listen)
     ips = list(dict.fromkeys(map(outward, _ips(addresses))))
     away = next((target for target in targets if _kind_of_target(target) != "loopback"), None)
     shown = ", ".join(ips[:4])

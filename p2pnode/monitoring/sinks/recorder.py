@@ -19,9 +19,10 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 from p2pnode.errors import ConfigError
+from p2pnode.monitoring.status import SinkStatus
 from p2pnode.protocols import registry
 
 # Known numbers by name: `steps`, `train_loss`, `test_accuracy`, `peers`, `bytes_sent`, …
@@ -157,14 +158,10 @@ class SinkThread:
                 "metrics: '%s' doesn't end in time; its last measurements may be lost", self._name
             )
 
-    def status(self) -> dict[str, Any]:
-        """Return the state of the sink, as JSON types."""
-        return {
-            "sink": self._name,
-            "recorded": self._recorded,
-            "dropped": self._dropped,
-            "error": self._error,
-        }
+    def status(self) -> SinkStatus:
+        return SinkStatus(
+            sink=self._name, recorded=self._recorded, dropped=self._dropped, error=self._error
+        )
 
     def _run(self, node: NodeInfo, target: str) -> None:
         sink = None
@@ -198,12 +195,6 @@ class SinkThread:
         self._busy_since = None
 
     def _failed(self, why: str) -> None:
-        if self._error != why:
-            log.warning(
-                "metrics: '%s' fails (%s); it is tried again with the next measurements",
-                self._name,
-                why,
-            )
         self._error = why
 
 
@@ -249,6 +240,5 @@ class MetricsRecorder:
             sink.put(None)
         await asyncio.gather(*(asyncio.to_thread(sink.join, CLOSE_S_MAX) for sink in self._sinks))
 
-    def status(self) -> list[dict[str, Any]]:
-        """Return the state of each sink, as JSON types."""
-        return [sink.status() for sink in self._sinks]
+    def status(self) -> tuple[SinkStatus, ...]:
+        return tuple(sink.status() for sink in self._sinks)

@@ -17,7 +17,8 @@ from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, SwarmMode
 from p2pnode.errors import ConfigError
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.keyring import Keyring
-from p2pnode.network.access.policy import JOINING, WAITING, Access, AccessChange, OpenAccess
+from p2pnode.network.access.policy import Access, AccessChange, OpenAccess
+from p2pnode.network.status import AccessState
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, peer_from_text, peer_text
 from p2pnode.protocols.wire.members import sign_creator_admission
@@ -227,9 +228,9 @@ def save_change(store: Store, access: Access, change: AccessChange) -> None:
 
 def refusal_hint(access: Access | OpenAccess) -> str:
     """Return the likely reason why a member doesn't let this node in, with a remedy."""
-    if isinstance(access, Access) and access.status == WAITING:
+    if isinstance(access, Access) and access.status == AccessState.WAITING:
         return f"it must run `p2pnode peers allow {peer_text(access.peer)}`"
-    if access.status == JOINING:
+    if access.status == AccessState.JOINING:
         return (
             "the invitation has expired, is used up, or a ban has ended it; ask for a new one "
             "(`p2pnode invite`)"

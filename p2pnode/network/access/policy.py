@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import chain
 
-from p2pnode.config.invitation import EXPIRY_BYTES, OPEN, SEED_BYTES, USES_BYTES, Invitation
+from p2pnode.config.invitation import EXPIRY_BYTES, SEED_BYTES, USES_BYTES, Invitation
 from p2pnode.config.swarm_mode import MODELS_MODE, SwarmMode
 from p2pnode.network.access.credentials import VERSION, Credentials, parse_credentials
 from p2pnode.network.access.keyring import (
@@ -22,6 +22,7 @@ from p2pnode.network.access.keyring import (
     rendezvous,
 )
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, OpenAdmission
+from p2pnode.network.status import AccessState
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.membership.roster import Roster
@@ -37,9 +38,6 @@ from p2pnode.protocols.wire.members import (
 )
 
 ALLOWED_MAX = 1024  # people type these
-INVITED = "invited"
-JOINING = "invited, not let in yet"
-WAITING = "waiting for an invitation"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +53,7 @@ class AccessChange:
 class OpenAccess(OpenAdmission):
     """Gate of an open swarm, as a person has chosen: every peer may join."""
 
-    status = OPEN
+    status = AccessState.OPEN
     allowed: tuple[PeerId, ...] = ()
 
     def __init__(
@@ -134,9 +132,11 @@ class Access:
         return self.keyring.rendezvous
 
     @property
-    def status(self) -> str:
-        """State for people: a member, invited, or waiting for an invitation."""
-        return INVITED if self.keyring.keys else JOINING if self._invitation else WAITING
+    def status(self) -> AccessState:
+        """Whether this node is a member, holds an invitation, or still needs one."""
+        if self.keyring.keys:
+            return AccessState.INVITED
+        return AccessState.JOINING if self._invitation else AccessState.WAITING
 
     @property
     def is_alone(self) -> bool:

@@ -26,6 +26,7 @@ from itertools import islice
 from typing import Any
 
 from p2pnode.network.discovery.interface import OnAddresses, PollSource, PushSource
+from p2pnode.network.status import DiscoveryStatus
 from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.wire.identity import peer_from_text
 
@@ -64,9 +65,7 @@ class SourceState:
     pushed: dict[str, None] = field(default_factory=dict)  # addresses, the oldest first
 
     def fail(self, why: str) -> None:
-        """Note a failure, and log it unless it repeats the last one."""
-        if self.error != why:
-            log.info("discovery by %s failed: %s", self.name, why)
+        """Record a failure, which the node reports as an alert."""
         self.error = self.last_error = why
         self.found = len(self.pushed)
         self.last_failure = time.monotonic()
@@ -96,29 +95,28 @@ class Discovery:
         self._need_arose = asyncio.Event()
         self._states = [SourceState(name, source) for name, source in sources.items()]
 
-    def status(self, now: float) -> list[dict[str, object]]:
-        """Return the state of each source, as JSON types; times in seconds from `now` (monotonic
-        clock).
-        """
-        return [
-            {
-                "source": state.name,
-                "listens": isinstance(state.source, PushSource),
-                "found": state.found,
-                "error": state.error,
-                "last_error": state.last_error,
-                "last_error_s": None
-                if state.last_failure is None
-                else round(now - state.last_failure, 3),
-                "last_success_s": None
-                if state.last_success is None
-                else round(now - state.last_success, 3),
-                "next_try_s": None
-                if state.next_try is None
-                else round(max(0.0, state.next_try - now), 3),
-            }
+    def status(self, now: float) -> tuple[DiscoveryStatus, ...]:
+        """Return the state of each source at the monotonic time `now`."""
+
+        def seconds_since(moment: float | None) -> float | None:
+            return None if moment is None else round(now - moment, 3)
+
+        def seconds_until(moment: float | None) -> float | None:
+            return None if moment is None else round(max(0.0, moment - now), 3)
+
+        return tuple(
+            DiscoveryStatus(
+                source=state.name,
+                listens=isinstance(state.source, PushSource),
+                found=state.found,
+                error=state.error,
+                last_error=state.last_error,
+                last_error_s=seconds_since(state.last_failure),
+                last_success_s=seconds_since(state.last_success),
+                next_try_s=seconds_until(state.next_try),
+            )
             for state in self._states
-        ]
+        )
 
     async def run(self) -> None:
         """Call all sources until cancelled."""

@@ -13,7 +13,7 @@ import contextlib
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -40,6 +40,7 @@ from p2pnode.network.libp2p.services.relay_server import RelayServer
 from p2pnode.network.libp2p.services.upnp import PortMapping
 from p2pnode.network.limits import TransportLimits, check_frame
 from p2pnode.network.open_files import raise_file_limit
+from p2pnode.network.status import NatStatus
 from p2pnode.network.traffic import DataCap, Flow, Traffic
 from p2pnode.network.transport import OnEvent, Transport
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp, Reachable
@@ -300,16 +301,16 @@ class Libp2pTransport(Transport):
     def addresses(self) -> tuple[str, ...]:
         return self._addresses
 
-    def nat_status(self) -> dict[str, object]:
+    def nat_status(self) -> NatStatus | None:
         if self._loop is None:
-            return {}
-        upgrades = {
-            "direct_upgrades": self._hole_puncher.upgraded,
-            "direct_upgrades_failed": self._hole_puncher.failed,
-        }
-        serves = None if self._relay is None else self._relay.status()
-        upnp = None if self._mapping is None else self._mapping.status()
-        return self._nat.status | upgrades | {"serves": serves, "upnp": upnp}
+            return None
+        return replace(
+            self._nat.status,
+            direct_upgrades=self._hole_puncher.upgraded,
+            direct_upgrades_failed=self._hole_puncher.failed,
+            serves=None if self._relay is None else self._relay.status(),
+            upnp=None if self._mapping is None else self._mapping.status(),
+        )
 
     def traffic(self) -> dict[PeerId, Traffic]:
         return {peer: link.traffic() for peer, link in self._links.items()}

@@ -302,11 +302,8 @@ class Session:
         notify(f"looks for friends, for up to {LOOKS_MAX * LOOK_S:.0f} s")
         for _ in range(LOOKS_MAX):
             self.swarm.idle(LOOK_S)
-            if (
-                (now := self.swarm.status())["peers"]
-                and now["ledger"]
-                and not now["ledger"]["missing"]
-            ):
+            status = self.swarm.status()
+            if status.peers and status.ledger and not status.ledger.missing:
                 self.swarm.idle(LOOK_S)
                 break
         ask(self.swarm.directory, {"do": "resume"})
@@ -318,7 +315,8 @@ class Session:
         looks = 0
         while rounds < LAST_ROUNDS and looks < LOOKS_MAX:  # no entry comes once all is published
             self.swarm.idle(LOOK_S / 2)
-            entries = self.swarm.status()["ledger"]["own_steps"]
+            ledger = self.swarm.status().ledger
+            entries = ledger.own_steps if ledger else 0
             last, rounds, looks = (
                 entries,
                 rounds + (entries != last),

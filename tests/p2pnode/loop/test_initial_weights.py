@@ -54,7 +54,7 @@ def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
     ):
         assert torch.equal(theirs[1].weight, ours[1].weight.bfloat16())
         assert "begins with the swarm's weights" in capsys.readouterr().err
-        assert newcomer.status()["mode"] == mode.replace("auto", "sparse")
+        assert newcomer.status().mode == mode.replace("auto", "sparse")
 
         def has_learned() -> bool:
             for _ in range(20):
@@ -101,7 +101,7 @@ def test_a_daemon_takes_over_a_loops_initial_weights_and_a_stranger_gets_none(
             try:
                 assert daemon.stdout is not None
                 assert daemon.stdout.readline()
-                wait_for(lambda: ask(tmp_path / "b", {"do": "status"})["peers"], "a link")
+                wait_for(lambda: ask(tmp_path / "b", {"do": "status"}).peers, "a link")
             finally:
                 daemon.terminate()
     assert (tmp_path / "b" / INITIAL_WEIGHTS_FILE).read_bytes() == (
@@ -119,7 +119,7 @@ def test_a_newcomer_whose_inviter_was_off_takes_the_weights_over_at_its_next_sta
     with p2pnode.join(
         theirs, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
     ) as newcomer:
-        wait_for(lambda: newcomer.step() or newcomer.status()["steps"], "a round alone")  # type: ignore[func-returns-value]
+        wait_for(lambda: newcomer.step() or newcomer.status().steps, "a round alone")  # type: ignore[func-returns-value]
     with (
         p2pnode.join(ours, data_dir=tmp_path / "a", config=ALONE),
         p2pnode.join(
@@ -128,4 +128,4 @@ def test_a_newcomer_whose_inviter_was_off_takes_the_weights_over_at_its_next_sta
     ):
         assert torch.equal(theirs[1].weight, ours[1].weight)
         assert "begins with the swarm's weights" in capsys.readouterr().err
-        wait_for(lambda: newcomer.status()["peers"], "a link")
+        wait_for(lambda: newcomer.status().peers, "a link")

@@ -41,7 +41,7 @@ KILLED = f"""
 import os, sys, torch, p2pnode
 model = torch.nn.Linear(4, 2)
 swarm = p2pnode.join(model, data_dir=sys.argv[1], config={ALONE | {"mode": "models"}})
-while swarm.status()["steps"] < 50:
+while swarm.status().steps < 50:
     for _ in range(50):
         swarm.step(1.0)
 os.kill(os.getpid(), 9)
@@ -116,7 +116,7 @@ def test_a_cell_that_is_interrupted_and_run_again(
             trained(model, first, 1000)
     steps = first.steps
     wait_for(
-        lambda: trained(model, first, 20) or first.status()["steps"] > steps,
+        lambda: trained(model, first, 20) or first.status().steps > steps,
         "a round after the interrupts",
     )  # type: ignore[func-returns-value]
     again = network()

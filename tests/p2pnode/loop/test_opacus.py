@@ -83,14 +83,14 @@ def test_peers_get_the_steps_within_the_budget_and_no_later_one(
                 time.sleep(0.005)  # as long as a step takes elsewhere
 
         first = theirs.weight.detach().clone()
-        wait_for(lambda: clinic.status()["privacy"]["state"] == "learning", "the lab's answer")
+        wait_for(lambda: clinic.status().privacy.state == "learning", "the lab's answer")
         wait_for(
-            lambda: epoch() or clinic.status()["privacy"]["state"] == "spent",
+            lambda: epoch() or clinic.status().privacy.state == "spent",
             "the end of the budget",
         )
         theirs.weight.data += 0.01
-        merges = clinic.status()["merges"]
-        wait_for(lambda: epoch() or clinic.status()["merges"] > merges + 3, "the lab's work")
+        merges = clinic.status().merges
+        wait_for(lambda: epoch() or clinic.status().merges > merges + 3, "the lab's work")
         assert not torch.allclose(theirs.weight, first + 0.01, atol=0.01), (
             "the lab has learned from the clinic"
         )
@@ -100,11 +100,11 @@ def test_peers_get_the_steps_within_the_budget_and_no_later_one(
     with p2pnode.join(
         later[1], data_dir=tmp_path / "clinic", config={**ALONE, "private": {"epsilon": 900}}
     ) as again:
-        assert again.status()["privacy"]["epsilon"] == pytest.approx(
+        assert again.status().privacy.epsilon == pytest.approx(
             engine.get_epsilon(1e-5), rel=0.01
         ), "all steps are kept"
         later[2].original_optimizer.step()
-        wait_for(lambda: again.status()["privacy"]["epsilon"] == 1000, "the end of all promises")
+        wait_for(lambda: again.status().privacy.epsilon == 1000, "the end of all promises")
     assert "without Opacus" in capsys.readouterr().err
     with pytest.raises(p2pnode.ConfigError, match="was private"):
         p2pnode.join(later[1], data_dir=tmp_path / "clinic", config=ALONE)
@@ -152,7 +152,7 @@ def test_a_daemon_sends_no_model_of_a_later_loop_that_is_beyond_the_budget(
         with p2pnode.join(first[1], "test", data_dir=daemon.directory) as clinic:
             make_steps(first, 2, clinic.step)
             wait_for(
-                lambda: lab.step() or clinic.idle(0.01) or lab.status()["merges"],
+                lambda: lab.step() or clinic.idle(0.01) or lab.status().merges,
                 "the clinic's first model",
             )
         del first
@@ -175,12 +175,12 @@ def test_a_daemon_sends_no_model_of_a_later_loop_that_is_beyond_the_budget(
                 lab.step()
 
             wait_for(
-                lambda: step() or clinic.status()["privacy"]["state"] == "spent",
+                lambda: step() or clinic.status().privacy.state == "spent",
                 "the end of the budget",
             )
-            merges = clinic.status()["merges"]
+            merges = clinic.status().merges
             wait_for(
-                lambda: step() or clinic.status()["merges"] > merges + 5, "some rounds of the lab"
+                lambda: step() or clinic.status().merges > merges + 5, "some rounds of the lab"
             )
         assert max(biases) < 2
 

@@ -25,7 +25,7 @@ from p2pnode.config.invitation import Invitation, encode
 from p2pnode.errors import ConfigError, ControlError
 from p2pnode.loop import node_process
 from p2pnode.loop.swarm import Swarm
-from p2pnode.monitoring.client import ask_async
+from p2pnode.monitoring.client import ask_async, fetch_status_async
 from p2pnode.node.daemon import run_daemon
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.training import blob_files
@@ -72,7 +72,7 @@ def after_one_run(
         assert swarm.invite().startswith("p2pnode1")
         trained(model, swarm, 200)
         status = asyncio.run(in_a_notebook(swarm.status))
-        assert (status["swarm"], status["samples"], status["task"]) == (
+        assert (status.swarm, status.samples, status.task) == (
             "greenhouse",
             200,
             "custom-loop",
@@ -86,7 +86,7 @@ def after_one_run(
         assert multiprocessing.get_context("fork").Process(target=int).start() is None, (
             "a DataLoader's worker, say"
         )
-        assert swarm.status()["swarm"] == "greenhouse", (
+        assert swarm.status().swarm == "greenhouse", (
             "the node is the loop's, whatever a forked process does"
         )
     return directory, {name: value.clone() for name, value in model.state_dict().items()}
@@ -98,7 +98,7 @@ def test_the_next_start_goes_on(after_one_run: tuple[Path, dict[str, torch.Tenso
     model = network()
     with p2pnode.join(model, data_dir=directory, config=ALONE) as swarm:
         assert swarm.steps == 10_200
-        assert swarm.status()["swarm"] == "greenhouse"
+        assert swarm.status().swarm == "greenhouse"
         assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
 
 
@@ -215,7 +215,7 @@ async def until_alone(directory: Path) -> None:
     """Until the daemon there has noticed that its loop has left."""
     while (  # noqa: ASYNC110
         "no training loop is connected"
-        not in (await ask_async(directory, {"do": "status"}))["trainer"]["state"]
+        not in ((await fetch_status_async(directory)).trainer.failure or "")
     ):
         await asyncio.sleep(0.02)
 

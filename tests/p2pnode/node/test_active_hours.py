@@ -11,6 +11,7 @@ import pytest
 
 from p2pnode import Node
 from p2pnode.config.hours import Hours
+from p2pnode.monitoring.status import ActiveHoursStatus
 from p2pnode.node import active_hours
 from p2pnode.node.active_hours import ActiveHours
 from tests.support.nodes import make as make
@@ -55,11 +56,9 @@ def test_rests_begin_and_end_on_the_minute(
     while clock.now < end:
         clock.now += watch.look(hours)
     assert sorted(told) == sorted([(True, *begins), (False, *ends)] * 2)
-    assert watch.status() == {
-        "hours": text,
-        "resting": watch.resting,
-        "until": text[:5] if watch.resting else text[6:],
-    }
+    assert watch.status() == ActiveHoursStatus(
+        hours=text, idle=watch.resting, until=text[:5] if watch.resting else text[6:]
+    )
 
 
 async def test_a_node_rests_outside_of_its_hours_and_then_goes_on(
@@ -74,29 +73,25 @@ async def test_a_node_rests_outside_of_its_hours_and_then_goes_on(
         assert a._parts is not None
         a._parts.active_hours._clock = clock
         await a.join(b.addresses[0])
-        await until(lambda: a.status()["merges"] > 0)
+        await until(lambda: a.status().merges > 0)
 
         clock.set(18)
         await until(
-            lambda: (
-                a.status()["active"]["resting"]
-                and not a.status()["peers"]
-                and not b.status()["peers"]
-            )
+            lambda: a.status().active.idle and not a.status().peers and not b.status().peers
         )
         await a.export(tmp_path / "model.safetensors")  # after the steps that were under way
-        steps = a.status()["steps"]
+        steps = a.status().steps
         await asyncio.sleep(0.3)
-        assert a.status()["steps"] == steps, "nothing is learned in a rest"
-        assert a.status()["errors"] == 0
+        assert a.status().steps == steps, "nothing is learned in a rest"
+        assert a.status().errors == 0
 
         clock.set(8)
-        merges = a.status()["merges"]
-        await until(lambda: a.status()["merges"] > merges)
-        assert a.status()["steps"] > steps
+        merges = a.status().merges
+        await until(lambda: a.status().merges > merges)
+        assert a.status().steps > steps
 
         clock.set(23)
-        await until(lambda: a.status()["active"]["resting"])
+        await until(lambda: a.status().active.idle)
         await a.stop()
         last = a.status()
-        assert (last["store"]["model"], last["errors"], b.status()["faults"]) == ("ok", 0, {})
+        assert (last.storage_failures, last.errors, b.status().faults) == ({}, 0, {})

@@ -23,9 +23,9 @@ async def test_a_disk_that_refuses_leaves_the_checkpoint_before(
         with pytest.raises(OSError, match="proc"):
             await desk.checkpoint(b"second")
     assert index.newest == before
-    assert desk.keeper.status()["number"] == 1
+    assert desk.keeper.status().number == 1
     await desk.checkpoint(b"third")
-    assert desk.keeper.status()["number"] == 3
+    assert desk.keeper.status().number == 3
     names = {path.name for path in index.directory.iterdir()}
     assert names == {
         "00000001.safetensors",
@@ -38,15 +38,15 @@ async def test_a_disk_that_refuses_leaves_the_checkpoint_before(
 async def test_status_says_what_it_costs(desk: Desk) -> None:
     status = desk.keeper.status()
     assert (
-        status["number"],
-        status["age_s"],
-        status["bytes"],
-        status["seconds"],
-        status["share"],
+        status.number,
+        status.age_s,
+        status.bytes,
+        status.seconds,
+        status.share,
     ) == (None,) * 4 + (0,)
     await desk.checkpoint(b"content")
     status = desk.keeper.status()
-    assert (status["number"], status["bytes"], status["steps"]) == (1, 7, 7)
-    assert 0 <= status["age_s"] < 60
-    assert 0 < status["share"] <= 1
-    assert 0 <= status["seconds"] < 60
+    assert (status.number, status.bytes, status.steps) == (1, 7, 7)
+    assert 0 <= status.age_s < 60
+    assert 0 < status.share <= 1
+    assert 0 <= status.seconds < 60

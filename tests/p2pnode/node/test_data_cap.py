@@ -162,13 +162,13 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
 def used_of(metering: DailyDataCap) -> int:
     status = metering.status()
     assert status is not None
-    used = status["used"]
+    used = status.used
     assert isinstance(used, int)
     return used
 
 
 def state_of(metering: DailyDataCap) -> str:
-    return str((metering.status() or {})["state"])
+    return str(metering.status().state)
 
 
 def flood(one: Node, two: Node) -> None:
@@ -230,7 +230,7 @@ async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(
     assert used_of(metering) <= 1.05 * data_cap
     status = metering.status()
     assert status is not None
-    assert (status["limit"], status["until"]) == (data_cap, "2024-10-05T00:00:00Z")
+    assert (status.limit, status.until) == (data_cap, "2024-10-05T00:00:00Z")
 
     running.cancel()
     clock.now = 20_001 * DAY_S - 0.3

@@ -14,6 +14,7 @@ import pytest
 
 from p2pnode import Config, Node
 from p2pnode.config.config import DATA_CAP_MIN
+from p2pnode.monitoring.status import DataCapStatus
 from p2pnode.node.data_cap import BULK_SHARE, DAY_S
 from tests.support.learner_here import LearnerHere
 from tests.support.tasks import make_large_task
@@ -33,9 +34,9 @@ SETTINGS: dict[str, Any] = {
 }
 
 
-def data_cap(node: Node) -> dict[str, Any]:
-    found = node.status()["data_cap"]
-    assert isinstance(found, dict)
+def data_cap(node: Node) -> DataCapStatus:
+    found = node.status().data_cap
+    assert found is not None
     return found
 
 
@@ -49,35 +50,35 @@ async def test_a_day_s_budget_is_used_and_held(
     async with b:
         async with a:
             await a.join(b.addresses[0])
-            assert (data_cap(a)["state"], b.status()["data_cap"]) == ("free", None)
-            await until(lambda: data_cap(a)["state"] == "no models")
-            await until(lambda: a.status()["peers"] == 1)
+            assert (data_cap(a).state, b.status().data_cap) == ("free", None)
+            await until(lambda: data_cap(a).state == "no models")
+            await until(lambda: a.status().peers == 1)
             await asyncio.sleep(2)  # rounds go on, without models
-            used = data_cap(a)["used"]
+            used = data_cap(a).used
             record_property("used_of_budget", used / DATA_CAP_MIN)
             assert 0.9 * DATA_CAP_MIN <= used <= 1.05 * DATA_CAP_MIN
-            assert data_cap(a)["state"] == "no models"
-            steps = a.status()["steps"]
-            merges = a.status()["merges"]
-            await until(lambda: a.status()["steps"] > steps)
-            assert a.status()["merges"] <= merges + 1, "one may have been under way"
+            assert data_cap(a).state == "no models"
+            steps = a.status().steps
+            merges = a.status().merges
+            await until(lambda: a.status().steps > steps)
+            assert a.status().merges <= merges + 1, "one may have been under way"
             for node in (a, b):
-                assert node.status()["errors"] == 0
-                assert node.status()["faults"] == {}
+                assert node.status().errors == 0
+                assert node.status().faults == {}
         a = Node(metered, make_large_task, trainer=LearnerHere)
         async with a:
-            assert data_cap(a)["used"] >= used, "a restart resets nothing"
+            assert data_cap(a).used >= used, "a restart resets nothing"
             parts = a._parts
             assert parts is not None
-            await until(lambda: a.status()["peers"] == 1)
-            assert data_cap(a)["state"] == "no models"
-            merges = a.status()["merges"]
+            await until(lambda: a.status().peers == 1)
+            assert data_cap(a).state == "no models"
+            merges = a.status().merges
             tomorrow = time.time() + DAY_S
             parts.data_cap._clock = lambda: tomorrow
-            await until(lambda: data_cap(a)["state"] == "free")
-            assert data_cap(a)["used"] < (1 - BULK_SHARE) * DATA_CAP_MIN
-            await until(lambda: a.status()["merges"] > merges + 1)
-            assert a.status()["errors"] == 0
+            await until(lambda: data_cap(a).state == "free")
+            assert data_cap(a).used < (1 - BULK_SHARE) * DATA_CAP_MIN
+            await until(lambda: a.status().merges > merges + 1)
+            assert a.status().errors == 0
 
 
 @pytest.mark.long
@@ -91,9 +92,9 @@ async def test_nodes_learn_over_a_slow_line_and_nobody_is_blamed(tmp_path: Path,
     )
     b = Node(Config(**SETTINGS, data_dir=tmp_path / "b"), make_large_task, trainer=LearnerHere)
     async with a, b:
-        assert a.status()["rates"][slow.removeprefix("max_")] == 300_000
+        assert getattr(a.status().rates, slow.removeprefix("max_")) == 300_000
         await a.join(b.addresses[0])
-        await until(lambda: a.status()["merges"] > 1 and b.status()["merges"] > 1)
+        await until(lambda: a.status().merges > 1 and b.status().merges > 1)
         for node in (a, b):
-            assert node.status()["errors"] == 0
-            assert node.status()["faults"] == {}
+            assert node.status().errors == 0
+            assert node.status().faults == {}

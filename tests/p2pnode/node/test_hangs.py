@@ -78,7 +78,7 @@ def test_who_reads_the_log_too_slowly_stops_no_daemon(tmp_path: Path) -> None:
 async def test_gradients_in_a_row_leave_time_for_tests_and_checkpoints(make: Make) -> None:
     """Each round takes longer than `cycle_s`, so the next job is always there when one is done."""
     async with make("a", mode="scalars", cycle_s=0.0, local_steps=200, shard_count=1) as node:
-        await until(lambda: (node.status()["checkpoint"]["number"] or 0) >= 2)
+        await until(lambda: (node.status().checkpoint.number or 0) >= 2)
 
 
 @pytest.mark.long
@@ -136,7 +136,7 @@ async def test_a_model_is_written_though_nothing_can_be_learned(
     try:
         async with asyncio.timeout(COME_S):
             await jobs.save(tmp_path / "out.safetensors")
-        assert jobs.state == "failing: the data is gone"
+        assert jobs.failure == "the data is gone"
     finally:
         running.cancel()
         await asyncio.wait((running,))
@@ -153,9 +153,9 @@ async def test_places_that_vanish_are_not_needed(
     monkeypatch.setattr(tempfile, "tempdir", str(here))
     async with make("a", process=True) as node:
         here.rmdir()
-        number = node.status()["checkpoint"]["number"] or 0
-        await until(lambda: (node.status()["checkpoint"]["number"] or 0) > number + 1)
-        os.kill(node.status()["trainer"]["pid"], signal.SIGKILL)
+        number = node.status().checkpoint.number or 0
+        await until(lambda: (node.status().checkpoint.number or 0) > number + 1)
+        os.kill(node.status().trainer.pid, signal.SIGKILL)
         age = node.report().age
         await until(lambda: node.report().age > age + 40)
 
@@ -275,7 +275,7 @@ async def test_nobody_waits_for_a_node_that_is_gone(make: Make, tmp_path: Path) 
 
     node = make("a", make_slow_task)
     async with node:
-        await until(lambda: node.status()["phase"] == "training")
+        await until(lambda: node.status().phase == "training")
         monkey = node._parts.trainer  # type: ignore[union-attr]
         monkey.interrupt = lambda: None  # type: ignore[method-assign]  # a step that takes longer than a stop may
         export = asyncio.create_task(node.export(tmp_path / "out.safetensors"))
@@ -303,9 +303,9 @@ async def test_a_core_that_fails_all_the_time_leaves_time_for_others(
             patch.setattr(core, "deadline", property(lambda self: 0.0), raising=False)
             patch.setattr(core, "handle", lambda self, event, now: 1 / 0)
             node._driver.post_event(Tick())
-            errors = node.status()["errors"]
+            errors = node.status().errors
             await asyncio.sleep(0.5)
-            assert node.status()["errors"] < errors + 10
+            assert node.status().errors < errors + 10
 
 
 async def test_a_model_that_cannot_be_read_once_blocks_no_peer(

@@ -54,7 +54,7 @@ def theirs(status: dict[str, Any]) -> int:
     return (
         int(status["ledger_entries"])
         - int(status["ledger"]["own_steps"])
-        + int(status["ledger"]["unsaid"])
+        + int(status["ledger"]["unpublished"])
     )
 
 

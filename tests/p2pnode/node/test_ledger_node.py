@@ -21,6 +21,7 @@ from torch import nn
 from p2pnode import Config, Node
 from p2pnode.config.config import PRESETS
 from p2pnode.config.invitation import decode
+from p2pnode.monitoring.status import StoragePart
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.storage.database import STATE_FILE
@@ -83,9 +84,9 @@ async def together(*nodes: Node) -> AsyncIterator[None]:
 def same(nodes: Sequence[Node]) -> bool:
     """Whether all are at rest with the same gradients and the same bits."""
     said = [node.status() for node in nodes]
-    quiet = all(one["ledger"]["settled"] and one["ledger"]["tested"] for one in said)
+    quiet = all(one.ledger.settled and one.ledger.evaluated for one in said)
     return quiet and all(
-        len({one[key] for one in said}) == 1
+        len({getattr(one, key) for one in said}) == 1
         for key in ("state_digest", "ledger_digest", "test_loss")
     )
 
@@ -107,16 +108,18 @@ async def settle(nodes: Sequence[Node]) -> None:
             "errors",
             "faults",
         )
-        pytest.fail("\n".join(str({key: node.status()[key] for key in keys}) for node in nodes))
+        pytest.fail(
+            "\n".join(str({key: getattr(node.status(), key) for key in keys}) for node in nodes)
+        )
     for node in nodes:
         status = node.status()
-        assert status["errors"] == 0
-        assert status["faults"] == {}
+        assert status.errors == 0
+        assert status.faults == {}
         assert (
-            status["ledger"]["diverged"],
-            status["ledger"]["forked"],
-            status["ledger"]["unsaid"],
-        ) == (0, [], 0)
+            status.ledger.diverged,
+            status.ledger.forked,
+            status.ledger.unpublished,
+        ) == (0, (), 0)
 
 
 @pytest.mark.long
@@ -128,19 +131,17 @@ async def test_nodes_learn_by_sparse_updates_and_end_with_the_same_bits(
     a = make("a", **sparse)
     b = make("b", shard_index=1, **sparse)
     async with together(a, b):
-        await until(
-            lambda: a.status()["ledger"]["own_steps"] > 10 and b.status()["ledger"]["authors"] == 2
-        )
+        await until(lambda: a.status().ledger.own_steps > 10 and b.status().ledger.authors == 2)
         await settle((a, b))
         first = a.status()
-        assert first["test_loss"] < 0.8 * first["start_loss"]
-        assert first["steps"] >= 10 * 5, "some local steps for each entry"
-        assert first["age"] > first["steps"], "the other's steps are in the model too"
-        assert first["merges"] > 0, "what the other has learned came in"
+        assert first.test_loss < 0.8 * first.start_loss
+        assert first.steps >= 10 * 5, "some local steps for each entry"
+        assert first.age > first.steps, "the other's steps are in the model too"
+        assert first.merges > 0, "what the other has learned came in"
     async with make("a", **sparse) as a:
-        assert a.status()["steps"] >= first["steps"], "known before the next round ends"
-        await until(lambda: a.status()["ledger"]["own_steps"] > first["ledger"]["own_steps"])
-        assert a.status()["errors"] == 0
+        assert a.status().steps >= first.steps, "known before the next round ends"
+        await until(lambda: a.status().ledger.own_steps > first.ledger.own_steps)
+        assert a.status().errors == 0
 
 
 def adapter_task(shard: Shard) -> Task:
@@ -162,9 +163,9 @@ async def test_nodes_learn_an_adapter_by_dense_entries_and_end_with_the_same_bit
         for index, name in enumerate("ab")
     )
     async with together(a, b):
-        await until(lambda: all(node.status()["ledger"]["own_steps"] > 60 for node in (a, b)))
+        await until(lambda: all(node.status().ledger.own_steps > 60 for node in (a, b)))
         await settle((a, b))
-        assert a.status()["test_loss"] < 0.8 * a.status()["start_loss"]
+        assert a.status().test_loss < 0.8 * a.status().start_loss
     assert NOT_NORMALIZED not in caplog.text, (
         "the lower bound of dense entries says nothing about the data"
     )
@@ -174,10 +175,10 @@ async def test_what_was_never_said_survives_a_clean_stop(make: Callable[..., Nod
     """A lone node's entries are nowhere else. 0.3 s."""
     quiet = {"batch_entries": 1024, "batch_wait_s": 60.0}
     async with make("a", **quiet) as a:
-        await until(lambda: a.status()["ledger"]["unsaid"] > 20)
-        made = a.status()["ledger"]["own_steps"]
+        await until(lambda: a.status().ledger.unpublished > 20)
+        made = a.status().ledger.own_steps
     async with make("a", **quiet) as a:
-        assert a.status()["ledger_entries"] >= made
+        assert a.status().ledger_entries >= made
 
 
 async def test_who_learns_no_more_tests_the_model_at_once_however_long_that_takes(
@@ -192,10 +193,10 @@ async def test_who_learns_no_more_tests_the_model_at_once_however_long_that_take
 
     monkeypatch.setattr(LearnerHere, "ask", slow)
     async with make("a") as a:
-        await until(lambda: a.status()["ledger"]["own_steps"] > 20)
-        assert not a.status()["ledger"]["tested"]
+        await until(lambda: a.status().ledger.own_steps > 20)
+        assert not a.status().ledger.evaluated
         a.pause(True)
-        await until(lambda: a.status()["ledger"]["tested"])
+        await until(lambda: a.status().ledger.evaluated)
 
 
 @pytest.mark.long
@@ -223,27 +224,27 @@ async def test_a_snapshot_serves_newcomers_restarts_and_new_training_processes(
     async with b:
         async with a:
             await a.join(b.addresses[0])
-            await until(lambda: all(node.status()["ledger"]["cut"] for node in (a, b)))
+            await until(lambda: all(node.status().ledger.compacted for node in (a, b)))
             if process:
-                os.kill(a.status()["trainer"]["pid"], signal.SIGKILL)
-                await until(lambda: a.status()["trainer"]["restarts"] == 1)
+                os.kill(a.status().trainer.pid, signal.SIGKILL)
+                await until(lambda: a.status().trainer.restarts == 1)
             async with make("late", shard_index=2, **quick) as late:
                 await late.join(a.addresses[0])
                 await until(
-                    lambda: late.status()["ledger"]["cut"] and late.status()["ledger"]["own_steps"]
+                    lambda: late.status().ledger.compacted and late.status().ledger.own_steps
                 )
                 await settle((a, b, late))
                 said = [node.status() for node in (a, b, late)]
-                assert {one["ledger"]["authors"] for one in said} == {3}
-                entries = sum(one["ledger"]["own_steps"] for one in said)
-                assert {one["ledger_entries"] for one in said} == {entries}, (
+                assert {one.ledger.authors for one in said} == {3}
+                entries = sum(one.ledger.own_steps for one in said)
+                assert {one.ledger_entries for one in said} == {entries}, (
                     "nothing that anybody measured is lost"
                 )
-                assert all(one["bytes_per_gradient"] is not None for one in said)
-            rows = a.status()["ledger"]
+                assert all(one.bytes_per_gradient is not None for one in said)
+            rows = a.status().ledger
         async with make("a", **quick) as a:
             a.pause(True)
-            assert a.status()["ledger"]["cut"] >= rows["cut"]
+            assert a.status().ledger.compacted >= rows.compacted
             await a.join(b.addresses[0])
             await until(lambda: same((a, b)))
             assert a._parts is not None
@@ -261,7 +262,7 @@ async def test_a_snapshot_serves_newcomers_restarts_and_new_training_processes(
     db = sqlite3.connect(tmp_path / "a" / STATE_FILE)
     kept = db.execute("SELECT sum(count) FROM runs").fetchone()[0]
     db.close()
-    assert kept < a.status()["ledger_entries"], (
+    assert kept < a.status().ledger_entries, (
         "the disk doesn't keep what the ledger checkpoint holds"
     )
 
@@ -275,10 +276,10 @@ async def test_who_lost_its_database_or_had_an_old_one_restored_goes_on_at_once(
     old = tmp_path / "backup"
     async with make("b", shard_index=1) as b:
         for copy in (None, "lost", "old"):
-            before = b.status()["ledger_entries"]
+            before = b.status().ledger_entries
             async with make("a") as a:
                 await a.join(b.addresses[0])
-                await until(lambda: b.status()["ledger_entries"] > before + 200)  # noqa: B023
+                await until(lambda: b.status().ledger_entries > before + 200)  # noqa: B023
                 await settle((a, b))
                 b.pause(False)
             if copy is None:
@@ -288,8 +289,8 @@ async def test_who_lost_its_database_or_had_an_old_one_restored_goes_on_at_once(
             elif copy == "lost":
                 shutil.rmtree(directory)
                 shutil.copytree(old, directory)
-        assert b.status()["ledger"]["forked"] == []
-        assert b.status()["ledger"]["authors"] == 2
+        assert b.status().ledger.forked == ()
+        assert b.status().ledger.authors == 2
 
 
 @pytest.mark.long
@@ -300,31 +301,27 @@ async def test_a_disk_that_refuses_is_a_state_and_what_it_alters_is_left_out(
     a = make("a")
     b = make("b", shard_index=1)
     async with together(b, a):
-        await until(
-            lambda: a.status()["ledger"]["own_steps"] > 50 and b.status()["ledger"]["authors"] == 2
-        )
+        await until(lambda: a.status().ledger.own_steps > 50 and b.status().ledger.authors == 2)
         assert a._parts is not None
         db = a._parts.disk.store._db
         db.execute("PRAGMA query_only = ON")
         await until(
-            lambda: a.status()["store"]["state"].startswith(
-                "failing: attempt to write a readonly database"
-            )
+            lambda: "readonly database" in a.status().storage_failures.get(StoragePart.STATE, "")
         )
         b.pause(True)
-        held = b.status()["ledger_entries"]
-        await until(lambda: b.status()["ledger_entries"] > held + 50)  # nothing waits for the disk
+        held = b.status().ledger_entries
+        await until(lambda: b.status().ledger_entries > held + 50)  # nothing waits for the disk
         db.execute("PRAGMA query_only = OFF")
-        await until(lambda: a.status()["store"]["state"] == "ok")
+        await until(lambda: StoragePart.STATE not in a.status().storage_failures)
         await settle((a, b))
     with sqlite3.connect(a.config.data_dir / STATE_FILE) as db:
         db.execute(
             "UPDATE runs SET signature = zeroblob(64) WHERE substr(author, 1, 32) != ?",
-            (peer_from_text(a.status()["peer_id"]),),
+            (peer_from_text(a.status().peer_id),),
         )
     db.close()
     async with make("a") as again:  # what isn't what was written is left out; peers will tell it
-        assert again.status()["ledger"]["authors"] == 1
+        assert again.status().ledger.authors == 1
 
 
 async def test_strangers_by_recipe_or_protocol_refuse_each_other(make: Callable[..., Node]) -> None:
@@ -332,9 +329,9 @@ async def test_strangers_by_recipe_or_protocol_refuse_each_other(make: Callable[
     b = make("b", make_wide_task)
     c = make("c", mode="models")
     async with together(a, b, c):
-        await until(lambda: b.status()["ledger"]["own_steps"] > 20 and c.status()["steps"] > 0)
-        assert [node.status()["peers"] for node in (a, b, c)] == [0, 0, 0]
-        assert c.status()["ledger"] is None
+        await until(lambda: b.status().ledger.own_steps > 20 and c.status().steps > 0)
+        assert [node.status().peers for node in (a, b, c)] == [0, 0, 0]
+        assert c.status().ledger is None
 
 
 def task_with_a_layer_at_home(shard: Shard) -> Task:
@@ -366,7 +363,7 @@ async def test_a_creator_exchanges_what_its_task_does_well(
 ) -> None:
     for times in (1, 2):
         async with make("a", task, mode="auto", open=False) as a:
-            assert a.status()["mode"] == mode, f"start {times}"
+            assert a.status().mode == mode, f"start {times}"
             invitation = a.admission.invitation
             assert invitation is not None
             assert decode(invitation).swarm_mode.mode == mode, "who is invited does the same"

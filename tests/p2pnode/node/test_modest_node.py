@@ -27,22 +27,22 @@ async def test_nodes_take_turns_and_all_learn(make: Callable[..., Node]) -> None
 
         def good() -> bool:
             every = [node.status() for node in nodes]
-            parts = [one["participation"] for one in every]
-            doing.update(part["activity"] for part in parts)
+            parts = [one.participation for one in every]
+            doing.update(part.activity for part in parts)
             took_part = all(
-                part["trained"] and one["merges"] for part, one in zip(parts, every, strict=True)
+                part.trained and one.merges for part, one in zip(parts, every, strict=True)
             )
             return (
                 took_part
-                and all((one["test_accuracy"] or 0) > 0.9 for one in every)
+                and all((one.test_accuracy or 0) > 0.9 for one in every)
                 and "resting" in doing
             )
 
         await until(good)
-        assert len({node.status()["participation"]["round"] for node in nodes}) <= 2, (
+        assert len({node.status().participation.round for node in nodes}) <= 2, (
             "all are in one round, or the next"
         )
-    assert all(node.status()["errors"] == 0 and not node.status()["faults"] for node in nodes)
+    assert all(node.status().errors == 0 and not node.status().faults for node in nodes)
 
 
 async def test_who_learns_by_gossip_is_refused_with_a_sentence(make: Callable[..., Node]) -> None:
@@ -50,5 +50,5 @@ async def test_who_learns_by_gossip_is_refused_with_a_sentence(make: Callable[..
     b = make("b")
     async with a, b:
         await b.join(a.addresses[0])
-        await until(lambda: a.status()["refusals"] and b.status()["refusals"])
-        assert "it exchanges modest, we models" in str(b.status()["refusals"])
+        await until(lambda: a.status().refusals and b.status().refusals)
+        assert "it exchanges modest, we models" in str(b.status().refusals)

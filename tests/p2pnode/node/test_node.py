@@ -19,6 +19,7 @@ import pytest
 from p2pnode import Config, ConfigError, Node
 from p2pnode.config.config import PRESETS
 from p2pnode.monitoring.history import Reader
+from p2pnode.monitoring.status import StoragePart, TrainerState
 from p2pnode.node import history_writer
 from p2pnode.node.status import NodeReport
 from p2pnode.protocols.api.events import PeerDown, PeerUp
@@ -73,16 +74,10 @@ async def test_two_nodes_in_one_process_learn_from_each_other(
         assert [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)] == handlers
     for node in (a, b):
         status = node.status()
-        assert status["state"] == "stopped"
-        assert status["errors"] == 0
-        assert status["faults"] == {}
-        assert status["store"] == {
-            "state": "ok",
-            "model": "ok",
-            "blobs": "ok",
-            "history": "ok",
-            "best": "ok",
-        }
+        assert status.state == "stopped"
+        assert status.errors == 0
+        assert status.faults == {}
+        assert status.storage_failures == {}
     left = {path.suffix for path in (tmp_path / "a" / "blobs").iterdir()}
     assert left <= {".part", ".leaves"}, "only halves of models outlive a node"
     assert capfd.readouterr() == ("", ""), "a library prints nothing"
@@ -95,16 +90,16 @@ async def test_a_node_goes_on_from_where_it_stopped(make: Callable[..., Node]) -
         peer_id = node.peer_id
         began = node.status()
     before = node.status()
-    assert before["age"] >= began["age"]
+    assert before.age >= began.age
     async with make("a") as node:
         after = node.status()
         assert node.peer_id == peer_id
-        assert after["age"] >= before["age"]
-        assert after["steps"] >= before["steps"]
-        assert after["sequence"] >= before["sequence"]
-        assert after["age"] < before["age"] + 200, "it went on from there, it didn't make it up"
-        await until(lambda: node.report().age > before["age"])
-    assert node.status()["errors"] == 0
+        assert after.age >= before.age
+        assert after.steps >= before.steps
+        assert after.sequence >= before.sequence
+        assert after.age < before.age + 200, "it went on from there, it didn't make it up"
+        await until(lambda: node.report().age > before.age)
+    assert node.status().errors == 0
 
 
 @pytest.mark.long
@@ -141,9 +136,7 @@ async def test_strangers_refuse_each_other_with_a_sentence_and_keep_running(
 
         def refusals() -> list[str]:
             return [
-                r.getMessage()
-                for r in caplog.records
-                if r.name == "p2pnode.peers" and "refused" in r.getMessage()
+                r.getMessage() for r in caplog.records if r.getMessage().endswith("[link-refused]")
             ]
 
         await until(
@@ -156,7 +149,7 @@ async def test_strangers_refuse_each_other_with_a_sentence_and_keep_running(
         ages = a.report().age, b.report().age
         await until(lambda: a.report().age > ages[0] and b.report().age > ages[1])
         assert (a.report().peers, b.report().peers) == (0, 0)
-        assert (a.status()["faults"], b.status()["faults"]) == ({}, {})
+        assert (a.status().faults, b.status().faults) == ({}, {})
 
 
 async def test_a_peer_that_talks_nonsense_is_named_and_shut_out(
@@ -179,10 +172,10 @@ async def test_a_peer_that_talks_nonsense_is_named_and_shut_out(
             lines[0],
         )
         assert len(lines) == 3
-        assert sum(node.status()["faults"].values()) == 3
+        assert sum(node.status().faults.values()) == 3
         age = node.report().age
         await until(lambda: node.report().age > age)
-        assert node.status()["errors"] == 0
+        assert node.status().errors == 0
     await attacker.stop()
 
 
@@ -204,8 +197,8 @@ async def test_two_nodes_in_one_process_over_libp2p(
             report_that(a, lambda r: r.merges > 2), report_that(b, lambda r: r.merges > 2)
         ):
             assert report.peers == 1
-        pids = [node.status()["trainer"]["pid"] for node in (a, b)]
-    assert a.status()["errors"] == b.status()["errors"] == 0
+        pids = [node.status().trainer.pid for node in (a, b)]
+    assert a.status().errors == b.status().errors == 0
     for pid in pids:
         with pytest.raises(ProcessLookupError):
             os.kill(pid, 0)
@@ -219,10 +212,10 @@ async def test_a_task_that_always_fails_is_a_state_and_the_node_stays_in_the_swa
     b = make("b")
     async with a, b:
         await a.join(b.addresses[0])
-        await until(lambda: "RuntimeError: never" in a.status()["trainer"]["state"])
-        assert a.status()["trainer"]["state"].startswith("failing: no round of training succeeds: ")
+        await until(lambda: "RuntimeError: never" in (a.status().trainer.failure or ""))
+        assert a.status().trainer.state is TrainerState.FAILING
         await until(lambda: a.report().peers == 1)
-    assert a.status()["errors"] == 0
+    assert a.status().errors == 0
 
 
 async def test_a_model_is_exported(make: Callable[..., Node], tmp_path: Path) -> None:
@@ -349,16 +342,14 @@ async def test_any_member_can_describe_the_swarm(
     async with a, b, c:
         for node in (b, c):
             await node.join(a.addresses[0])
-        await until(lambda: [one["name"] for one in b.status()["members"]] == ["b", "a"])
-        await until(lambda: b.status()["members"][1]["value"] is not None)
-        this, other = b.status()["members"]
-        assert (this["id"], this["seconds_ago"], other["id"]) == (b.peer_id, 0, a.peer_id)
-        assert a.peer_id in this["links"]
-        assert other["metric"] == "accuracy"
-        assert 0 <= other["value"] <= 1
-        assert [one["name"] for one in c.status()["members"]] == ["c"], (
-            "who tells nothing hears nothing"
-        )
+        await until(lambda: [one.name for one in b.status().members] == ["b", "a"])
+        await until(lambda: b.status().members[1].value is not None)
+        this, other = b.status().members
+        assert (this.id, this.seconds_ago, other.id) == (b.peer_id, 0, a.peer_id)
+        assert a.peer_id in this.links
+        assert other.metric == "accuracy"
+        assert 0 <= other.value <= 1
+        assert [one.name for one in c.status().members] == ["c"], "who tells nothing hears nothing"
 
 
 async def test_the_best_model_is_kept_beside_the_newest(
@@ -369,16 +360,16 @@ async def test_the_best_model_is_kept_beside_the_newest(
     place.mkdir(parents=True, mode=0o700)
     place.parent.chmod(0o700)
     async with node:
-        await until(lambda: node.status()["store"]["best"].startswith("failing"))
-        assert node.status()["trainer"]["state"] == "working"
+        await until(lambda: StoragePart.BEST in node.status().storage_failures)
+        assert node.status().trainer.state == "working"
         place.rmdir()
-        await until(lambda: node.status()["best_metric"] is not None)
-        assert node.status()["store"]["best"] == "ok"
-        best = node.status()["best_metric"]
-        await until(lambda: node.status()["test_metric"] != best or node.report().steps > 400)
-    kept = node.status()["best_metric"]
+        await until(lambda: node.status().best_metric is not None)
+        assert node.status().storage_failures == {}
+        best = node.status().best_metric
+        await until(lambda: node.status().test_metric != best or node.report().steps > 400)
+    kept = node.status().best_metric
     assert kept >= best
     assert export_best(node.config.data_dir, tmp_path / "best.safetensors") > 0
     assert read_header(tmp_path / "best.safetensors").metadata["value"] == repr(kept)
     async with make("a") as again:
-        assert again.status()["best_metric"] == kept, "a restart forgets nothing"
+        assert again.status().best_metric == kept, "a restart forgets nothing"

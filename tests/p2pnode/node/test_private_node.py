@@ -16,11 +16,14 @@ import pytest
 
 from p2pnode import Config, ConfigError, Node, Private, Shard, Task
 from p2pnode.cli.node_options import assignments
-from p2pnode.cli.status_view import screen
+from p2pnode.cli.status_view import status_lines
 from p2pnode.config.loading import CONFIG_FILE, load
 from p2pnode.config.template import render_config_file
-from p2pnode.monitoring.client import ask
-from p2pnode.monitoring.dashboard.daemons import scene
+from p2pnode.monitoring.alerts import AlertCode
+from p2pnode.monitoring.client import fetch_status
+from p2pnode.monitoring.dashboard.frames import build_frame
+from p2pnode.monitoring.serialization import from_json
+from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Hello, SignedOffer
@@ -49,8 +52,13 @@ def few_digits(shard: Shard) -> Task:
     return replace(task, train_data=tuple(part[:31] for part in task.train_data))
 
 
-def count_steps(status: dict[str, Any]) -> int:
-    return sum(one["steps"] for one in status["privacy"]["history"])
+def until_status(daemon: Daemon, condition: Callable[[NodeStatus], bool]) -> NodeStatus:
+    answer = daemon.until(lambda answer: condition(from_json(NodeStatus, answer)))
+    return from_json(NodeStatus, answer)
+
+
+def count_steps(status: NodeStatus) -> int:
+    return sum(one.steps for one in status.privacy.history)
 
 
 @pytest.mark.parametrize(
@@ -74,45 +82,41 @@ async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
 
     def updates() -> int:
         offers = {one.offer.sequence for one in said if isinstance(one, SignedOffer)}
-        return ours.status()["ledger"]["own_steps"] if mode == "sparse" else len(offers)
+        return ours.status().ledger.own_steps if mode == "sparse" else len(offers)
 
     monkeypatch.setattr(MemoryTransport, "send", overheard)
     async with ours, theirs:
-        assert (ours.status()["privacy"]["state"], ours.status()["steps"]) == ("waiting", 0)
+        assert (ours.status().privacy.state, ours.status().steps) == ("waiting", 0)
         await theirs.join(ours.addresses[0])
         for more in (0, 3, 3):  # the last round may end with an aggregate
-            merges = ours.status()["merges"] + more
+            merges = ours.status().merges + more
             before = updates()
             await until(
                 lambda at=merges: (
-                    ours.status()["privacy"]["state"] == "spent" and ours.status()["merges"] >= at
+                    ours.status().privacy.state == "spent" and ours.status().merges >= at
                 )
             )
         assert updates() == before > 0
-        await until(
-            lambda: ours.status()["test_accuracy"] > 0.9 and len(theirs.status()["members"]) == 2
-        )
+        await until(lambda: ours.status().test_accuracy > 0.9 and len(theirs.status().members) == 2)
         status = ours.status()
-        [_, told] = theirs.status()["members"]
-    assert status["steps"] == count_steps(status) == 60
+        [_, told] = theirs.status().members
+    assert status.steps == count_steps(status) == 60
     assert (
-        status["errors"],
-        status["faults"],
-        theirs.status()["faults"],
-        status["trainer"]["state"],
+        status.errors,
+        status.faults,
+        theirs.status().faults,
+        status.trainer.state,
     ) == (0, {}, {}, "working")
     text = "epsilon 8 of 8 for each sample, delta 0.00001"
-    assert any(
-        f"{text}; 60 of 60 steps; the privacy budget is spent" in line
-        for line in screen(status, Path())
-    )
-    assert scene({Path(): status | {"state": "running"}})["nodes"][0]["privacy"] == text
-    assert sum("the privacy budget is spent" in line for line in caplog.messages) == 1
-    assert (told["epsilon"], told["value"]) == (
-        pytest.approx(status["privacy"]["epsilon"], abs=0.001),
+    assert any(f"{text}; 60 of 60 steps" in line for line in status_lines(status, Path()))
+    frame = build_frame({Path(): replace(status, state=NodeState.RUNNING)})
+    assert frame["nodes"][0]["privacy"] == text
+    assert sum(AlertCode.PRIVACY_BUDGET_SPENT in line for line in caplog.messages) == 1
+    assert (told.epsilon, told.value) == (
+        pytest.approx(status.privacy.epsilon, abs=0.001),
         None,
     )
-    assert not (Path(status["data_dir"]) / "best.safetensors").exists()
+    assert not (Path(status.data_dir) / "best.safetensors").exists()
     assert {one.classes for one in said if isinstance(one, Hello)} == {b""}
     assert {one.offer.samples for one in said if isinstance(one, SignedOffer)} <= {512}
 
@@ -129,19 +133,17 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
             daemon.invitation = daemon.wait_ready()
             return daemon
 
-        def clinic_until(steps: int, end: int) -> dict[str, Any]:
+        def clinic_until(steps: int, end: int) -> NodeStatus:
             clinic = start(
                 "clinic", join=[lab.invitation], private={"epsilon": 3, "steps": 600}, cycle_s=0.3
             )
-            status = clinic.until(lambda status: count_steps(status) >= steps)
+            status = until_status(clinic, lambda status: count_steps(status) >= steps)
             clinic.end(end)
-            history = [
-                (one["rate"], one["noise"], one["steps"]) for one in status["privacy"]["history"]
-            ]
-            assert status["privacy"]["epsilon"] == pytest.approx(by_dp_accounting(*history))
+            history = [(one.rate, one.noise, one.steps) for one in status.privacy.history]
+            assert status.privacy.epsilon == pytest.approx(by_dp_accounting(*history))
             print(
-                f"{status['steps']} steps in the model, {history}: epsilon "
-                f"{status['privacy']['epsilon']:.4f}"
+                f"{status.steps} steps in the model, {history}: epsilon "
+                f"{status.privacy.epsilon:.4f}"
             )
             return status
 
@@ -156,9 +158,9 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
         shutil.rmtree(tmp_path / "clinic")
         (tmp_path / "backup").rename(tmp_path / "clinic")
         last = clinic_until(600, signal.SIGTERM)
-    assert (last["privacy"]["state"], count_steps(last)) == ("spent", 600)
-    assert last["steps"] <= 600 - (count_steps(lost) - 150), "the lost steps aren't made again"
-    assert 2.9 < last["privacy"]["epsilon"] <= 3
+    assert (last.privacy.state, count_steps(last)) == ("spent", 600)
+    assert last.steps <= 600 - (count_steps(lost) - 150), "the lost steps aren't made again"
+    assert 2.9 < last.privacy.epsilon <= 3
 
 
 @pytest.mark.long
@@ -180,31 +182,32 @@ def test_after_renew_only_the_new_node_spends_the_budget(mode: str, tmp_path: Pa
             return daemon
 
         def steps_when_spent(daemon: Daemon) -> int:
-            status = daemon.until(
-                lambda status: status["privacy"]["state"] == "spent" or count_steps(status) > handed
+            status = until_status(
+                daemon,
+                lambda status: status.privacy.state == "spent" or count_steps(status) > handed,
             )
-            assert (status["errors"], status["trainer"]["state"]) == (0, "working")
+            assert (status.errors, status.trainer.state) == (0, "working")
             return count_steps(status)
 
         lab = start("lab", shard_index=1, cycle_s=0.3)
         clinic = start("old", join=[lab.invitation], private=private, cycle_s=0.3)
-        clinic.until(lambda status: count_steps(status) >= 20)
+        until_status(clinic, lambda status: count_steps(status) >= 20)
         (old / CONFIG_FILE).write_text(
             render_config_file(Config(task="missing.py:task", private=private, **ALONE))
         )
         bad_input(p2pnode("renew", tmp_path / "failed", "--data-dir", old), "missing.py")
         assert not (tmp_path / "failed" / BUDGET_FILE).exists()
-        before = count_steps(clinic.status())
-        clinic.until(lambda status: count_steps(status) > before)
+        before = count_steps(fetch_status(old))
+        until_status(clinic, lambda status: count_steps(status) > before)
         (old / CONFIG_FILE).write_text(
             render_config_file(Config(task="digits", private=private, **ALONE))
         )
         stack.enter_context(running("renew", new, "--data-dir", old))
         wait_for(lambda: state_of(new) == "running", "the new node")
-        handed = count_steps(ask(new, {"do": "status"}))
-        assert handed == count_steps(clinic.status()) >= 20
+        handed = count_steps(fetch_status(new))
+        assert handed == count_steps(fetch_status(old)) >= 20
         assert steps_when_spent(clinic) == handed
-        assert "`renew` has handed" in clinic.status()["privacy"]["why"]
+        assert fetch_status(old).privacy.is_handed_on
         bad_input(
             p2pnode("renew", tmp_path / "third", "--data-dir", old),
             f"has handed its privacy budget on to {new}",

@@ -40,16 +40,16 @@ async def test_a_node_goes_on_from_a_released_directory(
     with caplog.at_level(logging.WARNING, "p2pnode"):
         async with directories.make_node(directory, mode, MemoryNetwork()) as node:
             before = node.status()
-            assert (before["peer_id"], before["swarm"]) == (facts["peer_id"], facts["swarm"])
+            assert (before.peer_id, before.swarm) == (facts["peer_id"], facts["swarm"])
             for key in ("age", "sequence", "ledger_entries"):
                 assert (before[key] or 0) >= (facts[key] or 0), f"{key} was lost"
             learned = _learned(node)
             await until(lambda: _learned(node) > learned)
-            assert node.status()["errors"] == 0
+            assert node.status().errors == 0
     assert caplog.messages == [], "nothing had to be fixed, nor was anything missing"
 
 
 def _learned(node: Node) -> int:
     """Local steps, of whichever kind."""
     status = node.status()
-    return int(status["ledger"]["own_steps"] if status["ledger"] else status["steps"])
+    return int(status.ledger.own_steps if status.ledger else status.steps)

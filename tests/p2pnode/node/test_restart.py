@@ -15,6 +15,7 @@ import pytest
 
 import p2pnode.training.watchdog
 from p2pnode import Config, Node
+from p2pnode.monitoring.status import StoragePart, TrainerStatus
 from p2pnode.node.scheduling import SAVE_TIME_SHARE_MAX, next_due_time
 from p2pnode.training import PROGRAMS
 from tests.support.learner_here import LearnerHere
@@ -65,7 +66,7 @@ def make(tmp_path: Path) -> Callable[..., Node]:
 
 def room(node: Node, size: int) -> None:
     """From now on the disk of a node's training process takes `size` bytes of a file."""
-    pid = node.status()["trainer"]["pid"]
+    pid = node.status().trainer.pid
     resource.prlimit(
         pid, resource.RLIMIT_FSIZE, (size, resource.prlimit(pid, resource.RLIMIT_FSIZE)[1])
     )
@@ -78,30 +79,30 @@ async def test_checkpoints_are_made_by_work_and_what_they_cost_is_told(
     directory = tmp_path / "a" / "checkpoints"
     seen = {}
     async with make("a", **settings) as node:
-        assert node.status()["checkpoint"]["number"] is None
+        assert node.status().checkpoint.number is None
 
         def third() -> bool:
-            last = node.status()["checkpoint"]
-            seen[last["number"]] = last["steps"]
-            return bool((last["number"] or 0) >= 3)
+            last = node.status().checkpoint
+            seen[last.number] = last.steps
+            return bool((last.number or 0) >= 3)
 
         await until(third)
-        last = node.status()["checkpoint"]
-        assert 0 < last["seconds"] < 60
-        assert 0 < last["share"] < 1
-        assert node.status()["store"]["model"] == "ok"
+        last = node.status().checkpoint
+        assert 0 < last.seconds < 60
+        assert 0 < last.share < 1
+        assert node.status().storage_failures == {}
     steps = [count for number, count in sorted((n, s) for n, s in seen.items() if n)]
     assert all(later - earlier >= 40 for earlier, later in pairwise(steps))
-    final = node.status()["checkpoint"]
+    final = node.status().checkpoint
     files = sorted(name for name in os.listdir(directory) if name.endswith(".safetensors"))
     assert len(files) == 2
-    assert files[-1] == f"{final['number']:08d}.safetensors"
-    assert (directory / files[-1]).stat().st_size == final["bytes"]
-    assert final["steps"] == node.status()["steps"], "a clean stop makes one too"
+    assert files[-1] == f"{final.number:08d}.safetensors"
+    assert (directory / files[-1]).stat().st_size == final.bytes
+    assert final.steps == node.status().steps, "a clean stop makes one too"
     async with make("a", **settings) as again:
-        assert (again.status()["steps"], again.status()["checkpoint"]["number"]) == (
-            final["steps"],
-            final["number"],
+        assert (again.status().steps, again.status().checkpoint.number) == (
+            final.steps,
+            final.number,
         )
 
 
@@ -131,21 +132,17 @@ async def test_a_training_process_that_hangs_costs_seconds_and_no_peer(
         await a.join(b.addresses[0])
         await until(lambda: a.report().peers == 1)
         await until((tmp_path / "hung").exists)
-        steps = a.status()["steps"]
+        steps = a.status().steps
         peers = []
 
         def going_on() -> bool:
             peers.append(a.report().peers)
-            return a.status()["steps"] > steps + 40
+            return a.status().steps > steps + 40
 
         await until(going_on)
         assert set(peers) == {1}
-        assert a.status()["trainer"] == {
-            "state": "working",
-            "restarts": 1,
-            "pid": a.status()["trainer"]["pid"],
-        }
-        assert a.status()["errors"] == 0
+        assert a.status().trainer == TrainerStatus(restarts=1, pid=a.status().trainer.pid)
+        assert a.status().errors == 0
 
 
 @pytest.mark.long
@@ -153,30 +150,19 @@ async def test_a_disk_without_room_for_models_is_a_state_and_learning_goes_on(
     make: Callable[..., Node],
 ) -> None:
     async with make("a", make_large_task, process=True, evaluate_every_s=0.1) as node:
-        await until(lambda: node.status()["checkpoint"]["number"])
-        pid = node.status()["trainer"]["pid"]
-        loss = node.status()["test_loss"]
+        await until(lambda: node.status().checkpoint.number)
+        pid = node.status().trainer.pid
+        loss = node.status().test_loss
         room(node, 100_000)
-        await until(
-            lambda: node.status()["trainer"]["state"].startswith(
-                "failing: the model can't be written to"
-            )
-        )
-        await until(
-            lambda: node.status()["store"]["model"].startswith(
-                "failing: the checkpoint can't be written to"
-            )
-        )
-        kept = node.status()["checkpoint"]["number"]
-        age = node.status()["age"]
-        await until(lambda: node.status()["test_loss"] != loss)
-        assert node.status()["age"] == age, "what nobody can have isn't offered"
+        await until(lambda: "model can't be written" in (node.status().trainer.failure or ""))
+        await until(lambda: StoragePart.MODEL in node.status().storage_failures)
+        kept = node.status().checkpoint.number
+        age = node.status().age
+        await until(lambda: node.status().test_loss != loss)
+        assert node.status().age == age, "what nobody can have isn't offered"
         room(node, 1 << 30)
-        await until(lambda: node.status()["age"] > age + 40)
-        await until(lambda: node.status()["checkpoint"]["number"] > kept)
+        await until(lambda: node.status().age > age + 40)
+        await until(lambda: node.status().checkpoint.number > kept)
         status = node.status()
-        assert (status["trainer"], status["store"]["model"]) == (
-            {"state": "working", "restarts": 0, "pid": pid},
-            "ok",
-        )
-        assert status["errors"] == 0
+        assert (status.trainer, status.storage_failures) == (TrainerStatus(pid=pid), {})
+        assert status.errors == 0

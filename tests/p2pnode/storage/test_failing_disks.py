@@ -82,7 +82,7 @@ def test_a_full_disk_is_not_well_because_something_was_discarded() -> None:
     driver = CoreDriver()
     driver.carry_out(parts, fx.WriteChunk(ONE, 1, 0, b"x", b"l" * 32))
     driver.carry_out(parts, fx.Discard(ONE))
-    assert driver.blobs_state.startswith("failing")
+    assert driver.blobs_failure
 
 
 # --- checkpoints ----------------------------------------------------------------------------------

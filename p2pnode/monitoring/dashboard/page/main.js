@@ -73,9 +73,9 @@ function drawHead(scene) {
 function drawCondition(scene) {
   const found = scene.findings ?? [];
   const [first] = found;
-  $("condition").dataset.level = first?.level ?? "ok";
+  $("condition").dataset.level = first?.severity ?? "ok";
   const who = (finding) => (scene.nodes.length > 1 && finding.node ? `${finding.node}: ` : "");
-  const says = (finding) => `${who(finding)}${finding.text}. ${finding.next[0]?.toUpperCase() ?? ""}${finding.next.slice(1)}`;
+  const says = (finding) => `${who(finding)}${finding.message}. ${finding.remedy[0]?.toUpperCase() ?? ""}${finding.remedy.slice(1)}`;
   const more = found.length > 1 ? ` (and ${found.length - 1} more)` : "";
   text("condition-text", first ? says(first) + more : picture.film ? "Every check holds" : scene.nodes.length ? "Nothing is wrong" : "The nodes are starting");
   keep($("findings"), found.slice(1), says, () => document.createElement("li"), (line, finding) => (line.textContent = says(finding)));

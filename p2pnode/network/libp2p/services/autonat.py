@@ -42,6 +42,7 @@ from p2pnode.network.libp2p.services.relay_client import (
     is_global,
 )
 from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP
+from p2pnode.network.status import NatMapping, NatStatus, ReachabilityState, RelayStatus
 from p2pnode.protocols.api.events import Reachable
 from p2pnode.protocols.wire.identity import peer_text
 
@@ -56,7 +57,6 @@ DIAL_BACK_S = 300.0
 RETRY_S_MIN = 1.0
 RETRY_S_MAX = 60.0
 SEARCH_S = 20.0  # between two searches for relays among the members
-RELAY_KEYS = ("address", "configured", "connected", "reserved")  # in the status
 # In a row; then a relay found among the members is dropped, one of `via` never is.
 FAILURES_MAX = 3
 
@@ -112,7 +112,7 @@ class AutoNat:
         self._asked_members: weakref.WeakSet[PeerLink] = weakref.WeakSet()
         # None: the transport knows the first addresses itself.
         self._announced: tuple[str, ...] | None = None
-        self.status: dict[str, object] = {}
+        self.status = NatStatus()
 
     async def run(self) -> None:
         """Request dial-backs, reserve places at relays and renew them, until cancelled."""
@@ -302,35 +302,36 @@ class AutoNat:
             self._engine.emit(EngineEvent(Reachable(announced)))
         self._announced = announced
 
-    def _status(self, verified: list[str], relayed: list[str]) -> dict[str, object]:
-        """Return the state as JSON types."""
+    def _status(self, verified: list[str], relayed: list[str]) -> NatStatus:
         verdicts = {relay.verdict for relay in self._relays}
-        reachability = (
-            "public"
-            if True in verdicts or self._serves
-            else "private"
-            if False in verdicts
-            else "unknown"
+        reachability = ReachabilityState.UNKNOWN
+        if True in verdicts or self._serves:
+            reachability = ReachabilityState.PUBLIC
+        elif False in verdicts:
+            reachability = ReachabilityState.PRIVATE
+
+        endpoints = set(self._relay_client.observed_endpoints.values())
+        mapping = NatMapping.UNKNOWN
+        if len(self._relay_client.observed_endpoints) >= 2:
+            mapping = NatMapping.SAME if len(endpoints) == 1 else NatMapping.DIFFERS
+
+        return NatStatus(
+            reachability=reachability,
+            reachable=tuple(verified),
+            seen_as=tuple(sorted(f"{ip}:{port}" for ip, port in endpoints)),
+            mapping=mapping,
+            relays=tuple(relayed),
+            relay_nodes=tuple(
+                RelayStatus(
+                    address=relay.address,
+                    configured=relay.configured,
+                    connected=relay.connected,
+                    reserved=relay.reserved,
+                    error=relay.error if relay.tried and relay.error else None,
+                )
+                for relay in self._relays
+            ),
         )
-        seen = set(self._relay_client.observed_endpoints.values())
-        mapping = (
-            "unknown"
-            if len(self._relay_client.observed_endpoints) < 2
-            else "same"
-            if len(seen) == 1
-            else "differs"
-        )
-        return {
-            "reachability": reachability,
-            "reachable": verified,
-            "seen_as": sorted(f"{ip}:{port}" for ip, port in seen),
-            "mapping": mapping,
-            "relays": relayed,
-            "relay_nodes": [
-                {**{key: getattr(one, key) for key in RELAY_KEYS}, "error": one.error or None}
-                for one in self._relays
-            ],
-        }
 
 
 def is_public(address: str) -> bool:

@@ -40,6 +40,7 @@ from p2pnode.network.libp2p.host.inbound import address_groups
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.links.link import PIECE_BYTES
 from p2pnode.network.rate_limit import RateLimiter
+from p2pnode.network.status import RelayServiceStatus
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 
 HOP = TProtocol("/libp2p/circuit/relay/0.2.0/hop")
@@ -128,13 +129,13 @@ class RelayServer:
         self._dial_backs = 0
         self._nursery: trio.Nursery
 
-    def status(self) -> dict[str, object]:
-        """Return the present reservations and circuits, as JSON types."""
-        return {
-            "reservations": len(self._reservations),
-            "circuits": len(self.circuits),
-            "bytes_relayed": self.bytes_relayed,
-        }
+    def status(self) -> RelayServiceStatus:
+        """Return the current load."""
+        return RelayServiceStatus(
+            reservations=len(self._reservations),
+            circuits=len(self.circuits),
+            bytes_relayed=self.bytes_relayed,
+        )
 
     async def run(self) -> None:
         """Serve, until cancelled."""

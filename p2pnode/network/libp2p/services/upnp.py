@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import ipaddress
 import json
-import logging
 import os
 import resource
 import signal
@@ -30,6 +29,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import find_spec
 from typing import Any
+
+from p2pnode.network.status import UpnpState, UpnpStatus
 
 LEASE_S = 3600  # the router removes the mapping itself when we are killed
 RENEW_S = 1200.0  # a third of the lease
@@ -46,8 +47,6 @@ DATA_BYTES_MAX = 64 * 1024 * 1024  # of its memory: Python and miniupnpc have 10
 PERMANENT_ONLY = "OnlyPermanentLeasesSupported"  # UPnP error 725: some routers know no leases
 NAME = "p2pnode"
 
-log = logging.getLogger(__name__)
-
 
 class PortMapping:
     """Keeps one port of ours mapped at the router.
@@ -60,7 +59,7 @@ class PortMapping:
     def __init__(
         self, port: int, on_address: Callable[[str], None], *, interface: str = "", url: str = ""
     ) -> None:
-        self.state = "asking"  # a status for people, or the last error
+        self._status = UpnpStatus(state=UpnpState.ASKING)
         self.address = ""
         self._on_address = on_address
         arguments = json.dumps([interface, url, port, DISCOVER_MS, RENEW_S, RETRY_S])
@@ -72,10 +71,7 @@ class PortMapping:
     def start(self) -> None:
         """Start the thread, and return at once."""
         if find_spec("miniupnpc") is None:
-            self._set(
-                "",
-                "the router wasn't asked, since miniupnpc is missing: pip install 'p2pnode[upnp]'",
-            )
+            self._status = UpnpStatus(state=UpnpState.NOT_INSTALLED)
         else:
             self._thread.start()
 
@@ -86,9 +82,9 @@ class PortMapping:
         if self._thread.is_alive():
             self._thread.join(STOP_S_MAX)
 
-    def status(self) -> dict[str, object]:
-        """Return the state as JSON types."""
-        return {"address": self.address or None, "state": self.state}
+    def status(self) -> UpnpStatus:
+        """Return the outcome of the last request to the router."""
+        return self._status
 
     def _end_input(self) -> None:
         if self._process is not None and self._process.stdin is not None:
@@ -115,10 +111,11 @@ class PortMapping:
                 self._set("", why)
                 self._stop.wait(RETRY_S)
 
-    def _set(self, address: str, state: str) -> None:
-        if not address:
-            log.info("no port mapped by UPnP: %s", state)
-        self.state = state
+    def _set(self, address: str, error: str) -> None:
+        if address:
+            self._status = UpnpStatus(state=UpnpState.MAPPED, address=address)
+        else:
+            self._status = UpnpStatus(state=UpnpState.FAILED, error=error)
         if address != self.address:
             self.address = address
             self._on_address(address)

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.monitoring.dashboard.daemons import EVENTS_MAX, Daemons, find_directories, scene
+from p2pnode.monitoring.dashboard.daemons import EVENTS_MAX, Daemons, find_directories
+from p2pnode.monitoring.dashboard.frames import build_frame
 from p2pnode.monitoring.history import append
 from p2pnode.node.control import control_server
 from p2pnode.storage.directory import KEY_FILE
@@ -66,7 +67,7 @@ def test_a_node_draws_the_whole_swarm() -> None:
         member(BOB, "bob", ALICE, CAROL),
         member(CAROL, "carol", BOB, "12D3KooWStranger"),
     ]
-    drawn = scene({Path("alice"): status(ALICE, "alice", peer_list=[link(BOB)], members=heard)})
+    drawn = build_frame({Path("alice"): status(ALICE, "alice", peer_list=[link(BOB)], members=heard)})
     assert [(node["name"], node.get("own", False), node["value"]) for node in drawn["nodes"]] == [
         ("alice", True, 0.9),
         ("bob", False, 0.8),
@@ -90,7 +91,7 @@ def test_the_latest_word_about_a_member_counts() -> None:
     }
     # Who has only met her.
     said = {Path("first"): status(ALICE, "alice", peer_list=[link(CAROL)])} | said
-    assert [node["value"] for node in scene(said)["nodes"] if node["id"] == CAROL] == [0.5]
+    assert [node["value"] for node in build_frame(said)["nodes"] if node["id"] == CAROL] == [0.5]
 
 
 def test_the_worst_finding_comes_first_with_the_way_to_fix_it() -> None:
@@ -98,7 +99,7 @@ def test_the_worst_finding_comes_first_with_the_way_to_fix_it() -> None:
     failing = status(
         CAROL, "carol", trainer={"state": "failing: no memory"}, data_cap={"state": "spent"}
     )
-    found = scene({Path("/x/alice"): None, Path("b"): refused, Path("c"): failing})["findings"]
+    found = build_frame({Path("/x/alice"): None, Path("b"): refused, Path("c"): failing})["findings"]
     assert [(one["node"], one["level"]) for one in found] == [
         ("alice", "fail"),
         ("carol", "fail"),

@@ -23,7 +23,7 @@ from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor import examination
 from p2pnode.monitoring.doctor.examination import examine
 from p2pnode.monitoring.doctor.finding import Level
-from p2pnode.monitoring.doctor.running import check_nat, check_running
+from p2pnode.monitoring.doctor.running import check_running
 from tests.support.commands import command
 from tests.support.doctor import NOBODY, config_of, named, says
 from tests.support.processes import P2PNODE, P2PNODE_PLAIN, ROOT, environment
@@ -285,7 +285,7 @@ def test_what_a_daemon_says_of_its_parts() -> None:
     says(behind, Level.WARN, "blocks dials to this node")
     says(symmetric, Level.WARN, "symmetric NAT")
     relayed = next(
-        check_nat(
+        check_running(
             {
                 "nat": {
                     "reachability": "private",
@@ -295,12 +295,12 @@ def test_what_a_daemon_says_of_its_parts() -> None:
         )
     )
     says(relayed, Level.OK, "through 1 relay")
-    says(next(check_nat({"nat": {"reachability": "public"}})), Level.OK, "peers can dial this node")
-    assert next(check_nat({})).level is Level.UNKNOWN
-    silent = list(check_nat({"nat": {"upnp": {"address": None, "state": "no router answers"}}}))
+    says(next(check_running({"nat": {"reachability": "public"}})), Level.OK, "peers can dial this node")
+    assert next(check_running({})).level is Level.UNKNOWN
+    silent = list(check_running({"nat": {"upnp": {"address": None, "state": "no router answers"}}}))
     says(named(silent, "upnp"), Level.WARN, "no router answers")
     mapped = list(
-        check_nat(
+        check_running(
             {
                 "nat": {
                     "upnp": {"address": "/ip4/8.8.8.8/tcp/4001", "state": "/ip4/8.8.8.8/tcp/4001"}

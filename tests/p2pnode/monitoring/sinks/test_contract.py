@@ -59,8 +59,8 @@ async def test_a_node_records_with_it(
     opened(name).close()
     setting = f"{name}:{FREE_PLACES[name]}" if name in FREE_PLACES else name
     async with make("alice", metrics=[setting]) as node:
-        await until(lambda: node.status()["metrics"][0]["recorded"] > 1)
-        assert node.status()["metrics"][0]["error"] is None
+        await until(lambda: node.status().metrics[0].recorded > 1)
+        assert node.status().metrics[0].error is None
 
 
 @each_sink

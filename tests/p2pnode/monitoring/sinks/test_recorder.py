@@ -43,7 +43,7 @@ async def test_a_node_serves_its_newest_numbers(
 ) -> None:
     caplog.set_level(logging.INFO, "p2pnode.integrations")
     async with make("alice", metrics=["prometheus:127.0.0.1:0"]) as node:
-        await until(lambda: node.status()["metrics"][0]["recorded"] > 2)
+        await until(lambda: node.status().metrics[0].recorded > 2)
         page = await asyncio.to_thread(served, caplog.text)
         steps = node.report().steps
         peer_id = node.peer_id
@@ -140,7 +140,7 @@ async def test_a_sink_that_fails_is_told_of_once_and_used_again(
     for count in range(1, 4):
         metrics.model_tested()
         await until(lambda count=count: len(calls) == count)
-    assert metrics.status()[0]["error"] == "OSError: no route to the tracker"
+    assert metrics.status()[0].error == "OSError: no route to the tracker"
     metrics.model_tested()
     await until(
         lambda: metrics.status()[0] == {"sink": "moody", "recorded": 1, "dropped": 0, "error": None}
@@ -168,10 +168,10 @@ async def test_a_sink_that_hangs_holds_up_nobody(
     metrics = MetricsRecorder(["moody", "kept"], info)
     await metrics.start()
     running = asyncio.create_task(metrics.run(lambda: {"steps": 1}))
-    await until(lambda: metrics.status()[0]["dropped"] > 3)
-    assert "no answer for more than" in metrics.status()[0]["error"]
-    assert metrics.status()[1]["error"] is None
-    assert metrics.status()[1]["recorded"] > sinks.WAITING_MAX
+    await until(lambda: metrics.status()[0].dropped > 3)
+    assert "no answer for more than" in metrics.status()[0].error
+    assert metrics.status()[1].error is None
+    assert metrics.status()[1].recorded > sinks.WAITING_MAX
     running.cancel()
     await metrics.stop()
     let_go.set()
@@ -185,7 +185,7 @@ def test_a_taken_port_is_told_and_tried_again(
     port = re.findall(r":(\d+)/metrics", caplog.text)[0]
     second = sinks.SinkThread(f"prometheus:127.0.0.1:{port}", info)
     second.opened.result(5)
-    assert "address already in use" in second.status()["error"]
+    assert "address already in use" in second.status().error
     first.close()
     second.put({"steps": 3})
     second.put(None)

@@ -20,13 +20,11 @@ from p2pnode.network.access import keyring
 from p2pnode.network.access.keyring import EPOCH_JUMP_MAX, KEYS_MAX, Key, Keyring, create_keyring
 from p2pnode.network.access.policy import (
     ALLOWED_MAX,
-    INVITED,
-    JOINING,
-    WAITING,
     Access,
     AccessChange,
 )
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, OpenAdmission
+from p2pnode.network.status import AccessState
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.codec import sign_record
@@ -170,11 +168,15 @@ def newcomer_with_keys_of(member: Access) -> Access:
 def test_an_invitation_lets_in_and_gives_the_keys(clock: Clock) -> None:
     alice = creator(clock)
     bob = invited(alice, clock)
-    assert (alice.status, bob.status, alice.is_alone) == (INVITED, JOINING, True)
+    assert (alice.status, bob.status, alice.is_alone) == (
+        AccessState.INVITED,
+        AccessState.JOINING,
+        True,
+    )
     assert not meet(alice, bob), "who isn't let in yet lets nobody in"
     assert meet(bob, alice)
     assert bob.keyring.keys == alice.keyring.keys
-    assert (bob.status, alice.is_alone) == (INVITED, False)
+    assert (bob.status, alice.is_alone) == (AccessState.INVITED, False)
     assert bob.unused_invitation is not None, (
         "another may have to let it in, should Alice forget it"
     )
@@ -212,7 +214,7 @@ def test_an_invitation_that_is_used_up_lets_nobody_in(clock: Clock) -> None:
         assert not meet(carol, member)
         assert not meet(late, member)
         assert not meet(invited(bob, clock), member)
-    assert carol.status == JOINING
+    assert carol.status == AccessState.JOINING
     more = with_invitation(replace(one, uses=5), clock)
     assert not meet(more, alice), "its maker has signed the number"
     assert meet(bob, alice), "who is in stays in"
@@ -242,13 +244,13 @@ def test_an_allowed_peer_needs_the_name_of_who_lets_it_in_and_no_secret(clock: C
         Invitation("greenhouse", alice.keyring.swarm_id, alice.peer, (), 0),
     )
     bob = make_access(somebody(), ring, clock, named=[alice.peer])
-    assert bob.status == WAITING
+    assert bob.status == AccessState.WAITING
     assert not meet(bob, alice)
     alice.allow(bob.peer)
     carol.allow(bob.peer)
     assert not meet(bob, carol), "somebody it was not told of may be anybody"
     assert meet(bob, alice)
-    assert bob.status == INVITED
+    assert bob.status == AccessState.INVITED
     assert alice.roster.members[bob.peer].invite.by == alice.peer
     tell(alice, bob, carol)
     assert bob.keyring.invitation is None
@@ -276,7 +278,7 @@ def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
     assert not meet(bob, eve), "nobody who lacks the invitation's secret gives keys"
     impostor = make_access(eve.identity, same_id.keyring, clock, allowed=frozenset({bob.peer}))
     assert not meet(bob, impostor)
-    assert bob.status == JOINING
+    assert bob.status == AccessState.JOINING
     for words in (
         b"",
         OpenAdmission().credentials(alice.peer),

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from p2pnode.config.config import Config
-from p2pnode.config.invitation import LIFE_S_MAX, OPEN, Invitation, decode, encode
+from p2pnode.config.invitation import LIFE_S_MAX, Invitation, decode, encode
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.network.access import key_file, keyring
@@ -25,7 +25,8 @@ from p2pnode.network.access.inviting import address_string, invite
 from p2pnode.network.access.joining import join_addresses, join_or_create, refusal_hint, save_change
 from p2pnode.network.access.key_file import FILE
 from p2pnode.network.access.offline import _apply_to_roster, do_offline, note_addresses
-from p2pnode.network.access.policy import INVITED, JOINING, WAITING, Access, OpenAccess
+from p2pnode.network.access.policy import Access, OpenAccess
+from p2pnode.network.status import AccessState
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from p2pnode.protocols.wire.members import USES_MAX, Invite
@@ -118,7 +119,7 @@ def meet(dialer: Access, listener: Access) -> bool:
 
 def test_who_has_nothing_creates_a_swarm_and_keeps_it(alice: Directory) -> None:
     access = alice.enter(swarm="greenhouse")
-    assert (access.swarm, access.status, access.join) == ("greenhouse", INVITED, ())
+    assert (access.swarm, access.status, access.join) == ("greenhouse", AccessState.INVITED, ())
     assert [*access.roster.members] == [alice.peer]
     assert stat.S_IMODE((alice.path / FILE).stat().st_mode) == 0o600
     alice.again()
@@ -134,15 +135,19 @@ def test_an_invitation_brings_name_keys_and_addresses_and_is_then_forgotten(
     host = alice.enter(swarm="greenhouse")
     text = invite(host, [alice.address])
     guest = bob.enter(join=[text])
-    assert (guest.swarm, guest.status, guest.join) == ("greenhouse", JOINING, (alice.address,))
+    assert (guest.swarm, guest.status, guest.join) == (
+        "greenhouse",
+        AccessState.JOINING,
+        (alice.address,),
+    )
     bob.again()
-    assert bob.enter().status == JOINING, "a restart tries on"
+    assert bob.enter().status == AccessState.JOINING, "a restart tries on"
     guest = bob.enter()
     assert meet(guest, host)
     bob.again()
     member = bob.enter()
     assert member.keyring.keys == host.keyring.keys
-    assert member.status == INVITED
+    assert member.status == AccessState.INVITED
     assert "p2pnode1" not in (bob.path / FILE).read_text()
     assert [*member.roster.members] == [alice.peer, bob.peer]
     alice.again()
@@ -158,7 +163,7 @@ def test_a_member_may_be_started_with_an_old_invitation_for_ever(
     old = encode(replace(decode(text), expires=1_600_000_000))
     with pytest.raises(ConfigError, match="the invitation expired on 2020-09-13"):
         folderless(bob, old)
-    assert bob.enter(join=[old]).status == INVITED
+    assert bob.enter(join=[old]).status == AccessState.INVITED
 
 
 def folderless(one: Directory, text: str) -> None:
@@ -182,7 +187,7 @@ def test_an_invitation_that_expired_while_nobody_let_us_in_is_told(
     ):
         bob.enter()
     fresh = invite(alice.enter(), [alice.address])
-    assert bob.enter(join=[fresh]).status == JOINING
+    assert bob.enter(join=[fresh]).status == AccessState.JOINING
 
 
 def test_a_creator_whom_nobody_joined_may_join_others_and_one_with_members_may_not(
@@ -214,13 +219,13 @@ def test_who_is_allowed_waits_with_a_string_without_secret(
     text = address_string(host, [alice.address])
     assert decode(text).secret == b""
     guest = bob.enter(join=[text])
-    assert (guest.status, guest.join) == (WAITING, (alice.address,))
+    assert (guest.status, guest.join) == (AccessState.WAITING, (alice.address,))
     bob.again()
     alice.again()
     guest = bob.enter()
-    assert guest.status == WAITING
+    assert guest.status == AccessState.WAITING
     assert meet(guest, alice.enter())
-    assert guest.status == INVITED
+    assert guest.status == AccessState.INVITED
 
 
 def test_an_open_swarm_is_said_so_aloud(
@@ -229,7 +234,7 @@ def test_an_open_swarm_is_said_so_aloud(
     access = join_or_create(alice.config(open=True, swarm="yard", join=[bob.address]), alice.store)
     assert isinstance(access, OpenAccess)
     assert (access.status, access.swarm, access.tag, access.join) == (
-        OPEN,
+        AccessState.OPEN,
         "yard",
         "",
         (bob.address,),
@@ -340,7 +345,7 @@ def test_an_old_swarm_key_gives_way_to_a_new_invitation_only(
     guest = bob.enter(join=[invite(host, [alice.address])])
     assert meet(guest, host)
     bob.again()
-    assert (bob.enter().status, bob.enter().swarm) == (INVITED, "greenhouse")
+    assert (bob.enter().status, bob.enter().swarm) == (AccessState.INVITED, "greenhouse")
 
 
 def test_an_invitation_that_is_used_up_is_named_as_the_reason(

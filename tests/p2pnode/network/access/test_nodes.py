@@ -16,12 +16,14 @@ import pytest
 
 from benchmarks.performance.given_model import RandomModelTrainer
 from p2pnode import Config, ConfigError, Node
-from p2pnode.config.invitation import BANNED, decode, encode
+from p2pnode.config.invitation import decode, encode
 from p2pnode.config.swarm_mode import SwarmMode
 from p2pnode.errors import redact
+from p2pnode.monitoring.status import BannedPeer
 from p2pnode.network.access.key_file import load
 from p2pnode.network.access.offline import do_offline
-from p2pnode.network.access.policy import INVITED, JOINING, WAITING, Access
+from p2pnode.network.access.policy import Access
+from p2pnode.network.status import AccessState
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.directory import peer_id, prepare_directory
 from p2pnode.storage.store import Store
@@ -51,7 +53,7 @@ def make(tmp_path: Path) -> Make:
 
 
 def peers(node: Node) -> set[str]:
-    return {row["peer_id"] for row in node.status()["peer_list"]}
+    return {row.peer_id for row in node.status().peer_list}
 
 
 def keys(node: Node) -> int:
@@ -73,8 +75,8 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
                     everybody = {node.peer_id for node in (alice, bob, eve, carol)}
                     for node in (alice, bob, eve, carol):
                         await until(lambda node=node: peers(node) == everybody - {node.peer_id})
-                        assert node.status()["access"] == INVITED
-                        assert node.status()["swarm"] == "greenhouse"
+                        assert node.status().access == AccessState.INVITED
+                        assert node.status().swarm == "greenhouse"
                         await until(
                             lambda node=node: {row["peer_id"] for row in node.roster} == everybody
                         )
@@ -82,14 +84,14 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
                     eve_id = eve.peer_id
                 alice.admission.ban(eve_id)
                 await until(lambda: not peers(eve))
-                await until(lambda: [row["peer_id"] for row in bob.status()["banned"]] == [eve_id])
-                assert bob.status()["banned"] == [{"peer_id": eve_id, "by": alice.peer_id}]
+                await until(lambda: [row.peer_id for row in bob.status().banned] == [eve_id])
+                assert bob.status().banned == (BannedPeer(peer_id=eve_id, by=alice.peer_id),)
                 await eve.join(alice.addresses[0])
                 await eve.join(bob.addresses[0])
                 await asyncio.sleep(0.7)
                 assert eve_id not in peers(alice) | peers(bob)
                 assert keys(eve) == 1, "nobody told it the new key"
-                assert eve.status()["access"] == BANNED
+                assert eve.status().access == AccessState.BANNED
                 assert keys(alice) == keys(bob) == 2
             shutil.copytree(
                 tmp_path / "eve",
@@ -104,10 +106,8 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
                 await asyncio.sleep(0.7)
                 assert not peers(renamed), "a new name with the old keys"
                 assert not peers(stale), "an invitation of before the ban"
-                assert stale.status()["access"] == JOINING
-                refused = (
-                    "doesn't let this node in: the invitation has expired, is used up, or a ban"
-                )
+                assert stale.status().access == AccessState.JOINING
+                refused = "the invitation has expired, is used up, or a ban"
                 said = [line for line in caplog.messages if refused in line]
                 assert len(said) == 1, "once is enough"
                 with pytest.raises(ConfigError, match="isn't let in itself yet"):
@@ -117,7 +117,7 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
                 await until(lambda: peers(carol) == {alice.peer_id, bob.peer_id})
                 await until(lambda: keys(carol) == 2)
                 await until(
-                    lambda: carol.status()["banned"] == [{"peer_id": eve_id, "by": alice.peer_id}]
+                    lambda: carol.status().banned == (BannedPeer(peer_id=eve_id, by=alice.peer_id),)
                 )
                 async with make("dave", join=[carol.admission.invite()]) as dave:
                     await until(lambda: peers(dave) == {alice.peer_id, bob.peer_id, carol.peer_id})
@@ -126,8 +126,8 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
         assert ring is not None
         assert len(ring.keys) == 2
     async with make("alice") as alice:
-        assert [row["peer_id"] for row in alice.status()["banned"]] == [eve_id]
-        assert alice.status()["errors"] == 0
+        assert [row.peer_id for row in alice.status().banned] == [eve_id]
+        assert alice.status().errors == 0
 
 
 async def test_an_invitation_for_one_lets_one_in_and_says_why_it_keeps_others_out(
@@ -148,7 +148,7 @@ async def test_an_invitation_for_one_lets_one_in_and_says_why_it_keeps_others_ou
                     )
                 )
                 assert not peers(carol)
-                assert carol.status()["access"] == JOINING
+                assert carol.status().access == AccessState.JOINING
             assert bob.admission.invitation is None, "it may invite nobody"
 
 
@@ -201,20 +201,20 @@ async def test_somebody_is_allowed_by_peer_id(make: Make, caplog: pytest.LogCapt
         assert decode(where).secret == b""
         async with make("bob", join=[where]) as bob, make("eve", join=[where]) as eve:
             await until(lambda: peers(bob) == {alice.peer_id})
-            assert bob.status()["access"] == INVITED
+            assert bob.status().access == AccessState.INVITED
             assert f"a member must run `p2pnode peers allow {bob_id}`" in caplog.text
             assert f"a member must run `p2pnode peers allow {eve.peer_id}`" in caplog.text
-            assert eve.status()["access"] == WAITING
+            assert eve.status().access == AccessState.WAITING
             assert not peers(eve)
             alice.admission.allow(eve.peer_id)
             await until(lambda: alice.peer_id in peers(eve))
-        assert set(alice.status()["allowed"]) == {bob_id, eve_peer(alice, bob_id)}
+        assert set(alice.status().allowed) == {bob_id, eve_peer(alice, bob_id)}
         assert "it is a member" in caplog.text
 
 
 def eve_peer(alice: Node, bob_id: str) -> str:
     """The other one whom Alice allowed."""
-    return next(str(peer) for peer in alice.status()["allowed"] if peer != bob_id)
+    return next(str(peer) for peer in alice.status().allowed if peer != bob_id)
 
 
 async def test_a_ban_while_the_node_rests_is_told_when_it_runs_again(make: Make) -> None:
@@ -230,7 +230,7 @@ async def test_a_ban_while_the_node_rests_is_told_when_it_runs_again(make: Make)
         async with make("alice") as alice:
             await alice.join(bob.addresses[0])
             await until(
-                lambda: bob.status()["banned"] == [{"peer_id": eve.peer_id, "by": alice.peer_id}]
+                lambda: bob.status().banned == (BannedPeer(peer_id=eve.peer_id, by=alice.peer_id),)
             )
             await until(lambda: not peers(eve))
             assert keys(bob) == keys(alice) == 2
@@ -242,4 +242,4 @@ async def test_who_was_banned_a_moment_before_the_stop_stays_so(make: Make) -> N
         for stranger in strangers:
             alice.admission.ban(stranger)
     async with make("alice") as alice:
-        assert {row["peer_id"] for row in alice.status()["banned"]} == set(strangers)
+        assert {row.peer_id for row in alice.status().banned} == set(strangers)

@@ -59,11 +59,11 @@ async def test_where_nobody_is_it_finds_nobody_and_ends_when_told_to(
     discovery = Discovery({name: source}, found.extend, lambda: True, random.Random(1))
     running = asyncio.create_task(discovery.run())
     async with asyncio.timeout(COME_S):
-        while not (state := discovery.status(0.0)[0])["error"] and state["last_success_s"] is None:  # noqa: ASYNC110 - it tells when asked
+        while not (state := discovery.status(0.0)[0]).error and state.last_success_s is None:  # noqa: ASYNC110 - it tells when asked
             await asyncio.sleep(0.01)
     running.cancel()
     await asyncio.wait([running], timeout=COME_S)
     assert running.cancelled()
     assert not found
     if isinstance(source, PollSource):
-        assert state["error"] is None
+        assert state.error is None

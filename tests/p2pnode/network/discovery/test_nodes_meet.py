@@ -15,6 +15,7 @@ from p2pnode import Config, Node
 from p2pnode.network.discovery import runner
 from p2pnode.network.libp2p.services import autonat
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
+from p2pnode.network.status import DiscoveryStatus
 from tests.support.learner_here import LearnerHere
 from tests.support.namespaces import (
     namespace as namespace,  # a fixture
@@ -45,13 +46,13 @@ def make(directory: Path, **settings: Any) -> Node:
     )
 
 
-def source(node: Node, name: str) -> dict[str, Any]:
-    return next(row for row in node.status()["discovery"] if row["source"] == name)
+def source(node: Node, name: str) -> DiscoveryStatus:
+    return next(row for row in node.status().discovery if row.source == name)
 
 
 async def met(*nodes: Node) -> None:
     await until(lambda: all(node.report().peers for node in nodes))
-    assert [node.status()["errors"] for node in nodes] == [0] * len(nodes)
+    assert [node.status().errors for node in nodes] == [0] * len(nodes)
 
 
 @pytest.mark.long
@@ -59,8 +60,8 @@ async def test_a_node_that_starts_alone_is_found_in_the_local_network(
     namespace: None, tmp_path: Path
 ) -> None:
     async with make(tmp_path / "a", mdns=True) as a:
-        await until(lambda: source(a, "mdns")["last_success_s"] is not None)
-        assert (source(a, "mdns")["found"], source(a, "mdns")["error"], a.report().peers) == (
+        await until(lambda: source(a, "mdns").last_success_s is not None)
+        assert (source(a, "mdns").found, source(a, "mdns").error, a.report().peers) == (
             0,
             None,
             0,
@@ -70,8 +71,8 @@ async def test_a_node_that_starts_alone_is_found_in_the_local_network(
             make(tmp_path / "c", mdns=True, swarm="another") as c,
         ):
             await met(a, b)
-            await until(lambda: source(a, "mdns")["found"] == source(b, "mdns")["found"] == 1)
-            assert (c.report().peers, source(c, "mdns")["found"]) == (0, 0)
+            await until(lambda: source(a, "mdns").found == source(b, "mdns").found == 1)
+            assert (c.report().peers, source(c, "mdns").found) == (0, 0)
 
 
 @pytest.mark.long
@@ -86,7 +87,7 @@ async def test_a_node_finds_again_whom_it_knew_though_its_address_has_changed(
         make(tmp_path / "b", mdns=True) as b,
     ):
         assert a.addresses[0].startswith("/ip4/127.0.0.1/tcp/45321/")
-        assert source(b, "remembered")["source"] == "remembered"
+        assert source(b, "remembered").source == "remembered"
         await met(a, b)
 
 
@@ -99,13 +100,13 @@ async def test_a_network_without_multicast_is_a_state_that_ends_and_the_others_g
     selfish = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     selfish.bind(("0.0.0.0", 5353))
     async with make(tmp_path / "a") as a, make(tmp_path / "b", mdns=True) as b:
-        await until(lambda: source(b, "mdns")["error"])
-        assert "port 5353 is held by a program that doesn't share it" in source(b, "mdns")["error"]
+        await until(lambda: source(b, "mdns").error)
+        assert "port 5353 is held by a program that doesn't share it" in source(b, "mdns").error
         await b.join(a.addresses[0])
         await met(a, b)
         selfish.close()
-        await until(lambda: source(b, "mdns")["last_success_s"] is not None)
-        assert source(b, "mdns")["error"] is None
+        await until(lambda: source(b, "mdns").last_success_s is not None)
+        assert source(b, "mdns").error is None
 
 
 @pytest.mark.long
@@ -119,15 +120,15 @@ async def test_nodes_that_know_only_a_helper_meet_also_when_it_was_away(
     via = helper.addresses
     await helper.stop()
     async with make(tmp_path / "a", via=via) as a, make(tmp_path / "b", via=via) as b:
-        await until(lambda: source(a, "dht")["error"] and source(b, "dht")["error"])
-        assert "no helper answers" in source(a, "dht")["error"]
+        await until(lambda: source(a, "dht").error and source(b, "dht").error)
+        assert "no helper answers" in source(a, "dht").error
         again = Libp2pTransport(
             b"\x01" * 32, (via[0].partition("/p2p/")[0],), Reachability(relay=True)
         )
         await again.start(lambda event: None)
         try:
             await met(a, b)
-            await until(lambda: source(a, "dht")["error"] is None)
+            await until(lambda: source(a, "dht").error is None)
         finally:
             await again.stop()
 

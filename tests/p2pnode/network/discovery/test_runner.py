@@ -19,6 +19,7 @@ from p2pnode.network.discovery.interface import OnAddresses
 from p2pnode.network.discovery.runner import ADDRESSES_MAX, PUSHED_MAX, Discovery, usable
 from p2pnode.network.discovery.sources import STATIC_ADDRESSES_MAX as STATIC_MAX
 from p2pnode.network.discovery.sources import StaticAddresses
+from p2pnode.network.status import DiscoveryStatus
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.wire.identity import Identity, peer_text
@@ -79,8 +80,8 @@ class Swarm:
             random.Random(1),
         )
 
-    def row(self, name: str) -> dict[str, Any]:
-        return next(row for row in self.discovery.status(0.0) if row["source"] == name)
+    def row(self, name: str) -> DiscoveryStatus:
+        return next(row for row in self.discovery.status(0.0) if row.source == name)
 
     async def until(self, condition: Callable[[], Any], seconds: float = COME_S) -> None:
         async with asyncio.timeout(seconds):
@@ -123,15 +124,15 @@ async def test_a_source_that_fails_is_asked_again_with_growing_pauses_and_used_a
     async with running(Poll("moody", moody), given(A)) as swarm:
         await swarm.until(lambda: len(times) >= 6)
         assert A in swarm.found, "the others go on"
-        assert swarm.row("moody")["error"] == "OSError: the network is down"
-        assert swarm.row("moody")["last_success_s"] is None
-        assert swarm.row("given")["error"] is None
+        assert swarm.row("moody").error == "OSError: the network is down"
+        assert swarm.row("moody").last_success_s is None
+        assert swarm.row("given").error is None
         pauses = [late - early for early, late in pairwise(times)]
         assert pauses[3] > 2 * pauses[0], "the pause grows"
         works = True
         await swarm.until(lambda: B in swarm.found)
-        assert swarm.row("moody")["error"] is None
-        assert swarm.row("moody")["found"] == 1
+        assert swarm.row("moody").error is None
+        assert swarm.row("moody").found == 1
         asked = len(times)
         works = False
         await swarm.until(lambda: len(times) >= asked + 3)
@@ -179,8 +180,8 @@ async def test_a_source_that_hangs_is_given_up_after_its_deadline(stubborn: bool
                     raise
 
     async with running(Poll("hang", hang), given(A)) as swarm:
-        await swarm.until(lambda: swarm.row("hang")["error"])
-        assert swarm.row("hang")["error"] == "no answer within 0.1 s"
+        await swarm.until(lambda: swarm.row("hang").error)
+        assert swarm.row("hang").error == "no answer within 0.1 s"
         assert A in swarm.found
         if stubborn:
             await asyncio.sleep(0.3)
@@ -228,8 +229,8 @@ async def test_junk_never_reaches_the_core_and_is_said() -> None:
     async with running(Poll("nasty", nasty), given(A)) as swarm:
         await swarm.until(lambda: nasty.count > 2 * len(nasty.answers), 20)
         assert set(swarm.found) == {A}
-        assert swarm.row("nasty")["error"]
-        assert swarm.row("nasty")["found"] == 0
+        assert swarm.row("nasty").error
+        assert swarm.row("nasty").found == 0
 
 
 async def test_a_source_that_cancels_or_ends_itself_takes_nobody_along() -> None:
@@ -253,13 +254,11 @@ async def test_a_source_that_cancels_or_ends_itself_takes_nobody_along() -> None
     async with running(Poll("suicidal", suicidal), *heard, given(A)) as swarm:
         await swarm.until(lambda: {A, B} <= set(swarm.found))
         await swarm.until(
-            lambda: all(
-                swarm.row(name)["error"] for name in ("suicidal", "ends", "fails", "cancels")
-            )
+            lambda: all(swarm.row(name).error for name in ("suicidal", "ends", "fails", "cancels"))
         )
-        assert swarm.row("fails")["error"] == "PermissionError: no multicast here"
-        assert swarm.row("fails")["next_try_s"] is not None
-        assert swarm.row("ends")["last_success_s"] is not None
+        assert swarm.row("fails").error == "PermissionError: no multicast here"
+        assert swarm.row("fails").next_try_s is not None
+        assert swarm.row("ends").last_success_s is not None
 
 
 async def test_what_is_heard_is_told_at_once_and_again_when_peers_are_missing() -> None:
@@ -271,8 +270,8 @@ async def test_what_is_heard_is_told_at_once_and_again_when_peers_are_missing() 
 
     speak = asyncio.Event()
     async with running(Push("radio", listen)) as swarm:
-        await swarm.until(lambda: swarm.row("radio")["last_success_s"] is not None)
-        assert swarm.row("radio")["found"] == 0
+        await swarm.until(lambda: swarm.row("radio").last_success_s is not None)
+        assert swarm.row("radio").found == 0
         swarm.needs_peers = False
         await asyncio.sleep(0.05)
         speak.set()
@@ -295,7 +294,7 @@ async def test_what_is_heard_is_bounded_in_size_and_in_pace() -> None:
     async with running(Push("shouter", shout), given(A)) as swarm:
         await swarm.until(lambda: A in swarm.found)
         await asyncio.sleep(0.05)
-        assert swarm.row("shouter")["found"] <= PUSHED_MAX
+        assert swarm.row("shouter").found <= PUSHED_MAX
         assert PUSHED_MAX <= len(set(swarm.found)) <= 2 * PUSHED_MAX + 20, (
             "new names are told at a pace, not all at once"
         )
@@ -314,7 +313,7 @@ async def test_a_listener_that_broke_is_started_again_and_forgets_its_failure() 
     async with running(Push("radio", listen)) as swarm:
         await swarm.until(lambda: B in swarm.found)
         row = swarm.row("radio")
-        assert (row["error"], row["found"]) == (None, 1)
+        assert (row.error, row.found) == (None, 1)
         assert len(starts) == 4
 
 
@@ -332,9 +331,9 @@ async def test_a_listener_that_gives_no_sign_of_life_is_started_again(
         await asyncio.Event().wait()
 
     async with running(Push("radio", listen), given(A)) as swarm:
-        await swarm.until(lambda: swarm.row("radio")["error"])
-        assert swarm.row("radio")["error"] == "no sign of life for 0.15 s"
-        assert swarm.row("radio")["last_success_s"] is not None
+        await swarm.until(lambda: swarm.row("radio").error)
+        assert swarm.row("radio").error == "no sign of life for 0.15 s"
+        assert swarm.row("radio").last_success_s is not None
         await swarm.until(lambda: len(starts) > 2)
 
 
@@ -344,11 +343,11 @@ async def test_a_source_that_can_not_even_be_called_takes_nobody_along() -> None
 
     async with running(Poll("asked", broken), Push("heard", broken), given(A)) as swarm:
         await swarm.until(
-            lambda: swarm.row("asked")["error"] and swarm.row("heard")["error"] and A in swarm.found
+            lambda: swarm.row("asked").error and swarm.row("heard").error and A in swarm.found
         )
         assert (
-            swarm.row("heard")["error"]
-            == swarm.row("asked")["error"]
+            swarm.row("heard").error
+            == swarm.row("asked").error
             == "RuntimeError: not even a coroutine"
         )
 

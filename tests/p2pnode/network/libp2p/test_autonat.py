@@ -37,11 +37,11 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relays]:
 async def test_who_is_reached_is_public_and_takes_no_place(world: Relays) -> None:
     relay = await world.relay()
     node = await world.add(1, via=relay.transport.addresses)
-    await until(lambda: node.transport.nat_status()["reachability"] == "public", "being reached")
+    await until(lambda: node.transport.nat_status().reachability == "public", "being reached")
     assert not circuits(node)
-    assert node.transport.nat_status()["reachable"] == [
-        node.transport.addresses[0].partition("/p2p/")[0]
-    ]
+    assert node.transport.nat_status().reachable == (
+        node.transport.addresses[0].partition("/p2p/")[0],
+    )
 
 
 async def test_helpers_that_are_away_are_a_state(world: Relays) -> None:
@@ -50,8 +50,8 @@ async def test_helpers_that_are_away_are_a_state(world: Relays) -> None:
     node = await world.add(1, via=[away])
     assert time.monotonic() - began < ANSWER_S_MAX
     status: Any = node.transport.nat_status()
-    assert status["reachability"] == "unknown"
-    assert "refused" in status["relay_nodes"][0]["error"].lower()
+    assert status.reachability == "unknown"
+    assert "refused" in status.relay_nodes[0].error.lower()
     assert node.transport.addresses
 
 

@@ -75,11 +75,11 @@ async def test_two_hidden_nodes_meet_through_a_relay_and_know_that_they_did(worl
         await there.next(Frame, 5)
 
     def serves() -> Any:
-        return relay.transport.nat_status()["serves"]
+        return relay.transport.nat_status().serves
 
-    assert (serves()["reservations"], serves()["circuits"]) == (2, 1)
-    await until(lambda: serves()["bytes_relayed"] > 8 * len(CHUNK), "the count of what has arrived")
-    assert one.transport.nat_status()["reachability"] == "private"
+    assert (serves().reservations, serves().circuits) == (2, 1)
+    await until(lambda: serves().bytes_relayed > 8 * len(CHUNK), "the count of what has arrived")
+    assert one.transport.nat_status().reachability == "private"
     one.transport.hangup(two.peer, "enough")
     await two.next(PeerDown)
     await until(lambda: len(inner(relay)._relay.circuits) == 0, "the circuit's end")
@@ -234,7 +234,7 @@ async def test_with_two_relays_there_are_two_ways(world: Relays) -> None:
     one = await world.hidden(1, *relays)
     two = await world.hidden(2, *relays)
     assert len(circuits(two)) == 2
-    assert one.transport.nat_status()["mapping"] == "same"
+    assert one.transport.nat_status().mapping == "same"
     ways = circuits(two)
     await relays[0].transport.stop()
     await until(lambda: len(circuits(two)) == 1, "the loss of one place")
@@ -301,15 +301,15 @@ async def test_members_that_relay_are_found_and_others_asked_once(
     assert circuits(node) == (
         f"{relay.transport.addresses[0]}/p2p-circuit/p2p/{peer_text(node.peer)}",
     )
-    helpers: Any = node.transport.nat_status()["relay_nodes"]
-    assert [(helper["configured"], helper["reserved"]) for helper in helpers] == [(False, True)]
+    helpers: Any = node.transport.nat_status().relay_nodes
+    assert [(helper.configured, helper.reserved) for helper in helpers] == [(False, True)]
     node.transport.hangup(relay.peer, "the link isn't the place")
     await node.next(PeerDown)
     await asyncio.sleep(0.3)
     assert circuits(node)
     await relay.transport.stop()
     await until(
-        lambda: not node.transport.nat_status()["relay_nodes"],
+        lambda: not node.transport.nat_status().relay_nodes,
         "giving up a helper that nobody named",
     )
 
@@ -323,9 +323,9 @@ async def test_a_flood_of_reservations_ends_at_the_limits(world: Relays) -> None
     await until(lambda: sum(bool(circuits(node)) for node in nodes) == 3, "three places")
     assert len(inner(relay)._relay._reservations) == 3
     refused = next(node for node in nodes if not circuits(node))
-    helpers: Any = refused.transport.nat_status()["relay_nodes"]
+    helpers: Any = refused.transport.nat_status().relay_nodes
     await until(
-        lambda: "no room" in str(refused.transport.nat_status()["relay_nodes"]),
+        lambda: "no room" in str(refused.transport.nat_status().relay_nodes),
         f"a reason in {helpers}",
     )
 

@@ -19,6 +19,7 @@ from p2pnode.network.libp2p import transport
 from p2pnode.network.libp2p.services import upnp
 from p2pnode.network.libp2p.services.upnp import PortMapping
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
+from p2pnode.network.status import UpnpState, UpnpStatus
 from tests.support.attacked_node import resident
 from tests.support.transports import seed
 from tests.support.upnp_router import FakeRouter
@@ -66,7 +67,7 @@ def test_a_port_is_mapped_and_given_back(
     wait(lambda: bool(told), "a mapping")
     assert told == [address]
     assert router.mappings == {int(address.rpartition("/")[2]): ("127.0.0.1", 4001, lease)}
-    assert mapping.status() == {"address": address, "state": "mapped"}
+    assert mapping.status() == UpnpStatus(state=UpnpState.MAPPED, address=address)
     mapping.stop()
     assert router.mappings == {}
 
@@ -97,7 +98,7 @@ def test_a_mapping_is_renewed_and_one_that_is_lost_is_told(
     assert told == ["/ip4/45.0.1.1/tcp/4001"]
     router.outer = "10.0.0.1"
     wait(lambda: told[-1] == "", "the loss")
-    assert "isn't public" in mapping.state
+    assert "isn't public" in mapping.status().error
     router.outer = "45.0.2.1"
     wait(lambda: told[-1] == "/ip4/45.0.2.1/tcp/4001", "the new address")
     mapping.stop()
@@ -112,7 +113,7 @@ def test_a_router_that_refuses_is_a_state(
     told = list[str]()
     mapping = PortMapping(4001, told.append, url=routers(**kind).url)
     mapping.start()
-    wait(lambda: mapping.state != "asking", "an answer")
+    wait(lambda: mapping.status().state is not UpnpState.ASKING, "an answer")
     assert (mapping.address, told) == ("", [])
     mapping.stop()
 
@@ -138,7 +139,7 @@ def test_a_router_that_never_stops_talking_costs_the_node_nothing(word: bytes) -
         mapping.start()
         clock = time.pthread_getcpuclockid(mapping._thread.ident or 0)
         before = resident()
-        wait(lambda: mapping.state != "asking", "the end of the talk", COME_S)
+        wait(lambda: mapping.status().state is not UpnpState.ASKING, "the end of the talk", COME_S)
         assert time.clock_gettime(clock) < 0.02
         assert resident() - before < 8 << 20
         mapping.stop()
@@ -151,7 +152,7 @@ async def test_a_node_announces_what_its_router_maps_and_takes_it_back(
     monkeypatch.setattr(transport, "PortMapping", partial(PortMapping, url=router.url))
     loopback = Libp2pTransport(seed(1), reachability=Reachability(upnp=True))
     await loopback.start(lambda event: None)
-    assert loopback.nat_status()["upnp"] is None, "for this machine only"
+    assert loopback.nat_status().upnp is None, "for this machine only"
     await loopback.stop()
     node = Libp2pTransport(seed(1), ("/ip4/0.0.0.0/tcp/0",), Reachability(upnp=True))
     await node.start(lambda event: None)
@@ -169,9 +170,9 @@ def test_without_a_network_the_library_writes_nothing_to_stderr(
     # None of this machine's.
     mapping = PortMapping(4001, lambda address: None, interface="192.0.2.77")
     mapping.start()
-    wait(lambda: mapping.state != "asking", "an answer")
+    wait(lambda: mapping.status().state is not UpnpState.ASKING, "an answer")
     mapping.stop()
-    assert mapping.state.startswith("no network to ask in")
+    assert mapping.status().error.startswith("no network to ask in")
     assert capfd.readouterr().err == ""
 
 
@@ -180,6 +181,6 @@ def test_where_no_router_answers_that_is_said(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(upnp, "DISCOVER_MS", 50)
     mapping = PortMapping(4001, lambda address: None, interface="127.0.0.1")
     mapping.start()
-    wait(lambda: mapping.state != "asking", "an answer")
+    wait(lambda: mapping.status().state is not UpnpState.ASKING, "an answer")
     mapping.stop()
-    assert mapping.state == "no router answers"
+    assert mapping.status().error == "no router answers"

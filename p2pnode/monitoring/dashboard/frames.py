@@ -1,0 +1,155 @@
+"""Build one dashboard frame from the statuses of the local nodes.
+
+A frame is the JSON object that `page/` draws. It has `nodes` (`id`, `name`, the metric's `value`,
+`down` if the node is not running, and more), `links` (`ends`, `via`, `ms`, `bytes`) and `findings`.
+`simulations/simulation.py` builds the same object for a simulated swarm.
+
+A node's own status takes precedence over what other nodes report about it. Unknown values are
+omitted, never guessed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from p2pnode.config.config import command
+from p2pnode.errors import ErrorCode
+from p2pnode.monitoring.alerts import Severity
+from p2pnode.monitoring.dashboard.server import known
+from p2pnode.monitoring.serialization import to_json
+from p2pnode.monitoring.status import SHORT_ID_LENGTH, MemberStatus, NodeState, NodeStatus
+
+MAX_NODES = 1000  # A member reports a few hundred others at most.
+MAX_ALERTS_PER_NODE = 2
+DIGEST_DIGITS = 8
+
+_Nodes = dict[str, dict[str, Any]]  # Keyed by peer id.
+_Links = dict[tuple[str, ...], dict[str, Any]]  # Keyed by both peer ids, sorted.
+
+
+def build_frame(statuses: Mapping[Path, NodeStatus | None]) -> dict[str, Any]:
+    """Return a frame with the local nodes and all members that they know.
+
+    Args:
+        statuses: The status for each data directory, or None if the directory has neither a
+            running node nor a history.
+    """
+    local = {status.peer_id: status for status in statuses.values() if status and status.peer_id}
+    nodes: _Nodes = {peer_id: _local_node(status) for peer_id, status in local.items()}
+    links: _Links = {}
+    for peer_id, status in local.items():
+        for member in status.members:
+            _add_member(member, nodes)
+        _add_links(peer_id, status, nodes, links)
+    for status in local.values():
+        for member in status.members:
+            for other in member.links:
+                if member.id in nodes and other in nodes:
+                    links.setdefault(_link_key(member.id, other), {})
+    return {
+        "nodes": [known(node) for node in nodes.values()],
+        "links": [{"ends": list(ends), **known(link)} for ends, link in sorted(links.items())],
+        "findings": _alerts(statuses),
+    }
+
+
+def _local_node(status: NodeStatus) -> dict[str, Any]:
+    node = {
+        "id": status.peer_id,
+        "name": status.name,
+        "own": True,
+        "state": status.state,
+        "age": status.age,
+        "steps": status.steps,
+        "merges": status.merges,
+        "metric": status.metric,
+        "value": status.test_metric,
+        "share": None if status.test_metric is None else status.test_accuracy is not None,
+        "test_loss": status.test_loss,
+        "paused": status.paused,
+    }
+    if status.state is NodeState.STOPPED:  # The history has nothing more.
+        return node | {"down": status.state}
+    return node | {
+        "swarm": status.swarm,
+        "task": status.task,
+        "mode": status.mode,
+        "merges_refused": status.merges_refused,
+        "peers": status.peers,
+        "bytes_sent": status.bytes_sent,
+        "bytes_received": status.bytes_received,
+        "train_loss": status.train_loss,
+        "samples_per_second": status.samples_per_second,
+        "data_cap": to_json(status.data_cap),
+        "rates": to_json(status.rates),
+        "alone": status.alone_metric,
+        "mine": status.local_metric,
+        "privacy": status.privacy.text if status.privacy else None,
+        "ledger_entries": status.ledger_entries,
+        "ledger": status.ledger_digest[:DIGEST_DIGITS] if status.ledger_digest else None,
+        "bits": status.state_digest[:DIGEST_DIGITS] if status.state_digest else None,
+    }
+
+
+def _add_member(member: MemberStatus, nodes: _Nodes) -> None:
+    """Add a reported member, unless its own status or a newer report is already known."""
+    existing = nodes.get(member.id, {})
+    if existing.get("own"):
+        existing["version"] = member.version
+        return
+    is_newer = member.seconds_ago < existing.get("ago", math.inf)
+    if is_newer and (existing or len(nodes) < MAX_NODES):
+        nodes[member.id] = {
+            "id": member.id,
+            "name": member.name,
+            "age": member.age,
+            "metric": member.metric,
+            "value": member.value,
+            "version": member.version,
+            "ago": round(member.seconds_ago),
+        }
+
+
+def _add_links(peer_id: str, status: NodeStatus, nodes: _Nodes, links: _Links) -> None:
+    """Add a node's active links. If both ends report a link, the later report wins."""
+    for link in status.peer_list:
+        if not link.active:
+            continue
+        if link.peer_id not in nodes and len(nodes) < MAX_NODES:
+            nodes[link.peer_id] = {"id": link.peer_id, "name": link.peer_id[-SHORT_ID_LENGTH:]}
+        links[_link_key(peer_id, link.peer_id)] = {
+            "via": link.via,
+            "ms": None if link.round_trip_s is None else round(1000 * link.round_trip_s, 1),
+            "bytes": link.bytes_sent + link.bytes_received,
+            "distance": link.distance,
+        }
+
+
+def _link_key(*ends: str) -> tuple[str, ...]:
+    return tuple(sorted(ends))
+
+
+def _alerts(statuses: Mapping[Path, NodeStatus | None]) -> list[dict[str, Any]]:
+    """Return the most severe alerts of each node, and an error for each node that is down."""
+    alerts = []
+    for directory, status in statuses.items():
+        if status is not None and status.state is not NodeState.STOPPED:
+            for alert in status.alerts[:MAX_ALERTS_PER_NODE]:
+                alerts.append({"node": status.name, **to_json(alert)})
+            continue
+        message = "no node runs in this directory"
+        if status is not None:
+            message += "; its history is shown"
+        alerts.append(
+            {
+                "node": directory.name,
+                "code": ErrorCode.NOT_RUNNING,
+                "severity": Severity.ERROR,
+                "message": message,
+                "remedy": f"start it: {command('run', directory)}",
+            }
+        )
+    return sorted(alerts, key=lambda alert: -Severity(alert["severity"]).log_level)
