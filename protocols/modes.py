@@ -69,7 +69,7 @@ MODES = {
     ),
     "modest": Mode(
         f"{_HERE}.modest.mode:ModestMode",
-        f"{_HERE}.modest.rounds:ModestSettings",
+        f"{_HERE}.modest.settings:ModestSettings",
         "models",
         _MERGES | {"trainers"},
     ),

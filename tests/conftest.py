@@ -80,7 +80,7 @@ LONG = (
     "p2pnode/node/test_data_cap",
     *(
         "protocols/modest/test_rounds",
-        "protocols/modest/test_misfortune",
+        "protocols/modest/test_faults",
         "p2pnode/network/libp2p/test_patches",
         "p2pnode/test_untrusted_bytes",
     ),

@@ -1,6 +1,5 @@
-"""MoDeST: in each round a few members, drawn by a hash, train from one model, and one of them
-aggregates; all others rest.
+"""MoDeST: in each round a sample of members trains from one model, and one of them aggregates.
 
-Owns the order in which members are drawn, the choice of the aggregator, and the relay of models.
-Must never need a list of all members, nor a new link.
+No node needs a list of all members or a new connection: announcements and models travel over the
+existing overlay. `mode` gives an overview of a round.
 """

@@ -178,7 +178,7 @@ class Limits:
     # MoDeST
     trainers_max: int = 64  # in one round, as far as a node counts them: six times the usual sample
     # Models on their way through a node: the usual sample, twice (guess); more where more train.
-    passing_models_max: int = 24
+    cached_models_max: int = 24
     # An aggregator sends a sign of life so often, to all participants of the round.
     beat_s: float = 0.5
     silence_s: float = 1.5  # and is dead without any for so long: three of them

@@ -22,19 +22,19 @@ from p2pnode.protocols.ledger.messages import (
     StableVector,
     VersionVector,
 )
-from p2pnode.protocols.modest.rounds import (
-    ALL,
+from p2pnode.protocols.modest.messages import (
     ATTEMPTS_MAX,
     BRANCHES_MAX,
     Branch,
     Contribution,
-    Joining,
+    JoinRound,
+    OfferRequest,
     Round,
-    Seek,
-    Standing,
+    RoundHeartbeat,
+    sign_heartbeat,
     sign_round,
-    sign_standing,
 )
+from p2pnode.protocols.modest.sampling import NUM_POSITIONS
 from p2pnode.protocols.presence.mode import NUMBER_MAX, Presence
 from p2pnode.protocols.wire.codec import encode, sign_offer, sign_record
 from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
@@ -200,7 +200,7 @@ def _rounds() -> dict[str, Message]:
         PEER,
         UINT_MAX,
         ATTEMPTS_MAX,
-        ALL,
+        NUM_POSITIONS,
         DIGEST,
         UINT_MAX,
         UINT_MAX,
@@ -210,10 +210,10 @@ def _rounds() -> dict[str, Message]:
     return {
         "round": sign_round(KEY, SCOPE, first),
         "round at the end": sign_round(KEY, SCOPE, last),
-        "joining": Joining(bytes(range(16)), PEER),
-        "sign of life": sign_standing(KEY, SCOPE, Standing(bytes(range(16)), 1, b"", 0, ())),
-        "result": sign_standing(KEY, SCOPE, Standing(bytes(16), UINT_MAX, DIGEST, ALL, inputs)),
-        "seek": Seek(DIGEST),
+        "joining": JoinRound(bytes(range(16)), PEER),
+        "sign of life": sign_heartbeat(KEY, SCOPE, RoundHeartbeat(bytes(range(16)), 1, b"", 0, ())),
+        "result": sign_heartbeat(KEY, SCOPE, RoundHeartbeat(bytes(16), UINT_MAX, DIGEST, NUM_POSITIONS, inputs)),
+        "seek": OfferRequest(DIGEST),
     }
 
 

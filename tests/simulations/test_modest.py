@@ -13,7 +13,7 @@ import pytest
 from p2pnode.protocols.gossip.mode import GossipStatus, Participation
 from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.modest.mode import ModestMode
-from p2pnode.protocols.modest.rounds import RoundState
+from p2pnode.protocols.modest.round_state import RoundState
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.scenario import load
 from p2pnode.simulations.simulation import Simulation, run
@@ -96,13 +96,13 @@ def test_nodes_that_know_one_class_each_do_not_stay_apart(seed: int) -> None:
 
 
 PHASES: dict[str, Callable[[ModestMode, RoundState], bool]] = {
-    "drawn": lambda mode, here: here.trains and mode._own.base != here.round.base,
-    "training": lambda mode, here: mode._own.job is Phase.TRAINING,
-    "sending": lambda mode, here: (
-        here.trains and not here.mine and mode._own.trained and here.model is None
+    "drawn": lambda mode, state: state.is_trainer and mode._local.base != state.round.base,
+    "training": lambda mode, state: mode._local.job is Phase.TRAINING,
+    "sending": lambda mode, state: (
+        state.is_trainer and not state.is_aggregator and mode._local.is_trained and state.result is None
     ),
-    "aggregating": lambda mode, here: here.mine and mode._own.trained and here.model is None,
-    "handing on": lambda mode, here: here.mine and here.model is not None,
+    "aggregating": lambda mode, state: state.is_aggregator and mode._local.is_trained and state.result is None,
+    "handing on": lambda mode, state: state.is_aggregator and state.result is not None,
 }
 
 
@@ -139,9 +139,9 @@ def test_who_loses_power_in_any_phase_of_a_round_starts_again_from_its_disk(phas
             mode = node.core.mode(ModestMode)
             if (
                 mode is not None
-                and mode._round is not None
+                and mode.current_round is not None
                 and node.index not in killed
-                and PHASES[phase](mode, mode._round)
+                and PHASES[phase](mode, mode.current_round)
             ):
                 killed[node.index] = present
                 node.disk.crash(randomness, torn=False)

@@ -161,14 +161,14 @@ def modest_tables(core: Core) -> dict[str, tuple[int, int]]:
     limits = core._limits
     if modest is None:
         return {}
-    here = modest._round
+    state = modest.current_round
     return {
-        "passing": (len(modest._relay._models), modest._relay.room),
-        "trainers": (0 if here is None else len(here.trainers), limits.trainers_max),
-        "tellers": (0 if here is None else len(here.tellers), limits.links_max),
-        "sought": (0 if here is None else len(here.seekers), 2 + limits.trainers_max),
-        "merged in rounds": (len(modest._own.merged.saved), limits.authors_max),
-        "harm in rounds": (len(modest._own.harm), limits.scores_max),
+        "cached": (len(modest._cache._models), modest._cache.capacity),
+        "trainers": (0 if state is None else len(state.trainers), limits.trainers_max),
+        "announcers": (0 if state is None else len(state.announcers), limits.links_max),
+        "requested": (0 if state is None else len(state.requesters), 2 + limits.trainers_max),
+        "merged in rounds": (len(modest._local.merged.saved), limits.authors_max),
+        "harm in rounds": (len(modest._local.harm), limits.scores_max),
     }
 
 

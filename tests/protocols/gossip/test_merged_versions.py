@@ -13,7 +13,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.gossip.offers import RAISES_MAX, START_ROOM, MergedVersions
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.modest.rounds import ModestSettings
+from p2pnode.protocols.modest.settings import ModestSettings
 from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest

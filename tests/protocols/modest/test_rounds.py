@@ -15,25 +15,25 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.gossip.mode import GossipStatus, Participation
 from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.modest.follower import PENALTY_BAD_ROUND
-from p2pnode.protocols.modest.mode import ModestMode
-from p2pnode.protocols.modest.models import REPLACED
-from p2pnode.protocols.modest.rounds import (
-    ALL,
-    ROUND,
+from p2pnode.protocols.modest.local_model import SUPERSEDED_WEIGHT
+from p2pnode.protocols.modest.messages import (
+    ROUND_DECODER,
     Branch,
     Contribution,
-    Joining,
-    ModestSettings,
+    JoinRound,
     Round,
     SignedRound,
-    contains,
-    first_share,
-    grown,
-    next_share,
-    place,
     sign_round,
-    successors,
 )
+from p2pnode.protocols.modest.mode import ModestMode
+from p2pnode.protocols.modest.ordering import descends_from, extend_history, successors
+from p2pnode.protocols.modest.sampling import (
+    NUM_POSITIONS,
+    first_share,
+    next_share,
+    sample_position,
+)
+from p2pnode.protocols.modest.settings import ModestSettings
 from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, decode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -44,7 +44,7 @@ from tests.support.ledger_swarm import LedgerSwarm
 TRAINERS = 4
 
 
-def swarm_of(count: int, *, cycle_s: float = 0.0) -> LedgerSwarm:
+def make_swarm(count: int, *, cycle_s: float = 0.0) -> LedgerSwarm:
     """Nodes of whom four train in a round."""
     modes = (ModestSettings(trainers=TRAINERS, cycle_s=cycle_s),)
     swarm = LedgerSwarm(
@@ -94,68 +94,68 @@ def restart(swarm: LedgerSwarm, number: int, by: int, *, cycle_s: float = 0.0) -
 # --- the order ------------------------------------------------------------------------------------
 
 
-def test_everybody_is_drawn_as_often_whatever_its_key() -> None:
+def test_sampling_is_uniform_even_for_a_chosen_key() -> None:
     """A key that has the first place in one round has any in the next."""
     models = [digest_of(("model", number), 8) for number in range(300)]
     peers = [identity(number).peer for number in range(20)]
-    drawn = {peer: sum(place(peer, model) < ALL // 4 for model in models) for peer in peers}
+    drawn = {peer: sum(sample_position(peer, model) < NUM_POSITIONS // 4 for model in models) for peer in peers}
     assert all(45 < many < 105 for many in drawn.values()), drawn
     ground = min(
         (Random(seed).randbytes(32) for seed in range(2000)),
-        key=lambda key: place(PeerId(key), models[0]),
+        key=lambda key: sample_position(PeerId(key), models[0]),
     )
-    assert place(PeerId(ground), models[0]) < ALL // 500, "it was made for that round"
-    assert 45 < sum(place(PeerId(ground), model) < ALL // 4 for model in models) < 105, (
+    assert sample_position(PeerId(ground), models[0]) < NUM_POSITIONS // 500, "it was made for that round"
+    assert 45 < sum(sample_position(PeerId(ground), model) < NUM_POSITIONS // 4 for model in models) < 105, (
         "and has nothing of it in others"
     )
 
 
-def test_the_share_comes_to_what_brings_enough() -> None:
+def test_share_converges_to_the_target_sample_size() -> None:
     for members in (3, 50, 1000):
         share = first_share(10)
         for _ in range(20):
-            share = next_share(share, round(members * share / ALL), 10)
-        assert share == ALL if members < 10 else 10 <= members * share / ALL <= 16
+            share = next_share(share, round(members * share / NUM_POSITIONS), 10)
+        assert share == NUM_POSITIONS if members < 10 else 10 <= members * share / NUM_POSITIONS <= 16
 
 
-def test_a_history_says_what_a_model_contains() -> None:
+def test_history_records_which_branches_a_model_descends_from() -> None:
     """Parts of a swarm that was cut have histories of their own from there on."""
-    common = grown(grown((), 1, b"aaaa"), 7, None)
-    ours = grown(common, 9, None)
-    theirs = grown(common, 8, b"bbbb")
-    assert contains(theirs, Branch(b"aaaa", 7))
-    assert not contains(theirs, Branch(b"aaaa", 9))
-    assert not contains(ours, Branch(b"bbbb", 8))
+    shared = extend_history(extend_history((), 1, b"aaaa"), 7, None)
+    ours = extend_history(shared, 9, None)
+    other_side = extend_history(shared, 8, b"bbbb")
+    assert descends_from(other_side, Branch(b"aaaa", 7))
+    assert not descends_from(other_side, Branch(b"aaaa", 9))
+    assert not descends_from(ours, Branch(b"bbbb", 8))
     for number in range(20):
-        theirs = grown(theirs, 10 + number, bytes([number]) * 4)
-    assert len(theirs) == 8, "it is bounded"
+        other_side = extend_history(other_side, 10 + number, bytes([number]) * 4)
+    assert len(other_side) == 8, "it is bounded"
 
 
-def test_who_follows_is_one_of_those_who_trained() -> None:
+def test_successors_are_a_permutation_of_the_contributors() -> None:
     inputs = tuple(Contribution(identity(number).peer, digest_of(number, 8)) for number in range(5))
-    orders = {tuple(successors(digest_of(("result", one), 8), inputs)) for one in range(20)}
+    orders = {tuple(successors(digest_of(("result", number), 8), inputs)) for number in range(20)}
     assert len(orders) > 10, "the order changes with the result"
-    assert all(sorted(order) == sorted(one.author for one in inputs) for order in orders)
+    assert all(sorted(order) == sorted(contribution.author for contribution in inputs) for order in orders)
 
 
 # --- rounds ---------------------------------------------------------------------------------------
 
 
-def test_few_train_and_the_others_rest() -> None:
-    swarm = swarm_of(12)
+def test_only_sampled_members_train() -> None:
+    swarm = make_swarm(12)
     swarm.run(20)
     every = [status(swarm, number) for number in swarm.cores]
-    number = max(one.round for one in every)
+    number = max(participation.round for participation in every)
     assert number >= 8
-    assert sum(one.trained for one in every) < 8 * number, "four are wanted, some more are called"
-    assert len([one for one in every if one.trained]) >= 10, "everybody has its turn"
-    assert len([one for one in every if one.aggregated]) >= 4, "and aggregates"
+    assert sum(participation.trained for participation in every) < 8 * number, "four are wanted, some more are called"
+    assert len([participation for participation in every if participation.trained]) >= 10, "everybody has its turn"
+    assert len([participation for participation in every if participation.aggregated]) >= 4, "and aggregates"
     assert not any("FAULT" in key for key in swarm.counts), swarm.counts
 
 
-def test_what_came_from_each_peer_is_counted() -> None:
+def test_counts_offers_and_merges_per_peer() -> None:
     """`p2pnode peers` and the page show it."""
-    swarm = swarm_of(2)
+    swarm = make_swarm(2)
     swarm.run(10)
     for core in swarm.cores.values():
         (peer,) = core.status(swarm.now).peers
@@ -163,14 +163,14 @@ def test_what_came_from_each_peer_is_counted() -> None:
         assert peer.merges > 2
 
 
-def test_one_trainer_is_no_swarm() -> None:
+def test_rejects_fewer_than_two_trainers() -> None:
     """It would lead all rounds, and nobody else's data would count."""
-    with pytest.raises(ValueError, match="at least 2"):
+    with pytest.raises(ValueError, match="trainers"):
         ModestSettings(trainers=1)
 
 
-def test_an_aggregator_that_dies_costs_a_second_or_two() -> None:
-    swarm = swarm_of(12)
+def test_replaces_a_failed_aggregator_within_seconds() -> None:
+    swarm = make_swarm(12)
     swarm.run(10)
     for _ in range(3):
         dead = aggregator(swarm)
@@ -181,26 +181,26 @@ def test_an_aggregator_that_dies_costs_a_second_or_two() -> None:
         assert max(rounds(swarm)) > before
 
 
-def test_an_aggregator_behind_slow_lines_is_not_taken_for_dead(
+def test_aggregator_on_slow_links_is_not_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its first sign of life comes when it has heard who takes part: after 1.5 s nobody can have
+    """Its first heartbeat comes when it has heard who takes part: after 1.5 s nobody can have
     one here.
     """
     monkeypatch.setattr("tests.support.core.LATENCY_S", 1.0)
     monkeypatch.setattr("tests.support.core.TRAIN_S", 10.0)
     begun = 0
     for count in (6, 10):
-        swarm = swarm_of(count)
+        swarm = make_swarm(count)
         swarm.run(40)  # they know by then how slow their lines are
         assert swarm.trace is not None
         swarm.trace.clear()
         before = max(rounds(swarm))
         swarm.run(120)
-        said = [decode(one.data, LAPTOP) for _, _, one in swarm.trace if isinstance(one, fx.Send)]
-        found = {ROUND.unpack(one.body, LAPTOP) for one in said if isinstance(one, SignedRound)}
+        said = [decode(effect.data, LAPTOP) for _, _, effect in swarm.trace if isinstance(effect, fx.Send)]
+        found = {ROUND_DECODER.unpack(message.body, LAPTOP) for message in said if isinstance(message, SignedRound)}
         assert max(rounds(swarm)) - before >= 3
-        assert len({one.aggregator for one in found}) >= 3, (
+        assert len({round_.aggregator for round_ in found}) >= 3, (
             "who aggregated last isn't always the first to go on"
         )
         begun += len(found)
@@ -209,7 +209,7 @@ def test_an_aggregator_behind_slow_lines_is_not_taken_for_dead(
 
 def in_a_new_round(cycle_s: float) -> tuple[LedgerSwarm, float]:
     """Twelve nodes that have just begun a round, and when that was."""
-    swarm = swarm_of(12, cycle_s=cycle_s)
+    swarm = make_swarm(12, cycle_s=cycle_s)
     swarm.run(2.5 * cycle_s)
     before = max(rounds(swarm))
     while max(rounds(swarm)) == before:
@@ -218,23 +218,23 @@ def in_a_new_round(cycle_s: float) -> tuple[LedgerSwarm, float]:
 
 
 @pytest.mark.parametrize(
-    "told",
+    "announced",
     [
         pytest.param(False, id="before its result", marks=pytest.mark.long),
         pytest.param(True, id="before it hands that on"),
     ],
 )
-def test_a_round_that_is_begun_again_is_no_longer_than_others(told: bool) -> None:
+def test_restarted_round_keeps_its_schedule(announced: bool) -> None:
     """Its time counts from the first attempt."""
     swarm, began = in_a_new_round(cycle_s := 12.0)
     number = max(rounds(swarm))
     dead = aggregator(swarm)
     mode = swarm.cores[dead].mode(ModestMode)
     assert mode is not None
-    assert mode._round is not None
-    while told and mode._round.model is None:
+    assert mode.current_round is not None
+    while announced and mode.current_round.result is None:
         swarm.run(0.001)
-    if told:
+    if announced:
         swarm.run(0.015)  # it has said so, and nobody has fetched it
     swarm.frozen.add(dead)
     swarm.stopped.add(dead)
@@ -243,7 +243,7 @@ def test_a_round_that_is_begun_again_is_no_longer_than_others(told: bool) -> Non
     assert swarm.now - began < cycle_s + LAPTOP.answer_s
 
 
-def test_a_result_outlives_its_aggregator_and_whoever_was_to_go_on() -> None:
+def test_result_survives_aggregator_and_first_successor() -> None:
     """Both are gone while the others wait for the next round: the second in the order has the
     model, too.
     """
@@ -253,9 +253,9 @@ def test_a_result_outlives_its_aggregator_and_whoever_was_to_go_on() -> None:
     swarm.run(cycle_s / 2)
     mode = swarm.cores[dead].mode(ModestMode)
     assert mode is not None
-    assert mode._round is not None
-    assert mode._round.model is not None
-    first = successors(mode._round.model, mode._round.inputs)[0]
+    assert mode.current_round is not None
+    assert mode.current_round.result is not None
+    first = successors(mode.current_round.result, mode.current_round.inputs)[0]
     swarm.stopped |= {dead, *(number for number in swarm.cores if identity(number).peer == first)}
     swarm.frozen |= swarm.stopped
     while max(rounds(swarm)) == number:
@@ -264,8 +264,8 @@ def test_a_result_outlives_its_aggregator_and_whoever_was_to_go_on() -> None:
 
 
 @pytest.mark.long
-def test_both_parts_of_a_swarm_go_on_and_the_smaller_brings_in_what_it_learned() -> None:
-    swarm = swarm_of(10)
+def test_partitions_continue_and_merge_after_healing() -> None:
+    swarm = make_swarm(10)
     swarm.run(5)
     large = range(6)
     small = range(6, 10)
@@ -287,11 +287,11 @@ def test_both_parts_of_a_swarm_go_on_and_the_smaller_brings_in_what_it_learned()
     brought = {number for number, merge in merges if 0.1 < merge.own_weight <= 1}  # not aggregates
     assert brought, "somebody merges its own model into the other part's"
     assert brought <= {*small} or brought <= {*large}, "which is the one that was further"
-    assert any(merge.own_weight == REPLACED for _, merge in merges), "once each"
+    assert any(merge.own_weight == SUPERSEDED_WEIGHT for _, merge in merges), "once each"
 
 
-def test_who_wakes_takes_part() -> None:
-    swarm = swarm_of(8)
+def test_restarted_node_takes_part() -> None:
+    swarm = make_swarm(8)
     swarm.run(5)
     swarm.crash(3)
     swarm.run(8)
@@ -302,11 +302,11 @@ def test_who_wakes_takes_part() -> None:
     assert status(swarm, 3).trained
 
 
-def test_an_aggregator_that_starts_again_is_not_left_alone() -> None:
+def test_restarted_aggregator_resumes_rounds() -> None:
     """Others tell it of the round that it led before, and know of no other: two nodes, one of them
     stopped for a moment.
     """
-    swarm = swarm_of(2)
+    swarm = make_swarm(2)
     swarm.run(10)
     lead = aggregator(swarm)
     before = status(swarm, lead).round
@@ -318,8 +318,8 @@ def test_an_aggregator_that_starts_again_is_not_left_alone() -> None:
     assert status(swarm, lead).round > before
 
 
-def test_who_paused_takes_part_at_once_and_leads_if_nobody_else_does() -> None:
-    swarm = swarm_of(2)
+def test_resumed_node_trains_and_leads_if_alone() -> None:
+    swarm = make_swarm(2)
     swarm.run(10)
     swarm.at(swarm.now, 0, ev.PauseModels(True))
     swarm.run(10)
@@ -334,9 +334,9 @@ def test_who_paused_takes_part_at_once_and_leads_if_nobody_else_does() -> None:
     assert after.trained > before.trained
 
 
-def test_a_node_that_is_to_rest_while_it_trains_says_so() -> None:
+def test_reports_resting_when_paused_during_training() -> None:
     """Its hours are over, and the job waits until they come again."""
-    swarm = swarm_of(1)
+    swarm = make_swarm(1)
     while status(swarm, 0).activity != "training":
         swarm.run(0.05)
     swarm.at(swarm.now, 0, ev.PauseModels(True))
@@ -347,18 +347,18 @@ def test_a_node_that_is_to_rest_while_it_trains_says_so() -> None:
     assert found.phase is Phase.RESTING
 
 
-def test_a_node_alone_learns_alone() -> None:
-    swarm = swarm_of(1)
+def test_single_node_aggregates_its_own_rounds() -> None:
+    swarm = make_swarm(1)
     swarm.run(10)
     assert status(swarm, 0).aggregated >= 5
 
 
-def test_who_comes_between_two_rounds_soon_counts_in_them() -> None:
+def test_node_that_joins_between_rounds_catches_up() -> None:
     """Else it would hear of each as late as of the first one, and the aggregator would go on
     without it for ever.
     """
     cycle_s = 10.0
-    swarm = swarm_of(2, cycle_s=cycle_s)
+    swarm = make_swarm(2, cycle_s=cycle_s)
     swarm.run(cycle_s)
     swarm.crash(1)
     swarm.run(2 * cycle_s)
@@ -383,9 +383,9 @@ def merges(swarm: LedgerSwarm, number: int) -> int:
 @pytest.mark.parametrize(
     ("count", "cycle_s"), [(1, 4.0), (2, 15.0), pytest.param(8, 60.0, marks=pytest.mark.long)]
 )  # in the last, links change meanwhile
-def test_rounds_begin_no_sooner_than_people_want(count: int, cycle_s: float) -> None:
+def test_rounds_start_no_faster_than_cycle_s(count: int, cycle_s: float) -> None:
     """Whoever has a battery wants no more of them, alone too."""
-    swarm = swarm_of(count, cycle_s=cycle_s)
+    swarm = make_swarm(count, cycle_s=cycle_s)
     swarm.run(5 * cycle_s)
     newest = max(rounds(swarm))
     assert 4 <= newest <= 6
@@ -394,12 +394,12 @@ def test_rounds_begin_no_sooner_than_people_want(count: int, cycle_s: float) -> 
 # --- what peers may say ---------------------------------------------------------------------------
 
 
-def told(author: int = 1, **fields: object) -> SignedRound:
+def signed_round(author: int = 1, **fields: object) -> SignedRound:
     """A round of node `author`, from a model that it has."""
     usual = {
         "number": 5,
         "attempt": 0,
-        "share": ALL,
+        "share": NUM_POSITIONS,
         "base": digest_of("base"),
         "size": SIZE,
         "age": 10,
@@ -418,14 +418,14 @@ def bench() -> Bench:
 @pytest.mark.parametrize(
     ("signed", "penalty"),
     [
-        (told(number=6, size=1 << 40), PENALTY_BAD_ROUND),
-        (told(number=6, age=1 << 50), PENALTY_BAD_ROUND),
-        (SignedRound(told(number=6).body, bytes(64)), PENALTY_SIGNATURE),
+        (signed_round(number=6, size=1 << 40), PENALTY_BAD_ROUND),
+        (signed_round(number=6, age=1 << 50), PENALTY_BAD_ROUND),
+        (SignedRound(signed_round(number=6).body, bytes(64)), PENALTY_SIGNATURE),
     ],
 )
-def test_who_tells_of_an_impossible_round_is_at_fault(signed: SignedRound, penalty: float) -> None:
+def test_penalizes_an_impossible_or_forged_round(signed: SignedRound, penalty: float) -> None:
     swarm = bench()
-    swarm.say(2, told())
+    swarm.say(2, signed_round())
     swarm.say(1, signed)
     assert swarm.score(1) == pytest.approx(penalty, abs=1)
     found = swarm.core.status(swarm.now).of(GossipStatus)
@@ -434,25 +434,25 @@ def test_who_tells_of_an_impossible_round_is_at_fault(signed: SignedRound, penal
     assert found.participation.round == 5
 
 
-def test_an_older_round_is_answered_with_the_present_one() -> None:
+def test_answers_an_old_round_with_the_current_round() -> None:
     """Who was away learns where the others are."""
     swarm = bench()
-    swarm.say(2, told())
-    swarm.say(1, told(2, number=3))
-    assert [one.body for one in swarm.said(1) if isinstance(one, SignedRound)] == [told().body]
+    swarm.say(2, signed_round())
+    swarm.say(1, signed_round(2, number=3))
+    assert [message.body for message in swarm.said(1) if isinstance(message, SignedRound)] == [signed_round().body]
 
 
-def test_strangers_cannot_fill_a_round() -> None:
+def test_trainer_table_is_bounded_and_holds_only_sampled_members() -> None:
     swarm = bench()
-    signed = told(share=ALL // 2)
+    signed = signed_round(share=NUM_POSITIONS // 2)
     swarm.say(1, signed)
     for number in range(500):
-        swarm.say(2, Joining(signed.id, PeerId(Random(number).randbytes(32))), after=0.001)
+        swarm.say(2, JoinRound(signed.id, PeerId(Random(number).randbytes(32))), after=0.001)
     mode = swarm.core.mode(ModestMode)
     assert mode is not None
-    assert mode._round is not None
-    joined = mode._round.trainers
+    assert mode.current_round is not None
+    joined = mode.current_round.trainers
     assert len(joined) == LAPTOP.trainers_max
-    assert all(place(peer, Digest(digest_of("base"))) < ALL // 2 for peer in joined), (
+    assert all(sample_position(peer, Digest(digest_of("base"))) < NUM_POSITIONS // 2 for peer in joined), (
         "who isn't drawn isn't listened to"
     )

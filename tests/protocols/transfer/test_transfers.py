@@ -9,7 +9,9 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.modest.rounds import ALL, Branch, ModestSettings, Round, sign_round
+from p2pnode.protocols.modest.messages import Branch, Round, sign_round
+from p2pnode.protocols.modest.sampling import NUM_POSITIONS
+from p2pnode.protocols.modest.settings import ModestSettings
 from p2pnode.protocols.transfer.transfers import (
     PENALTY_BAD_CHUNK,
     PENALTY_STALLED,
@@ -241,7 +243,7 @@ def test_who_delivers_is_not_at_fault_for_the_size_that_another_signed(
     bench.befriend(1, 2)
     attacker = identity(1)
     aggregator = identity(3).peer
-    one = Round(aggregator, 5, 0, ALL, DIGEST, BIG, 10, (Branch(b"abcd", 5),))
+    one = Round(aggregator, 5, 0, NUM_POSITIONS, DIGEST, BIG, 10, (Branch(b"abcd", 5),))
     bench.say(2, sign_round(identity(3), SCOPE, one))
     bench.say(
         1, sign_offer(attacker, SCOPE, Offer(attacker.peer, 1, 10, 100, DIGEST, size), pull=False)

@@ -1,0 +1,272 @@
+"""Lead a round: announce it, send heartbeats, merge the trainers' models and publish the result.
+
+A node becomes the aggregator if it is the first successor of the last round, if it detects that
+the current aggregator has failed, or if no peer announces any round after it starts.
+"""
+
+from __future__ import annotations
+
+import math
+
+from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.modest.follower import EnterRound
+from p2pnode.protocols.modest.local_model import RoundModel
+from p2pnode.protocols.modest.messages import (
+    ATTEMPTS_MAX,
+    BRANCH_TAG_BYTES,
+    Contribution,
+    Round,
+    RoundHeartbeat,
+    sign_heartbeat,
+    sign_round,
+)
+from p2pnode.protocols.modest.model_cache import CachedModel, ModelCache
+from p2pnode.protocols.modest.ordering import ROUND_MODULUS, extend_history
+from p2pnode.protocols.modest.round_state import RoundState
+from p2pnode.protocols.modest.routes import RoundRoutes
+from p2pnode.protocols.modest.sampling import NUM_POSITIONS, first_share, next_share
+from p2pnode.protocols.modest.settings import ModestSettings
+from p2pnode.protocols.modest.timing import RoundTiming
+
+MAX_JOINS_PER_MODEL = 2  # Further joins don't shrink the share, because attackers can invent them.
+MAX_WIDENING_FACTOR = 8  # By which the share grows if too few members join.
+
+
+class Aggregator:
+    """Starts and leads this node's rounds. It passes each new round to `enter_round`.
+
+    Attributes:
+        first_round_at: When to start a first round, unless a peer has announced one.
+        needs_restart: True if a round must restart from the local model once that is idle.
+        rounds_aggregated: Number of rounds that this node has completed as aggregator.
+    """
+
+    def __init__(
+        self,
+        context: ModeContext,
+        settings: ModestSettings,
+        *,
+        local: RoundModel,
+        cache: ModelCache,
+        routes: RoundRoutes,
+        timing: RoundTiming,
+        enter_round: EnterRound,
+    ) -> None:
+        self._context = context
+        self._settings = settings
+        self._limits = context.limits
+        self._local = local
+        self._cache = cache
+        self._routes = routes
+        self._timing = timing
+        self._enter_round = enter_round
+        self.first_round_at = context.now + context.randomness.uniform(1, 2) * self._limits.answer_s
+        self.needs_restart = False
+        self.rounds_aggregated = 0
+
+    # Starting a round
+
+    def start_first_round(self, turn: Turn) -> None:
+        """Start round 1 from the local model."""
+        self.first_round_at = math.inf
+        base = self._local.published or self._local.publish(turn)
+        share = first_share(self._settings.trainers)
+        self._start(None, base, turn, number=1, attempt=0, share=share)
+
+    def start_next_round(self, state: RoundState, turn: Turn) -> None:
+        """Start the next round if it is this node's turn. Fetch the last result first if needed."""
+        if state.result is None or not state.should_lead or self._context.model.is_held:
+            return
+        result = self._cache.get(state.result)
+        if result is None:
+            self._routes.request_model(state, state.result, turn)
+        else:
+            self._advance(state, result, turn, same_branch=True)
+
+    def take_over(self, state: RoundState, turn: Turn) -> None:
+        """Replace a failed aggregator, starting from the newest model that is available."""
+        result = None if state.result is None else self._cache.get(state.result)
+        base = self._cache.get(state.round.base)
+        if result is not None:
+            self._advance(state, result, turn, same_branch=False)
+        elif base is not None:
+            self._restart(state, base, turn, share=state.round.share)
+        elif state.round.base not in state.requesters:  # An idle node has not requested it yet.
+            self._routes.request_model(state, state.round.base, turn)
+            state.restart_timeouts(turn.now)
+        else:
+            self.needs_restart = True
+            state.restart_timeouts(turn.now)
+
+    def restart_from_local_model(self, state: RoundState, turn: Turn) -> None:
+        """Restart a round whose base model and result are both unavailable."""
+        self.needs_restart = False
+        self._restart(state, self._local.publish(turn), turn, share=state.round.share)
+
+    def _widen_if_needed(self, state: RoundState, turn: Turn) -> bool:
+        """Restart the round with a larger share and return True, if too few members joined.
+
+        Models that are already in training still count.
+        """
+        if state.is_join_closed or state.result is not None or turn.now < state.join_deadline:
+            return False
+        state.is_join_closed = True
+        target = self._settings.trainers
+        joined = len(state.trainers) + 1
+        has_enough = joined >= min(target, max(2, target / 2))
+        if has_enough or state.round.share >= NUM_POSITIONS or not self._context.active:
+            return False
+        base = self._cache.get(state.round.base)
+        if base is not None:
+            factor = min(MAX_WIDENING_FACTOR, max(2, target // joined))
+            share = min(NUM_POSITIONS, state.round.share * factor)
+            self._restart(state, base, turn, share=share, same_branch=True)
+        return True
+
+    def _advance(
+        self, state: RoundState, result: CachedModel, turn: Turn, *, same_branch: bool
+    ) -> None:
+        self._start(
+            state,
+            result,
+            turn,
+            number=state.round.number + 1,
+            attempt=0,
+            share=state.next_share,
+            same_branch=same_branch,
+        )
+
+    def _restart(
+        self,
+        state: RoundState,
+        base: CachedModel,
+        turn: Turn,
+        *,
+        share: int,
+        same_branch: bool = False,
+    ) -> None:
+        self._start(
+            state,
+            base,
+            turn,
+            number=state.round.number,
+            attempt=state.round.attempt + 1,
+            share=share,
+            same_branch=same_branch,
+        )
+
+    def _start(
+        self,
+        previous: RoundState | None,
+        base: CachedModel,
+        turn: Turn,
+        *,
+        number: int,
+        attempt: int,
+        share: int,
+        same_branch: bool = False,
+    ) -> None:
+        """Sign and enter a round. It starts a new branch unless the last aggregator is alive."""
+        history = () if previous is None else previous.round.branches
+        branch_tag = None
+        if not (same_branch and history):
+            bits = self._context.randomness.getrandbits(8 * BRANCH_TAG_BYTES)
+            branch_tag = bits.to_bytes(BRANCH_TAG_BYTES)
+        if attempt > ATTEMPTS_MAX:
+            number += 1
+            attempt = 0
+        number %= ROUND_MODULUS
+
+        identity = self._context.identity
+        round_ = Round(
+            aggregator=identity.peer,
+            number=number,
+            attempt=attempt,
+            share=share,
+            base=base.offer.digest,
+            size=base.offer.size,
+            age=base.offer.age,
+            branches=extend_history(history, number, branch_tag),
+        )
+        self._enter_round(round_, sign_round(identity, self._context.scope, round_), None, turn)
+
+    # Finishing a round
+
+    def aggregate(self, state: RoundState, turn: Turn) -> None:
+        """Merge the trainers' models, if the wait for them is over."""
+        models = self._routes.contributions(state)
+        if state.result is not None or turn.now < self._merge_at(state, models):
+            return
+        if models:
+            self._local.aggregate(tuple(models[: self._target_models]), turn)
+        else:
+            self._publish_result(state, (), turn)
+
+    def on_merged(self, state: RoundState, inputs: tuple[Contribution, ...], turn: Turn) -> None:
+        """Publish the result, or step down if the merge was rejected and `inputs` is empty."""
+        if inputs:
+            self._publish_result(state, inputs, turn)
+            return
+        # A trainer takes over when the heartbeats stop. This node waits as long as the others.
+        state.is_aggregator = False
+        state.next_heartbeat_at = math.inf
+        state.last_heartbeat_at = turn.now
+        state.last_progress_at = turn.now
+
+    @property
+    def _target_models(self) -> int:
+        return self._settings.trainers - 1  # The aggregator is one of the trainers.
+
+    def _merge_at(self, state: RoundState, models: list[CachedModel]) -> float:
+        authors = {model.offer.author for model in models}
+        return state.merge_at(authors, self._target_models, self._limits)
+
+    def _publish_result(
+        self, state: RoundState, inputs: tuple[Contribution, ...], turn: Turn
+    ) -> None:
+        self.rounds_aggregated += 1
+        state.inputs = inputs
+        state.result = self._local.publish(turn).offer.digest
+        joined = 1 + min(len(state.trainers), 1 + MAX_JOINS_PER_MODEL * len(inputs))
+        state.next_share = next_share(state.round.share, joined, self._settings.trainers)
+        # This node starts the next round only if no successor does.
+        delay_s = len(inputs) * self._timing.successor_timeout_s(state)
+        state.lead_at = self._timing.next_round_at(turn.now) + delay_s
+        self._send_heartbeat(state, inputs, turn)
+
+    def _send_heartbeat(
+        self, state: RoundState, inputs: tuple[Contribution, ...], turn: Turn
+    ) -> None:
+        state.heartbeat_sequence += 1
+        state.next_heartbeat_at = turn.now + self._limits.beat_s
+        heartbeat = RoundHeartbeat(
+            round=state.id,
+            sequence=state.heartbeat_sequence,
+            result=state.result or b"",
+            share=state.next_share,
+            inputs=inputs,
+        )
+        signed = sign_heartbeat(self._context.identity, self._context.scope, heartbeat)
+        if inputs == state.inputs:
+            state.heartbeat = signed
+        for child in state.children:
+            self._routes.send(child, signed, turn)
+
+    # Timers
+
+    def tick(self, state: RoundState, turn: Turn) -> bool:
+        """Send a heartbeat or widen the round if due. Return True if the round was replaced."""
+        if turn.now >= state.next_heartbeat_at:
+            self._send_heartbeat(state, (), turn)
+        return state.is_aggregator and self._widen_if_needed(state, turn)
+
+    def deadline(self, state: RoundState) -> float:
+        """Return when `tick` or `aggregate` next has work to do."""
+        deadlines = [state.next_heartbeat_at]
+        if state.is_aggregator and state.result is None:
+            if not state.is_join_closed:
+                deadlines.append(state.join_deadline)
+            if self._local.job is None and self._local.is_trained:
+                deadlines.append(self._merge_at(state, self._routes.contributions(state)))
+        return min(deadlines)
