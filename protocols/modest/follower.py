@@ -34,7 +34,8 @@ from p2pnode.protocols.wire.merkle import DIGEST_BYTES, Digest
 PENALTY_BAD_ROUND = 40.0  # For a round that is signed but impossible.
 # Successors that fetch the result at once, so that it survives the aggregator and one successor.
 RESULT_REPLICAS = 2
-# More rounds than a swarm runs in years. Without a limit, a few forged rounds could wrap the numbers.
+# More rounds than a swarm runs in years. Without a limit, a few forged rounds could wrap the
+# numbers.
 MAX_ROUNDS_AHEAD = 1 << 32
 
 # Switches to a round. The peer is the one that announced it, or None if this node started it.
@@ -92,7 +93,10 @@ class Follower:
                 return
             if (round_.number - state.round.number) % ROUND_MODULUS > MAX_ROUNDS_AHEAD:
                 return
-        if not 0 < round_.size <= self._context.model_bytes_max or round_.age > self._limits.age_max:
+        if (
+            not 0 < round_.size <= self._context.model_bytes_max
+            or round_.age > self._limits.age_max
+        ):
             raise RemoteError(
                 "round with an impossible model", PENALTY_BAD_ROUND, code=Violation.MALFORMED
             )

@@ -5,7 +5,8 @@ A round has these steps:
 1. The aggregator announces a base model and a share of sample positions to all members.
 2. The sampled members join, fetch the base model and train it. The aggregator trains too.
 3. Their models return along the links of the announcement, and the aggregator merges them.
-4. The aggregator announces the result. One trainer, chosen by a hash, starts the next round from it.
+4. The aggregator announces the result. One trainer, chosen by a hash, starts the next round from
+   it.
 
 A node that has not been sampled for `rest_rounds` adopts the base model without training.
 

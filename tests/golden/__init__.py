@@ -212,7 +212,9 @@ def _rounds() -> dict[str, Message]:
         "round at the end": sign_round(KEY, SCOPE, last),
         "joining": JoinRound(bytes(range(16)), PEER),
         "sign of life": sign_heartbeat(KEY, SCOPE, RoundHeartbeat(bytes(range(16)), 1, b"", 0, ())),
-        "result": sign_heartbeat(KEY, SCOPE, RoundHeartbeat(bytes(16), UINT_MAX, DIGEST, NUM_POSITIONS, inputs)),
+        "result": sign_heartbeat(
+            KEY, SCOPE, RoundHeartbeat(bytes(16), UINT_MAX, DIGEST, NUM_POSITIONS, inputs)
+        ),
         "seek": OfferRequest(DIGEST),
     }
 

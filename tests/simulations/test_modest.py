@@ -99,9 +99,14 @@ PHASES: dict[str, Callable[[ModestMode, RoundState], bool]] = {
     "drawn": lambda mode, state: state.is_trainer and mode._local.base != state.round.base,
     "training": lambda mode, state: mode._local.job is Phase.TRAINING,
     "sending": lambda mode, state: (
-        state.is_trainer and not state.is_aggregator and mode._local.is_trained and state.result is None
+        state.is_trainer
+        and not state.is_aggregator
+        and mode._local.is_trained
+        and state.result is None
     ),
-    "aggregating": lambda mode, state: state.is_aggregator and mode._local.is_trained and state.result is None,
+    "aggregating": lambda mode, state: (
+        state.is_aggregator and mode._local.is_trained and state.result is None
+    ),
     "handing on": lambda mode, state: state.is_aggregator and state.result is not None,
 }
 

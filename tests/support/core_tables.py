@@ -51,7 +51,7 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "served": (len(core._server._items), limits.serve_models_max),
         "lent": (
             len(core._server._shared),
-            max(2 * limits.models_ready_max, limits.passing_models_max),
+            max(2 * limits.models_ready_max, limits.cached_models_max),
         ),
         "lines": (len(transfers._lines), limits.links_max),
         "doubts": (len(transfers._doubts), limits.late_fetches_max),

@@ -124,7 +124,11 @@ class ModestBench(Bench):
                     heartbeat.inputs,
                 )
                 self.answers(self.say(ATTACKER, sign_heartbeat(identity(ATTACKER), SCOPE, alive)))
-        signed = [message for message in self.said(FRIEND, self.all[seen:]) if isinstance(message, SignedRound)]
+        signed = [
+            message
+            for message in self.said(FRIEND, self.all[seen:])
+            if isinstance(message, SignedRound)
+        ]
         return [
             round_
             for round_ in (ROUND_DECODER.unpack(round_.body, LAPTOP) for round_ in signed)
@@ -244,7 +248,9 @@ def test_heartbeats_without_progress_do_not_keep_a_round_alive(model: bytes, aut
     signed = signed_round()
     bench.say(ATTACKER, signed)
     inputs = (Contribution(identity(author).peer, digest_of("some")),)
-    assert bench.run_for(4 * LAPTOP.rest_silence_s, RoundHeartbeat(signed.id, 0, model, NUM_POSITIONS, inputs))
+    assert bench.run_for(
+        4 * LAPTOP.rest_silence_s, RoundHeartbeat(signed.id, 0, model, NUM_POSITIONS, inputs)
+    )
 
 
 def test_tries_another_route_before_taking_over() -> None:
@@ -253,16 +259,22 @@ def test_tries_another_route_before_taking_over() -> None:
     signed = signed_round()
     for neighbor in (ATTACKER, FRIEND):
         bench.say(neighbor, signed)
-    assert not [message for message in bench.said(FRIEND, bench.all) if isinstance(message, JoinRound)]
+    assert not [
+        message for message in bench.said(FRIEND, bench.all) if isinstance(message, JoinRound)
+    ]
     for beat in range(1, 5):
         begun = bench.run_for(MAX_MISSED_HEARTBEATS * LAPTOP.beat_s + 0.25)
         assert not begun, "it hears of the aggregator in time"
         bench.say(
             FRIEND,
-            sign_heartbeat(identity(ATTACKER), SCOPE, RoundHeartbeat(signed.id, beat, b"", NUM_POSITIONS, ())),
+            sign_heartbeat(
+                identity(ATTACKER), SCOPE, RoundHeartbeat(signed.id, beat, b"", NUM_POSITIONS, ())
+            ),
         )
     assert JoinRound(signed.id, ME) in bench.said(FRIEND, bench.all)
-    assert OfferRequest(digest_of("base")) in bench.said(FRIEND, bench.all), "models take the new way, too"
+    assert OfferRequest(digest_of("base")) in bench.said(FRIEND, bench.all), (
+        "models take the new way, too"
+    )
     assert bench.run_for(2 * LAPTOP.silence_s), "nobody hears anything any more"
 
 
@@ -271,7 +283,9 @@ def test_late_joiner_receives_the_latest_heartbeat() -> None:
     bench = ModestBench()
     signed = signed_round()
     bench.say(ATTACKER, signed)
-    alive = sign_heartbeat(identity(ATTACKER), SCOPE, RoundHeartbeat(signed.id, 1, b"", NUM_POSITIONS, ()))
+    alive = sign_heartbeat(
+        identity(ATTACKER), SCOPE, RoundHeartbeat(signed.id, 1, b"", NUM_POSITIONS, ())
+    )
     bench.say(ATTACKER, alive)
     assert alive not in bench.said(FRIEND, bench.all)
     bench.say(FRIEND, JoinRound(signed.id, identity(FRIEND).peer))
@@ -359,13 +373,18 @@ def test_aggregator_prefers_sample_order_to_arrival_order(comes: bool) -> None:
     But nobody waits long for who said that it takes part.
     """
     bench = ModestBench(trainers=2)
-    while bench.state is None or bench.state.round.share < NUM_POSITIONS or bench.state.result is not None:
+    while (
+        bench.state is None
+        or bench.state.round.share < NUM_POSITIONS
+        or bench.state.result is not None
+    ):
         bench.answers(bench.tick(0.05))
     state = bench.state
     seen = len(bench.all)
     assert state.is_aggregator
     first, quicker = sorted(
-        (ATTACKER, FRIEND), key=lambda number: sample_position(identity(number).peer, state.round.base)
+        (ATTACKER, FRIEND),
+        key=lambda number: sample_position(identity(number).peer, state.round.base),
     )
     for number in (quicker, first):
         bench.say(number, JoinRound(state.id, identity(number).peer))
@@ -375,7 +394,9 @@ def test_aggregator_prefers_sample_order_to_arrival_order(comes: bool) -> None:
         bench.answers(bench.tick(0.5))
     bench.run_for(3)
     merge = bench.of(fx.Merge, bench.all[seen:])[0]
-    assert [contribution.digest for contribution in merge.inputs] == [digest_of(f"of {first if comes else quicker}")]
+    assert [contribution.digest for contribution in merge.inputs] == [
+        digest_of(f"of {first if comes else quicker}")
+    ]
 
 
 def test_aggregator_steps_down_after_a_rejected_merge() -> None:
@@ -384,7 +405,11 @@ def test_aggregator_steps_down_after_a_rejected_merge() -> None:
     """
     bench = ModestBench(trainers=2)
     bench.accepts_merges = False
-    while bench.state is None or bench.state.round.share < NUM_POSITIONS or bench.state.result is not None:
+    while (
+        bench.state is None
+        or bench.state.round.share < NUM_POSITIONS
+        or bench.state.result is not None
+    ):
         bench.answers(bench.tick(0.05))
     bench.say(FRIEND, JoinRound(bench.state.id, identity(FRIEND).peer))
     assert not bench.run_for(0.75)
@@ -401,7 +426,9 @@ def fake_joins(state: RoundState, count: int, seed: int = 1) -> list[JoinRound]:
         PeerId(random.Random(f"{seed} {number}").randbytes(32)) for number in itertools.count()
     )
     drawn = (
-        JoinRound(state.id, name) for name in names if sample_position(name, state.round.base) < state.round.share
+        JoinRound(state.id, name)
+        for name in names
+        if sample_position(name, state.round.base) < state.round.share
     )
     return list(itertools.islice(drawn, count))
 
@@ -409,7 +436,11 @@ def fake_joins(state: RoundState, count: int, seed: int = 1) -> list[JoinRound]:
 def test_fake_joins_neither_displace_trainers_nor_shrink_the_share() -> None:
     """Anybody can say that so many take part that nobody else is called."""
     bench = ModestBench()
-    while bench.state is None or bench.state.round.share < NUM_POSITIONS or bench.state.result is not None:
+    while (
+        bench.state is None
+        or bench.state.round.share < NUM_POSITIONS
+        or bench.state.result is not None
+    ):
         bench.answers(bench.tick(0.05))
     for join in fake_joins(bench.state, 2 * LAPTOP.trainers_max):
         bench.answers(bench.say(ATTACKER, join))
@@ -421,13 +452,19 @@ def test_fake_joins_neither_displace_trainers_nor_shrink_the_share() -> None:
 def test_fake_join_does_not_divert_a_trainers_heartbeats() -> None:
     """It would take the aggregator for dead, and begin the round again."""
     bench = ModestBench()
-    while bench.state is None or bench.state.round.share < NUM_POSITIONS or bench.state.result is not None:
+    while (
+        bench.state is None
+        or bench.state.round.share < NUM_POSITIONS
+        or bench.state.result is not None
+    ):
         bench.answers(bench.tick(0.05))
     for number in (FRIEND, ATTACKER):
         bench.say(number, JoinRound(bench.state.id, identity(FRIEND).peer))
     seen = len(bench.all)
     bench.answers(bench.tick(LAPTOP.beat_s))
-    assert any(isinstance(message, SignedHeartbeat) for message in bench.said(FRIEND, bench.all[seen:]))
+    assert any(
+        isinstance(message, SignedHeartbeat) for message in bench.said(FRIEND, bench.all[seen:])
+    )
 
 
 @pytest.mark.long
@@ -452,9 +489,7 @@ def test_fake_joins_do_not_stop_learning() -> None:
             for join in fake_joins(state, LAPTOP.trainers_max, step):
                 for other in range(7):
                     if identity(other).peer in others:
-                        swarm.at(
-                            swarm.now, other, ev.Frame(identity(attacker).peer, encode(join))
-                        )
+                        swarm.at(swarm.now, other, ev.Frame(identity(attacker).peer, encode(join)))
         swarm.run(0.1)
     merges = [
         effect

@@ -98,16 +98,23 @@ def test_sampling_is_uniform_even_for_a_chosen_key() -> None:
     """A key that has the first place in one round has any in the next."""
     models = [digest_of(("model", number), 8) for number in range(300)]
     peers = [identity(number).peer for number in range(20)]
-    drawn = {peer: sum(sample_position(peer, model) < NUM_POSITIONS // 4 for model in models) for peer in peers}
+    drawn = {
+        peer: sum(sample_position(peer, model) < NUM_POSITIONS // 4 for model in models)
+        for peer in peers
+    }
     assert all(45 < many < 105 for many in drawn.values()), drawn
     ground = min(
         (Random(seed).randbytes(32) for seed in range(2000)),
         key=lambda key: sample_position(PeerId(key), models[0]),
     )
-    assert sample_position(PeerId(ground), models[0]) < NUM_POSITIONS // 500, "it was made for that round"
-    assert 45 < sum(sample_position(PeerId(ground), model) < NUM_POSITIONS // 4 for model in models) < 105, (
-        "and has nothing of it in others"
+    assert sample_position(PeerId(ground), models[0]) < NUM_POSITIONS // 500, (
+        "it was made for that round"
     )
+    assert (
+        45
+        < sum(sample_position(PeerId(ground), model) < NUM_POSITIONS // 4 for model in models)
+        < 105
+    ), "and has nothing of it in others"
 
 
 def test_share_converges_to_the_target_sample_size() -> None:
@@ -115,7 +122,9 @@ def test_share_converges_to_the_target_sample_size() -> None:
         share = first_share(10)
         for _ in range(20):
             share = next_share(share, round(members * share / NUM_POSITIONS), 10)
-        assert share == NUM_POSITIONS if members < 10 else 10 <= members * share / NUM_POSITIONS <= 16
+        assert (
+            share == NUM_POSITIONS if members < 10 else 10 <= members * share / NUM_POSITIONS <= 16
+        )
 
 
 def test_history_records_which_branches_a_model_descends_from() -> None:
@@ -135,7 +144,9 @@ def test_successors_are_a_permutation_of_the_contributors() -> None:
     inputs = tuple(Contribution(identity(number).peer, digest_of(number, 8)) for number in range(5))
     orders = {tuple(successors(digest_of(("result", number), 8), inputs)) for number in range(20)}
     assert len(orders) > 10, "the order changes with the result"
-    assert all(sorted(order) == sorted(contribution.author for contribution in inputs) for order in orders)
+    assert all(
+        sorted(order) == sorted(contribution.author for contribution in inputs) for order in orders
+    )
 
 
 # --- rounds ---------------------------------------------------------------------------------------
@@ -147,9 +158,15 @@ def test_only_sampled_members_train() -> None:
     every = [status(swarm, number) for number in swarm.cores]
     number = max(participation.round for participation in every)
     assert number >= 8
-    assert sum(participation.trained for participation in every) < 8 * number, "four are wanted, some more are called"
-    assert len([participation for participation in every if participation.trained]) >= 10, "everybody has its turn"
-    assert len([participation for participation in every if participation.aggregated]) >= 4, "and aggregates"
+    assert sum(participation.trained for participation in every) < 8 * number, (
+        "four are wanted, some more are called"
+    )
+    assert len([participation for participation in every if participation.trained]) >= 10, (
+        "everybody has its turn"
+    )
+    assert len([participation for participation in every if participation.aggregated]) >= 4, (
+        "and aggregates"
+    )
     assert not any("FAULT" in key for key in swarm.counts), swarm.counts
 
 
@@ -197,8 +214,16 @@ def test_aggregator_on_slow_links_is_not_replaced(
         swarm.trace.clear()
         before = max(rounds(swarm))
         swarm.run(120)
-        said = [decode(effect.data, LAPTOP) for _, _, effect in swarm.trace if isinstance(effect, fx.Send)]
-        found = {ROUND_DECODER.unpack(message.body, LAPTOP) for message in said if isinstance(message, SignedRound)}
+        said = [
+            decode(effect.data, LAPTOP)
+            for _, _, effect in swarm.trace
+            if isinstance(effect, fx.Send)
+        ]
+        found = {
+            ROUND_DECODER.unpack(message.body, LAPTOP)
+            for message in said
+            if isinstance(message, SignedRound)
+        }
         assert max(rounds(swarm)) - before >= 3
         assert len({round_.aggregator for round_ in found}) >= 3, (
             "who aggregated last isn't always the first to go on"
@@ -439,7 +464,9 @@ def test_answers_an_old_round_with_the_current_round() -> None:
     swarm = bench()
     swarm.say(2, signed_round())
     swarm.say(1, signed_round(2, number=3))
-    assert [message.body for message in swarm.said(1) if isinstance(message, SignedRound)] == [signed_round().body]
+    assert [message.body for message in swarm.said(1) if isinstance(message, SignedRound)] == [
+        signed_round().body
+    ]
 
 
 def test_trainer_table_is_bounded_and_holds_only_sampled_members() -> None:
@@ -453,6 +480,6 @@ def test_trainer_table_is_bounded_and_holds_only_sampled_members() -> None:
     assert mode.current_round is not None
     joined = mode.current_round.trainers
     assert len(joined) == LAPTOP.trainers_max
-    assert all(sample_position(peer, Digest(digest_of("base"))) < NUM_POSITIONS // 2 for peer in joined), (
-        "who isn't drawn isn't listened to"
-    )
+    assert all(
+        sample_position(peer, Digest(digest_of("base"))) < NUM_POSITIONS // 2 for peer in joined
+    ), "who isn't drawn isn't listened to"
