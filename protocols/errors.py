@@ -15,6 +15,12 @@ class Violation(StrEnum):
     UNEXPECTED = "unexpected"  # A message is unrequested, repeated or out of order.
     FLOOD = "flood"  # A peer exceeded a rate limit.
     OTHER_VERSION = "other-version"
+    BAD_OFFER = "bad-offer"  # A signed offer makes impossible claims.
+    BAD_MODEL = "bad-model"  # A model does not match the schema, or is not finite.
+    BAD_CHUNK = "bad-chunk"  # A chunk does not match its digest.
+    BAD_REQUEST = "bad-request"  # A request names data that cannot exist, or too much of it.
+    EQUIVOCATION = "equivocation"  # An author signed two versions under one number.
+    STALLED = "stalled"  # A peer did not deliver what it offered.
 
 
 class RemoteError(Exception):

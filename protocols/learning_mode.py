@@ -24,13 +24,15 @@ from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Randomness, Turn
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.transfer.transfers import BlobRefs, BlobServer, Transfers
+from p2pnode.protocols.transfer.blob_refs import BlobRefs
+from p2pnode.protocols.transfer.blob_server import BlobServer
+from p2pnode.protocols.transfer.transfers import Transfers
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import Message
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ModeContext:
     """State that a core shares with its modes.
 

@@ -45,8 +45,8 @@ _HERE = "p2pnode.protocols"
 MODES = {
     # Before each update.
     "budgets": Mode(
-        f"{_HERE}.presence.budgets:PrivacyBudgetMode",
-        f"{_HERE}.presence.budgets:PrivacyBudgetSettings",
+        f"{_HERE}.presence.privacy_budgets:PrivacyBudgetMode",
+        f"{_HERE}.presence.privacy_budgets:PrivacyBudgetSettings",
     ),
     "models": Mode(
         f"{_HERE}.gossip.mode:GossipMode",

@@ -23,7 +23,7 @@ import numpy as np
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.gossip.rounds import round_steps
-from p2pnode.protocols.gossip.weights import HeardAges, merge_weights
+from p2pnode.protocols.gossip.weights import ClaimedAges, merge_weights
 from p2pnode.protocols.merging.momentum import LOCAL_PROGRESS_WEIGHT, effective_momentum
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.simulations.environment.topology import neighbors
@@ -59,7 +59,7 @@ class _NodeState:
         self.steps = 0
         self.learned = 0  # Steps since the last merge.
         self.version = 0
-        self.ages = HeardAges()
+        self.ages = ClaimedAges()
         self.ready: dict[int, int] = {}
         self.merged: dict[int, int] = {}
         self.old: set[int] = set()

@@ -36,12 +36,12 @@ from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.gossip.mode import GossipStatus
-from p2pnode.protocols.gossip.offers import MergedVersions
+from p2pnode.protocols.gossip.versions import MergedVersions
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.transfer.fetch import Requester
-from p2pnode.protocols.wire.codec import check_offer, sign_offer
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Message, Offer, SignedOffer
+from p2pnode.protocols.wire.signatures import check_offer, sign_offer
 
 PENALTY_BAD_MODEL = 60.0  # signed and fetched, but not a model of the schema
 

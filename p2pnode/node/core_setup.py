@@ -21,8 +21,8 @@ from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.modes import make_settings
-from p2pnode.protocols.presence.budgets import PrivacyBudgetSettings
 from p2pnode.protocols.presence.mode import PresenceSettings
+from p2pnode.protocols.presence.privacy_budgets import PrivacyBudgetSettings
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.store import Store
@@ -47,7 +47,11 @@ def build_core(
 ) -> Core:
     saved = store.checkpoints.newest
     model = ModelState(
-        ready.digest, ready.size, saved.age if saved else 0, ready.steps, start_number(store)
+        ready.digest,
+        ready.size,
+        age=saved.age if saved else 0,
+        steps=ready.steps,
+        sequence=start_number(store),
     )
     schema = ready.schema_digest
     outline = ready.outline
@@ -65,25 +69,25 @@ def build_core(
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
     settings = CoreSettings(
-        config.swarm,
-        schema,
-        coarse(ready.samples) if ready.spent else ready.samples,
-        config.bounds,
-        tuple(modes),
+        swarm=config.swarm,
+        schema=schema,
+        samples=coarse(ready.samples) if ready.spent else ready.samples,
+        limits=config.bounds,
+        modes=tuple(modes),
         model_bytes_max=ready.size_max,
         outline=outline,
         classes=ready.classes,
     )
     try:
         return Core(
-            identity,
-            settings,
-            model,
-            rng,
-            time.monotonic(),
-            transport.addresses,
-            store.peers(),
-            memory,
+            identity=identity,
+            settings=settings,
+            model=model,
+            randomness=rng,
+            now=time.monotonic(),
+            addresses=transport.addresses,
+            contacts=store.peers(),
+            saved=memory,
             roster=roster,
         )
     except ValueError as error:

@@ -53,8 +53,8 @@ from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Ignored, compact_h
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.presence.budgets import PrivacyBudgetStatus
 from p2pnode.protocols.presence.mode import LINKS_MAX, Member, PresenceStatus
+from p2pnode.protocols.presence.privacy_budgets import PrivacyBudgetStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.storage.directory import BUDGET_TRANSFER_FILE
 from p2pnode.training.attached import CUSTOM_LOOP

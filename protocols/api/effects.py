@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import field
 from enum import Enum
 
+from p2pnode.protocols.errors import Violation
+
 from p2pnode.protocols.api.jobs import (  # isort: skip
     AccountPrivacy as AccountPrivacy,
     Adopt as Adopt,
@@ -150,6 +152,7 @@ class Report:
     text: str
     penalty: float = 0.0
     authors: tuple[PeerId, ...] = ()
+    violation: Violation | None = None
 
 
 Effect = (

@@ -1,105 +1,140 @@
-"""Links that are up: the peer, the state of the handshake, and the peer's rate limits.
+"""Per-link state of a core.
 
-A link is created at `PeerUp` and removed at `PeerDown`. Between the two it is `GREETING` (no hello
-yet), `OPEN` (same swarm, same schema: messages are accepted) or `CLOSING` (we hung up; further
-frames are ignored).
+A link exists from `PeerUp` to `PeerDown`. Its mutable state is grouped by the component that
+writes it; other components only read it. Times are seconds on the driver's clock.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
 from statistics import median_high
 
 from p2pnode.protocols.api.token_buckets import TokenBucket
-from p2pnode.protocols.errors import RemoteError
+from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.protocols.wire.messages import Contact, Neighbor
+from p2pnode.protocols.wire.messages import Contact, Neighbor, RecordKind
 
-PENALTY_FLOOD = 2.0  # for each frame over the rate: fifty of them are a flood
-# For frames that may have been duplicated: mostly the network's fault, and harmless.
-PENALTY_TWICE = 2.0
+PENALTY_FLOOD = 2.0  # Per frame above the rate limit, so fifty frames graylist a peer.
+PENALTY_DUPLICATE = 2.0  # Low, because a duplicated frame is harmless and rarely the peer's fault.
 
 
 class LinkState(Enum):
-    """State of a link's handshake."""
+    """Stage in the life of a link."""
 
-    GREETING = "greeting"
-    OPEN = "open"
-    CLOSING = "closing"
+    GREETING = "greeting"  # The peer's hello has not arrived yet.
+    OPEN = "open"  # Swarm and schema match, so messages are accepted.
+    CLOSING = "closing"  # Further frames are ignored.
 
 
 @dataclass(slots=True)
+class HandshakeState:
+    """Written by the handshake and the membership check that follows it."""
+
+    is_member: bool = False
+    early_request: Neighbor | None = None  # Arrived before the peer was known to be a member.
+    refusal_reported: bool = False
+    other_schema: bytes = b""  # The peer's schema digest, while its outline is awaited.
+    synced_kinds: tuple[RecordKind, ...] = ()  # Kinds of records that the peer has requested.
+
+
+@dataclass(slots=True)
+class PingState:
+    """Written by the failure detector."""
+
+    pending: dict[int, float] = field(default_factory=dict)  # Send times, by token.
+    sent_at: float | None = None  # Time of the last ping, until any frame follows it.
+    lost: int = 0  # Unanswered pings in a row.
+    slept_s: float = 0.0  # How long this node was suspended since the last ping.
+
+
+@dataclass(slots=True)
+class OverlayState:
+    """Written by HyParView."""
+
+    shuffles_pending: int = 0  # Our shuffles that await a reply.
+    shuffled_at: float = -math.inf  # When the peer last prompted us to send contacts.
+    neighbor_pending: bool = False  # Our `Neighbor` request awaits a reply.
+    introduced: bool = False  # We have introduced this newcomer to other peers.
+
+
+@dataclass(slots=True)
+class ModelExchangeState:
+    """Written by the modes that exchange whole models, and by the transfers that serve them."""
+
+    last_offered: int = 0  # Sequence number of our newest offer to this peer.
+    last_returned: int = 0  # Sequence number of the peer's own offer that we sent back to it.
+    awaits_offer: bool = False  # The peer has requested our next model.
+    offers: int = 0  # New offers received.
+    merges: int = 0  # Models of this peer that were merged.
+    # Other authors' models that the peer can serve, oldest first.
+    haves: dict[Digest, None] = field(default_factory=dict)
+    fetched_at: float | None = None  # When we last stored a chunk from the peer.
+    served_at: float | None = None  # When we last served chunks to the peer.
+    merged_at: float | None = None
+    distance: float | None = None  # Between the last merged model and ours; see `MergeResult`.
+
+
+@dataclass(slots=True, kw_only=True)
 class Link:
-    """State of one link. Times are seconds of the driver's clock."""
+    """An authenticated connection to a peer.
+
+    Attributes:
+        address: The remote address of the connection.
+        dialed: True if this node opened the connection.
+        since: When the link came up.
+        rate_limit: Limits incoming control frames. Chunks and wants have their own bounds.
+        addresses: The addresses at which the peer can be dialed, according to the peer.
+        round_trip_s: Smoothed over all links to this peer. None until a pong has arrived.
+    """
 
     peer: PeerId
     address: str
     dialed: bool
     since: float
-    heard: float  # time of the last frame
-    # Control frames that may arrive; chunks and wants have bounds of their own.
+    last_frame_at: float
     rate_limit: TokenBucket
     state: LinkState = LinkState.GREETING
     addresses: tuple[str, ...] = ()
-    # Tokens of pings whose pongs are awaited, and when they were sent; few.
-    pings: dict[int, float] = field(default_factory=dict)
-    ping_sent_at: float | None = None  # time of the last ping, while no frame has followed
-    pings_lost: int = 0
-    slept_s: float = 0.0  # how long we slept while that ping was on its way
-    # Smoothed, over all links with this peer; None until a pong has come.
     round_trip_s: float | None = None
-    shuffles_asked: int = 0  # shuffles of ours that await their answers
-    # When a shuffle of theirs, or their wish to be an active peer, last brought them contacts.
-    shuffled: float = float("-inf")
-    welcome: bool = False  # its peer is known to be a member
-    early: Neighbor | None = None  # its request from before that was known
-    neighbor_asked: bool = False
-    introduced: bool = False  # we have forwarded this newcomer's introduction
-    offered: int = 0  # sequence number of our newest offer that this peer has been sent
-    # Sequence number of its own offer that it was reminded of, since it offered older ones.
-    handed_back: int = 0
-    awaits_offer: bool = False  # it has requested our model, and gets the next one
-    offers: int = 0  # offers that were new
-    merges: int = 0  # of its models that were merged
-    # Models of other authors that it has whole, oldest first.
-    haves: dict[Digest, None] = field(default_factory=dict)
-    fetched: float | None = None  # when a chunk from it was kept
-    served: float | None = None  # when it last requested chunks that we have
-    merged: float | None = None  # when a model of its was merged
-    distance: float | None = None  # of that model from ours, as in `merging.validation.MergeResult`
-    refusal_told: bool = False
-    other_schema: bytes = b""  # its digest, while we wait for the peer to send more about it
-    # Kinds of records that it was sent because it asked.
-    compared: dict[int, None] = field(default_factory=dict)
+    handshake: HandshakeState = field(default_factory=HandshakeState)
+    ping: PingState = field(default_factory=PingState)
+    overlay: OverlayState = field(default_factory=OverlayState)
+    models: ModelExchangeState = field(default_factory=ModelExchangeState)
 
     @property
     def contact(self) -> Contact:
-        """Contact that other peers may be sent."""
+        """The contact to share with other peers."""
         return Contact(self.peer, self.addresses)
 
     def charge(self, now: float, limits: Limits) -> None:
-        """Count a control frame that arrived.
+        """Count one control frame against the peer's rate limit.
 
-        Raises RemoteError when the peer exceeds its rate limit.
+        Raises:
+            RemoteError: The peer exceeds the limit.
         """
         if not self.rate_limit.take(now):
-            raise RemoteError(
-                f"more than {limits.frames_per_s_max:g} frames a second", PENALTY_FLOOD
-            )
+            reason = f"more than {limits.frames_per_s_max:g} frames a second"
+            raise RemoteError(reason, PENALTY_FLOOD, code=Violation.FLOOD)
 
 
-def new_link(peer: PeerId, address: str, dialed: bool, now: float, limits: Limits) -> Link:
+def new_link(peer: PeerId, address: str, *, dialed: bool, now: float, limits: Limits) -> Link:
     """Create the state of a link that has just come up."""
-    rate_limit = TokenBucket(limits.frames_per_s_max, limits.frames_burst_max)
-    return Link(peer, address, dialed, since=now, heard=now, rate_limit=rate_limit)
-
-
-def usual_trip_s(links: Iterable[Link]) -> float:
-    """Return the median of the measured round trips; 0 without any."""
-    return median_high(
-        [link.round_trip_s for link in links if link.round_trip_s is not None] or [0.0]
+    return Link(
+        peer=peer,
+        address=address,
+        dialed=dialed,
+        since=now,
+        last_frame_at=now,
+        rate_limit=TokenBucket(limits.frames_per_s_max, limits.frames_burst_max),
     )
+
+
+def median_round_trip_s(links: Iterable[Link]) -> float:
+    """Return the median of the measured round trips, or 0 if there are none."""
+    round_trips = [link.round_trip_s for link in links if link.round_trip_s is not None]
+    return median_high(round_trips) if round_trips else 0.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from hashlib import sha256
 
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
@@ -14,7 +14,7 @@ def swarm_digest(name: str) -> bytes:
     return sha256(b"p2pnode/1 swarm\x00" + name.encode()).digest()[:SWARM_BYTES]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CoreSettings:
     """Settings of a core.
 
@@ -30,7 +30,7 @@ class CoreSettings:
     swarm: str
     schema: bytes
     samples: int
-    model_bytes_max: int = field(kw_only=True)
+    model_bytes_max: int
     limits: Limits = LAPTOP
     modes: tuple[object, ...] = ()
     neighbors: tuple[Contact, ...] | None = None

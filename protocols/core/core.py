@@ -18,7 +18,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TypeVar
 
-from p2pnode.protocols.api.effects import Discard, Effect, ReportKind
+from p2pnode.protocols.api.effects import Discard, Effect, Report, ReportKind
 from p2pnode.protocols.api.events import (
     Admit,
     Allow,
@@ -42,7 +42,7 @@ from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, SavedState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.api.turn import Randomness, Turn
 from p2pnode.protocols.core.status import CoreStatus, fetch_status, peer_status
-from p2pnode.protocols.errors import OtherVersion, RemoteError
+from p2pnode.protocols.errors import OtherVersion, RemoteError, Violation
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.membership.handshake import Handshake
 from p2pnode.protocols.membership.hyparview import Membership
@@ -50,14 +50,9 @@ from p2pnode.protocols.membership.peer_scores import PeerScores
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.membership.roster_sync import SHUT_OUT, UNINVITED, RosterSync
 from p2pnode.protocols.modes import make_modes
-from p2pnode.protocols.transfer.transfers import (
-    PENALTY_STALLED,
-    BlobRefs,
-    BlobServer,
-    ChunkHash,
-    Transfers,
-    chunk_hash,
-)
+from p2pnode.protocols.transfer.blob_refs import BlobRefs
+from p2pnode.protocols.transfer.blob_server import BlobServer
+from p2pnode.protocols.transfer.transfers import PENALTY_STALLED, ChunkHash, Transfers, chunk_hash
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.members import MEMBERSHIP_DECODERS
@@ -94,6 +89,7 @@ class Core:
 
     def __init__(
         self,
+        *,
         identity: Identity,
         settings: CoreSettings,
         model: ModelState,
@@ -129,14 +125,14 @@ class Core:
         self._roster_changes = self._roster.roster.changes
         known = [Contact(c.peer, self._sayable(c.addresses)) for c in contacts]
         self._membership = Membership(
-            identity.peer,
-            limits,
-            randomness,
-            self._links,
-            now,
-            known,
-            settings.neighbors,
-            self._roster.barred,
+            me=identity.peer,
+            limits=limits,
+            randomness=randomness,
+            links=self._links,
+            now=now,
+            contacts=known,
+            fixed=settings.neighbors,
+            barred=self._roster.barred,
         )
         self._membership.addresses = self._sayable(addresses)
         self._handshake = Handshake(settings, self._membership)
@@ -144,21 +140,21 @@ class Core:
         self._refs.keep(model.digest)
         scope = swarm_digest(settings.swarm) + settings.schema
         context = ModeContext(
-            identity,
-            scope,
-            limits,
-            settings.samples,
-            settings.model_bytes_max,
-            randomness,
-            self._membership.active,
-            self._roster.roster,
-            saved,
-            now,
-            model.sequence,
-            self._model,
-            self._transfers,
-            self._server,
-            self._refs,
+            identity=identity,
+            scope=scope,
+            limits=limits,
+            samples=settings.samples,
+            model_bytes_max=settings.model_bytes_max,
+            randomness=randomness,
+            active=self._membership.active,
+            members=self._roster.roster,
+            saved=saved,
+            now=now,
+            start=model.sequence,
+            model=self._model,
+            transfers=self._transfers,
+            server=self._server,
+            refs=self._refs,
         )
         self._modes = make_modes(settings.modes, context)
         self._left_over = [digest for digest in saved.blobs if digest not in self._refs]
@@ -219,7 +215,9 @@ class Core:
             case Tick():
                 pass
             case PeerUp(peer, address, dialed):
-                self._on_up(new_link(peer, address, dialed, turn.now, self._limits), turn)
+                self._on_up(
+                    new_link(peer, address, dialed=dialed, now=turn.now, limits=self._limits), turn
+                )
             case PeerDown(peer, _):
                 self._on_down(peer, turn)
             case IdentityShared(peer):
@@ -292,7 +290,11 @@ class Core:
         for peer in self._transfers.tick(turn):
             self._blame(
                 peer,
-                RemoteError("it doesn't deliver a model that it offered", PENALTY_STALLED),
+                RemoteError(
+                    "it doesn't deliver a model that it offered",
+                    PENALTY_STALLED,
+                    code=Violation.STALLED,
+                ),
                 turn,
             )
         for mode in self._modes:
@@ -388,7 +390,7 @@ class Core:
         try:
             message = decode(data, self._limits)
             self._about_peers = type(message) not in self._about_models
-            link.heard = turn.now
+            link.last_frame_at = turn.now
             if type(message) not in self._self_limited:
                 link.charge(turn.now, self._limits)
             self._on_message(link, message, turn)
@@ -408,12 +410,14 @@ class Core:
                 self._roster.opened(link, turn)
                 self._welcome(link, turn)
         elif link.state is LinkState.GREETING:
-            raise RemoteError("message before hello", PENALTY_EARLY)
-        elif not link.welcome and not (
+            raise RemoteError("message before hello", PENALTY_EARLY, code=Violation.UNEXPECTED)
+        elif not link.handshake.is_member and not (
             isinstance(message, Records | RecordVersionVector)
             and message.kind in MEMBERSHIP_DECODERS
         ):
-            link.early = message if isinstance(message, Neighbor) else link.early
+            link.handshake.early_request = (
+                message if isinstance(message, Neighbor) else link.handshake.early_request
+            )
         else:
             try:
                 self._route(link, message, turn)
@@ -429,16 +433,16 @@ class Core:
         """
         if (
             link.state is not LinkState.OPEN
-            or link.welcome
+            or link.handshake.is_member
             or not self._roster.is_welcome(link.peer)
         ):
             return
-        link.welcome = True
+        link.handshake.is_member = True
         self._membership.on_link_open(link, turn)
         self._greet(link, turn)
-        if link.early is not None:
-            self._route(link, link.early, turn)
-            link.early = None
+        if link.handshake.early_request is not None:
+            self._route(link, link.handshake.early_request, turn)
+            link.handshake.early_request = None
 
     def _greet(self, link: Link, turn: Turn) -> None:
         """Tell the modes of a peer that has become active."""
@@ -502,7 +506,9 @@ class Core:
             else "other"
         )
         self._faults[key] = self._faults.get(key, 0) + 1
-        turn.report(ReportKind.PEER_FAULT, peer, fault.reason, fault.penalty)
+        turn.add(
+            Report(ReportKind.PEER_FAULT, peer, fault.reason, fault.penalty, violation=fault.code)
+        )
         self._scores.penalise(peer, fault.penalty, turn.now, fault.reason)
         link = self._links.get(peer)
         if (

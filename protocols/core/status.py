@@ -13,7 +13,7 @@ from p2pnode.protocols.wire.messages import Contact
 S = TypeVar("S")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PeerStatus:
     """State of a connected peer. `since` in seconds of the driver's clock; `score`: penalty points.
 
@@ -37,7 +37,7 @@ class PeerStatus:
     distance: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class FetchStatus:
     """Progress of a fetch: verified `chunks` of `chunks_total`, and its sources; none while it is
     parked.
@@ -51,7 +51,7 @@ class FetchStatus:
     parked: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CoreStatus:
     """State of a core, for people, metrics and checks.
 
@@ -88,32 +88,33 @@ class CoreStatus:
 def peer_status(link: Link, active: bool, score: float, now: float) -> PeerStatus:
     """Return the status of a link's peer at `now`."""
     fetched, served, merged = [
-        None if at is None else now - at for at in (link.fetched, link.served, link.merged)
+        None if at is None else now - at
+        for at in (link.models.fetched_at, link.models.served_at, link.models.merged_at)
     ]
     return PeerStatus(
-        link.peer,
-        link.address,
-        link.addresses,
-        active,
-        link.since,
-        link.round_trip_s,
-        link.offers,
-        link.merges,
-        score,
-        fetched,
-        served,
-        merged,
-        link.distance,
+        peer=link.peer,
+        address=link.address,
+        addresses=link.addresses,
+        active=active,
+        since=link.since,
+        round_trip_s=link.round_trip_s,
+        offers=link.models.offers,
+        merges=link.models.merges,
+        score=score,
+        last_fetched_s=fetched,
+        last_served_s=served,
+        last_merged_s=merged,
+        distance=link.models.distance,
     )
 
 
 def fetch_status(fetch: Fetch) -> FetchStatus:
     """Return the progress of a fetch."""
     return FetchStatus(
-        fetch.digest,
-        fetch.size,
-        fetch.here,
-        fetch.chunks,
-        tuple(fetch.sources),
+        digest=fetch.digest,
+        size=fetch.size,
+        chunks=fetch.here,
+        chunks_total=fetch.chunks,
+        sources=tuple(fetch.sources),
         parked=not fetch.sources,
     )

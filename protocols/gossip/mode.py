@@ -17,20 +17,22 @@ from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, PauseModels
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.errors import RemoteError
+from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.gossip.model_fetcher import ModelFetcher
 from p2pnode.protocols.gossip.offers import (
-    EQUIVOCATED,
     PENALTY_BAD_OFFER,
-    PENALTY_EQUIVOCATED,
     KnownOffer,
-    MergedVersions,
     check_author,
     check_claims,
-    go_above,
 )
 from p2pnode.protocols.gossip.rounds import Phase, Rounds
 from p2pnode.protocols.gossip.settings import GossipSettings
+from p2pnode.protocols.gossip.versions import (
+    EQUIVOCATED,
+    PENALTY_EQUIVOCATED,
+    MergedVersions,
+    raise_sequence,
+)
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
@@ -54,7 +56,7 @@ class Participation:
     aggregated: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class GossipStatus:
     """State of gossip learning; the defaults stand for a node without it. Counts are of models."""
 
@@ -114,17 +116,19 @@ class GossipMode(LearningMode):
         """Handle a peer's message. Raise RemoteError for an offer that no honest node makes."""
         match message:
             case SignedOffer(offer) if offer.author == self._context.identity.peer:
-                go_above(self._context, link, message, turn)
+                raise_sequence(self._context, link, message, turn)
             case SignedOffer():
                 check_claims(message.offer, self._context)
                 if message.offer.author != link.peer:
                     raise RemoteError(
-                        "offer of another author's model as its own", PENALTY_BAD_OFFER
+                        "offer of another author's model as its own",
+                        PENALTY_BAD_OFFER,
+                        code=Violation.BAD_OFFER,
                     )
                 if message.pull:
                     self._rounds.asked(link, turn)
                 self._on_offer(link, message, turn)
-                self._merged.hand_back(link, message.offer, turn)
+                self._merged.notify_if_outdated(link, message.offer, turn)
                 self._rounds.ages.hear(link.peer, message.offer.age)
             case Gone(digest):
                 self._fetcher.on_gone(link, digest, turn)
@@ -156,13 +160,18 @@ class GossipMode(LearningMode):
         if news or equivocates:  # else checking the signature is wasted time
             check_author(signed, self._context)
         if equivocates:
-            turn.faults.append((offer.author, RemoteError(EQUIVOCATED, PENALTY_EQUIVOCATED)))
+            turn.faults.append(
+                (
+                    offer.author,
+                    RemoteError(EQUIVOCATED, PENALTY_EQUIVOCATED, code=Violation.EQUIVOCATION),
+                )
+            )
             self._merged.record_equivocation(signed)
             self._fetcher.drop(offer.author, turn, offer.sequence)
             self._fetcher.pull(turn)
         elif news:
             self._merged.signed(offer)
-            link.offers += 1
+            link.models.offers += 1
             self._fetcher.consider(KnownOffer(signed, turn.now, 0.0, [link.peer], turn.now), turn)
 
     # --- time -------------------------------------------------------------------------------------
@@ -187,13 +196,13 @@ class GossipMode(LearningMode):
         own = self._rounds.own
         fetcher = self._fetcher
         return GossipStatus(
-            rounds.phase,
-            own.merges,
-            own.merges_refused,
-            len(fetcher.ready),
-            len(fetcher.candidates),
-            own.harm.harmful,
-            rounds.paused,
+            phase=rounds.phase,
+            merges=own.merges,
+            merges_refused=own.merges_refused,
+            models_ready=len(fetcher.ready),
+            offers_known=len(fetcher.candidates),
+            harmful=own.harm.harmful,
+            paused=rounds.paused,
         )
 
     def save(self, state: SavedState, now: float) -> SavedState:

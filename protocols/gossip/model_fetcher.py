@@ -31,7 +31,8 @@ from dataclasses import dataclass
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import Partial
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.gossip.offers import KnownOffer, MergedVersions, OfferTable
+from p2pnode.protocols.gossip.offers import KnownOffer, OfferTable
+from p2pnode.protocols.gossip.versions import MergedVersions
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.transfer.fetch import Fetch, Requester
 from p2pnode.protocols.wire.identity import PeerId
@@ -203,7 +204,7 @@ class ModelFetcher:
         peer has an offer. Else a few slow sources, or a peer that offers models of many authors,
         could block everyone else.
         """
-        if self._transfers.place_free:
+        if self._transfers.has_free_slot:
             return
         busy = self._busy()
         waiting = [
@@ -276,7 +277,9 @@ class ModelFetcher:
         elif self._transfers.room_for(offer.size, self._whole_bytes):
             self.candidates.pop(offer.author, None)
             stale = candidate.at - candidate.age_s + self._limits.model_age_s_max
-            for peer in (peer for peer, link in self._active.items() if offer.digest in link.haves):
+            for peer in (
+                peer for peer, link in self._active.items() if offer.digest in link.models.haves
+            ):
                 candidate.add(peer)
             request = ModelRequest(self, candidate, turn.now)
             self._transfers.fetch(
@@ -291,7 +294,7 @@ class ModelFetcher:
         author = candidate.offer.author
         if (
             self._full
-            or not self._transfers.place_free
+            or not self._transfers.has_free_slot
             or author in self._busy()
             or author in self.ready
         ):
@@ -329,12 +332,12 @@ class ModelFetcher:
 
     def _tell(self, link: Link, offer: Offer, turn: Turn) -> None:
         worth_it = chunk_count(offer.size) >= self._limits.have_chunks_min
-        if worth_it and link.peer != offer.author and offer.digest not in link.haves:
+        if worth_it and link.peer != offer.author and offer.digest not in link.models.haves:
             turn.send(link.peer, Have(offer.digest))
 
     def on_have(self, link: Link, digest: Digest, turn: Turn) -> None:
         """Record that a peer has this model, as one more source. No fetch begins because of it."""
-        remember(link.haves, digest, None, self._limits.haves_max)
+        remember(link.models.haves, digest, None, self._limits.haves_max)
         if self._add_source(digest, link.peer, turn):
             self.pull(turn)
 
@@ -353,7 +356,7 @@ class ModelFetcher:
 
     def on_gone(self, link: Link, digest: Digest, turn: Turn) -> None:
         """Remove a source that no longer has the model."""
-        link.haves.pop(digest, None)
+        link.models.haves.pop(digest, None)
         self.candidates.lost(link.peer, digest)
         self.pull(turn)
 

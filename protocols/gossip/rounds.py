@@ -28,10 +28,10 @@ from p2pnode.protocols.api.effects import Merge, MergeInput, Train
 from p2pnode.protocols.api.events import Merged, Trained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.gossip.local_model import LearnedModel
 from p2pnode.protocols.gossip.model_fetcher import ModelFetcher
-from p2pnode.protocols.gossip.offers import LearnedModel
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.gossip.weights import HeardAges, merge_weights
+from p2pnode.protocols.gossip.weights import ClaimedAges, merge_weights
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
 
@@ -76,7 +76,7 @@ class Rounds:
         self.phase = Phase.RESTING
         self.paused = False
         self.own = LearnedModel(context)
-        self.ages = HeardAges()
+        self.ages = ClaimedAges()
         self._next_round = self._training_began = context.now
         self._step_s = 0.0  # seconds of a local step in the last round
         self._merging: tuple[Offer, ...] = ()
@@ -88,9 +88,11 @@ class Rounds:
 
         `pull`: ask for the peer's next model in return.
         """
-        if self._offer is None or (link.offered >= self._offer.offer.sequence and not pull):
+        if self._offer is None or (
+            link.models.last_offered >= self._offer.offer.sequence and not pull
+        ):
             return
-        link.offered = self._offer.offer.sequence
+        link.models.last_offered = self._offer.offer.sequence
         turn.send(
             link.peer, SignedOffer(self._offer.offer, self._offer.body, self._offer.signature, pull)
         )
@@ -104,7 +106,7 @@ class Rounds:
         if self.paused or self._model.is_held or link.peer not in self._active:
             self.offer_to(link, turn, pull=False)
         else:
-            link.awaits_offer = True
+            link.models.awaits_offer = True
 
     def tick(self, turn: Turn) -> None:
         """Begin the next round when it is time."""
@@ -156,8 +158,8 @@ class Rounds:
         ):
             self.offer_to(link, turn, pull=True)
         for link in partners:
-            if link.awaits_offer:
-                link.awaits_offer = False
+            if link.models.awaits_offer:
+                link.models.awaits_offer = False
                 self.offer_to(link, turn, pull=False)
 
     def on_merged(self, event: Merged, turn: Turn) -> None:

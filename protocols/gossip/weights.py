@@ -2,7 +2,7 @@
 
 Owns both. The age that an author claims (local updates that the model has seen) can't be checked.
 So a claim can only lower a model's weight below the own one's, never raise it above. Claims that
-would lower the own model's weight count only as far as most peers agree (`HeardAges`).
+would lower the own model's weight count only as far as most peers agree (`ClaimedAges`).
 
 - A model with fewer updates than the own one weighs less, in proportion. A model that was under way
   for hours has the age of then, while the own one has grown. So staleness needs no clock, and a
@@ -44,7 +44,7 @@ CATCH_UP = 8
 PEERS_HEARD = 16
 
 
-class HeardAges:
+class ClaimedAges:
     """Ages that peers claim for their own models, the latest of each.
 
     Fewer than half of the peers can't move the median.
@@ -92,8 +92,8 @@ def merge_weights(
     """Return the weight of the own model and those of the `received` ones, by their ages: positive
     and finite.
 
-    `usual`: as of `HeardAges`. `done`: all local steps of this node. `self_weight`: the own share,
-    whatever the ages.
+    `usual`: as of `ClaimedAges`. `done`: all local steps of this node. `self_weight`: the own
+    share, whatever the ages.
     """
     older = usual / max(1, own)
     newcomer = own < NEWCOMER_AGE

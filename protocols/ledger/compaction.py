@@ -509,7 +509,7 @@ class CheckpointSync(Requester):
     def _join(self, digest: Digest, peer: PeerId, turn: Turn) -> None:
         if digest in self._transfers.fetching:
             self._transfers.add_sources(digest, [peer], turn)
-        elif digest in self._transfers.parked and self._transfers.place_free:
+        elif digest in self._transfers.parked and self._transfers.has_free_slot:
             self._transfers.resume(digest, [peer], turn)
 
     def _choose(self, turn: Turn) -> None:

@@ -13,11 +13,11 @@ from __future__ import annotations
 
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.ledger.author_log import STEPS_MAX, first_difference
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.entries import EntryCode, EquivocationProof, SignedBatch
 from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.identity import Identity, LogId, Verify, author_of, is_past, log_id
 from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 
 BATCH_CONTEXT = b"p2pnode/1 run\x00"
 

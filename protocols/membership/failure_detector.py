@@ -28,10 +28,10 @@ Jacobson, Karels 1988; RFC 6298 (α = 1/8, β = 1/4, K = 4, at least a second).
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Randomness, Turn
+from p2pnode.protocols.membership.round_trip import DEVIATIONS, RoundTrip
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.messages import Ping
@@ -65,12 +65,12 @@ class FailureDetector:
         """Return True if the peer has left so many probes unanswered that another may take its
         place.
         """
-        return link.pings_lost >= self._limits.ping_retries_max and not self._has_refuted(link)
+        return link.ping.lost >= self._limits.ping_retries_max and not self._has_refuted(link)
 
     @property
     def suspects(self) -> list[Link]:
         """Return the links of suspected peers."""
-        return [link for link in self._active.values() if link.pings_lost and self.suspected(link)]
+        return [link for link in self._active.values() if link.ping.lost and self.suspected(link)]
 
     def watch(self, link: Link) -> None:
         """Start from the round trip measured on an earlier link, if a new active peer has one."""
@@ -87,17 +87,17 @@ class FailureDetector:
 
     def next_check_at(self, link: Link) -> float:
         """Return when `link` must be checked next (seconds)."""
-        if link.ping_sent_at is None:  # the usual case
-            quiet = link.heard + self._limits.ping_interval_s * self.stretch
+        if link.ping.sent_at is None:  # the usual case
+            quiet = link.last_frame_at + self._limits.ping_interval_s * self.stretch
             return (
                 quiet
-                if link.round_trip_s is not None or link.pings
+                if link.round_trip_s is not None or link.ping.pending
                 else min(quiet, link.since + self._limits.measure_s)
             )
         wait_s = self.timeout_s(link.peer)
-        if link.pings_lost >= self._limits.ping_retries_max:
+        if link.ping.lost >= self._limits.ping_retries_max:
             wait_s = max(wait_s, self._limits.suspect_s)
-        return link.ping_sent_at + wait_s * self.stretch + link.slept_s
+        return link.ping.sent_at + wait_s * self.stretch + link.ping.slept_s
 
     def timeout_s(self, peer: PeerId) -> float:
         """Return how long to wait for an answer of `peer` while this node is healthy."""
@@ -110,25 +110,25 @@ class FailureDetector:
     def ping_if_due(self, link: Link, turn: Turn) -> bool:
         """Probe `link` if it is due. Return False when its peer counts as dead."""
         if self._has_refuted(link):
-            link.ping_sent_at = None
-            link.pings_lost = 0
+            link.ping.sent_at = None
+            link.ping.lost = 0
         if turn.now < self.next_check_at(link):
             return True
-        if link.ping_sent_at is not None:
+        if link.ping.sent_at is not None:
             others = [other for other in self._active.values() if other is not link]
             if (
                 others
-                and not any(other.heard > link.ping_sent_at for other in others)
+                and not any(other.last_frame_at > link.ping.sent_at for other in others)
                 and self.health < DOUBT_MAX
             ):
                 self._doubt_ourselves(turn.now)
-            link.pings_lost += 1
-            if link.pings_lost > self._limits.ping_retries_max:
+            link.ping.lost += 1
+            if link.ping.lost > self._limits.ping_retries_max:
                 return False
         token = self._randomness.getrandbits(32)
-        link.ping_sent_at = turn.now
-        link.slept_s = 0.0
-        remember(link.pings, token, turn.now, self._limits.ping_retries_max + 1)
+        link.ping.sent_at = turn.now
+        link.ping.slept_s = 0.0
+        remember(link.ping.pending, token, turn.now, self._limits.ping_retries_max + 1)
         turn.send(link.peer, Ping(token))
         return True
 
@@ -137,7 +137,7 @@ class FailureDetector:
 
         A pong without a pending token is only a sign of life.
         """
-        sent = link.pings.pop(token, None)
+        sent = link.ping.pending.pop(token, None)
         if sent is None:
             return
         if sent >= self._woke:
@@ -146,8 +146,8 @@ class FailureDetector:
             trip = RoundTrip(seconds, seconds / 2) if known is None else known.after(seconds)
             remember(self.round_trips, link.peer, trip, self._limits.contacts_known_max)
             link.round_trip_s = trip.smoothed_s
-        link.ping_sent_at = None
-        link.pings_lost = 0
+        link.ping.sent_at = None
+        link.ping.lost = 0
         self.health = max(0, self.health - 1)
 
     def on_late_tick(self, late_s: float, now: float) -> None:
@@ -158,7 +158,7 @@ class FailureDetector:
             self._woke = now
             self._doubt_ourselves(now)
             for link in self._active.values():
-                link.slept_s += late_s
+                link.ping.slept_s += late_s
 
     def regain_health(self, now: float) -> None:
         """Improve the health score after a while without trouble, since busy links need no probes
@@ -175,28 +175,8 @@ class FailureDetector:
             self._since = now
 
     def _has_refuted(self, link: Link) -> bool:
-        return link.ping_sent_at is not None and link.heard > link.ping_sent_at
+        return link.ping.sent_at is not None and link.last_frame_at > link.ping.sent_at
 
     def _doubt_ourselves(self, now: float) -> None:
         self.health = min(self._limits.health_score_max, self.health + 1)
         self._since = now
-
-
-GAIN = 1 / 8  # weight of a new measurement in the smoothed round trip
-DEVIATION_GAIN = 1 / 4  # and in its mean deviation
-DEVIATIONS = 4  # mean deviations added to the smoothed round trip
-
-
-@dataclass(frozen=True, slots=True)
-class RoundTrip:
-    """Round trip to one peer, in seconds."""
-
-    smoothed_s: float
-    deviation_s: float
-
-    def after(self, measured_s: float) -> RoundTrip:
-        """Return the estimate after one more measurement."""
-        deviation = self.deviation_s + DEVIATION_GAIN * (
-            abs(measured_s - self.smoothed_s) - self.deviation_s
-        )
-        return RoundTrip(self.smoothed_s + GAIN * (measured_s - self.smoothed_s), deviation)

@@ -10,7 +10,7 @@ shapes of this node's last tensors. `core` and `membership` decide which peers t
 from __future__ import annotations
 
 from p2pnode.protocols.api.effects import Hangup, ReportKind
-from p2pnode.protocols.api.links import PENALTY_TWICE, Link, LinkState
+from p2pnode.protocols.api.links import PENALTY_DUPLICATE, Link, LinkState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.encoding import different_encodings
@@ -53,7 +53,7 @@ class Handshake:
         second.
         """
         if link.state is not LinkState.GREETING:
-            raise RemoteError("a second hello", PENALTY_TWICE)
+            raise RemoteError("a second hello", PENALTY_DUPLICATE)
         link.addresses = hello.addresses
         if hello.swarm != self._swarm:
             self.refuse(link, CloseReason.OTHER_SWARM, "it belongs to another swarm", turn)
@@ -89,7 +89,7 @@ class Handshake:
             )
             self.refuse(link, CloseReason.OTHER_SCHEMA, why, turn, told)
         else:
-            link.other_schema = theirs
+            link.handshake.other_schema = theirs
             self._members.give_up(link.peer, turn.now, refused=True)
             text = outline_text(self._settings.outline, self._settings.limits.text_bytes_max)
             # The peer sends its outline, too: then the difference is known.
@@ -99,9 +99,9 @@ class Handshake:
         """Return the reason for refusing a peer with another schema, from the peer's `outline` if
         it sent one.
         """
-        theirs = link.other_schema.hex()[:8]
+        theirs = link.handshake.other_schema.hex()[:8]
         ours = self._settings.schema.hex()[:8]
-        link.other_schema = b""
+        link.handshake.other_schema = b""
         return (
             "its model has another schema: "
             f"{difference(self._settings.outline, outline) or f'{theirs}, ours is {ours}'}"
@@ -109,7 +109,7 @@ class Handshake:
 
     def on_down(self, link: Link, turn: Turn) -> None:
         """Report a pending refusal without the peer's outline: the link is gone before it came."""
-        if link.other_schema:
+        if link.handshake.other_schema:
             self._tell_refusal(link, self._other_schema(link), turn)
 
     def refuse(self, link: Link, reason: CloseReason, why: str, turn: Turn, told: str = "") -> None:
@@ -122,20 +122,22 @@ class Handshake:
         self._members.close(link, reason, told or REFUSALS[reason], turn)
 
     def _tell_refusal(self, link: Link, why: str, turn: Turn) -> None:
-        link.refusal_told = True
+        link.handshake.refusal_reported = True
         text = f"peer {peer_text(link.peer)} refused by swarm '{self._settings.swarm}': {why}"
         turn.report(ReportKind.REFUSED, link.peer, text)
 
     def on_bye(self, link: Link, bye: Bye, turn: Turn) -> None:
         """Handle a peer's goodbye."""
-        if link.other_schema:
+        if link.handshake.other_schema:
             why = self._other_schema(
                 link, bye.text if bye.reason is CloseReason.OTHER_SCHEMA else ""
             )
             self.refuse(link, CloseReason.OTHER_SCHEMA, why, turn)
             return
         self._members.on_bye(link, bye, turn)
-        if (bye.reason in REFUSALS or bye.reason is CloseReason.FAULT) and not link.refusal_told:
+        if (
+            bye.reason in REFUSALS or bye.reason is CloseReason.FAULT
+        ) and not link.handshake.refusal_reported:
             # The wire format has no separate code for a ban, only this fixed text.
             kind = ReportKind.BANNED if bye.text == SHUT_OUT else ReportKind.REFUSED
             turn.report(kind, link.peer, f"peer {peer_text(link.peer)} refused us: {bye.text}")

@@ -32,11 +32,12 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import chain
 
 from p2pnode.protocols.api.effects import Hangup, ReportKind
-from p2pnode.protocols.api.links import PENALTY_TWICE, Link, LinkState, usual_trip_s
+from p2pnode.protocols.api.links import PENALTY_DUPLICATE, Link, LinkState, median_round_trip_s
 from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.api.turn import Randomness, Turn
-from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.membership.address_book import AddressBook, DialBackoff
+from p2pnode.protocols.errors import RemoteError, Violation
+from p2pnode.protocols.membership.address_book import AddressBook
+from p2pnode.protocols.membership.dial_backoff import DialBackoff
 from p2pnode.protocols.membership.failure_detector import FailureDetector
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
@@ -65,6 +66,7 @@ class Membership:
 
     def __init__(
         self,
+        *,
         me: PeerId,
         limits: Limits,
         randomness: Randomness,
@@ -144,7 +146,7 @@ class Membership:
                     link, CloseReason.VIEW_FULL, "this node has a fixed set of neighbors", turn
                 )
         elif link.dialed:
-            link.neighbor_asked = True
+            link.overlay.neighbor_pending = True
             urgent = (
                 found
                 or self._responsive_count < self._limits.active_view_min
@@ -201,21 +203,23 @@ class Membership:
             accepted = ask.urgent or ask.newcomer or self._free_places() > 0
             if accepted:
                 self._add_active(link, turn)
-            elif turn.now >= link.shuffled + self._limits.shuffle_gap_s:
-                link.shuffled = turn.now
+            elif turn.now >= link.overlay.shuffled_at + self._limits.shuffle_gap_s:
+                link.overlay.shuffled_at = turn.now
                 self._send_shuffle(link, turn)
         turn.send(link.peer, NeighborReply(accepted))
-        if accepted and ask.newcomer and not link.introduced:
-            link.introduced = True
+        if accepted and ask.newcomer and not link.overlay.introduced:
+            link.overlay.introduced = True
             for peer in self.active:
                 if peer != link.peer and self._walks.take(turn.now):
                     turn.send(peer, ForwardJoin(link.contact, self._limits.walk_hops_active))
 
     def on_neighbor_reply(self, link: Link, reply: NeighborReply, turn: Turn) -> None:
         """Handle the answer to a request. Raise RemoteError when there was none."""
-        if not link.neighbor_asked:
-            raise RemoteError("neighbor reply without a request", PENALTY_TWICE)
-        link.neighbor_asked = False
+        if not link.overlay.neighbor_pending:
+            raise RemoteError(
+                "neighbor reply without a request", PENALTY_DUPLICATE, code=Violation.UNEXPECTED
+            )
+        link.overlay.neighbor_pending = False
         if link.peer in self.active:
             return
         if reply.accepted:
@@ -241,12 +245,12 @@ class Membership:
 
     def on_shuffle(self, link: Link, shuffle: Shuffle, turn: Turn) -> None:
         """Take contacts of a peer, and return some."""
-        if shuffle.reply and link.shuffles_asked:
-            link.shuffles_asked -= 1
-        elif turn.now < link.shuffled + self._limits.shuffle_gap_s:
+        if shuffle.reply and link.overlay.shuffles_pending:
+            link.overlay.shuffles_pending -= 1
+        elif turn.now < link.overlay.shuffled_at + self._limits.shuffle_gap_s:
             return
         else:
-            link.shuffled = turn.now
+            link.overlay.shuffled_at = turn.now
             if not shuffle.reply:
                 turn.send(
                     link.peer,
@@ -419,7 +423,7 @@ class Membership:
             link.peer,
             Shuffle(self.address_book.sample_for_shuffle(link.peer, self.addresses), reply=last),
         )
-        link.shuffles_asked += not last
+        link.overlay.shuffles_pending += not last
 
     def _rotate_active_view(self, turn: Turn) -> None:
         """Dial a random contact although the view is full.
@@ -488,7 +492,9 @@ class Membership:
             link for peer, link in self._links.items() if link.dialed and peer not in self.active
         ]
         asked = (
-            link.since for link in others if link.neighbor_asked or link.state is LinkState.GREETING
+            link.since
+            for link in others
+            if link.overlay.neighbor_pending or link.state is LinkState.GREETING
         )
         return [
             since + self._limits.ask_s for since in chain(self.dialer.in_flight.values(), asked)
@@ -544,7 +550,7 @@ class Membership:
         """Return a longer wait than `seconds` where links are slow, from the median round trip of
         active peers.
         """
-        return max(seconds, TRIPS_BETWEEN * usual_trip_s(self.active.values()))
+        return max(seconds, TRIPS_BETWEEN * median_round_trip_s(self.active.values()))
 
     def _connect_newcomer(self, contact: Contact, turn: Turn) -> None:
         """Dial a newcomer, if there is room."""

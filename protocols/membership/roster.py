@@ -23,9 +23,8 @@ from contextlib import suppress
 from typing import TypeVar
 
 from p2pnode.protocols.errors import RemoteError
+from p2pnode.protocols.membership.ranking import Arrivals, Bans, decide
 from p2pnode.protocols.membership.record_exchange import Held
-from p2pnode.protocols.membership.standing import Arrivals, Bans, decide
-from p2pnode.protocols.wire.codec import check_record, sign_record
 from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.identity import (
     KEY_BYTES,
@@ -51,10 +50,11 @@ from p2pnode.protocols.wire.members import (
     Renewal,
     check_invite,
     check_ticket,
-    mark_of,
+    short_hash,
     swarm_id_of,
 )
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
+from p2pnode.protocols.wire.signatures import check_record, sign_record
 
 EARLY_MAX = 64  # records whose signer isn't known yet (guess)
 Told = tuple[SignedRecord, MembershipRecord]
@@ -165,7 +165,7 @@ class Roster:
         early = set(self._early)
         try:
             for record in records:
-                mark = mark_of(record.body)
+                mark = short_hash(record.body)
                 if mark not in before and mark not in self._admissions and mark not in self._early:
                     self._put(kind, record)
         except RemoteError as error:
@@ -193,7 +193,7 @@ class Roster:
         check_record(record, said.by, kind, self.swarm_id, self._verify)
         if isinstance(said, Admission):
             self._check_admission(said)
-        self._early[mark_of(record.body)] = record, said
+        self._early[short_hash(record.body)] = record, said
 
     def _check_admission(self, one: Admission) -> None:
         """Raises RemoteError unless a member could have signed this in good faith."""
@@ -345,7 +345,7 @@ class Roster:
             logs = sorted(self.ends(member).items())[-ENDS_MAX:]
             packed = b"".join(END.pack(log[KEY_BYTES:], count) for log, count in logs)
             said = Ban(
-                member, identity.peer, secret, packed, b"".join(map(mark_of, kept[:KEPT_MAX]))
+                member, identity.peer, secret, packed, b"".join(map(short_hash, kept[:KEPT_MAX]))
             )
             records.append(sign_record(identity, RecordKind.BAN, self.swarm_id, said))
         return records

@@ -21,7 +21,7 @@ from p2pnode.protocols.membership.record_exchange import RecordExchange
 from p2pnode.protocols.membership.roster import Roster, Told
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
-from p2pnode.protocols.wire.members import KINDS, MEMBERSHIP_DECODERS, Admission, Invite, mark_of
+from p2pnode.protocols.wire.members import KINDS, MEMBERSHIP_DECODERS, Admission, Invite, short_hash
 from p2pnode.protocols.wire.messages import (
     MARK_BYTES,
     RecordKind,
@@ -136,8 +136,9 @@ class RosterSync:
 
         Each link gets up to 250 kB once, which is all that it lacks.
         """
-        is_first = kind not in link.compared
-        link.compared[kind] = None
+        is_first = kind not in link.handshake.synced_kinds
+        if is_first:
+            link.handshake.synced_kinds += (kind,)
         return is_first
 
     def _take(
@@ -159,7 +160,7 @@ class RosterSync:
             raise fault
 
     def _tell(self, peer: PeerId, told: Sequence[Told], turn: Turn) -> None:
-        marks = [mark_of(record.body) for record, _ in told]
+        marks = [short_hash(record.body) for record, _ in told]
         for kind in {KINDS[type(said)]: None for _, said in told}:
             held = self.roster.held(kind, peer)
             self._exchanges[kind].send(peer, [held[mark] for mark in marks if mark in held], turn)

@@ -27,9 +27,9 @@ from p2pnode.protocols.modest.ordering import ROUND_MODULUS, is_later, outranks,
 from p2pnode.protocols.modest.round_state import RoundState
 from p2pnode.protocols.modest.routes import RoundRoutes
 from p2pnode.protocols.modest.timing import RoundTiming
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.merkle import DIGEST_BYTES, Digest
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 
 PENALTY_BAD_ROUND = 40.0  # For a round that is signed but impossible.
 # Successors that fetch the result at once, so that it survives the aggregator and one successor.

@@ -12,8 +12,9 @@ from collections.abc import Sequence
 from p2pnode.protocols.api.effects import Merge, MergeInput, Train
 from p2pnode.protocols.api.events import Merged, Trained
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.gossip.offers import LearnedModel, MergedVersions
+from p2pnode.protocols.gossip.local_model import LearnedModel
 from p2pnode.protocols.gossip.rounds import Phase
+from p2pnode.protocols.gossip.versions import MergedVersions
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.modest.messages import Branch, Contribution, Round
 from p2pnode.protocols.modest.model_cache import CachedModel, ModelCache

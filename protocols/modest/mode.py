@@ -27,12 +27,12 @@ import math
 from dataclasses import replace
 
 from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, PauseModels, Trained
-from p2pnode.protocols.api.links import Link, usual_trip_s
+from p2pnode.protocols.api.links import Link, median_round_trip_s
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.gossip.mode import GossipStatus, Participation
-from p2pnode.protocols.gossip.offers import go_above
 from p2pnode.protocols.gossip.rounds import Phase
+from p2pnode.protocols.gossip.versions import raise_sequence
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.modest.aggregator import Aggregator
 from p2pnode.protocols.modest.follower import Follower
@@ -131,7 +131,7 @@ class ModestMode(LearningMode):
         self, round_: Round, signed: SignedRound, announcer: PeerId | None, now: float
     ) -> RoundState:
         # The first heartbeat follows the trainers' joins, which takes a multi-hop round trip.
-        slowdown = usual_trip_s(self._context.active.values()) / NOMINAL_ROUND_TRIP_S
+        slowdown = median_round_trip_s(self._context.active.values()) / NOMINAL_ROUND_TRIP_S
         max_scale = self._limits.answer_s_max / self._limits.answer_s
         state = RoundState(
             round=round_,
@@ -319,12 +319,12 @@ class ModestMode(LearningMode):
             case OfferRequest(digest) if state is not None:
                 self._routes.on_offer_request(state, link, digest, turn)
             case SignedOffer(offer) if offer.author == self._me:
-                go_above(self._context, link, message, turn)
+                raise_sequence(self._context, link, message, turn)
             case SignedOffer() | ForwardedOffer():
                 if state is not None:
                     self._routes.on_offer(state, link, message, turn)
                 if isinstance(message, SignedOffer):
-                    self._local.merged.hand_back(link, message.offer, turn)
+                    self._local.merged.notify_if_outdated(link, message.offer, turn)
 
     def peer_active(self, link: Link, turn: Turn) -> None:
         """Announce the current round, because the peer may have been offline or partitioned."""

@@ -16,7 +16,7 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.gossip.offers import (
     PENALTY_BAD_OFFER,
-    OfferUnderWay,
+    ReceivedOffer,
     check_author,
     check_claims,
 )
@@ -30,7 +30,7 @@ RESERVED_SLOTS = 3  # For a round's base model, its result, and the local model.
 
 
 @dataclass(slots=True)
-class CachedModel(OfferUnderWay, Requester):
+class CachedModel(ReceivedOffer, Requester):
     """A model that is complete or being fetched. A parked fetch resumes with the next offer."""
 
     cache: ModelCache
@@ -122,7 +122,7 @@ class ModelCache:
             check_author(signed, context)
             model = CachedModel(signed, turn.now, age_s, cache=self, sources={})
             self._models[offer.digest] = model
-            link.offers += 1
+            link.models.offers += 1
             if offer.digest in context.refs and offer.digest not in context.transfers:
                 self._serve(model, turn)
                 self._on_complete(model, turn)
@@ -163,7 +163,7 @@ class ModelCache:
             return
         for digest, model in list(self._models.items()):
             sources = [peer for peer in model.sources if peer in self._context.active]
-            if model.is_complete or not sources or not transfers.place_free:
+            if model.is_complete or not sources or not transfers.has_free_slot:
                 continue
             size = model.offer.size
             if digest in transfers.parked:

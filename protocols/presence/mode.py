@@ -25,7 +25,6 @@ from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.membership.record_exchange import Held, RecordExchange
-from p2pnode.protocols.wire.codec import check_record, sign_record
 from p2pnode.protocols.wire.fields import Cap, RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
@@ -36,6 +35,7 @@ from p2pnode.protocols.wire.messages import (
     SignedRecord,
     truncate_text,
 )
+from p2pnode.protocols.wire.signatures import check_record, sign_record
 
 NAME_BYTES_MAX = 32
 METRIC_BYTES_MAX = 24
@@ -161,15 +161,15 @@ class PresenceMode(LearningMode):
         name = truncate_text(about.name, NAME_BYTES_MAX)
         metric = truncate_text(about.metric, METRIC_BYTES_MAX)
         return Presence(
-            me,
-            self._number,
-            lasts_s,
-            name,
-            age,
-            metric,
-            value,
-            truncate_text(about.version, VERSION_BYTES_MAX),
-            links,
+            author=me,
+            number=self._number,
+            lasts_s=lasts_s,
+            name=name,
+            age=age,
+            metric=metric,
+            value=value,
+            version=truncate_text(about.version, VERSION_BYTES_MAX),
+            links=links,
         )
 
     def _new_record(self, now: float) -> _Record:
@@ -343,4 +343,13 @@ def _member(one: Presence, since: float, peers: dict[bytes, PeerId]) -> Member:
         struct.unpack(">f", one.value)[0] if len(one.value) == struct.calcsize(">f") else math.nan
     )
     known = value if math.isfinite(value) else None
-    return Member(one.author, one.name, one.age, one.metric, known, one.version, links, since)
+    return Member(
+        peer=one.author,
+        name=one.name,
+        age=one.age,
+        metric=one.metric,
+        value=known,
+        version=one.version,
+        links=links,
+        since=since,
+    )

@@ -21,7 +21,7 @@ from typing import Annotated, Any, Generic, NewType, TypeVar, get_args, get_orig
 
 import msgpack
 
-from p2pnode.protocols.errors import RemoteError
+from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import DIGEST_BYTES, Buffer, Digest
@@ -59,7 +59,7 @@ def exactly(size: int) -> Cap:
 
 def malformed(reason: str) -> RemoteError:
     """Return the error for malformed bytes from a peer."""
-    return RemoteError(reason, PENALTY_MALFORMED)
+    return RemoteError(reason, PENALTY_MALFORMED, code=Violation.MALFORMED)
 
 
 def pack(record: object) -> bytes:

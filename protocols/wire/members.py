@@ -12,8 +12,7 @@ from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Annotated
 
-from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_record
+from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.wire.fields import Cap, RecordDecoder, exactly
 from p2pnode.protocols.wire.identity import (
     KEY_BYTES,
@@ -25,6 +24,7 @@ from p2pnode.protocols.wire.identity import (
     verify,
 )
 from p2pnode.protocols.wire.messages import MARK_BYTES, RecordKind, Signature, SignedRecord
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
 
 SWARM_ID_BYTES = 8
 INVITATION_KEY_BYTES = KEY_BYTES
@@ -60,7 +60,7 @@ class Invite:
     @property
     def id(self) -> bytes:
         """Short name of the invitation."""
-        return mark_of(self.key)[:INVITATION_ID_BYTES]
+        return short_hash(self.key)[:INVITATION_ID_BYTES]
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +107,7 @@ class Ban:
 
     def keeps(self, member: PeerId) -> bool:
         """Return True if a member that the banned one had admitted stays."""
-        mark = mark_of(member)
+        mark = short_hash(member)
         at = -1
         while (at := self.kept.find(mark, at + 1)) % MARK_BYTES:
             if at < 0:
@@ -144,7 +144,7 @@ KINDS: Mapping[type, RecordKind] = {
 }
 
 
-def mark_of(data: bytes) -> bytes:
+def short_hash(data: bytes) -> bytes:
     """Return the short name of a record's body, or of a member."""
     return sha256(data).digest()[:MARK_BYTES]
 
@@ -194,7 +194,9 @@ def _body(invite: Invite) -> bytes:
 def check_invite(invite: Invite, swarm_id: bytes, verify: Verify = verify) -> None:
     """Raise RemoteError unless its maker signed it for this swarm."""
     if not verify(invite.by, INVITATION_CONTEXT + swarm_id, _body(invite), invite.signature):
-        raise RemoteError("invitation with a wrong signature", PENALTY_SIGNATURE)
+        raise RemoteError(
+            "invitation with a wrong signature", PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE
+        )
 
 
 def check_ticket(
@@ -207,4 +209,8 @@ def check_ticket(
 ) -> None:
     """Raises RemoteError unless `member` has proved to `by` that it has the invitation."""
     if not verify(PeerId(invite.key), TICKET_CONTEXT + swarm_id, member + by, ticket):
-        raise RemoteError("admission of somebody who had no such invitation", PENALTY_SIGNATURE)
+        raise RemoteError(
+            "admission of somebody who had no such invitation",
+            PENALTY_SIGNATURE,
+            code=Violation.BAD_SIGNATURE,
+        )

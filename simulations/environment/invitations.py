@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.wire.codec import sign_record
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.members import (
@@ -22,6 +21,7 @@ from p2pnode.protocols.wire.members import (
     swarm_id_of,
 )
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
+from p2pnode.protocols.wire.signatures import sign_record
 
 Record = tuple[RecordKind, SignedRecord]
 

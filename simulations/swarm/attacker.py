@@ -27,12 +27,13 @@ from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.modest.mode import ModestMode
 from p2pnode.protocols.spsa.codes import UNIT
 from p2pnode.protocols.spsa.recipe import Recipe
-from p2pnode.protocols.wire.codec import VERSION, decode, encode, sign_offer
+from p2pnode.protocols.wire.codec import VERSION, decode, encode
 from p2pnode.protocols.wire.entries import SignedBatch
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, Identity, PeerId, author_of, start_of
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, SignedOffer
+from p2pnode.protocols.wire.signatures import sign_offer
 from p2pnode.simulations.attacks import Attack
 from p2pnode.simulations.attacks.claims import SYBIL_IDENTITIES
 from p2pnode.simulations.attacks.models import AttackerView

@@ -29,12 +29,13 @@ from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.log_table import join_counts
 from p2pnode.protocols.ledger.messages import SignedBatches
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.wire.codec import check_offer, decode
+from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.entries import EntryCode, EntryRange, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, is_past, peer_text
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, SignedOffer
+from p2pnode.protocols.wire.signatures import check_offer
 from p2pnode.simulations.environment.signatures import Signatures
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.training.ledger_model import LedgerModel

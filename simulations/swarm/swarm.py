@@ -43,7 +43,7 @@ from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.presence.mode import PresenceSettings
-from p2pnode.protocols.transfer.transfers import blob_frames
+from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import Limits
@@ -557,30 +557,32 @@ class SimulatedSwarm:
             else (self._mode,)
         )
         settings = CoreSettings(
-            SWARM,
-            self._schema,
-            environment.trainers.samples(index),
-            environment.limits,
-            modes,
-            neighbors,
+            swarm=SWARM,
+            schema=self._schema,
+            samples=environment.trainers.samples(index),
+            limits=environment.limits,
+            modes=modes,
+            neighbors=neighbors,
             model_bytes_max=environment.learners.model_bytes_max,
         )
-        model = ModelState(node.blob.digest, node.blob.size, saved.age, saved.steps, life << 32)
+        model = ModelState(
+            node.blob.digest, node.blob.size, age=saved.age, steps=saved.steps, sequence=life << 32
+        )
         memory = node.disk.saved_state(world.now, environment.limits)
         if self.ledgers is not None:
             memory = replace(memory, ledger=node.disk.saved_ledger())
         name = ("core", index) if life == 1 else ("core", index, life)
         return Core(
-            self._keys[index],
-            settings,
-            model,
-            world.randomness(*name),
-            world.now,
-            self._contacts[index].addresses,
-            known,
-            memory,
-            environment.library.leaf_of,
-            None if self._members is None else self._members.roster(node.disk.records),
+            identity=self._keys[index],
+            settings=settings,
+            model=model,
+            randomness=world.randomness(*name),
+            now=world.now,
+            addresses=self._contacts[index].addresses,
+            contacts=known,
+            saved=memory,
+            leaf_of=environment.library.leaf_of,
+            roster=None if self._members is None else self._members.roster(node.disk.records),
         )
 
     def _lies(self, node: SimulatedNode, core: Core) -> Handler | None:

@@ -36,7 +36,7 @@ from p2pnode.protocols.modest.messages import (
 )
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
 from p2pnode.protocols.presence.mode import NUMBER_MAX, Presence
-from p2pnode.protocols.wire.codec import encode, sign_offer, sign_record
+from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
@@ -52,7 +52,7 @@ from p2pnode.protocols.wire.members import (
     Admission,
     Ban,
     Renewal,
-    mark_of,
+    short_hash,
     sign_creator_admission,
     sign_invite,
     sign_ticket,
@@ -87,6 +87,7 @@ from p2pnode.protocols.wire.messages import (
     Shuffle,
     Want,
 )
+from p2pnode.protocols.wire.signatures import sign_offer, sign_record
 
 FILE = Path(__file__).with_name("frames.txt")
 UINTS = (0, 1, 127, 128, 255, 256, 65_535, 65_536, (1 << 32) - 1, 1 << 32, UINT_MAX)
@@ -161,7 +162,7 @@ def _members() -> dict[str, Message]:
         PEER, invite, KEY.peer, 1_800_000_000, sign_ticket(seed, swarm, PEER, KEY.peer)
     )
     usual = Ban(
-        PEER, KEY.peer, bytes(range(100, 132)), END.pack(bytes(range(8)), 7), mark_of(KEY.peer)
+        PEER, KEY.peer, bytes(range(100, 132)), END.pack(bytes(range(8)), 7), short_hash(KEY.peer)
     )
     ends = b"e" * ENDS_MAX * END.size
     kept = b"k" * KEPT_MAX * MARK_BYTES
@@ -188,7 +189,7 @@ def _members() -> dict[str, Message]:
             b"",
         ),
         "records wanted": Records(RecordKind.ADMISSION, (), bytes(MARKS_BYTES_MAX)),
-        "record marks": RecordVersionVector(ban, mark_of(b"one") + mark_of(b"other")),
+        "record marks": RecordVersionVector(ban, short_hash(b"one") + short_hash(b"other")),
         "record marks full": RecordVersionVector(RecordKind.ADMISSION, b"\xff" * MARKS_BYTES_MAX),
     }
 

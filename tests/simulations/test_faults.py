@@ -16,10 +16,11 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.api.effects import Merge, MergeInput
 from p2pnode.protocols.api.events import Frame
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.wire.codec import encode, sign_offer
+from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Offer
+from p2pnode.protocols.wire.signatures import sign_offer
 from p2pnode.simulations.environment.disk import SimulatedCheckpoint, SimulatedDisk
 from p2pnode.simulations.environment.rules import (
     DROP,

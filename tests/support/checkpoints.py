@@ -15,10 +15,10 @@ import pytest
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE
-from p2pnode.protocols.wire.codec import sign_offer
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
+from p2pnode.protocols.wire.signatures import sign_offer
 from p2pnode.storage.blobs import Blobs
 from tests.support.core import Bench
 

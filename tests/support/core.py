@@ -36,8 +36,8 @@ from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.ledger.settings import ScalarsSettings
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.transfer.transfers import blob_frames
-from p2pnode.protocols.wire.codec import decode, encode, sign_offer, sign_record
+from p2pnode.protocols.transfer.blob_server import blob_frames
+from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.identity import Identity, LogId, PeerId, log_id, peer_text
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.members import (
@@ -72,6 +72,7 @@ from p2pnode.protocols.wire.messages import (
     SignedOffer,
     SignedRecord,
 )
+from p2pnode.protocols.wire.signatures import sign_offer, sign_record
 from tests.support.core_tables import check_tables
 
 SWARM = "harness"
@@ -221,19 +222,26 @@ def make_core(
     if modes is None:
         modes = tuple(filter(None, (gossip or GossipSettings() if models else None, scalars)))
     settings = CoreSettings(
-        swarm, schema, 100, limits, modes, fixed, classes=classes, model_bytes_max=size
+        swarm=swarm,
+        schema=schema,
+        samples=100,
+        limits=limits,
+        modes=modes,
+        neighbors=fixed,
+        classes=classes,
+        model_bytes_max=size,
     )
     model = ModelState(digest_of("initial", size), size, sequence=sequence)
     known = tuple(map(contact, contacts))
     return Core(
-        identity(number),
-        settings,
-        model,
-        random.Random(number),
-        now,
-        (address(number),),
-        known,
-        memory,
+        identity=identity(number),
+        settings=settings,
+        model=model,
+        randomness=random.Random(number),
+        now=now,
+        addresses=(address(number),),
+        contacts=known,
+        saved=memory,
         roster=roster,
     )
 

@@ -38,7 +38,7 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "pressing": (len(members._forced_dials), limits.dials_max),
         "round trips": (len(members.failure_detector.round_trips), limits.contacts_known_max),
         "pings": (
-            max((len(link.pings) for link in core._links.values()), default=0),
+            max((len(link.ping.pending) for link in core._links.values()), default=0),
             limits.ping_retries_max + 1,
         ),
         "in flight": (len(dialer.in_flight), limits.dials_max),
@@ -56,7 +56,7 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "lines": (len(transfers._lines), limits.links_max),
         "doubts": (len(transfers._doubts), limits.late_fetches_max),
         "haves": (
-            max((len(link.haves) for link in core._links.values()), default=0),
+            max((len(link.models.haves) for link in core._links.values()), default=0),
             limits.haves_max,
         ),
         "readers": (

@@ -184,7 +184,9 @@ class Overlay:
         key = identity(who)
         self._number[key.peer] = index
         here = Contact(key.peer, (address_of(index, key.peer),))
-        settings = CoreSettings(SWARM, SCHEMA, 100, self.limits, model_bytes_max=1)
+        settings = CoreSettings(
+            swarm=SWARM, schema=SCHEMA, samples=100, limits=self.limits, model_bytes_max=1
+        )
         drawn = self.world.randomness("core", index, self._lives[index])
         first = (
             tuple(self.contact(other) for other in self._contacts(index))
@@ -192,13 +194,13 @@ class Overlay:
             else known
         )
         core = Core(
-            key,
-            settings,
-            ModelState(Digest(bytes(32)), 1),
-            drawn,
-            self.world.now,
-            here.addresses,
-            first,
+            identity=key,
+            settings=settings,
+            model=ModelState(Digest(bytes(32)), 1),
+            randomness=drawn,
+            now=self.world.now,
+            addresses=here.addresses,
+            contacts=first,
         )
         node = self.nodes[index] = Machine(self, index, who, core)
         self.network.attach(node)

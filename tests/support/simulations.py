@@ -5,11 +5,12 @@ from __future__ import annotations
 from p2pnode.protocols.api.effects import Effect, Merge, MergeInput, Send
 from p2pnode.protocols.api.events import Frame
 from p2pnode.protocols.api.settings import swarm_digest
-from p2pnode.protocols.wire.codec import encode, sign_offer
+from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, Offer, SignedOffer
+from p2pnode.protocols.wire.signatures import sign_offer
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.swarm.checks import Checks
 

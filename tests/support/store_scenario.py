@@ -22,13 +22,13 @@ from p2pnode.network.access.joining import load_roster
 from p2pnode.network.access.policy import AccessChange
 from p2pnode.protocols.api.effects import AppendLedger, StoreRecord
 from p2pnode.protocols.api.saved_state import SavedState, encode_saved_state
-from p2pnode.protocols.wire.codec import sign_record
 from p2pnode.protocols.wire.entries import PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.members import MEMBERSHIP_DECODERS, Admission, sign_ticket
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Contact, RecordKind, SignedRecord
+from p2pnode.protocols.wire.signatures import sign_record
 from p2pnode.storage import durable
 from p2pnode.storage.checkpoints import Checkpoint
 from p2pnode.storage.ledger_store import LedgerStore

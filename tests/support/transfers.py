@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from p2pnode.protocols.api import effects as fx
-from p2pnode.protocols.transfer.transfers import blob_frames
+from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree

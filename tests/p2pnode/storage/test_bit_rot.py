@@ -29,11 +29,11 @@ from p2pnode.network.access.joining import load_roster
 from p2pnode.node.recovery import recover, verify_blobs
 from p2pnode.protocols.api.saved_state import Partial, decode_saved_state, encode_saved_state
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.wire.codec import sign_offer
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree
 from p2pnode.protocols.wire.messages import Contact, Offer
+from p2pnode.protocols.wire.signatures import sign_offer
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.store import Store

@@ -159,8 +159,16 @@ def test_addresses_of_ours_that_peers_would_refuse_are_not_said() -> None:
     wrong = ("no multiaddr", "/" + "x" * 300, "/ä", "/\n")
     model = ModelState(digest_of("initial"), SIZE)
     contacts = (Contact(identity(5).peer, (*wrong, address(5))), Contact(identity(6).peer, wrong))
-    settings = CoreSettings(SWARM, SCHEMA, 1, model_bytes_max=SIZE)
-    core = Core(identity(0), settings, model, random.Random(1), 0.0, (*wrong, address(0)), contacts)
+    settings = CoreSettings(swarm=SWARM, schema=SCHEMA, samples=1, model_bytes_max=SIZE)
+    core = Core(
+        identity=identity(0),
+        settings=settings,
+        model=model,
+        randomness=random.Random(1),
+        now=0.0,
+        addresses=(*wrong, address(0)),
+        contacts=contacts,
+    )
     hello = [
         decode(e.data, LAPTOP)
         for e in core.handle(ev.PeerUp(identity(1).peer, "/x", False), 0.0)

@@ -9,15 +9,13 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.saved_state import Partial, SavedState
-from p2pnode.protocols.gossip.offers import (
-    PENALTY_BAD_MODEL,
-    PENALTY_BAD_OFFER,
-    PENALTY_EQUIVOCATED,
-)
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
+from p2pnode.protocols.gossip.local_model import PENALTY_BAD_MODEL
+from p2pnode.protocols.gossip.offers import PENALTY_BAD_OFFER
+from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 from p2pnode.protocols.wire.messages import Gone, Have, RecordKind, Records, Want
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from tests.support.core import (
     Bench,
     ban,

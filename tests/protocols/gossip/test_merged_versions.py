@@ -11,13 +11,13 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.gossip.offers import RAISES_MAX, START_ROOM, MergedVersions
 from p2pnode.protocols.gossip.settings import GossipSettings
+from p2pnode.protocols.gossip.versions import RAISES_MAX, START_ROOM, MergedVersions
 from p2pnode.protocols.modest.settings import ModestSettings
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from tests.support.core import Bench, address, identity, make_core, offer_of
 from tests.support.ledger_swarm import LedgerSwarm
 

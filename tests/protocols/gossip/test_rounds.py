@@ -10,11 +10,12 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.settings import CoreSettings
-from p2pnode.protocols.gossip.offers import PENALTY_BAD_MODEL, PENALTY_BAD_OFFER
+from p2pnode.protocols.gossip.local_model import PENALTY_BAD_MODEL
+from p2pnode.protocols.gossip.offers import PENALTY_BAD_OFFER
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_offer
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Neighbor, Offer, Ping, SignedOffer, Want
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_offer
 from tests.support.core import (
     SCHEMA,
     SCOPE,

@@ -15,7 +15,7 @@ from p2pnode.protocols.gossip.weights import (
     NEWCOMER_AGE,
     OLDER,
     PEERS_HEARD,
-    HeardAges,
+    ClaimedAges,
     merge_weights,
 )
 from p2pnode.protocols.wire.identity import PeerId
@@ -40,9 +40,9 @@ def share(
     return mine / (mine + math.fsum(weights))
 
 
-def heard(*ages: int) -> HeardAges:
+def heard(*ages: int) -> ClaimedAges:
     """Peers have said that their models are of these ages."""
-    found = HeardAges()
+    found = ClaimedAges()
     for number, age in enumerate(ages):
         found.hear(PeerId(str(number).encode()), age)
     return found

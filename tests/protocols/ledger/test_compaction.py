@@ -19,7 +19,7 @@ from p2pnode.protocols.ledger.messages import (
     VersionVector,
 )
 from p2pnode.protocols.ledger.settings import ScalarsSettings
-from p2pnode.protocols.transfer.transfers import blob_frames
+from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, PrefixHash
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree

@@ -10,8 +10,8 @@ import pytest
 
 from p2pnode.protocols.ledger.author_log import LogRelation
 from p2pnode.protocols.ledger.ledger import NOTHING, LedgerChange
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, SignedBatch
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from tests.support.ledgers import ALICE, BOB, FULL, batch, codes_of, fault, forged, ledger_of, other
 
 # --- forks ----------------------------------------------------------------------------------------

@@ -34,11 +34,12 @@ from p2pnode.protocols.ledger.peer_state import MET_S_MAX
 from p2pnode.protocols.ledger.repair import UNDER_WAY_S
 from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
 from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, encode
+from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Message, Neighbor, Ping, Pong
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from tests.support.core import SCOPE, Bench, identity, log_of
 from tests.support.core_tables import check_tables
 from tests.support.ledger_swarm import signed, small, some_codes

@@ -18,11 +18,11 @@ from p2pnode.protocols.ledger.author_log import OVERHEAD_BYTES, STEPS_MAX, LogRe
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import NOTHING, Ledger, LedgerChange
 from p2pnode.protocols.spsa.codes import code_named
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from tests.support.ledgers import (
     ALICE,
     BOB,

@@ -19,7 +19,8 @@ from p2pnode.protocols.api.effects import Dial
 from p2pnode.protocols.api.events import DialFailed
 from p2pnode.protocols.api.links import Link, new_link
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.membership.failure_detector import DOUBT_MAX, FailureDetector, RoundTrip
+from p2pnode.protocols.membership.failure_detector import DOUBT_MAX, FailureDetector
+from p2pnode.protocols.membership.round_trip import RoundTrip
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Ping, Pong
@@ -43,10 +44,10 @@ DEAD_BEFORE_S = 20.0
 def test_the_estimate_is_that_of_rfc_6298() -> None:
     trips = FailureDetector(LAPTOP, random.Random(0), {})
     peer = identity(1).peer
-    link = new_link(peer, "", True, 0.0, LAPTOP)
+    link = new_link(peer, "", dialed=True, now=0.0, limits=LAPTOP)
 
     def measured(seconds: float) -> RoundTrip:
-        link.pings[1] = 0.0
+        link.ping.pending[1] = 0.0
         trips.on_pong(link, 1, seconds)
         return trips.round_trips[peer]
 
@@ -137,14 +138,16 @@ class Watch:
                 if not self.failure_detector.ping_if_due(link, turn):
                     return peer
                 if turn.effects and peer not in self.silent:
-                    link.heard = self.now + 0.01
-                    self.failure_detector.on_pong(link, next(reversed(link.pings)), self.now + 0.01)
+                    link.last_frame_at = self.now + 0.01
+                    self.failure_detector.on_pong(
+                        link, next(reversed(link.ping.pending)), self.now + 0.01
+                    )
         return None
 
 
 def watch(count: int = 3) -> Watch:
     links = {
-        identity(n).peer: new_link(identity(n).peer, "", True, 0.0, LAPTOP)
+        identity(n).peer: new_link(identity(n).peer, "", dialed=True, now=0.0, limits=LAPTOP)
         for n in range(1, count + 1)
     }
     return Watch(FailureDetector(LAPTOP, Random(1), links), links, set())
@@ -158,7 +161,7 @@ def test_the_silence_of_an_only_peer_says_nothing_of_ourselves() -> None:
     alone = watch(1)
     dead = identity(1).peer
     alone.run(30.0)
-    began = max(link.heard for link in alone.links.values())
+    began = max(link.last_frame_at for link in alone.links.values())
     alone.silent.add(dead)
     assert alone.run(100.0) == dead
     assert alone.now - began < DEAD_BEFORE_S
@@ -169,7 +172,7 @@ def test_a_dead_peer_near_by_is_suspected_and_given_up_sooner_than_with_fixed_de
     near = watch()
     dead = identity(1).peer
     near.run(30.0)
-    began = max(link.heard for link in near.links.values())
+    began = max(link.last_frame_at for link in near.links.values())
     near.silent.add(dead)
     while not near.failure_detector.suspected(near.links[dead]):
         assert near.run(near.now + 0.1) is None
@@ -212,7 +215,7 @@ def test_who_is_suspected_has_a_word_to_refute() -> None:
     while not near.failure_detector.suspected(link):
         assert near.run(near.now + 0.1) is None
     assert near.run(near.now + LAPTOP.suspect_s / 2) is None
-    link.heard = near.now
+    link.last_frame_at = near.now
     assert not near.failure_detector.suspected(link)
     assert near.run(near.now + LAPTOP.ping_interval_s) is None, "it is asked again, from the start"
 

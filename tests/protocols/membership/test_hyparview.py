@@ -13,10 +13,10 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.links import PENALTY_TWICE
+from p2pnode.protocols.api.links import PENALTY_DUPLICATE
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.encoding import with_encoding
-from p2pnode.protocols.membership.address_book import DialBackoff
+from p2pnode.protocols.membership.dial_backoff import DialBackoff
 from p2pnode.protocols.membership.handshake import REFUSALS
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP
 from p2pnode.protocols.wire.messages import (
@@ -438,7 +438,7 @@ def test_a_full_view_refuses_politely_but_takes_in_the_lonely() -> None:
     assert len(bench.active) == 5
     assert len(hung_up(effects)) == 1
     bench.say(6, NeighborReply(True))
-    assert bench.score(6) == PENALTY_TWICE, "nobody asked"
+    assert bench.score(6) == PENALTY_DUPLICATE, "nobody asked"
 
 
 def test_strangers_in_need_can_not_surround_a_node() -> None:

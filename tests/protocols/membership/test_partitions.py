@@ -16,7 +16,8 @@ import pytest
 
 from p2pnode.protocols.api.effects import Dial
 from p2pnode.protocols.api.events import Join
-from p2pnode.protocols.membership.address_book import AddressBook, DialBackoff
+from p2pnode.protocols.membership.address_book import AddressBook
+from p2pnode.protocols.membership.dial_backoff import DialBackoff
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Contact, Ping
 from p2pnode.simulations.environment.rules import partition

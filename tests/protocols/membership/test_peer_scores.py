@@ -9,18 +9,18 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.protocols.api import effects as fx
-from p2pnode.protocols.api.links import PENALTY_FLOOD, PENALTY_TWICE
+from p2pnode.protocols.api.links import PENALTY_DUPLICATE, PENALTY_FLOOD
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.core.core import PENALTY_EARLY
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.gossip.offers import PENALTY_EQUIVOCATED
+from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED
 from p2pnode.protocols.ledger.mode import PENALTY_FORK
 from p2pnode.protocols.membership.peer_scores import PeerScores
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.messages import Bye, Hello, Ping
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from tests.support.core import Bench, Swarm, identity, make_core
 
 A = identity(1).peer
@@ -114,7 +114,7 @@ def test_talking_before_hello_and_saying_it_twice_are_rude() -> None:
     assert bench.score(1) == PENALTY_EARLY
     bench.hello(1)
     bench.hello(1)
-    assert bench.score(1) == PENALTY_EARLY + PENALTY_TWICE
+    assert bench.score(1) == PENALTY_EARLY + PENALTY_DUPLICATE
     assert bench.core.status(0).faults == {"message before hello": 1, "a second hello": 1}
 
 
@@ -141,7 +141,7 @@ def test_chunks_that_we_asked_for_do_not_use_up_the_right_to_talk() -> None:
     link = bench.core._links[A]
     for step in range(20_000):
         bench.now += 0.02
-        link.heard = bench.now - 0.0001  # as a chunk does
+        link.last_frame_at = bench.now - 0.0001  # as a chunk does
         if step % 5 == 0:
             link.charge(bench.now, LAPTOP)
     assert link.rate_limit.tokens > LAPTOP.frames_burst_max / 2

@@ -11,7 +11,6 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.protocols.membership.roster import EARLY_MAX, Roster
-from p2pnode.protocols.wire.codec import sign_record
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.members import (
@@ -26,6 +25,7 @@ from p2pnode.protocols.wire.members import (
     swarm_id_of,
 )
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
+from p2pnode.protocols.wire.signatures import sign_record
 from tests.support.core import identity
 
 NUMBER = b"once".ljust(32)

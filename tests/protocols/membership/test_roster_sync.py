@@ -13,7 +13,7 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.links import PENALTY_FLOOD
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.membership.roster_sync import SHUT_OUT, UNINVITED
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, decode
+from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import (
@@ -29,6 +29,7 @@ from p2pnode.protocols.wire.messages import (
     Shuffle,
     SignedRecord,
 )
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from p2pnode.simulations.environment.rules import DROP, PASS
 from p2pnode.simulations.scenarios.scenario import build
 from p2pnode.simulations.simulation import Simulation

@@ -34,10 +34,11 @@ from p2pnode.protocols.modest.sampling import (
     sample_position,
 )
 from p2pnode.protocols.modest.settings import ModestSettings
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, decode
+from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from tests.support.core import SCOPE, SIZE, Bench, address, digest_of, identity, make_core
 from tests.support.ledger_swarm import LedgerSwarm
 

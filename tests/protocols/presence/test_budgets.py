@@ -12,14 +12,14 @@ from p2pnode.protocols.api.jobs import (
     merge_histories,
 )
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.presence.budgets import (
+from p2pnode.protocols.presence.privacy_budgets import (
     KIND,
     SETTLE_S,
     PrivacyBudgetRecord,
     PrivacyBudgetSettings,
 )
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_record
 from p2pnode.protocols.wire.messages import Records, RecordVersionVector, SignedOffer, SignedRecord
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
 from tests.support.core import SCOPE, SIZE, Bench, digest_of, identity, roster_of
 
 ANSWERED = Records(KIND, (), b"")

@@ -21,7 +21,6 @@ from p2pnode.protocols.presence.mode import (
     PresenceSettings,
     PresenceStatus,
 )
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_record
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import (
     RECORDS_MAX,
@@ -30,6 +29,7 @@ from p2pnode.protocols.wire.messages import (
     RecordVersionVector,
     SignedRecord,
 )
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
 from p2pnode.simulations.environment.rules import DROP, PASS
 from p2pnode.simulations.scenarios.scenario import build
 from p2pnode.simulations.simulation import Simulation

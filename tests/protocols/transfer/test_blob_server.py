@@ -8,7 +8,8 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.transfer.transfers import PENALTY_BAD_WANT, BlobRefs, blob_frames
+from p2pnode.protocols.transfer.blob_refs import BlobRefs
+from p2pnode.protocols.transfer.blob_server import PENALTY_BAD_WANT, blob_frames
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree, chunk_count
 from p2pnode.protocols.wire.messages import Gone, Want

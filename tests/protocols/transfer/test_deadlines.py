@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.protocols.api import effects as fx
-from p2pnode.protocols.transfer.fetch import LinkSpeed
+from p2pnode.protocols.transfer.link_speed import LinkSpeed
 from p2pnode.protocols.transfer.transfers import PENALTY_STALLED
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, chunk_count

@@ -16,7 +16,8 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.links import Link, new_link
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.transfer.transfers import BlobRefs, Transfers
+from p2pnode.protocols.transfer.blob_refs import BlobRefs
+from p2pnode.protocols.transfer.transfers import Transfers
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
@@ -282,7 +283,8 @@ class Sources:
         self.data = memoryview(bytes(CHUNK_BYTES))
         self.tree = Tree.of_leaves([leaf(self.data)] * chunks)
         self.links = [
-            new_link(identity(n).peer, "", False, 0.0, limits) for n in range(1, peers + 1)
+            new_link(identity(n).peer, "", dialed=False, now=0.0, limits=limits)
+            for n in range(1, peers + 1)
         ]
         self.limits = limits
         self.transfers = Transfers(limits, BlobRefs())

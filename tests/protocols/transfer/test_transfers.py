@@ -12,17 +12,17 @@ from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.modest.messages import Branch, Round, sign_round
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
 from p2pnode.protocols.modest.settings import ModestSettings
+from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.transfer.transfers import (
     PENALTY_BAD_CHUNK,
     PENALTY_STALLED,
     PENALTY_UNASKED_CHUNK,
     REPEATS_MAX,
-    blob_frames,
 )
-from p2pnode.protocols.wire.codec import sign_offer
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
 from p2pnode.protocols.wire.messages import Gone, Have, Offer, Want
+from p2pnode.protocols.wire.signatures import sign_offer
 from tests.support.core import SCOPE, Bench, blob, digest_of, identity, offer_of
 from tests.support.transfers import (
     BIG,

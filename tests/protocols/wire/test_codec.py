@@ -20,12 +20,13 @@ from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.ledger import messages as ledger
 from p2pnode.protocols.ledger.messages import COUNT_MAX
 from p2pnode.protocols.wire import messages as m
-from p2pnode.protocols.wire.codec import check_offer, check_record, decode, encode, sign_offer
+from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
+from p2pnode.protocols.wire.signatures import check_offer, check_record, sign_offer
 from tests import corpus, golden
 from tests.corpus.generated import GENERATED, GENERATED_SEED
 from tests.project.house_rules import ROOT

@@ -27,7 +27,6 @@ from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, OpenAdmission
 from p2pnode.network.status import AccessState
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.wire.codec import sign_record
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.members import (
     MEMBERSHIP_DECODERS,
@@ -38,6 +37,7 @@ from p2pnode.protocols.wire.members import (
     sign_invite,
 )
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
+from p2pnode.protocols.wire.signatures import sign_record
 
 NOW = 1_800_000_000.0
 numbers = itertools.count(1)

@@ -38,7 +38,6 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.membership.record_exchange import Held, RecordExchange
-from p2pnode.protocols.wire.codec import check_record, sign_record
 from p2pnode.protocols.wire.fields import Cap, RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
@@ -48,6 +47,7 @@ from p2pnode.protocols.wire.messages import (
     RecordVersionVector,
     SignedRecord,
 )
+from p2pnode.protocols.wire.signatures import check_record, sign_record
 
 KIND = RecordKind.PRIVACY_BUDGET
 KEY_BYTES = 4

@@ -1,0 +1,62 @@
+"""Sign and verify offers and records.
+
+A signature covers the exact bytes that are sent, behind a context string and a *scope* that
+identifies the swarm. Neither of those is sent, so a signature is useless in another swarm or for
+another purpose.
+"""
+
+from __future__ import annotations
+
+from p2pnode.protocols.errors import RemoteError, Violation
+from p2pnode.protocols.wire.fields import pack
+from p2pnode.protocols.wire.identity import Identity, PeerId, Verify, verify
+from p2pnode.protocols.wire.messages import (
+    Offer,
+    RecordKind,
+    SignedOffer,
+    SignedRecord,
+)
+
+# A forged signature is no accident: twice the limit, so its peer is kept out for a half-life of
+# points.
+PENALTY_SIGNATURE = 200.0
+
+OFFER_CONTEXT = b"p2pnode/1 offer\x00"
+
+
+def sign_offer(identity: Identity, scope: bytes, offer: Offer, pull: bool) -> SignedOffer:
+    """Sign `offer` for the swarm and schema that `scope` names; the signature covers both, and
+    neither is sent.
+    """
+    body = pack(offer)
+    return SignedOffer(offer, body, identity.sign(OFFER_CONTEXT + scope, body), pull)
+
+
+def check_offer(signed: SignedOffer, scope: bytes, verify: Verify = verify) -> None:
+    """Raise RemoteError unless the author signed this very body for `scope`."""
+    if not verify(signed.offer.author, OFFER_CONTEXT + scope, signed.body, signed.signature):
+        raise RemoteError(
+            "offer with a wrong signature", PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE
+        )
+
+
+def sign_record(identity: Identity, kind: RecordKind, scope: bytes, record: object) -> SignedRecord:
+    """Sign a new record. `scope`: the swarm, or swarm and schema, that it is for; it isn't sent."""
+    body = pack(record)
+    return SignedRecord(body, identity.sign(_record_context(kind, scope), body))
+
+
+def check_record(
+    signed: SignedRecord, author: PeerId, kind: RecordKind, scope: bytes, verify: Verify = verify
+) -> None:
+    """Raise RemoteError unless `author` signed this very body for `scope`."""
+    if not verify(author, _record_context(kind, scope), signed.body, signed.signature):
+        raise RemoteError(
+            f"{kind.name.lower()} record with a wrong signature",
+            PENALTY_SIGNATURE,
+            code=Violation.BAD_SIGNATURE,
+        )
+
+
+def _record_context(kind: RecordKind, scope: bytes) -> bytes:
+    return b"p2pnode/1 record\x00" + bytes([kind]) + scope
