@@ -92,14 +92,19 @@ def _read_stdin(stdin: BinaryIO) -> tuple[str, ...]:
 
     Reads no further than its last line, since stdin may stay open.
     """
-    from p2pnode.config.invitation import CHARACTERS_MAX, FILE_BYTES_MAX, pasted, plain_text
+    from p2pnode.config.invitation import (
+        CHARACTERS_MAX,
+        FILE_BYTES_MAX,
+        find_invitations,
+        plain_text,
+    )
 
     data = b""
     text = ""
     while len(data) < FILE_BYTES_MAX and (line := stdin.readline(FILE_BYTES_MAX)):
         data += line
         text = plain_text(data)
-        if found := pasted(text):
+        if found := find_invitations(text):
             return found
         _, *begun = INVITATION_START.split(text)
         if text.startswith("/") or (

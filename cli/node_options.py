@@ -10,7 +10,7 @@ from typing import Annotated, Any, get_type_hints
 import typer
 
 from p2pnode.cli.render import Document
-from p2pnode.config.config import Config, key_of
+from p2pnode.config.config import Config, config_key
 from p2pnode.config.loading import load, parse
 from p2pnode.errors import ConfigError
 
@@ -124,7 +124,7 @@ def assignments(sets: Sequence[str] | None) -> Document:
 
     Raises ConfigError; `p2pnode.config.loading.load` reports unknown keys.
     """
-    hints = {key_of(name): hint for name, hint in get_type_hints(Config).items()}
+    hints = {config_key(name): hint for name, hint in get_type_hints(Config).items()}
     values: Document = {}
     for text in sets or ():
         key, equals, value = text.partition("=")

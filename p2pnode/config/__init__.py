@@ -1,4 +1,1 @@
-"""Settings of a node, read from the config file, the environment, flags and invitations.
-
-Owns the keys, their defaults and the sentences about wrong ones.
-"""
+"""A node's settings, from the config file, the environment, flags and invitations."""

@@ -1,7 +1,7 @@
-"""Settings of a node, and nothing else: one frozen dataclass whose fields are the keys.
+"""A node's settings, as one frozen dataclass whose fields are the config keys.
 
-Owns the keys, their defaults and their checks; `loading.py` reads them. Never guesses: a wrong type
-or a value out of range is a `ConfigError` of one sentence. Bounds that users don't set are in
+Every value is validated on construction; a wrong type or range raises a `ConfigError` whose subject
+is the key. `loading.py` reads the values from their sources. Limits that users don't set are in
 `p2pnode.protocols.wire.limits`.
 """
 
@@ -21,7 +21,7 @@ from p2pnode.config.privacy import EXAMPLE, SAMPLES_MIN, Private, parse_private
 from p2pnode.config.rates import Rates, patience_s
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE, SPARSE_AUTHORS_MAX, SwarmMode
 from p2pnode.config.units import format_size, parse_rate, parse_size
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import ENCODINGS
 from p2pnode.protocols.merging import RULES
 from p2pnode.protocols.modes import LEARNING_MODES, Mode, modes_using
@@ -32,10 +32,10 @@ from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 T = TypeVar("T")
 
 CYCLE_S = 0.5
-# Longest value of a text key; also the longest multiaddr that peers accept.
+# Maximum length of a string value, and of a multiaddr that peers accept.
 TEXT_CHARACTERS_MAX = 256
-LIST_ITEMS_MAX = 64  # longest list; people don't type more bootstraps
-# Bytes a day: one idle link alone takes 7 MB of probes and shuffles (measured: 77 bytes/s).
+LIST_ITEMS_MAX = 64  # More bootstrap addresses than anyone would type.
+# Bytes per day. One idle link takes 7 MB for pings and shuffles (measured: 77 bytes/s).
 DATA_CAP_MIN = 10_000_000
 MERGE_RULES = tuple(RULES)
 PRESETS: dict[str, Limits] = {"laptop": LAPTOP, "edge": EDGE}
@@ -45,6 +45,13 @@ DEFAULT_SWARM = "default"
 DEFAULT_MERGE = "Adaptive"
 DEFAULT_TRAINER = "torch"
 _UNSET = Path()
+_TYPE_NAMES = {
+    str: "a string",
+    int: "a whole number",
+    float: "a number",
+    bool: "true or false",
+    Path: "a path",
+}
 
 
 def _key(
@@ -57,24 +64,32 @@ def _key(
     empty: bool = True,
     shown: bool = True,
 ) -> T:
-    """Return a field with its text for people, and the values it may have. `shown`: in a repr."""
+    """Declare a config field.
+
+    Args:
+        default: The default value.
+        doc: The description in the config file and in the reference.
+        low: The minimum. If None, the value has no range.
+        high: The maximum.
+        choices: The allowed values, if they are limited.
+        empty: Whether the value may be empty.
+        shown: Whether the value appears in the `repr`.
+    """
     meta = {"doc": doc, "low": low, "high": high, "choices": choices, "empty": empty}
     return field(default=default, repr=shown, metadata=meta)
 
 
-def key_of(name: str) -> str:
-    """Return the key of a field as people write it: with the mode's name before it, if only one
-    mode uses it.
-    """
-    users = modes_using(name)
-    return f"{users[0]}.{name}" if len(users) == 1 else name
+def config_key(name: str) -> str:
+    """Return the config key of a field. It starts with the mode's name if only one mode uses it."""
+    modes = modes_using(name)
+    return f"{modes[0]}.{name}" if len(modes) == 1 else name
 
 
 def default_data_dir(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return `$XDG_DATA_HOME/p2pnode`, else `~/.local/share/p2pnode` (XDG base directory
-    specification).
+    """Return `$XDG_DATA_HOME/p2pnode`, or else `~/.local/share/p2pnode`.
 
-    Raises ConfigError where there is no home directory: in a container, for a user without a name.
+    Raises:
+        ConfigError: There is no home directory, as for a nameless user in a container.
     """
     base = environ.get("XDG_DATA_HOME", "")
     if base.startswith("/"):
@@ -84,33 +99,39 @@ def default_data_dir(environ: Mapping[str, str] = os.environ) -> Path:
     except RuntimeError:
         raise ConfigError(
             "there is no home directory to keep the node's data in; name a directory with "
-            "--data-dir"
+            "--data-dir",
+            code=ErrorCode.UNUSABLE_DATA_DIR,
+            subject="data_dir",
         ) from None
 
 
-def command(verb: str, directory: Path) -> str:
-    """Return `p2pnode VERB` as typed for the node in `directory`, in backquotes, with --data-dir
-    unless that is the default.
-    """
+def command(subcommand: str, directory: Path) -> str:
+    """Return a backquoted command line for the node in `directory`, for use in messages."""
     with suppress(ConfigError):
         if directory == default_data_dir():
-            return f"`p2pnode {verb}`"
-    return f"`p2pnode {verb} --data-dir {shlex.quote(str(directory))}`"
+            return f"`p2pnode {subcommand}`"
+    return f"`p2pnode {subcommand} --data-dir {shlex.quote(str(directory))}`"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """Settings of one node.
+    """The settings of one node. docs/reference-config.md describes each key.
 
-    Raises ConfigError when a value is wrong. Keys of the TOML file have the same names.
+    Raises:
+        ConfigError: A value is invalid, or has no effect in the chosen mode.
+
+    Example:
+        ::
+
+            config = Config(swarm="greenhouse", task="my_task.py:make_task", data_cap="2 GB")
     """
 
     swarm: str = _key(
         DEFAULT_SWARM,
-        "Name of the swarm, unless an invitation says it. Seeds the models' common start.",
+        "Name of the swarm; an invitation overrides it. It seeds the initial weights.",
         empty=False,
     )
-    name: str = _key("", "What people call this node. Empty: the end of its peer id.")
+    name: str = _key("", "Display name of this node. Empty: the end of its peer id.")
     data_dir: Path = _key(
         _UNSET,
         "Directory of identity, state, model and control socket. Empty: p2pnode under "
@@ -129,7 +150,7 @@ class Config:
         empty=False,
     )
     announce: tuple[str, ...] = _key(
-        (), "Multiaddrs to tell others instead of those we listen on (behind a forwarded port)."
+        (), "Multiaddrs to advertise instead of the listen addresses (behind a forwarded port)."
     )
     join: tuple[str, ...] = _key(
         (),
@@ -147,8 +168,8 @@ class Config:
     )
     relay: bool = _key(
         False,
-        "Help all nodes to connect, within limits: relay, directory, and dial-backs that tell a "
-        "node if it can be reached.",
+        "Act as a public relay, within limits: forward connections, answer lookups, and dial "
+        "nodes back to test whether they are reachable.",
     )
     upnp: bool = _key(
         True,
@@ -160,28 +181,28 @@ class Config:
         "far members find each other.",
     )
     max_upload: str = _key(
-        "", "Most that is sent in a second, such as 200 kB, all peers together. Empty: no limit."
+        "", "Upload limit per second for all peers together, such as 200 kB. Empty: no limit."
     )
     max_download: str = _key(
         "",
-        "Most that is received in a second, such as 1.5 MB, all peers together. Empty: no limit.",
+        "Download limit per second for all peers together, such as 1.5 MB. Empty: no limit.",
     )
     data_cap: str = _key(
         "",
-        "Most that is sent and received in a day (UTC), such as 2 GB. Models stop near its end, "
-        "all at it. Empty: none.",
+        "Limit on bytes sent and received per day (UTC), such as 2 GB. Model transfers stop near "
+        "the limit, and all traffic stops at it. Empty: no limit.",
     )
     active: str = _key(
         "",
-        "Hours in which the node learns and exchanges, in local time: 08:00-18:00, or 22:00-06:00 "
-        "over midnight. At other times it rests. Empty: the whole day.",
+        "Hours in which the node trains and communicates, in local time: 08:00-18:00, or "
+        "22:00-06:00 across midnight. Empty: the whole day.",
     )
     mode: str = _key(
         AUTO,
         "What nodes exchange: models; sparse (updates of one shared model, a small part of the "
         "bytes); scalars (a byte for each projected gradient, for the thinnest links); or modest "
-        "(models, in rounds in which a few members train and the others rest). auto: as the "
-        "invitation says. A new swarm gets a mode that uses all keys that are set: sparse if "
+        "(models, in rounds in which a few members train and the others are idle). auto: as in the "
+        "invitation. A new swarm gets a mode that uses all keys that are set: sparse if "
         "possible, and models if it is open, or if encoding, merge or trainer is set. `renew` "
         f"changes from sparse to modest beyond {SPARSE_AUTHORS_MAX} members, where "
         "that takes fewer bytes.",
@@ -205,7 +226,10 @@ class Config:
         high=1024,
     )
     batch_wait_s: float = _key(
-        5.0, "Seconds that a gradient waits for others to be sent with. Guess.", low=0, high=3_600
+        5.0,
+        "Seconds that a gradient waits for others to be sent with. Not tuned.",
+        low=0,
+        high=3_600,
     )
     merge: str = _key(
         DEFAULT_MERGE,
@@ -222,16 +246,16 @@ class Config:
         0,
         "Optimizer steps from one offer to peers to the next, fewer while the model is young; 0: "
         "20, and up to 80 for models above 8 MiB, which would else mostly be exchanged. With "
-        "scalars, gradients measured in a row; 0: 20.",
+        "scalars, gradients computed in a row; 0: 20.",
         low=0,
     )
-    fan_out: int = _key(2, "Peers that each new model is offered to. Guess.", low=1, high=32)
-    merge_inputs_max: int = _key(4, "Models of peers in one merge. Guess.", low=1, high=64)
+    fan_out: int = _key(2, "Peers that each new model is offered to. Not tuned.", low=1, high=32)
+    merge_inputs_max: int = _key(4, "Models of peers in one merge. Not tuned.", low=1, high=64)
     cycle_s: float = _key(
         CYCLE_S,
-        "Least seconds from one round of training and exchange to the next; more saves traffic. "
+        "Minimum seconds from one round of training and exchange to the next; more saves traffic. "
         "At the default, sparse updates don't wait while the test loss falls and all members keep "
-        "up. Guess.",
+        "up. Not tuned.",
         low=0,
         high=86_400,
     )
@@ -248,11 +272,11 @@ class Config:
         low=0,
         high=0.95,
     )
-    shard_index: int = _key(0, "Which part of the data is this node's, from 0.", low=0)
-    shard_count: int = _key(1, "How many parts the data is cut into.", low=1)
+    shard_index: int = _key(0, "Index of this node's shard of the data, from 0.", low=0)
+    shard_count: int = _key(1, "Number of shards that the data is split into.", low=1)
     shard_seed: int = _key(
         0,
-        "Seed of the cut; the same for all nodes, so that parts don't overlap.",
+        "Seed of the split. Use the same on all nodes, so that shards don't overlap.",
         low=0,
         high=2**63 - 1,
     )
@@ -276,12 +300,13 @@ class Config:
         high=1024,
     )
     evaluate_alone: bool = _key(
-        False, "Also train a copy without exchange, to show what peers are worth. Doubles the work."
+        False,
+        "Also train and evaluate a copy without peers, to show what they add. Doubles the work.",
     )
     evaluate_every_s: float = _key(
         10.0,
-        "Seconds between two tests of the model; without evaluate_alone they take at most 3 % of "
-        "the time.",
+        "Seconds between evaluations of the model. Without evaluate_alone, they take at most 3 % "
+        "of the time.",
         low=0.1,
         high=86_400,
     )
@@ -294,7 +319,7 @@ class Config:
     )
     checkpoint_every_steps: int = _key(
         0,
-        "Also make a checkpoint after so many local steps (gradients, with scalars). 0: by time "
+        "Also make a checkpoint after this many local steps (gradients, with scalars). 0: by time "
         "only.",
         low=0,
         high=1e9,
@@ -307,7 +332,7 @@ class Config:
     )
     share_status: bool = _key(
         True,
-        "Tell all members this node's name, age, test metric and links, and hear theirs: `p2pnode "
+        "Exchange this node's name, age, test metric and links with all members, for `p2pnode "
         "status --swarm`.",
     )
     private: Private | None = _key(
@@ -326,41 +351,50 @@ class Config:
     )
     log_level: str = _key(
         "info",
-        "Least level of the daemon's log lines.",
+        "Minimum level of the daemon's log lines.",
         choices=("debug", "info", "warning", "error"),
     )
 
     def __post_init__(self) -> None:
-        hints = get_type_hints(Config)
-        # Not `==`: Path() is also the directory ".".
+        # Compare by identity, because `Path()` equals the directory ".".
         if self.data_dir is _UNSET or not str(self.data_dir):
             object.__setattr__(self, "data_dir", default_data_dir())
-        for f in fields(self):
-            value = _typed(key_of(f.name), hints[f.name], getattr(self, f.name))
-            if f.name == "join":
-                value = tuple(
-                    dict.fromkeys(one for text in value for one in invitation.read_join(text))
-                )
-            _check(key_of(f.name), value, f.metadata)
-            object.__setattr__(self, f.name, value)
-        self.check_used(self._chosen)
-        if not self._fitting(DEFAULT_MODE):
-            raise ConfigError(
-                f"no mode uses all of {', '.join(map(key_of, self._chosen))}; leave some out"
-            )
-        if self.shard_index >= self.shard_count:
-            raise ConfigError(
-                f"shard_index is {self.shard_index}, but with shard_count {self.shard_count} the "
-                f"last part is {self.shard_count - 1}; count parts from 0"
-            )
-        _ = self.rates, self.data_cap_bytes, self.hours
+        self._normalize_fields()
+        self._check_combinations()
+        _ = self.rates, self.data_cap_bytes, self.hours  # Each raises if its setting is invalid.
         for key in ("listen", "announce", "join", "via"):
             for address in getattr(self, key):
                 _check_address(key, address)
 
+    def _normalize_fields(self) -> None:
+        hints = get_type_hints(Config)
+        for spec in fields(self):
+            key = config_key(spec.name)
+            value = _coerce(key, hints[spec.name], getattr(self, spec.name))
+            if spec.name == "join":
+                targets = (target for text in value for target in invitation.read_join(text))
+                value = tuple(dict.fromkeys(targets))
+            _check_value(key, value, spec.metadata)
+            object.__setattr__(self, spec.name, value)
+
+    def _check_combinations(self) -> None:
+        self.check_used(self._mode_specific_fields)
+        if not self._compatible_modes(DEFAULT_MODE):
+            keys = ", ".join(map(config_key, self._mode_specific_fields))
+            raise ConfigError(
+                f"no mode uses all of {keys}; leave some out", code=ErrorCode.CONFLICTING_SETTINGS
+            )
+        if self.shard_index >= self.shard_count:
+            raise ConfigError(
+                f"shard_index is {self.shard_index}, but with shard_count {self.shard_count} the "
+                f"last shard is {self.shard_count - 1}; count shards from 0",
+                code=ErrorCode.CONFLICTING_SETTINGS,
+                subject="shard_index",
+            )
+
     @property
     def bounds(self) -> Limits:
-        """Limits of the preset, with more patience for chunks if our own rate delays them."""
+        """The preset's limits, with a longer chunk timeout if the download rate is limited."""
         preset = PRESETS[self.limits]
         return replace(
             preset,
@@ -368,153 +402,133 @@ class Config:
         )
 
     @property
-    def _chosen(self) -> dict[str, tuple[str, ...]]:
-        """Keys that a person has set and that not every mode uses, each with the modes that do."""
-        return {
-            f.name: users
-            for f in fields(self)
-            if getattr(self, f.name) != f.default and (users := modes_using(f.name))
-        }
+    def _mode_specific_fields(self) -> dict[str, tuple[str, ...]]:
+        """The changed fields that only some modes use, each with those modes."""
+        changed = (spec.name for spec in fields(self) if getattr(self, spec.name) != spec.default)
+        return {name: modes_using(name) for name in changed if modes_using(name)}
 
     def check_used(self, names: Iterable[str]) -> None:
-        """Raise ConfigError for a key without effect in the mode.
-
-        `names`: of keys that a person has set.
-        """
+        """Raise `ConfigError` if one of the named fields has no effect in the chosen mode."""
         for name in names:
-            if (users := modes_using(name)) and self.mode not in (AUTO, *users):
+            if (modes := modes_using(name)) and self.mode not in (AUTO, *modes):
                 raise ConfigError(
-                    f"{key_of(name)} does nothing with mode '{self.mode}'; leave it out, or "
-                    f"set mode to {' or '.join(users)}"
+                    f"{config_key(name)} does nothing with mode '{self.mode}'; leave it out, or "
+                    f"set mode to {' or '.join(modes)}",
+                    code=ErrorCode.UNUSED_SETTING,
+                    subject=config_key(name),
                 )
 
     def check_joins(self, swarm: str, mode: str) -> None:
-        """Raise ConfigError for a key without effect in a swarm whose members exchange `mode`."""
-        if idle := next(
-            (key_of(name) for name, users in self._chosen.items() if mode not in users), None
-        ):
-            raise ConfigError(
-                f"the members of swarm '{swarm}' exchange {mode}, for which {idle} does nothing; "
-                "leave it out"
-            )
+        """Raise `ConfigError` if a setting has no effect in `swarm`, which uses `mode`."""
+        for name, modes in self._mode_specific_fields.items():
+            if mode not in modes:
+                raise ConfigError(
+                    f"the members of swarm '{swarm}' exchange {mode}, for which {config_key(name)} "
+                    "does nothing; leave it out",
+                    code=ErrorCode.UNUSED_SETTING,
+                    subject=config_key(name),
+                )
 
-    def _fitting(self, first: str) -> list[str]:
-        """Return the modes that use all keys that are set, `first` before the others."""
-        return [
-            one
-            for one in dict.fromkeys((first, *LEARNING_MODES))
-            if all(one in users for users in self._chosen.values())
-        ]
+    def _compatible_modes(self, preferred: str) -> list[str]:
+        """Return the modes that use every changed setting, with `preferred` first."""
+        required = self._mode_specific_fields.values()
+        candidates = dict.fromkeys((preferred, *LEARNING_MODES))
+        return [mode for mode in candidates if all(mode in modes for modes in required)]
 
-    def swarm_mode(self, creates: str = DEFAULT_MODE) -> SwarmMode:
-        """Return what a swarm that this node creates exchanges.
+    def swarm_mode(self, preferred: str = DEFAULT_MODE) -> SwarmMode:
+        """Return the mode of a swarm that this node creates.
 
-        `creates`: the protocol unless a key needs another.
+        Args:
+            preferred: The mode to use unless a setting requires another.
         """
         if self.mode != AUTO:
             return SwarmMode(self.mode, self.byzantine_max)
         if self.open or self.trainer != DEFAULT_TRAINER:
-            creates = MODELS_MODE.mode
-        return SwarmMode(self._fitting(creates)[0], self.byzantine_max)
+            preferred = MODELS_MODE.mode
+        return SwarmMode(self._compatible_modes(preferred)[0], self.byzantine_max)
 
     @property
     def mode_spec(self) -> Mode:
-        """Mode that the node learns in."""
-        assert self.mode != AUTO, "settled when the node joins its swarm"
+        """The node's learning mode. It is known only once the node is in a swarm."""
+        assert self.mode != AUTO, "resolved when the node joins its swarm"
         return LEARNING_MODES[self.mode]
 
     @property
     def rates(self) -> Rates:
-        """Most bytes a second, up and down; 0: no limit.
-
-        Raises ConfigError for an invalid or too small rate.
-        """
-        return Rates(
-            *(
-                parse_rate(text, key) if text else 0
-                for key, text in (
-                    ("max_upload", self.max_upload),
-                    ("max_download", self.max_download),
-                )
-            )
-        )
+        """The upload and download limits."""
+        upload = parse_rate(self.max_upload, "max_upload") if self.max_upload else 0
+        download = parse_rate(self.max_download, "max_download") if self.max_download else 0
+        return Rates(upload=upload, download=download)
 
     @property
     def hours(self) -> Hours | None:
-        """Hours in which the node takes part; None: always.
-
-        Raises ConfigError for invalid hours.
-        """
+        """The hours in which the node is active, or None for the whole day."""
         return Hours.parse(self.active) if self.active else None
 
     @property
     def data_cap_bytes(self) -> int:
-        """Most bytes a day; 0: no limit. Raises ConfigError for an invalid or too small size."""
+        """The data cap in bytes per day, or 0 if there is none."""
         size = parse_size(self.data_cap, "data_cap") if self.data_cap else 0
         if 0 < size < DATA_CAP_MIN:
             raise ConfigError(
                 f"data_cap is {format_size(size)} a day, less than a member needs; give "
-                f"{format_size(DATA_CAP_MIN)} or more"
+                f"{format_size(DATA_CAP_MIN)} or more",
+                code=ErrorCode.INVALID_VALUE,
+                subject="data_cap",
             )
         return size
 
 
-def _typed(key: str, kind: Any, value: Any) -> Any:
-    """Return `value` as `kind`, from types of TOML or Python (an int for a float, a list for a
-    tuple, text for a path).
-    """
+def _coerce(key: str, kind: Any, value: Any) -> Any:
+    """Convert an int to a float, a list to a tuple or a string to a path, as `kind` requires."""
     match value:
         case _ if key == "private":
             return parse_private(value)
         case bool() if kind is not bool:
-            pass
+            pass  # A bool is an int, but never a valid number.
         case str() | os.PathLike() if kind is Path:
             return Path(value).expanduser()
-        case list() | tuple() if kind == tuple[str, ...] and all(
-            isinstance(item, str) for item in value
-        ):
-            return tuple(value)
+        case list() | tuple() if kind == tuple[str, ...]:
+            if all(isinstance(item, str) for item in value):
+                return tuple(value)
         case int() if kind is float:
             return float(value)
         case _ if kind in (str, int, float, bool) and isinstance(value, kind):
             return value
-    wanted = {
-        str: "a text",
-        int: "a whole number",
-        float: "a number",
-        bool: "true or false",
-        Path: "a path",
-    }
-    shown = "" if key == "join" else f", not {value!r}"
-    raise ConfigError(f"{key} must be {wanted.get(kind, 'a list of texts')}{shown}")
+    expected = _TYPE_NAMES.get(kind, "a list of strings")
+    actual = "" if key == "join" else f", not {value!r}"  # Never quote an invitation.
+    raise _invalid(key, f"must be {expected}{actual}")
 
 
-def _check(key: str, value: Any, meta: Mapping[str, Any]) -> None:
-    texts = (
-        value
-        if isinstance(value, tuple)
-        else (str(value),)
-        if isinstance(value, str | Path)
-        else ()
-    )
-    if not value and not meta["empty"]:
-        raise ConfigError(f"{key} is empty; give it a value or leave the key out")
-    if len(texts) > LIST_ITEMS_MAX:
-        raise ConfigError(f"{key} has {len(texts)} items; at most {LIST_ITEMS_MAX} are allowed")
-    for text in texts:
-        if key == "join" and (invitation.PREFIX in text or not text.startswith("/")):
-            continue  # an invitation, or the rest of one: `_check_address` says more
-        unbounded = isinstance(value, Path) or key == "task"
-        if not text.isprintable() or (len(text) > TEXT_CHARACTERS_MAX and not unbounded):
-            raise ConfigError(
-                f"{key} must be printable and have at most {TEXT_CHARACTERS_MAX} characters"
-            )
-    if meta["choices"] and value not in meta["choices"]:
-        raise ConfigError(f"{key} is {value!r}; choose from {', '.join(meta['choices'])}")
-    low = meta["low"]
-    high = meta["high"]
-    if low is not None and not low <= value <= high:  # also catches NaN
-        raise ConfigError(f"{key} is {value!r}; it must be from {low:,} to {high:,}")
+def _invalid(key: str, problem: str, code: ErrorCode = ErrorCode.INVALID_VALUE) -> ConfigError:
+    return ConfigError(f"{key} {problem}", code=code, subject=key)
+
+
+def _check_value(key: str, value: Any, rules: Mapping[str, Any]) -> None:
+    if not value and not rules["empty"]:
+        raise _invalid(key, "is empty; give it a value or leave the key out")
+    if isinstance(value, tuple):
+        if len(value) > LIST_ITEMS_MAX:
+            raise _invalid(key, f"has {len(value)} items; at most {LIST_ITEMS_MAX} are allowed")
+        for item in value:
+            _check_text(key, item)
+    elif isinstance(value, str | Path):
+        _check_text(key, str(value))
+    if rules["choices"] and value not in rules["choices"]:
+        choices = ", ".join(rules["choices"])
+        raise _invalid(key, f"is {value!r}; choose from {choices}", ErrorCode.UNKNOWN_NAME)
+    low = rules["low"]
+    high = rules["high"]
+    if low is not None and not low <= value <= high:  # Also rejects NaN.
+        raise _invalid(key, f"is {value!r}; it must be from {low:,} to {high:,}")
+
+
+def _check_text(key: str, text: str) -> None:
+    if key == "join" and (invitation.PREFIX in text or not text.startswith("/")):
+        return  # An invitation or a part of one, for which `_check_address` has a better message.
+    is_too_long = len(text) > TEXT_CHARACTERS_MAX and key not in ("data_dir", "task")
+    if is_too_long or not text.isprintable():
+        raise _invalid(key, f"must be printable and have at most {TEXT_CHARACTERS_MAX} characters")
 
 
 def _check_address(key: str, address: str) -> None:
@@ -524,52 +538,62 @@ def _check_address(key: str, address: str) -> None:
     if not address:
         raise ConfigError(
             f"{key} has an empty text in it; leave it out, or see whether a variable of your "
-            "script is empty"
+            "script is empty",
+            code=ErrorCode.INVALID_ADDRESS,
+            subject=key,
         )
     if key != "join" and not (address.startswith("/") and address.isascii()):
         raise ConfigError(
-            f"{key} has '{address}', which is no multiaddr; one looks like /ip4/192.0.2.7/tcp/4001"
+            f"{key} has '{address}', but expected a multiaddr such as /ip4/192.0.2.7/tcp/4001",
+            code=ErrorCode.INVALID_ADDRESS,
+            subject=key,
         )
     if key in ("join", "via"):
         check_join(address, key)
 
 
 def check_join(address: str, key: str = "join") -> None:
-    """Raise ConfigError unless `address` is a multiaddr that names the peer to expect there."""
-    if invitation.PREFIX in address:  # the rest of an invitation, behind a slash
+    """Raise `ConfigError` unless `address` is a multiaddr that ends in a valid peer id."""
+    if invitation.PREFIX in address:  # A damaged invitation after a slash.
         raise ConfigError(
-            f"{key} has a damaged invitation; paste it again, from {invitation.PREFIX} on"
+            f"{key} has a damaged invitation; paste it again, from {invitation.PREFIX} on",
+            code=ErrorCode.DAMAGED_INVITATION,
+            subject=key,
         )
-    # Never quoted: it may be a part of an invitation.
+    # Don't quote the address, because it may be a part of an invitation.
     if not address.startswith("/") or not address.isascii():
         raise ConfigError(
             f"{key} has a text that is neither an invitation, which begins with "
             f"{invitation.PREFIX}, nor a multiaddr such as /ip4/192.0.2.7/tcp/4001/p2p/12D3…; "
-            "paste it again, whole"
+            "paste it again, whole",
+            code=ErrorCode.NOT_AN_INVITATION,
+            subject=key,
         )
-    _, found, text = address.rpartition("/p2p/")
-    if not found:
+    _, separator, text = address.rpartition("/p2p/")
+    if not separator:
         raise ConfigError(
             f"{key} address '{address}' names no peer; paste the whole line that the other node "
-            "printed"
+            "printed",
+            code=ErrorCode.INVALID_ADDRESS,
+            subject=key,
         )
     try:
         peer_from_text(text)
     except ValueError as error:
         raise ConfigError(
-            f"{key} address '{address}' is damaged ({error}); paste the whole line again"
+            f"{key} address '{address}' is damaged ({error}); paste the whole line again",
+            code=ErrorCode.INVALID_ADDRESS,
+            subject=key,
         ) from None
 
 
 def check_peer(text: str, directory: Path) -> None:
-    """Raise ConfigError unless `text` is a peer id.
-
-    `directory`: of the node whose peers are meant.
-    """
+    """Raise `ConfigError` unless `text` is a peer id. The message refers to `directory`."""
     try:
         peer_from_text(text)
     except ValueError as error:
         listed = f"{command('peers', directory)} lists the members"
         raise ConfigError(
-            f"'{text}' is no member's name and no peer id ({error}); {listed}"
+            f"'{text}' is no member's name and no peer id ({error}); {listed}",
+            code=ErrorCode.UNKNOWN_PEER,
         ) from None

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 
 _HOURS = re.compile(r"\s*(\d{1,2}):(\d\d)\s*-\s*(\d{1,2}):(\d\d)\s*", re.ASCII)
 DAY_MINUTES = 24 * 60
@@ -16,28 +16,29 @@ DAY_MINUTES = 24 * 60
 
 @dataclass(frozen=True, slots=True)
 class Hours:
-    """Part of every day, in minutes after midnight.
-
-    It goes over midnight where `start` is after `end`.
-    """
+    """A daily time range, in minutes after midnight. It spans midnight if `start > end`."""
 
     start: int
     end: int
 
     @classmethod
     def parse(cls, text: str) -> Hours:
-        """Return the hours in `text`, the setting `active`. Raises ConfigError."""
-        found = _HOURS.fullmatch(text)
-        if found is None or int(found[2]) > 59 or int(found[4]) > 59:
+        """Parse the `active` setting, or raise `ConfigError`."""
+        match = _HOURS.fullmatch(text)
+        if match is None or int(match[2]) > 59 or int(match[4]) > 59:
             raise ConfigError(
                 f"active is '{text}'; write the hours like 08:00-18:00, or 22:00-06:00 over "
-                "midnight"
+                "midnight",
+                code=ErrorCode.INVALID_VALUE,
+                subject="active",
             )
-        start = int(found[1]) * 60 + int(found[2])
-        end = int(found[3]) * 60 + int(found[4])
+        start = int(match[1]) * 60 + int(match[2])
+        end = int(match[3]) * 60 + int(match[4])
         if start >= DAY_MINUTES or end > DAY_MINUTES or start == end % DAY_MINUTES:
             raise ConfigError(
-                f"active is '{text}', which is no part of a day; leave it empty for the whole day"
+                f"active is '{text}', which is no part of a day; leave it empty for the whole day",
+                code=ErrorCode.INVALID_VALUE,
+                subject="active",
             )
         return cls(start, end)
 
@@ -50,5 +51,5 @@ class Hours:
 
 
 def format_clock(minute: int) -> str:
-    """Return a minute after midnight as a clock shows it."""
+    """Format minutes after midnight as HH:MM."""
     return f"{minute // 60:02}:{minute % 60:02}"

@@ -1,22 +1,23 @@
-"""Invitations: one short string with a swarm's id, a secret, its maker's addresses, and an expiry
-time.
+"""Encode and decode invitations: short strings that let a new node find and join a swarm.
 
-Owns the string, how it is found in pasted text, and the error for an invalid one. Must never show
-the secret: not in a repr, not in an error message. The keyring checks secrets
-(`access/keyring.py`); `errors.redact` removes invitations from any text that others may see.
+An invitation's secret never appears in a `repr` or in an error message. `access/keyring.py` checks
+secrets, and `errors.redact` removes invitations from text that others may see.
 
-The string is `p2pnode1` and the base58 of: version (1 byte), flags (1), what members exchange (2),
-expiry (4, Unix seconds), swarm id (8), the swarm's name, the maker's peer id (32), binary
-multiaddrs, and a checksum (4, of SHA-256). If flag 1 is set, the seed of the invitation's own key
-(16), its secret (16), number of uses (2) and signature (64) come before the name. Texts and
-multiaddrs follow one byte of length. `p2pnode peers allow` prints a string without a secret: it has
-only the addresses, and the new member is let in by its peer id.
+The string is `p2pnode1`, followed by these fields in base58 (sizes in bytes):
 
-Mail, chats, PDFs and terminals wrap the string, quote it, and put words around and into it, but
-lose none of it. So `pasted` tries several readings of the letters and digits behind `p2pnode1`, and
-the checksum tells which of them is an invitation.
+* version (1), flags (1), swarm mode (2), expiry in Unix seconds (4), swarm id (8);
+* if flag 1 is set: the seed of the invitation's key (16), secret (16), uses (2), signature (64);
+* the swarm's name, the inviter's peer id (32), and the inviter's binary multiaddrs;
+* a truncated SHA-256 checksum (4).
 
-Idea: Bitcoin's base58check; Magic Wormhole's codes, which people can paste.
+The name and each multiaddr have a one-byte length prefix. `p2pnode peers allow` prints an
+invitation without a secret: it only supplies addresses, and the node is admitted by its peer id.
+
+Mail, chat programs, PDFs and terminals wrap and quote the string and insert words, but they drop no
+characters. `find_invitations` therefore tries several readings of the text after the prefix, and
+accepts the first whose checksum is right.
+
+Sources: Bitcoin's base58check, and Magic Wormhole's codes.
 """
 
 from __future__ import annotations
@@ -35,52 +36,52 @@ from itertools import compress, product
 import base58
 
 from p2pnode.config.swarm_mode import MODELS_MODE, SwarmMode
-from p2pnode.errors import INVITATION_START, ConfigError
+from p2pnode.errors import INVITATION_START, ConfigError, ErrorCode
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, PeerId, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX, SWARM_ID_BYTES, Invite, invitation_key
 
 PREFIX = "p2pnode1"
 VERSION = 1
-# After the prefix: without a secret and addresses, for a swarm whose name has one letter.
+# Length after the prefix. The shortest invitation has no secret, no address and a one-letter name.
 CHARACTERS_MIN = 73
-# base58 takes the square of the length; a name of 64 bytes and 6 addresses need less.
-CHARACTERS_MAX = 512
-NAME_BYTES_MAX = 64  # of a swarm's name
-ADDRESSES_MAX = 6  # of the maker: one public, one at home, relays
-# Of one address, in binary: a relay's with IPv6 has 59, one with a long DNS name more.
-ADDRESS_BYTES_MAX = 96
-BINARY_BYTES_MAX = 366  # the most that fit into CHARACTERS_MAX (base58: 1.366 characters a byte)
-EXCHANGE_BYTES = 2
+CHARACTERS_MAX = 512  # Decoding base58 is quadratic. A 64-byte name and 6 addresses need less.
+NAME_BYTES_MAX = 64
+ADDRESSES_MAX = 6  # A public address, a local one, and relays.
+ADDRESS_BYTES_MAX = 96  # An IPv6 relay address has 59 bytes, and a long DNS name has more.
+BINARY_BYTES_MAX = 366  # What fits into CHARACTERS_MAX at 1.366 characters per byte.
+SWARM_MODE_BYTES = 2
 EXPIRY_BYTES = 4
 USES_BYTES = 2
-# Identities that an invitation admits by default, with those whom they invite: a team (guess).
-USES = 20
-SECRET_BYTES = SEED_BYTES = 16
+SECRET_BYTES = 16
+SEED_BYTES = 16
 CHECKSUM_BYTES = 4
-# Of an invitation by default: long enough for a mail to be read, short for a secret.
-LIFE_S = 7 * 24 * 3600
+USES = 20  # Default number of identities admitted, including those they invite. Not tuned.
+LIFE_S = 7 * 24 * 3600  # The default: long enough to read a mail, and short for a secret.
 LIFE_S_MAX = 366 * 24 * 3600
-WORDS_MAX = 10  # of which some may not belong to an invitation: 1,024 choices take 30 ms
-FILE_BYTES_MAX = 1 << 16  # of a file that an invitation is read from: a long mail
+WORDS_MAX = 10  # Trying all 1,024 subsets of this many words takes 30 ms.
+FILE_BYTES_MAX = 1 << 16  # A long mail.
 _HAS_SECRET = 1
-# Version, flags, exchange, expiry, swarm id.
-_HEAD = struct.Struct(f">BB{EXCHANGE_BYTES}sI{SWARM_ID_BYTES}s")
+# Version, flags, swarm mode, expiry, swarm id.
+_HEAD = struct.Struct(f">BB{SWARM_MODE_BYTES}sI{SWARM_ID_BYTES}s")
 # Seed, secret, uses, signature.
 _SECRET_PART = struct.Struct(f">{SEED_BYTES}s{SECRET_BYTES}sH{SIGNATURE_BYTES}s")
 _NEWER = "the invitation was made by a newer p2pnode; install that version"
-# Line ends and colors, as programs write them.
+# Escaped line breaks, percent and quoted-printable codes, and terminal colors.
 _ESCAPES = re.compile(r"\\[nrt]|[%=][0-9A-F]{2}|\x1b\[[\d;]*[A-Za-z]")
 
 
 @dataclass(frozen=True, slots=True)
 class Invitation:
-    """Content of the string.
+    """A decoded invitation.
 
-    `addresses`: multiaddrs of `peer`, its maker, without their /p2p/ end. `expires`: Unix seconds.
-
-    `uses`: number of identities that it admits. `signature`: its maker's, over the public part
-    (`invite`). `seed`: of the invitation's own key, by which a newcomer proves that it has it.
-    `secret`: follows from the swarm's keys, so a ban ends it.
+    Attributes:
+        peer: The inviter.
+        addresses: The inviter's multiaddrs, without the /p2p/ suffix.
+        expires: Unix seconds.
+        seed: Seed of the key with which a newcomer proves that it holds the invitation.
+        secret: Derived from the swarm's keys, so a ban invalidates it.
+        uses: Number of identities that the invitation admits.
+        signature: The inviter's signature over `invite`.
     """
 
     swarm: str
@@ -96,27 +97,30 @@ class Invitation:
 
     @property
     def invite(self) -> Invite:
-        """Public part, which all members may see."""
+        """The public part, which all members may see."""
         return Invite(
             self.peer, invitation_key(self.seed).peer, self.uses, self.expires, self.signature
         )
 
     @property
     def join(self) -> tuple[str, ...]:
-        """Addresses to dial: multiaddrs that end in /p2p/<peer>."""
+        """The multiaddrs to dial, each ending in /p2p/<peer>."""
         return tuple(f"{address}/p2p/{peer_text(self.peer)}" for address in self.addresses)
 
 
 def encode(invitation: Invitation) -> str:
-    """Return the string; addresses that don't fit are left out, the last ones first.
+    """Return the invitation as a string. Addresses that don't fit are omitted, last ones first.
 
-    Raises ConfigError for a long name.
+    Raises:
+        ConfigError: The swarm's name is too long.
     """
     name = invitation.swarm.encode()
     if len(name) > NAME_BYTES_MAX:
         raise ConfigError(
             f"the swarm's name has {len(name)} bytes; an invitation takes {NAME_BYTES_MAX}: "
-            "choose a shorter one"
+            "choose a shorter one",
+            code=ErrorCode.INVALID_VALUE,
+            subject="swarm",
         )
     flags = _HAS_SECRET if invitation.secret else 0
     head = _HEAD.pack(
@@ -127,36 +131,44 @@ def encode(invitation: Invitation) -> str:
             invitation.seed, invitation.secret, invitation.uses, invitation.signature
         )
     head += bytes([len(name)]) + name + invitation.peer
-    body = head + _addresses(
-        invitation.addresses, BINARY_BYTES_MAX - len(head) - 1 - CHECKSUM_BYTES
-    )
+    room = BINARY_BYTES_MAX - len(head) - 1 - CHECKSUM_BYTES  # One byte counts the addresses.
+    body = head + _encode_addresses(invitation.addresses, room)
     return PREFIX + base58.b58encode(body + _checksum(body)).decode("ascii")
 
 
-def _addresses(texts: Iterable[str], room: int) -> bytes:
+def _encode_addresses(texts: Iterable[str], room: int) -> bytes:
     from p2pnode.config.multiaddr import packed
 
-    taken: list[bytes] = []
+    encoded: list[bytes] = []
     for data in map(packed, texts):
-        if len(taken) < ADDRESSES_MAX and len(data) <= ADDRESS_BYTES_MAX and 1 + len(data) <= room:
-            taken.append(bytes([len(data)]) + data)
+        if (
+            len(encoded) < ADDRESSES_MAX
+            and len(data) <= ADDRESS_BYTES_MAX
+            and 1 + len(data) <= room
+        ):
+            encoded.append(bytes([len(data)]) + data)
             room -= 1 + len(data)
-    return bytes([len(taken)]) + b"".join(taken)
+    return bytes([len(encoded)]) + b"".join(encoded)
 
 
 def read_join(text: str) -> tuple[str, ...]:
-    """Return the invitations in a value of `join`, else the text itself.
+    """Return the invitations in a `join` value, or the value itself if it contains none.
 
-    `@FILE` stands for the text of that file.
+    A value of the form `@FILE` stands for that file's content.
 
-    Raises ConfigError when the file can't be read.
+    Raises:
+        ConfigError: The file is unreadable, empty or too large.
     """
-    if (found := pasted(text)) or not text.startswith("@"):
-        return found or (text,)
-    name = os.path.expanduser(text[1:])  # a shell doesn't expand a ~ behind an @
-    if PREFIX in name:  # the rest of an invitation, which must not be shown
+    if invitations := find_invitations(text):
+        return invitations
+    if not text.startswith("@"):
+        return (text,)
+    name = os.path.expanduser(text[1:])  # A shell doesn't expand ~ after @.
+    if PREFIX in name:  # A damaged invitation, which must not be quoted.
         raise ConfigError(
-            f"join has a damaged invitation behind an @; paste it again, from {PREFIX} on"
+            f"join has a damaged invitation behind an @; paste it again, from {PREFIX} on",
+            code=ErrorCode.DAMAGED_INVITATION,
+            subject="join",
         )
     try:
         with open(name, "rb") as file:
@@ -164,47 +176,48 @@ def read_join(text: str) -> tuple[str, ...]:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise ConfigError(
-            f"join can't read '{name}' ({reason}); name the file that the invitation is in"
+            f"join can't read '{name}' ({reason}); name the file that the invitation is in",
+            code=ErrorCode.UNREADABLE_FILE,
+            subject="join",
         ) from None
     if len(data) > FILE_BYTES_MAX:
         raise ConfigError(
-            f"join can't use '{name}', which is too large; name the file that the invitation is in"
+            f"join can't use '{name}', which is too large; name the file that the invitation is in",
+            code=ErrorCode.UNREADABLE_FILE,
+            subject="join",
         )
-    if not (told := plain_text(data)):
+    if not (content := plain_text(data)):
         raise ConfigError(
             f"join can't use '{name}', which is empty; write the invitation there (`p2pnode "
-            "invite`)"
+            "invite`)",
+            code=ErrorCode.UNREADABLE_FILE,
+            subject="join",
         )
-    return pasted(told) or (told,)
+    return find_invitations(content) or (content,)
 
 
 def plain_text(data: bytes) -> str:
-    """Return the text of a file or a pipe.
-
-    Of UTF-16, which PowerShell writes, it keeps the ASCII characters.
-    """
+    """Decode a file or a pipe. From UTF-16, which PowerShell writes, this keeps the ASCII."""
     return data.replace(b"\0", b"").decode("utf-8-sig", "ignore").strip()
 
 
-def pasted(text: str) -> tuple[str, ...]:
-    """Return the whole invitations in `text`, as they were printed."""
-    # PDFs have a letter for "fi".
+def find_invitations(text: str) -> tuple[str, ...]:
+    """Return the complete invitations in `text`, in their original form."""
+    # NFKC expands ligatures such as the "fi" in a PDF.
     _, *parts = INVITATION_START.split(_ESCAPES.sub(" ", unicodedata.normalize("NFKC", text)))
-    found = dict[str, None]()
+    invitations = dict[str, None]()
     for version, rest in zip(parts[::2], parts[1::2], strict=True):
-        if version == PREFIX[-1] and (whole := next(filter(_body, _readings(rest)), None)):
-            found[PREFIX + whole] = None
-    return tuple(found)
+        if version == PREFIX[-1] and (whole := next(filter(_verified_body, _readings(rest)), None)):
+            invitations[PREFIX + whole] = None
+    return tuple(invitations)
 
 
 def _readings(text: str) -> Iterator[str]:
-    """Yield candidates for an invitation without its prefix: the first letters and digits of
-    `text`, then some of its words.
-    """
+    """Yield candidates for an invitation's body: prefixes of `text`, then subsets of its words."""
     words = re.findall("[0-9A-Za-z]+", text)
     joined = "".join(words)[:CHARACTERS_MAX]
     yield from (joined[:end] for end in range(len(joined), CHARACTERS_MIN - 1, -1))
-    # Which base58 lacks.
+    # Drop words with characters that base58 doesn't use.
     words = [word for word in words if not re.search("[0OIl]", word)][:WORDS_MAX]
     choices = (
         "".join(compress(words, chosen)) for chosen in product((True, False), repeat=len(words))
@@ -212,10 +225,8 @@ def _readings(text: str) -> Iterator[str]:
     yield from (choice for choice in choices if len(choice) >= CHARACTERS_MIN)
 
 
-def _body(characters: str) -> bytes | None:
-    """Return the bytes of an invitation without its prefix and checksum, or None when the checksum
-    is wrong.
-    """
+def _verified_body(characters: str) -> bytes | None:
+    """Decode base58 and strip the checksum. Return None if the checksum is wrong."""
     try:
         data = base58.b58decode(characters)
     except ValueError:
@@ -226,32 +237,36 @@ def _body(characters: str) -> bytes | None:
 
 
 def decode(text: str) -> Invitation:
-    """Return the first invitation in `text`, expired or not.
+    """Return the first invitation in `text`, even if it has expired.
 
-    Raises ConfigError, one sentence, without any of the string.
+    Raises:
+        ConfigError: There is no valid invitation. The message quotes none of `text`.
     """
-    body = _body(next(iter(pasted(text)), "").removeprefix(PREFIX))
+    body = _verified_body(next(iter(find_invitations(text)), "").removeprefix(PREFIX))
     versions = INVITATION_START.findall(text)
     if body is None and not versions:
         raise ConfigError(
-            f"that is not an invitation; one begins with {PREFIX}, as `p2pnode invite` prints it"
+            f"that is not an invitation; one begins with {PREFIX}, as `p2pnode invite` prints it",
+            code=ErrorCode.NOT_AN_INVITATION,
         )
     if body is None and PREFIX[-1] in versions:
         raise ConfigError(
             "the invitation is damaged: its end is missing, or a character is wrong; paste it "
-            f"again, from {PREFIX} to its last character"
+            f"again, from {PREFIX} to its last character",
+            code=ErrorCode.DAMAGED_INVITATION,
         )
     if body is None or body[0] != VERSION:
-        raise ConfigError(_NEWER)
+        raise ConfigError(_NEWER, code=ErrorCode.NEWER_VERSION)
     try:
-        return _read(body)
-    except (IndexError, ValueError):  # made by a program that computes checksums
+        return _parse_body(body)
+    except (IndexError, ValueError):  # Only a forged invitation gets here.
         raise ConfigError(
-            "the invitation makes no sense; ask for a new one (`p2pnode invite`)"
+            "the invitation is malformed; ask for a new one (`p2pnode invite`)",
+            code=ErrorCode.MALFORMED_INVITATION,
         ) from None
 
 
-def _read(body: bytes) -> Invitation:
+def _parse_body(body: bytes) -> Invitation:
     from p2pnode.config.multiaddr import unpacked
 
     rest = io.BytesIO(body)
@@ -279,16 +294,16 @@ def _read(body: bytes) -> Invitation:
     ):
         raise ValueError("out of bounds")
     return Invitation(
-        swarm,
-        swarm_id,
-        peer,
-        addresses,
-        expires,
-        seed,
-        secret,
-        uses,
-        signature,
-        SwarmMode.decode(swarm_mode),
+        swarm=swarm,
+        swarm_id=swarm_id,
+        peer=peer,
+        addresses=addresses,
+        expires=expires,
+        seed=seed,
+        secret=secret,
+        uses=uses,
+        signature=signature,
+        swarm_mode=SwarmMode.decode(swarm_mode),
     )
 
 
@@ -297,19 +312,18 @@ def _checksum(body: bytes) -> bytes:
 
 
 def check_time(invitation: Invitation, now: float) -> None:
-    """Raise ConfigError when the invitation has expired at `now` (Unix seconds), by more than
-    clocks may differ.
-    """
+    """Raise `ConfigError` if the invitation has expired at Unix time `now`, allowing for skew."""
     if invitation.secret and now > invitation.expires + SKEW_S_MAX:
         raise ConfigError(
-            f"the invitation expired on {date(invitation.expires)}, and the clock here says "
+            f"the invitation expired on {date(invitation.expires)}, and the clock here shows "
             f"{date(now)}; if that is right, ask for a new one (`p2pnode invite`), else set the "
-            "clock"
+            "clock",
+            code=ErrorCode.EXPIRED_INVITATION,
         )
 
 
 def date(seconds: float) -> str:
-    """Return Unix seconds as a date for people."""
+    """Format Unix seconds as a UTC date and time."""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 

@@ -1,11 +1,7 @@
-"""Sources of the settings: a TOML file, `P2PNODE_*` variables and flags; later sources override
-earlier ones.
+"""Load a node's settings from a TOML file, `P2PNODE_*` variables and flags.
 
-Owns the names of file and variables, how text becomes a value, and the commented file that
-`p2pnode init` writes. Never guesses: an unknown key is a `ConfigError` of one sentence that names
-its place.
-
-Precedence as in flower and psyche: defaults < file < environment < flags.
+Later sources override earlier ones, as in Flower and Psyche: defaults, file, environment, flags.
+An unknown key is an error that names the place where it was set.
 """
 
 from __future__ import annotations
@@ -20,20 +16,20 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any, get_type_hints
 
-from p2pnode.config.config import Config, default_data_dir, key_of
-from p2pnode.config.invitation import pasted
+from p2pnode.config.config import Config, config_key, default_data_dir
+from p2pnode.config.invitation import find_invitations
 from p2pnode.config.privacy import EXAMPLE, Private
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 
 ENV_PREFIX = "P2PNODE_"
-# no keys: image data of the built-in tasks; the config file's path; tracebacks of the command line
+# Not config keys: the built-in tasks' data, the config file's path, and tracebacks in the CLI.
 ENV_OTHERS = frozenset({"P2PNODE_DATA", "P2PNODE_CONFIG", "P2PNODE_DEBUG"})
-# Kubernetes sets these for a service that is called "p2pnode"
+# Kubernetes sets these for a service named "p2pnode".
 _ENV_SERVICE_LINK = re.compile(r"P2PNODE_(SERVICE_(HOST|PORT)\w*|PORT(_\d+_(TCP|UDP)\w*)?)")
-FILE_BYTES_MAX = 1 << 20  # a larger config file is a mistake
+FILE_BYTES_MAX = 1 << 20
 CONFIG_FILE = "config.toml"
-ENV_KEPT = frozenset({"P2PNODE_DATA", "P2PNODE_DEBUG"})  # for processes that this program starts
-FIELDS = {key_of(f.name): f.name for f in fields(Config)}  # by key
+ENV_KEPT = frozenset({"P2PNODE_DATA", "P2PNODE_DEBUG"})  # Passed on to child processes.
+FIELDS = {config_key(spec.name): spec.name for spec in fields(Config)}  # Key to field name.
 
 
 def load(
@@ -41,150 +37,180 @@ def load(
     environ: Mapping[str, str] = os.environ,
     file: Path | None = None,
 ) -> Config:
-    """Return the config from file, environment and flags (a flag that is None was not given).
+    """Return the config that results from all sources.
 
-    `file` (else `$P2PNODE_CONFIG`) must exist; without it `config.toml` of the data directory is
-    read if it exists. Relative paths in a file are relative to the file, others to the working
-    directory. Raises ConfigError.
+    Relative paths in a file are relative to that file. All others are relative to the working
+    directory.
+
+    Args:
+        flags: Values by config key. None means that a flag was not given.
+        environ: The environment variables.
+        file: A config file, which must exist. The default is `$P2PNODE_CONFIG`, or else
+            `config.toml` in the data directory if there is one.
+
+    Raises:
+        ConfigError: A source can't be read, or a setting is unknown or invalid.
     """
-    above = _from_environ(environ) | {k: v for k, v in (flags or {}).items() if v is not None}
-    above = {_field(key, "flags"): value for key, value in above.items()}
-    _place_files(Path(), above)
-    named = file or environ.get("P2PNODE_CONFIG")
-    directory = Path(above.get("data_dir") or default_data_dir(environ)).expanduser()
-    path = Path(named or directory / CONFIG_FILE)
+    given = {key: value for key, value in (flags or {}).items() if value is not None}
+    overrides = {
+        _field_name(key, "flags"): value for key, value in (_from_environ(environ) | given).items()
+    }
+    _anchor_files(Path(), overrides)
+    named_file = file or environ.get("P2PNODE_CONFIG")
+    directory = Path(overrides.get("data_dir") or default_data_dir(environ)).expanduser()
+    path = Path(named_file or directory / CONFIG_FILE)
     try:
-        below = _from_file(path) if named or path.is_file() else {}
-    except OSError as error:  # no right to read the directory, or a name that is too long
+        from_file = _from_file(path) if named_file or path.is_file() else {}
+    except OSError as error:  # Permission denied, or the name is too long.
         raise ConfigError(
             f"data directory {directory} can't be used ({error.strerror}); choose another with "
-            "--data-dir"
+            "--data-dir",
+            code=ErrorCode.UNUSABLE_DATA_DIR,
+            subject="data_dir",
         ) from None
-    if not named and Path(below.get("data_dir", directory)).resolve() != directory.resolve():
+    if (
+        not named_file
+        and Path(from_file.get("data_dir", directory)).resolve() != directory.resolve()
+    ):
         raise ConfigError(
             f"{path}: data_dir names another directory than the one the file is in; remove the "
-            "key or use --config"
+            "key or use --config",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="data_dir",
         )
-    below.setdefault("data_dir", directory)
+    from_file.setdefault("data_dir", directory)
     try:
-        config = Config(**(below | above))
-        config.check_used(below | above)  # also keys that are set to their default
+        config = Config(**(from_file | overrides))
+        config.check_used(from_file | overrides)  # Includes keys set to their default.
         return config
     except ConfigError as error:
-        source = (
-            f"{path}: "
-            if any(str(error).startswith(key_of(key)) and key not in above for key in below)
-            else ""
-        )
-        raise ConfigError(f"{source}{error}") from None
+        # The subject may be an entry of a table, such as "private.epsilon".
+        subject = f"{error.subject}."
+        if not any(
+            subject.startswith(f"{config_key(name)}.")
+            for name in from_file.keys() - overrides.keys()
+        ):
+            raise
+        raise ConfigError(f"{path}: {error}", code=error.code, subject=error.subject) from None
 
 
 def data_directory(
     given: Path | None = None, environ: Mapping[str, str] = os.environ, file: Path | None = None
 ) -> Path:
-    """Return the data directory that `load` finds, even if other settings are wrong.
+    """Return the data directory that `load` would use, even if other settings are invalid.
 
-    `given`: by a flag.
+    Commands for a running node use this, so that a typo in the config can't prevent stopping it.
 
-    For commands to a running node: a typo in the config must not keep a person from stopping it.
-    Raises ConfigError.
+    Args:
+        given: The value of `--data-dir`.
+        environ: As for `load`.
+        file: As for `load`.
     """
-    found: Any = given or environ.get(f"{ENV_PREFIX}DATA_DIR")
-    named = file or environ.get("P2PNODE_CONFIG")
-    if found is None and named:
-        found = _absolute(Path(named), _parsed(Path(named))[1]).get("data_dir")
-    return Config(data_dir=found or default_data_dir(environ)).data_dir
+    directory: Any = given or environ.get(f"{ENV_PREFIX}DATA_DIR")
+    named_file = file or environ.get("P2PNODE_CONFIG")
+    if directory is None and named_file:
+        directory = _resolve_paths(Path(named_file), _read_toml(Path(named_file))[1]).get(
+            "data_dir"
+        )
+    return Config(data_dir=directory or default_data_dir(environ)).data_dir
 
 
 def child_environment() -> dict[str, str]:
-    """Return the environment for a child process: no settings of the user's own daemon, and the
-    import paths of this process.
+    """Return an environment with this process's import path and without the user's node settings.
 
-    PYTHONSAFEPATH: the directory in which a person types `p2pnode demo` may contain a `cli` of its
-    own.
+    It sets PYTHONSAFEPATH, because the working directory may contain a `cli` package of its own.
     """
-    kept = {
+    inherited = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith(ENV_PREFIX) or name in ENV_KEPT
     }
     return {
-        **kept,
+        **inherited,
         "PYTHONPATH": os.pathsep.join(path for path in sys.path if path),
         "PYTHONSAFEPATH": "1",
     }
 
 
-def _field(key: str, where: str) -> str:
-    """Return the field of `Config` that a key names. Raises ConfigError for an unknown key."""
+def _field_name(key: str, source: str) -> str:
+    """Return the name of the `Config` field for `key`, which was set in `source`."""
     if key in FIELDS:
         return FIELDS[key]
-    near = difflib.get_close_matches(key, FIELDS, n=1, cutoff=0.5)
-    hint = f"did you mean '{near[0]}'?" if near else f"the keys are {', '.join(FIELDS)}"
-    raise ConfigError(f"{where}: unknown key '{key}'; {hint}")
+    matches = difflib.get_close_matches(key, FIELDS, n=1, cutoff=0.5)
+    hint = f"did you mean '{matches[0]}'?" if matches else f"the keys are {', '.join(FIELDS)}"
+    raise ConfigError(
+        f"{source}: unknown key '{key}'; {hint}", code=ErrorCode.UNKNOWN_NAME, subject=key
+    )
 
 
 def _from_file(path: Path) -> dict[str, Any]:
-    text, values = _parsed(path)
-    found = {}
-    for key, value in _flat(values):
-        last = re.escape(key.rpartition(".")[2])
-        line = next(
-            (
-                n
-                for n, row in enumerate(text.splitlines(), 1)
-                if re.match(rf"\s*\[*\s*[\w.\"']*{last}\b", row)
-            ),
-            0,
-        )
-        found[_field(key, f"{path}, line {line}" if line else str(path))] = value
-    return _absolute(path, found)
+    text, document = _read_toml(path)
+    values = {}
+    for key, value in _flatten(document):
+        values[_field_name(key, _locate(key, path, text))] = value
+    return _resolve_paths(path, values)
 
 
-def _flat(values: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield all keys and values; keys in tables get the table's name and a dot before them."""
-    for key, value in values.items():
-        yield from (
-            _flat(value, f"{before}{key}.")
-            if isinstance(value, dict) and value and key != "private"
-            else [(before + key, value)]
-        )
+def _locate(key: str, path: Path, text: str) -> str:
+    """Return the file's name, with the number of the line that sets `key` if it can be found."""
+    name = re.escape(key.rpartition(".")[2])
+    for number, line in enumerate(text.splitlines(), start=1):
+        if re.match(rf"\s*\[*\s*[\w.\"']*{name}\b", line):
+            return f"{path}, line {number}"
+    return str(path)
 
 
-def _parsed(path: Path) -> tuple[str, dict[str, Any]]:
-    """Return a file's text and its parsed content. Raises ConfigError."""
+def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield all keys and values, with dotted keys for nested tables."""
+    for key, value in table.items():
+        if isinstance(value, dict) and value and key != "private":
+            yield from _flatten(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value
+
+
+def _read_toml(path: Path) -> tuple[str, dict[str, Any]]:
+    """Return a file's text and its parsed content."""
     try:
         if path.stat().st_size > FILE_BYTES_MAX:
             raise ConfigError(
-                f"{path} is larger than a config file can be; name another with --config"
+                f"{path} is larger than a config file can be; name another with --config",
+                code=ErrorCode.UNREADABLE_FILE,
+                subject=str(path),
             )
-        text = path.read_text(encoding="utf-8-sig")  # Windows writes a byte order mark
+        text = path.read_text(encoding="utf-8-sig")  # Windows writes a byte order mark.
         return text, tomllib.loads(text)
     except OSError as error:
         raise ConfigError(
-            f"config file {path} can't be read ({error.strerror}); name another with --config"
+            f"config file {path} can't be read ({error.strerror}); name another with --config",
+            code=ErrorCode.UNREADABLE_FILE,
+            subject=str(path),
         ) from None
     except UnicodeDecodeError:
-        raise ConfigError(f"{path} isn't UTF-8 text; save it again with that encoding") from None
+        raise ConfigError(
+            f"{path} isn't UTF-8 text; save it again with that encoding",
+            code=ErrorCode.UNREADABLE_FILE,
+            subject=str(path),
+        ) from None
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(
-            f"{path} is no TOML: {error}; texts stand in 'quotes', those of several lines in "
-            "'''three'''"
+            f"{path} is not TOML: {error}; put strings in 'quotes', and multiline strings in "
+            "'''three'''",
+            code=ErrorCode.UNREADABLE_FILE,
+            subject=str(path),
         ) from None
 
 
-def _absolute(path: Path, values: dict[str, Any]) -> dict[str, Any]:
-    """Return the values of the file `path`, with its relative paths resolved."""
+def _resolve_paths(path: Path, values: dict[str, Any]) -> dict[str, Any]:
+    """Resolve the relative paths in `values`, which come from the file at `path`."""
     if isinstance(values.get("data_dir"), str) and values["data_dir"]:
         values["data_dir"] = path.parent / Path(values["data_dir"]).expanduser()
-    _place_files(path.parent, values)
+    _anchor_files(path.parent, values)
     return values
 
 
-def _place_files(directory: Path, values: dict[str, Any]) -> None:
-    """Make the files that `task` and `join` name relative to `directory`: they may be read from
-    another working directory.
-    """
+def _anchor_files(directory: Path, values: dict[str, Any]) -> None:
+    """Anchor the files in `task` and `join` at `directory`. They may be read from elsewhere."""
     if isinstance(given := values.get("join"), str | list):
         texts = [given] if isinstance(given, str) else given
         values["join"] = [
@@ -208,18 +234,23 @@ def _from_environ(environ: Mapping[str, str]) -> dict[str, Any]:
             continue
         key = variable.removeprefix(ENV_PREFIX).lower()
         key = keys.get(key, key)
-        kind = hints[_field(key, f"environment variable {variable}")]
+        kind = hints[_field_name(key, f"environment variable {variable}")]
         try:
             values[key] = parse(kind, text)
         except ValueError as error:
-            raise ConfigError(f"environment variable {variable} is '{text}', {error}") from None
+            raise ConfigError(
+                f"environment variable {variable} is '{text}', {error}",
+                code=ErrorCode.INVALID_VALUE,
+                subject=key,
+            ) from None
     return values
 
 
 def parse(kind: Any, text: str) -> Any:
-    """Return a value of type `kind` from one line of text; lists are separated by commas.
+    """Parse one line of text as a value of type `kind`. List items are separated by commas.
 
-    Raises ValueError with a hint.
+    Raises:
+        ValueError: The text is invalid. The message is a clause that starts with "which".
     """
     if kind is bool:
         if text.lower() not in ("true", "false", "1", "0", "yes", "no"):
@@ -229,18 +260,18 @@ def parse(kind: Any, text: str) -> Any:
         try:
             return kind(text)
         except ValueError:
-            raise ValueError(
-                "which is no whole number" if kind is int else "which is no number"
-            ) from None
+            expected = "a whole number" if kind is int else "a number"
+            raise ValueError(f"which is not {expected}") from None
     if kind == Private | None:
+        items = text.strip().removeprefix("{").removesuffix("}")
         try:
-            return tomllib.loads(f"table = {{{text.strip().removeprefix('{').removesuffix('}')}}}")[
-                "table"
-            ]
+            return tomllib.loads(f"table = {{{items}}}")["table"]
         except tomllib.TOMLDecodeError:
-            raise ValueError(f"which is no table such as {EXAMPLE}") from None
+            raise ValueError(f"which is not a table such as {EXAMPLE}") from None
     if kind == tuple[str, ...]:
         items = tuple(item.strip() for item in text.split(",") if item.strip())
-        found = pasted(text)  # the text around an invitation may have commas
-        return (*found, *(item for item in items if item.startswith("/"))) if found else items
+        # The text around an invitation may contain commas.
+        if invitations := find_invitations(text):
+            return (*invitations, *(item for item in items if item.startswith("/")))
+        return items
     return text

@@ -1,7 +1,6 @@
-"""Multiaddrs: their conversion between text and bytes, and the addresses of this machine behind a
-wildcard.
+"""Convert multiaddrs between text and bytes, and find this machine's IP addresses.
 
-Owns the translation of their errors. Must never load libp2p itself.
+This module does not import libp2p.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from multiaddr.exceptions import Error
 
 EVERY_IPV4 = "/ip4/0.0.0.0/tcp/0"
 EVERY_IPV6 = "/ip6/::/tcp/0"
-# No machine has them, so the default route leads there.
+# Reserved for documentation, so only the default route matches them.
 DOCUMENTATION_IPS = {4: "192.0.2.1", 6: "2001:db8::1"}
-# An IPv4 or IPv6 address and a port, with their codes; longer ones take a parser milliseconds.
+# Sizes of TCP over IPv4 and over IPv6. Parsing a longer multiaddr can take milliseconds.
 ENDPOINT_BYTES = (8, 20)
 
 
 def packed(text: str) -> bytes:
-    """Return the binary form. Raises ValueError when `text` is no multiaddr."""
+    """Return the binary form of a multiaddr, or raise `ValueError`."""
     try:
         return bytes(Multiaddr(text).to_bytes())
     except Error as error:
@@ -31,7 +30,7 @@ def packed(text: str) -> bytes:
 
 
 def unpacked(data: bytes) -> str:
-    """Return the text form. Raises ValueError when `data` is no multiaddr."""
+    """Return the text form of a binary multiaddr, or raise `ValueError`."""
     try:
         return str(Multiaddr(data))
     except Error as error:
@@ -44,11 +43,9 @@ def endpoint(data: bytes) -> tuple[str, int] | None:
         return None
     try:
         _, family, ip, transport, port = unpacked(data).split("/")
-        return (
-            (str(ip_address(ip)), int(port))
-            if family in ("ip4", "ip6") and transport == "tcp"
-            else None
-        )
+        if family not in ("ip4", "ip6") or transport != "tcp":
+            return None
+        return str(ip_address(ip)), int(port)
     except ValueError:
         return None
 
@@ -62,52 +59,40 @@ def is_loopback(host: str) -> bool:
 
 
 def machine_ips() -> list[str]:
-    """Return the IP addresses of all interfaces of this machine."""
-    return [
-        one.ip if isinstance(one.ip, str) else one.ip[0]
-        for card in ifaddr.get_adapters()
-        for one in card.ips
-    ]
+    """Return the IP addresses of all of this machine's interfaces."""
+    ips = (entry.ip for adapter in ifaddr.get_adapters() for entry in adapter.ips)
+    return [ip if isinstance(ip, str) else ip[0] for ip in ips]
 
 
 def network_ips(version: int) -> list[str]:
     """Return this machine's IPv4 or IPv6 addresses, without loopback and link-local ones."""
-    every = map(ip_address, machine_ips())
+    ips = map(ip_address, machine_ips())
     return [
-        str(ip)
-        for ip in every
-        if ip.version == version and not (ip.is_loopback or ip.is_link_local)
+        str(ip) for ip in ips if ip.version == version and not (ip.is_loopback or ip.is_link_local)
     ]
 
 
 def _default_route_ip(version: int) -> str | None:
-    with (
-        suppress(OSError),
-        socket.socket(
-            socket.AF_INET if version == 4 else socket.AF_INET6, socket.SOCK_DGRAM
-        ) as one,
-    ):
-        # Sends nothing: it only asks the routing table.
-        one.connect((DOCUMENTATION_IPS[version], 9))
-        return str(one.getsockname()[0])
+    family = socket.AF_INET if version == 4 else socket.AF_INET6
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as udp:
+        udp.connect((DOCUMENTATION_IPS[version], 9))  # This only consults the routing table.
+        return str(udp.getsockname()[0])
     return None
 
 
 def outward(ip: str) -> str:
-    """Return the IP address behind a listen address: for a wildcard, that of the default route,
-    else any, else loopback.
+    """Return the IP address at which others reach a socket that is bound to `ip`.
+
+    For a wildcard, this is the address of the default route, or else of any interface, or loopback.
     """
     version = {"0.0.0.0": 4, "::": 6}.get(ip)  # noqa: S104 - compared, not bound
     if version is None:
         return ip
-    return _default_route_ip(version) or next(
-        iter(network_ips(version)), "127.0.0.1" if version == 4 else "::1"
-    )
+    loopback = "127.0.0.1" if version == 4 else "::1"
+    return _default_route_ip(version) or next(iter(network_ips(version)), loopback)
 
 
 def with_ipv6(listen: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the addresses to listen on: the default one with IPv6 beside it, where IPv4 has no
-    default route.
-    """
+    """Add IPv6 to the default listen address if this machine has no IPv4 default route."""
     needs_ipv6 = listen == (EVERY_IPV4,) and _default_route_ip(4) is None and network_ips(6)
     return (EVERY_IPV6, EVERY_IPV4) if needs_ipv6 else listen

@@ -5,17 +5,19 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pnode.config.units import format_size
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 
-RATE_MIN = 10_000  # bytes/s: a chunk of 256 KiB then takes 27 s, half of what peers wait for one
-SHARES = 8  # links that share a limited rate, as a frame's deadline assumes
+# Bytes per second. A 256 KiB chunk then takes 27 s, which is half of a peer's timeout.
+RATE_MIN = 10_000
+SHARES = 8  # Timeouts assume that this many links share a limited rate.
 
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """Limits in wire bytes a second, each over all links together; 0: no limit.
+    """Limits in wire bytes per second, each for all links together. 0 means no limit.
 
-    Raises ConfigError below `RATE_MIN`.
+    Raises:
+        ConfigError: A limit is below `RATE_MIN`.
     """
 
     upload: int = 0
@@ -26,12 +28,12 @@ class Rates:
             if rate and rate < RATE_MIN:
                 raise ConfigError(
                     f"{name} is {format_size(rate)} a second, too little for models; give "
-                    f"{format_size(RATE_MIN)} or more"
+                    f"{format_size(RATE_MIN)} or more",
+                    code=ErrorCode.INVALID_VALUE,
+                    subject=name,
                 )
 
 
 def patience_s(rate: int, size: int) -> float:
-    """Return the extra seconds for a frame of `size` bytes when one side is limited to `rate` (0:
-    unlimited).
-    """
+    """Return the extra time to allow for `size` bytes at a limit of `rate` (0 for none)."""
     return SHARES * size / max(rate, RATE_MIN) if rate else 0.0

@@ -11,27 +11,30 @@ from typing import NamedTuple
 from p2pnode.protocols.modes import LEARNING_MODES
 
 AUTO = "auto"
-DEFAULT_MODE = "sparse"  # by default, where the model suits it
-# With more, modest takes fewer bytes for the same accuracy (extrapolated: docs/figures/members.md).
+DEFAULT_MODE = "sparse"  # If the model supports it.
+# With more authors, `modest` needs fewer bytes for the same accuracy (extrapolated from
+# docs/figures/members.md).
 SPARSE_AUTHORS_MAX = 130
 
 
 class SwarmMode(NamedTuple):
-    """Config keys that are the same for all members.
+    """The settings that are the same for all members. The fields are named like the config keys.
 
-    `mode`: a mode; `byzantine_max`: of sparse updates and scalars.
+    Attributes:
+        mode: A key of `LEARNING_MODES`.
+        byzantine_max: Number of Byzantine members that `sparse` and `scalars` tolerate.
     """
 
     mode: str
     byzantine_max: int = 0
 
     def encode(self) -> bytes:
-        """Return the keys as two bytes."""
+        """Return the two bytes that an invitation carries."""
         return bytes([[*LEARNING_MODES].index(self.mode), self.byzantine_max])
 
     @classmethod
     def decode(cls, data: bytes) -> SwarmMode:
-        """Return the keys in `data`, two bytes. Raises ValueError for an unknown mode."""
+        """Reverse `encode`. Raises `ValueError` for an unknown mode."""
         number, byzantine_max = data
         if number >= len(LEARNING_MODES):
             raise ValueError("no such mode")

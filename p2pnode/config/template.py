@@ -7,34 +7,35 @@ import textwrap
 from dataclasses import asdict, fields
 from typing import Any
 
-from p2pnode.config.config import Config, key_of
+from p2pnode.config.config import Config, config_key
 from p2pnode.config.privacy import Private
 
 
 def toml_value(value: Any) -> str:
-    """Return a key's value as a config file has it."""
-    if value is None or isinstance(value, Private | dict):
-        table = asdict(value) if isinstance(value, Private) else value or {}
-        return f"{{{', '.join(f'{key} = {number}' for key, number in table.items())}}}"
-    # For printable text and finite numbers JSON and TOML agree.
+    """Format a setting's value as TOML."""
+    if value is None:
+        return "{}"
+    if isinstance(value, Private):
+        value = asdict(value)
+    if isinstance(value, dict):
+        items = ", ".join(f"{key} = {number}" for key, number in value.items())
+        return f"{{{items}}}"
+    # JSON and TOML agree on printable strings and finite numbers.
     return json.dumps(value, ensure_ascii=False, default=str)
 
 
 def render_config_file(config: Config) -> str:
-    """Return a config file with every key and its description; keys that have their default are
-    commented out.
-    """
+    """Return a config file that describes every key. Keys at their default are commented out."""
     lines = [
-        (
-            "# Configuration of a p2pnode daemon. P2PNODE_* variables and flags stand above what "
-            "is set here."
-        ),
+        "# Configuration of a p2pnode daemon. P2PNODE_* variables and flags override this file.",
         "",
     ]
-    for f in fields(Config):
-        if f.name == "data_dir":
-            continue  # the file is in that directory
-        lines += [f"# {row}" for row in textwrap.wrap(f.metadata["doc"], 118)]
-        value = getattr(config, f.name)
-        lines += [f"{'# ' if value == f.default else ''}{key_of(f.name)} = {toml_value(value)}", ""]
+    for spec in fields(Config):
+        if spec.name == "data_dir":
+            continue  # The file is in that directory.
+        lines += [f"# {line}" for line in textwrap.wrap(spec.metadata["doc"], width=118)]
+        value = getattr(config, spec.name)
+        assignment = f"{config_key(spec.name)} = {toml_value(value)}"
+        lines.append(f"# {assignment}" if value == spec.default else assignment)
+        lines.append("")
     return "\n".join(lines)

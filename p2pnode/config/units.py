@@ -1,7 +1,7 @@
-"""Sizes as people write them: "200 kB", "1.5MB", "2GiB".
+"""Parse and format sizes such as "200 kB", "1.5MB" and "2GiB".
 
-Owns the units: SI (kB = 1,000 bytes) and IEC (KiB = 1,024), always bytes. Never guesses: a small b
-could mean bits, eight times less, so it is refused with a sentence.
+Units are SI (kB = 1,000 bytes) or IEC (KiB = 1,024 bytes). A lowercase b is rejected, because it
+could mean bits.
 """
 
 from __future__ import annotations
@@ -9,38 +9,48 @@ from __future__ import annotations
 import re
 from fractions import Fraction
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 
 _SIZE = re.compile(r"(\d{1,15}(?:\.\d{1,9})?)\s*([kKmMgGtT]?)(i?)(B?)", re.ASCII)
+_BITS = re.compile(r"[\d.]+\s*[kmgt]?i?b(it|ps)?(/s)?", re.IGNORECASE)
 _POWERS = ("", "k", "m", "g", "t")
 _UNITS = ("B", "kB", "MB", "GB", "TB")
 EXAMPLES = "write it like 200 kB, 1.5 MB or 2 GiB"
 
 
-def parse_size(text: str, what: str = "size") -> int:
-    """Return bytes, at least one. Raises ConfigError, which calls the value `what`."""
-    found = _SIZE.fullmatch(text.strip())
-    if found is None or (found[3] and not found[2]):
-        bits = (
-            " (a small b would be bits)"
-            if re.fullmatch(r"[\d.]+\s*[kmgt]?i?b(it|ps)?(/s)?", text.strip(), re.I)
-            else ""
+def parse_size(text: str, setting: str = "size") -> int:
+    """Return the number of bytes in `text`.
+
+    Raises:
+        ConfigError: `text` is not a size of at least one byte. The subject is `setting`.
+    """
+    match = _SIZE.fullmatch(text.strip())
+    if match is None or (match[3] and not match[2]):
+        hint = " (a small b would be bits)" if _BITS.fullmatch(text.strip()) else ""
+        raise ConfigError(
+            f"{setting} is '{text}', which is not a size in bytes{hint}; {EXAMPLES}",
+            code=ErrorCode.INVALID_VALUE,
+            subject=setting,
         )
-        raise ConfigError(f"{what} is '{text}', which is no size in bytes{bits}; {EXAMPLES}")
-    number, prefix, binary, _ = found.groups()
-    size = int(Fraction(number) * (1024 if binary else 1000) ** _POWERS.index(prefix.lower()))
+    number, prefix, binary, _ = match.groups()
+    base = 1024 if binary else 1000
+    size = int(Fraction(number) * base ** _POWERS.index(prefix.lower()))
     if size < 1:
-        raise ConfigError(f"{what} is '{text}', which is less than a byte; {EXAMPLES}")
+        raise ConfigError(
+            f"{setting} is '{text}', which is less than a byte; {EXAMPLES}",
+            code=ErrorCode.INVALID_VALUE,
+            subject=setting,
+        )
     return size
 
 
-def parse_rate(text: str, what: str = "rate") -> int:
-    """Return bytes a second; "/s" may follow the size. Raises ConfigError."""
-    return parse_size(text.strip().removesuffix("/s"), what)
+def parse_rate(text: str, setting: str = "rate") -> int:
+    """Like `parse_size`, for bytes per second. The size may be followed by "/s"."""
+    return parse_size(text.strip().removesuffix("/s"), setting)
 
 
 def format_size(size: float) -> str:
-    """Return about `size` bytes as text, in SI units and three digits: "1.5 MB"."""
+    """Format a number of bytes with an SI unit and three significant digits: "1.5 MB"."""
     for unit in _UNITS:
         if size < 999.5 or unit == _UNITS[-1]:
             break

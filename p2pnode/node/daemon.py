@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config.config import Config
-from p2pnode.config.invitation import pasted
+from p2pnode.config.invitation import find_invitations
 from p2pnode.errors import ConfigError, redact
 from p2pnode.monitoring.serialization import to_json
 from p2pnode.monitoring.status import NodeState
@@ -150,7 +150,7 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
             return {"steps": node.status().steps}
         case {"do": "join", "address": str(address)}:
             await node.join(address)
-            return {"joining": redact("".join(pasted(address)) or address)}
+            return {"joining": redact("".join(find_invitations(address)) or address)}
         case {"do": "pause" | "resume" as verb}:
             return {"paused": node.pause(verb == "pause")}
         case {"do": "diagnose", "addresses": list(addresses)}:

@@ -26,7 +26,7 @@ from p2pnode.protocols.api.events import (
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.blobs import Blobs
-from p2pnode.storage.ledger_store import Snapshot, ledger_checkpoint_path
+from p2pnode.storage.ledger_store import LedgerCheckpointFile, ledger_checkpoint_path
 from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ class LedgerJobs:
         blobs: Blobs,
         *,
         post_event: Callable[[Event], None],
-        ledger_checkpoint: Snapshot | None,
+        ledger_checkpoint: LedgerCheckpointFile | None,
         entries: Callable[[], tuple[EntryRange, ...]],
         steps: int = 0,
     ) -> None:
@@ -124,7 +124,7 @@ class LedgerJobs:
                 )
             self._newest = self.ledger_checkpoint
 
-    def accept_newest(self) -> Snapshot:
+    def accept_newest(self) -> LedgerCheckpointFile:
         """Have the ledger checkpoint that was made or adopted last stand for all compacted entries;
         return it.
         """

@@ -14,7 +14,7 @@ from functools import partial
 
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
-from p2pnode.storage.ledger_store import LedgerStore, Snapshot
+from p2pnode.storage.ledger_store import LedgerCheckpointFile, LedgerStore
 
 WAIT_S = 60.0  # between two writes: each costs about 60 kB, however little it holds (measured)
 
@@ -41,7 +41,7 @@ class LedgerWriter:
             self._waiting.append(partial(self._store.log, self._batch))
         self._batch.append(effect)
 
-    def trim(self, effect: TrimLedger, ledger_checkpoint: Snapshot) -> None:
+    def trim(self, effect: TrimLedger, ledger_checkpoint: LedgerCheckpointFile) -> None:
         """Write the effect at once, after all earlier ones.
 
         `ledger_checkpoint`: stands for the compacted entries from then on.

@@ -1,5 +1,4 @@
-"""Keeps on disk what a node must not lose: database, ledger, checkpoints, blobs.
+"""The data directory: identity, database, ledger, checkpoints and blobs.
 
-Owns the data directory. Writes durably or reports an error, and notices every damaged byte that it
-reads back.
+A write is either durable or reported as failed, and damage is detected when data is read back.
 """

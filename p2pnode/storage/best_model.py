@@ -21,16 +21,17 @@ TEST_LOSS = "test loss"
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """Score of a model: a number and the metric's name."""
+    """The value of a named metric for one model."""
 
     metric: str
     value: float
     lower_is_better: bool = False
 
     def beats(self, other: Score | None) -> bool:
-        """Return True if this score is better.
+        """Return True if this score is better than `other`.
 
-        A metric beats a loss, and two different metrics can't be compared.
+        Scores of different metrics can't be compared. The new one then wins, unless it is only a
+        loss.
         """
         if other is None or other.metric != self.metric:
             return other is None or self.metric != TEST_LOSS
@@ -38,9 +39,16 @@ class Score:
 
 
 class BestModel:
-    """Best model of the node in `directory`, and its `score`; None until one was saved.
+    """The best model in a data directory.
 
-    `schema`: digest in hex.
+    Args:
+        directory: The data directory.
+        metric: Name of the task's metric.
+        lower_is_better: Direction of that metric.
+        schema: The schema digest in hexadecimal. A saved model of another schema is ignored.
+
+    Attributes:
+        score: The best score so far, or None if no model has been saved.
     """
 
     def __init__(self, directory: Path, metric: str, *, lower_is_better: bool, schema: str) -> None:
@@ -50,25 +58,22 @@ class BestModel:
         self._schema = schema
         self.score: Score | None = None
         self.failure: str | None = None  # Why the best model could not be written.
-        with suppress(OSError):  # the disk may be read-only; the next model overwrites the file
-            unlink(temporary_path(self.path))  # of a run that was killed
-        with suppress(OSError, ValueError, KeyError):  # none yet, or not of this task
-            told = read_header(self.path).metadata
-            if told["agreed"] == schema:
+        with suppress(OSError):  # On a read-only disk, the next save overwrites it.
+            unlink(temporary_path(self.path))  # Left by a run that was killed.
+        with suppress(OSError, ValueError, KeyError):  # Missing, or from another task.
+            saved = read_header(self.path).metadata
+            if saved["agreed"] == schema:
                 self.score = Score(
-                    told["metric"],
-                    float(told["value"]),
-                    told["metric"] == TEST_LOSS or lower_is_better,
+                    saved["metric"],
+                    float(saved["value"]),
+                    lower_is_better=saved["metric"] == TEST_LOSS or lower_is_better,
                 )
 
     def score_of(self, metric: float | None, loss: float | None) -> Score | None:
-        """Return the score of a test: of `metric`, or of `loss` if that is None.
-
-        None if both are.
-        """
+        """Return an evaluation's score: its metric, or else its loss, or else None."""
         if metric is not None:
             return Score(self._metric, metric, self._lower_is_better)
-        return None if loss is None else Score(TEST_LOSS, loss, True)
+        return None if loss is None else Score(TEST_LOSS, loss, lower_is_better=True)
 
     def metadata(self, score: Score) -> dict[str, str]:
         """Return the file's metadata for a model with this score."""
@@ -76,9 +81,11 @@ class BestModel:
 
 
 def export_best(directory: Path, out: Path) -> int:
-    """Copy the best model of the node in `directory` to `out`; return its bytes.
+    """Copy the best model in the data directory to `out`, and return its size in bytes.
 
-    Raises FileNotFoundError without one, OSError.
+    Raises:
+        FileNotFoundError: No best model has been saved.
+        OSError: `out` can't be written.
     """
     with (
         (directory / BEST_FILE).open("rb") as file,

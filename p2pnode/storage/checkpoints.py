@@ -1,9 +1,8 @@
-"""Checkpoints on disk.
+"""Keep the newest two checkpoints in the `checkpoints` directory.
 
-Owns the directory `checkpoints`. The training process writes the files. A checkpoint counts once
-there is a note beside it; until then the one before it does. The newest two are kept. Never takes a
-file for sound whose size and SHA-256 aren't those in its note, and deletes none: an unreadable file
-is put aside.
+The training process writes the model file. A checkpoint counts only once a note with the file's
+size and SHA-256 has been committed next to it. Until then, the previous checkpoint counts. A file
+that doesn't match its note is never used and never deleted: it is quarantined.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from p2pnode.storage.checksums import add_checksum, remove_checksum
 from p2pnode.storage.safetensors import extract, read_header
 
 DIRECTORY = "checkpoints"
-KEPT = 2  # the newest, and the one before it in case the newest is unreadable
+KEPT = 2  # The second is the fallback if the newest is damaged.
 DIRECTORY_MODE = 0o700
 _SUFFIX = ".safetensors"
 _NOTE = ".note"
@@ -29,12 +28,15 @@ _DIGITS = 8
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """Content of a note.
+    """The content of a checkpoint's note.
 
-    `sequence`, `age`, `steps`: as in `ModelState`; `schema`: digest in hex; `created`: wall clock,
-    seconds.
-
-    `memory`: of the core, as `p2pnode.protocols.api.saved_state.packed` has it.
+    Attributes:
+        sha256: Hash of the model file.
+        size: Size of the model file in bytes.
+        sequence: As in `ModelState`, like `age` and `steps`.
+        schema: The schema digest in hexadecimal.
+        created: Unix seconds.
+        memory: The core's encoded `SavedState`.
     """
 
     number: int
@@ -49,37 +51,37 @@ class Checkpoint:
 
 
 class Checkpoints:
-    """Checkpoints of one data directory. `warnings`: for people. Calls block on the disk."""
+    """The checkpoints of one data directory. All calls block on the disk.
+
+    Args:
+        directory: The data directory.
+        warnings: Receives a message for each damaged checkpoint.
+
+    Attributes:
+        newest: The newest intact checkpoint, or None.
+    """
 
     def __init__(self, directory: Path, warnings: list[str]) -> None:
-        """Find the newest sound checkpoint. Raises OSError."""
         self.directory = directory / DIRECTORY
-        self._remarks = warnings
-        self._unreadable = 0
+        self._warnings = warnings
+        self._num_damaged = 0
         if not self.directory.exists():
             durable.make_directory(self.directory, DIRECTORY_MODE)
             durable.sync_directory(directory)
         self._number = max(map(_number, self.directory.iterdir()), default=0)
-        self.newest = next(self._sound(), None)
-        if self._unreadable:
-            last = self.newest
-            now = (
-                f"goes on from checkpoint {last.number} (after {last.steps:,} steps)"
-                if last
-                else "starts again: none can be read"
-            )
-            warnings.append(f"learning {now}")
+        self.newest = next(self._intact(), None)
+        if self._num_damaged:
+            warnings.append(self._describe_fallback())
         with suppress(OSError):
-            self._tidy()
+            self._remove_old()
 
     @property
     def newest_path(self) -> Path | None:
-        """Path of the checkpoint to go on from; None when there is none."""
+        """The model file to resume from, or None."""
         return self.path(self.newest.number) if self.newest else None
 
     def path(self, number: int) -> Path:
-        """Return the path of checkpoint `number`."""
-        return file_of(self.directory, number)
+        return _model_path(self.directory, number)
 
     def next(self) -> tuple[int, Path]:
         """Return a new number, and the path for its file."""
@@ -87,115 +89,116 @@ class Checkpoints:
         return self._number, self.path(self._number)
 
     def commit(self, checkpoint: Checkpoint) -> None:
-        """Commit a checkpoint whose file is durable, then remove older ones.
+        """Commit a checkpoint whose file is durable, and then remove older ones.
 
-        Raises OSError when it doesn't count.
+        Raises:
+            OSError: The checkpoint doesn't count.
         """
-        facts = {
+        note = {
             **asdict(checkpoint),
             "sha256": checkpoint.sha256.hex(),
             "memory": checkpoint.memory.hex(),
         }
         try:
             durable.write_atomically(
-                self._note(checkpoint.number), add_checksum(DIRECTORY, json.dumps(facts))
+                self._note_path(checkpoint.number), add_checksum(DIRECTORY, json.dumps(note))
             )
         except OSError:
-            with suppress(OSError):  # else it takes up the room that the disk lacks
-                durable.unlink(self._note(checkpoint.number))
+            with suppress(OSError):  # Free the space on a disk that may be full.
+                durable.unlink(self._note_path(checkpoint.number))
                 durable.unlink(self.path(checkpoint.number))
             raise
         self.newest = checkpoint
-        with suppress(OSError):  # leftover files do no harm; the next commit tries again
-            self._tidy()
+        with suppress(OSError):  # Leftover files are harmless. The next commit retries.
+            self._remove_old()
 
-    # --- inside -----------------------------------------------------------------------------------
+    def _describe_fallback(self) -> str:
+        if self.newest is None:
+            return "learning starts again: none can be read"
+        number = self.newest.number
+        return f"learning goes on from checkpoint {number} (after {self.newest.steps:,} steps)"
 
-    def _note(self, number: int) -> Path:
+    def _note_path(self, number: int) -> Path:
         return self.path(number).with_suffix(_NOTE)
 
-    def _sound(self) -> Iterator[Checkpoint]:
-        """Yield the checkpoints whose files are undamaged, the newest first; put the others
-        aside.
-        """
-        for one in list_checkpoints(self.directory, self._remarks):
-            number = one.number
-            path = self.path(one.number)
-            why = _damage(path, one)
-            if why is None:
-                yield one
+    def _intact(self) -> Iterator[Checkpoint]:
+        """Yield the intact checkpoints, newest first, and quarantine damaged ones on the way."""
+        for checkpoint in list_checkpoints(self.directory, self._warnings):
+            number = checkpoint.number
+            path = self.path(checkpoint.number)
+            damage = _find_damage(path, checkpoint)
+            if damage is None:
+                yield checkpoint
                 continue
-            said = f"checkpoint {number} (after {one.steps:,} steps) is unreadable: {why}"
+            warning = (
+                f"checkpoint {number} (after {checkpoint.steps:,} steps) is unreadable: {damage}"
+            )
             if path.exists():
-                aside = durable.quarantine_path(path)
-                durable.rename(path, aside)
-                said += f"; it was put aside as {aside.name}"
-            self._remarks.append(said)
-            self._unreadable += 1
+                quarantined = durable.quarantine_path(path)
+                durable.rename(path, quarantined)
+                warning += f"; it was quarantined as {quarantined.name}"
+            self._warnings.append(warning)
+            self._num_damaged += 1
             with suppress(OSError):
-                durable.unlink(self._note(number))
+                durable.unlink(self._note_path(number))
 
-    def _tidy(self) -> None:
-        """Remove the files of checkpoints that don't count any more, or never did."""
-        counting = sorted(map(_number, self.directory.glob(f"*{_NOTE}")))[-KEPT:]
-        counting += [self.newest.number] if self.newest else []
+    def _remove_old(self) -> None:
+        """Remove the files of old checkpoints and of those that were never committed."""
+        numbers = sorted(map(_number, self.directory.glob(f"*{_NOTE}")))[-KEPT:]
+        numbers += [self.newest.number] if self.newest else []
         keep = {
-            path.name for number in counting for path in (self.path(number), self._note(number))
+            path.name for number in numbers for path in (self.path(number), self._note_path(number))
         }
         for path in self.directory.iterdir():
             if path.name not in keep and ".unreadable-" not in path.name:
                 durable.unlink(path)
 
 
-def file_of(directory: Path, number: int) -> Path:
-    """Return the path of checkpoint `number` in the directory of checkpoints."""
+def _model_path(directory: Path, number: int) -> Path:
     return directory / f"{number:0{_DIGITS}d}{_SUFFIX}"
 
 
 def list_checkpoints(directory: Path, warnings: list[str]) -> list[Checkpoint]:
-    """Return the notes in the directory of checkpoints, the newest first; also while no daemon
-    runs.
-    """
-    found = []
+    """Read the notes in a `checkpoints` directory, newest first. This needs no lock."""
+    checkpoints = []
     for path in directory.glob(f"*{_NOTE}"):
         try:
-            facts = json.loads(remove_checksum(DIRECTORY, path.read_bytes()))
-            hashed = bytes.fromhex(facts.pop("sha256"))
-            memory = bytes.fromhex(facts.pop("memory"))
-            found.append(Checkpoint(sha256=hashed, memory=memory, **facts))
+            note = json.loads(remove_checksum(DIRECTORY, path.read_bytes()))
+            sha256 = bytes.fromhex(note.pop("sha256"))
+            memory = bytes.fromhex(note.pop("memory"))
+            checkpoints.append(Checkpoint(sha256=sha256, memory=memory, **note))
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
             warnings.append(
                 f"{path.name} of the checkpoints is damaged ({error}); that checkpoint isn't used"
             )
-    return sorted(found, key=lambda one: -one.number)
+    return sorted(checkpoints, key=lambda checkpoint: -checkpoint.number)
 
 
 def export(directory: Path, out: Path) -> int:
-    """Write the last merged model of a stopped node as safetensors, and return its bytes.
+    """Write the last merged model of a stopped node as safetensors, and return its size in bytes.
 
-    `directory`: the data directory.
+    Args:
+        directory: The node's data directory.
+        out: The file to write.
 
-    Raises FileNotFoundError when there is no sound checkpoint, ValueError, OSError when `out` can't
-    be written.
+    Raises:
+        FileNotFoundError: There is no intact checkpoint.
+        ValueError: The checkpoint contains no model.
+        OSError: `out` can't be written.
     """
-    for one in list_checkpoints(directory / DIRECTORY, []):
-        path = file_of(directory / DIRECTORY, one.number)
-        if _damage(path, one) is None:
-            told = {
-                "sequence": one.sequence,
-                "age": one.age,
-                "steps": one.steps,
-                "schema": one.schema,
-            }
-            partial = {
-                name: text for name, text in read_header(path).metadata.items() if name == "partial"
-            }
-            return extract(
-                path,
-                ("merged.", "model."),
-                out,
-                {**{name: str(value) for name, value in told.items()}, **partial},
-            )
+    for checkpoint in list_checkpoints(directory / DIRECTORY, []):
+        path = _model_path(directory / DIRECTORY, checkpoint.number)
+        if _find_damage(path, checkpoint) is not None:
+            continue
+        metadata = {
+            "sequence": str(checkpoint.sequence),
+            "age": str(checkpoint.age),
+            "steps": str(checkpoint.steps),
+            "schema": checkpoint.schema,
+        }
+        if (partial := read_header(path).metadata.get("partial")) is not None:
+            metadata["partial"] = partial
+        return extract(path, ("merged.", "model."), out, metadata)
     raise FileNotFoundError(f"{directory} has no checkpoint that can be read")
 
 
@@ -204,16 +207,14 @@ def _number(path: Path) -> int:
     return int(name) if name.isdecimal() else 0
 
 
-def _damage(path: Path, one: Checkpoint) -> str | None:
+def _find_damage(path: Path, checkpoint: Checkpoint) -> str | None:
     """Return how a file differs from the one that was written; None if it doesn't."""
     try:
         with path.open("rb") as file:
-            if (size := path.stat().st_size) != one.size:
-                return f"it has {size:,} bytes instead of {one.size:,}"
-            return (
-                None
-                if file_digest(file, "sha256").digest() == one.sha256
-                else "its SHA-256 is another"
-            )
+            if (size := path.stat().st_size) != checkpoint.size:
+                return f"it has {size:,} bytes instead of {checkpoint.size:,}"
+            if file_digest(file, "sha256").digest() != checkpoint.sha256:
+                return "its SHA-256 is wrong"
     except OSError as error:
         return str(error.strerror)
+    return None

@@ -19,23 +19,24 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.storage import durable
 
 STATE_FILE = "state.db"
 STATE_VERSION = 1
-BUSY_S_MAX = 5.0  # while a person looks into the database with a tool
-_APPLICATION = 0x70327000  # plus the version, so that a flipped bit isn't taken for another version
+BUSY_S_MAX = 5.0  # In case a user has the database open in another tool.
+# The version is added to this, so that a flipped bit isn't mistaken for another version.
+_APPLICATION_ID = 0x70327000
 
 _PEER = "peer BLOB PRIMARY KEY CHECK (length(peer) = 32)"
-# `quick_check` checks the CHECKs, too
+# `quick_check` also verifies the CHECK constraints.
 TABLES: Mapping[str, str] = {
     "peers": (
         f"{_PEER}, addresses TEXT NOT NULL CHECK (json_valid(addresses)), seen REAL NOT NULL, "
         "address TEXT NOT NULL, via TEXT NOT NULL, reached REAL NOT NULL"
     ),
     "notes": "key TEXT PRIMARY KEY, value TEXT NOT NULL",
-    # of the members
+    # Membership records.
     "records": (
         "signature BLOB PRIMARY KEY, kind INTEGER NOT NULL CHECK (kind IN (1, 2, 3)), body BLOB "
         "NOT NULL"
@@ -46,7 +47,7 @@ TABLES: Mapping[str, str] = {
         "id INTEGER PRIMARY KEY CHECK (id = 1), scope BLOB NOT NULL, snapshot BLOB, size INTEGER, "
         "cut BLOB NOT NULL"
     ),
-    # no WITHOUT ROWID: quick_check of SQLite 3.40 takes a sound table for damaged when its key
+    # Not WITHOUT ROWID: in SQLite 3.40, quick_check reports such a table as damaged if its key
     # isn't its first columns (tested)
     "runs": (
         "author BLOB NOT NULL, first INTEGER NOT NULL, count INTEGER NOT NULL, payload BLOB NOT "
@@ -61,8 +62,8 @@ TABLES: Mapping[str, str] = {
 }
 # From a damaged file: peers don't have all of these.
 SALVAGED_TABLES = ("records", "allowed", "notes")
-# errors of a statement while the file itself is sound: from the disk, or from another process
-_PASSING = {
+# Errors caused by the disk or by another process. They don't mean that the file is damaged.
+_TRANSIENT_ERRORS = {
     sqlite3.SQLITE_BUSY,
     sqlite3.SQLITE_LOCKED,
     sqlite3.SQLITE_FULL,
@@ -76,25 +77,29 @@ Row = tuple[Any, ...]
 
 
 class DamagedError(sqlite3.DatabaseError):
-    """Fault of a file whose content isn't what was written; the text says where."""
+    """The database's content is not what was written."""
 
 
 def insert(db: sqlite3.Connection, table: str, *values: Any) -> None:
-    """Insert a row, or replace the row with the same key. Raises sqlite3.Error."""
+    """Insert a row, or replace the row with the same key."""
     db.execute(f"INSERT OR REPLACE INTO {table} VALUES ({', '.join('?' * len(values))})", values)  # noqa: S608 - a table of ours
 
 
 def rows(
-    db: sqlite3.Connection, table: str, rest: str = "", given: Sequence[Any] = ()
+    db: sqlite3.Connection, table: str, clauses: str = "", parameters: Sequence[Any] = ()
 ) -> list[Row]:
-    """Return rows of a table. `rest`: WHERE, ORDER BY and so on. Raises sqlite3.Error."""
-    return db.execute(f"SELECT * FROM {table} {rest}", given).fetchall()  # noqa: S608 - a table of ours
+    """Return the rows of `table`.
+
+    `clauses` may add clauses such as WHERE, with parameters in `parameters`.
+    """
+    return db.execute(f"SELECT * FROM {table} {clauses}", parameters).fetchall()  # noqa: S608 - a table of ours
 
 
 def open_state(directory: Path, warnings: list[str]) -> sqlite3.Connection:
-    """Open the database of `directory`, made when there is none; `warnings` gets texts for people.
+    """Open or create the database in `directory`. Damage is reported through `warnings`.
 
-    Raises ConfigError.
+    Raises:
+        ConfigError: The file can't be opened, or a newer version wrote it.
     """
     path = directory / STATE_FILE
     try:
@@ -105,99 +110,104 @@ def open_state(directory: Path, warnings: list[str]) -> sqlite3.Connection:
         return _connect(path)
     except (OSError, sqlite3.Error) as error:
         raise ConfigError(
-            f"{path} can't be opened ({error}); free the disk or choose another --data-dir"
+            f"{path} can't be opened ({error}); free the disk or choose another --data-dir",
+            code=ErrorCode.UNUSABLE_DATA_DIR,
+            subject=str(path),
         ) from None
 
 
 def _connect(path: Path) -> sqlite3.Connection:
-    """Open a sound database.
-
-    Raises DamagedError, sqlite3.Error, ConfigError when a newer version wrote it.
-    """
+    """Open the database, or raise `DamagedError`."""
     db = sqlite3.connect(path, timeout=BUSY_S_MAX, check_same_thread=False)
     try:
         path.chmod(durable.FILE_MODE)
-        _check(db, path)
+        _initialize_or_check(db, path)
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = FULL")
-        db.execute("PRAGMA fullfsync = ON")  # on macOS
+        db.execute("PRAGMA fullfsync = ON")  # For macOS.
     except BaseException as error:
         db.close()
-        if isinstance(error, OverflowError | MemoryError | UnicodeDecodeError) or (
-            isinstance(error, sqlite3.Error)
-            and getattr(error, "sqlite_errorcode", 0) & 0xFF not in _PASSING
-        ):
+        if _indicates_damage(error):
             raise DamagedError(str(error)) from None
         raise
     return db
 
 
-def _check(db: sqlite3.Connection, path: Path) -> None:
-    """Make the tables of a new file; check whether an old one is sound."""
+def _indicates_damage(error: BaseException) -> bool:
+    if isinstance(error, sqlite3.Error):
+        primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        return primary_code not in _TRANSIENT_ERRORS
+    return isinstance(error, OverflowError | MemoryError | UnicodeDecodeError)
+
+
+def _initialize_or_check(db: sqlite3.Connection, path: Path) -> None:
+    """Create the tables of a new database, or check the integrity of an existing one."""
     version, application = (
         db.execute(f"PRAGMA {name}").fetchone()[0] for name in ("user_version", "application_id")
     )
     schema = dict(db.execute("SELECT name, sql FROM sqlite_master WHERE type = 'table'").fetchall())
-    ours = {table: f"CREATE TABLE {table} ({columns}) STRICT" for table, columns in TABLES.items()}
+    expected = {
+        table: f"CREATE TABLE {table} ({columns}) STRICT" for table, columns in TABLES.items()
+    }
     if not (version or application or schema):
         db.executescript(
-            f"BEGIN; {'; '.join(ours.values())}; PRAGMA user_version = {STATE_VERSION}; "
-            f"PRAGMA application_id = {_APPLICATION + STATE_VERSION}; COMMIT"
+            f"BEGIN; {'; '.join(expected.values())}; PRAGMA user_version = {STATE_VERSION}; "
+            f"PRAGMA application_id = {_APPLICATION_ID + STATE_VERSION}; COMMIT"
         )
-    elif version > STATE_VERSION and application == _APPLICATION + version:
+    elif version > STATE_VERSION and application == _APPLICATION_ID + version:
         raise ConfigError(
             f"{path} was written by a newer p2pnode; install that version or choose another "
-            "--data-dir"
+            "--data-dir",
+            code=ErrorCode.NEWER_VERSION,
+            subject=str(path),
         )
-    elif schema != ours:
+    elif schema != expected:
         raise DamagedError("it has other tables")
     elif (damage := db.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
         raise DamagedError(str(damage).replace("\n", " "))
 
 
-def _replace(path: Path, why: str) -> str:
-    """Replace a damaged database by a new one with the readable rows of `SALVAGED_TABLES`.
-
-    Return a text for people.
-    """
+def _replace(path: Path, damage: str) -> str:
+    """Replace a damaged database, salvage what is readable, and return a warning for the user."""
     lost: list[str] = []
-    legible = [(table, row) for table in SALVAGED_TABLES for row in _legible(path, table, lost)]
-    aside = durable.quarantine_path(path)
+    salvaged = [
+        (table, row) for table in SALVAGED_TABLES for row in _readable_rows(path, table, lost)
+    ]
+    quarantined = durable.quarantine_path(path)
     new = durable.temporary_path(path)
     for suffix in ("", "-wal"):
-        if _beside(path, suffix).exists() and not _beside(aside, suffix).exists():
-            durable.link(_beside(path, suffix), _beside(aside, suffix))
+        if _with_suffix(path, suffix).exists() and not _with_suffix(quarantined, suffix).exists():
+            durable.link(_with_suffix(path, suffix), _with_suffix(quarantined, suffix))
     for suffix in ("", "-journal", "-wal", "-shm"):
-        durable.unlink(_beside(new, suffix))
+        durable.unlink(_with_suffix(new, suffix))
     with closing(_connect(new)) as db, db:
-        for table, row in legible:
-            # It isn't a valid row of this table.
+        for table, row in salvaged:
+            # Skip rows that violate the table's constraints.
             with suppress(sqlite3.IntegrityError, sqlite3.OperationalError):
                 insert(db, table, *row)
-    for suffix in ("-wal", "-shm"):  # first: the old log must never meet the new database
-        durable.unlink(_beside(path, suffix))
+    # Before the rename: the old log would corrupt the new database.
+    for suffix in ("-wal", "-shm"):
+        durable.unlink(_with_suffix(path, suffix))
     durable.sync_directory(path.parent)
     durable.rename(new, path)
     durable.sync_directory(path.parent)
-    gone = (
-        f"; lost in part: {', '.join(lost)} (bans still hold, and members tell them again)"
+    losses = (
+        f"; lost in part: {', '.join(lost)} (bans still hold, and members resend them)"
         if lost
         else ""
     )
     return (
-        f"{STATE_FILE} was damaged ({why}) and put aside as {aside.name}; the ledger and "
-        f"addresses come back from peers{gone}"
+        f"{STATE_FILE} was damaged ({damage}) and quarantined as {quarantined.name}; the ledger "
+        f"and addresses come back from peers{losses}"
     )
 
 
-def _beside(path: Path, suffix: str) -> Path:
+def _with_suffix(path: Path, suffix: str) -> Path:
     return path.with_name(path.name + suffix)
 
 
-def _legible(path: Path, table: str, lost: list[str]) -> Iterator[Row]:
-    """Yield the rows of one table in a damaged database, up to the damage; add the table to `lost`
-    if there is any.
-    """
+def _readable_rows(path: Path, table: str, lost: list[str]) -> Iterator[Row]:
+    """Yield a table's rows up to the first damage. If there is any, add the table to `lost`."""
     try:
         with closing(sqlite3.connect(path, timeout=BUSY_S_MAX)) as db:
             yield from db.execute(f"SELECT * FROM {table}")  # noqa: S608 - a table of ours

@@ -1,7 +1,7 @@
-"""Data directory of a node: its modes, its lock, and the node's private key.
+"""Prepare and lock a node's data directory, and keep its private key there.
 
-Owns the directory's and the key's modes, and the lock that keeps two daemons out of one directory.
-Never loosens a mode, never overwrites a key.
+Only the owner may access the directory and the key. This module never loosens permissions and never
+overwrites a key. The lock keeps two daemons from sharing a directory.
 """
 
 from __future__ import annotations
@@ -19,10 +19,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from p2pnode.config.config import command
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, peer_text
 from p2pnode.storage.checksums import CHECKSUM_BYTES, compute_checksum
 from p2pnode.storage.durable import FILE_MODE, write_atomically
+
+log = logging.getLogger(__name__)
 
 DIRECTORY_MODE = 0o700
 CHMOD_HINT = "on another disk, if chmod changes nothing"
@@ -30,24 +32,24 @@ KEY_FILE = "identity.key"
 KEY_FILE_BYTES = KEY_BYTES + CHECKSUM_BYTES
 LOCK_FILE = "lock"
 SOCKET_FILE = "control.sock"
-INITIAL_WEIGHTS_FILE = "initial.safetensors"  # the weights that this node began with
-# Those that its swarm began with, from the member that invited it.
+INITIAL_WEIGHTS_FILE = "initial.safetensors"  # This node's initial weights.
+# The swarm's initial weights, as fetched from the inviter.
 SWARM_WEIGHTS_FILE = "swarm.safetensors"
-BUDGET_FILE = "privacy.txt"  # the noisy steps of a private node
-# Names the directory that spends the rest of that budget, after `renew`.
+BUDGET_FILE = "privacy.txt"  # The noisy steps that a private node has taken.
+# After `renew`, this names the directory that spends the rest of the privacy budget.
 BUDGET_TRANSFER_FILE = "privacy-handed-on.txt"
-ADAPTER_FILE = "adapter_config.json"  # of a model with a PEFT adapter, as PEFT names and reads it
-# In the default data directory: the directories of training loops that name none, by swarm.
+ADAPTER_FILE = "adapter_config.json"  # The name that PEFT expects.
+# Training loops without a `data_dir` use a directory per swarm in here, below the default one.
 LOOPS = "loops"
-log = logging.getLogger(__name__)
-LOCK_BYTES_MAX = 32  # a process id, for people
-SOCKET_PATH_BYTES_MAX = 103  # sun_path of the BSDs less the final zero; Linux has 107
+LOCK_BYTES_MAX = 32  # The lock file holds a process id, for messages.
+SOCKET_PATH_BYTES_MAX = 103  # The BSDs' sun_path without its terminator. Linux allows 107.
 
 
 def prepare_directory(directory: Path) -> None:
-    """Make `directory` (mode 0700) or adopt it.
+    """Create `directory` with mode 0700, or check an existing one.
 
-    Raises ConfigError when it can't be used, or when other users may read it.
+    Raises:
+        ConfigError: The directory is unusable, or other users can access it.
     """
     try:
         directory.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
@@ -60,21 +62,22 @@ def prepare_directory(directory: Path) -> None:
         if is_new:  # exFAT, /mnt/c under WSL, a share of a NAS
             raise ConfigError(
                 f"the file system of {directory} keeps no access rights, so others could read the "
-                "node's key; choose a --data-dir on another disk"
+                "node's key; choose a --data-dir on another disk",
+                code=ErrorCode.INSECURE_PERMISSIONS,
+                subject=str(directory),
             )
-        may = "write in" if mode & (stat.S_IWGRP | stat.S_IWOTH) else "look into"
+        access = "write in" if mode & (stat.S_IWGRP | stat.S_IWOTH) else "look into"
         raise ConfigError(
-            f"others may {may} the data directory {directory}; run `chmod 700 {directory}` or "
-            f"choose another --data-dir ({CHMOD_HINT})"
+            f"others may {access} the data directory {directory}; run `chmod 700 {directory}` or "
+            f"choose another --data-dir ({CHMOD_HINT})",
+            code=ErrorCode.INSECURE_PERMISSIONS,
+            subject=str(directory),
         )
 
 
 @contextlib.contextmanager
 def socket_address(directory: Path, name: str) -> Iterator[str]:
-    """Yield a path to the socket `name` in the directory that fits into a socket address.
-
-    Raises OSError.
-    """
+    """Yield a path to the socket `name` that is short enough for a Unix socket address."""
     path = directory / name
     if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
         yield str(path)
@@ -86,7 +89,7 @@ def socket_address(directory: Path, name: str) -> Iterator[str]:
         finally:
             os.close(fd)
     else:
-        with tempfile.TemporaryDirectory(dir="/tmp") as short:  # only its owner can enter it
+        with tempfile.TemporaryDirectory(dir="/tmp") as short:  # Created with mode 0700.
             os.symlink(directory.absolute(), f"{short}/directory")
             yield f"{short}/directory/{name}"
 
@@ -94,14 +97,17 @@ def socket_address(directory: Path, name: str) -> Iterator[str]:
 def _unusable(directory: Path, error: OSError) -> ConfigError:
     return ConfigError(
         f"data directory {directory} can't be used ({error.strerror}); choose another with "
-        "--data-dir"
+        "--data-dir",
+        code=ErrorCode.UNUSABLE_DATA_DIR,
+        subject=str(directory),
     )
 
 
 def load_seed(directory: Path) -> bytes:
-    """Return the 32-byte Ed25519 seed of this directory's node; drawn when there is none.
+    """Return the node's 32-byte Ed25519 seed, and generate it on first use.
 
-    Raises ConfigError.
+    Raises:
+        ConfigError: The key file is unreadable, damaged or accessible to other users.
     """
     path = directory / KEY_FILE
     try:
@@ -114,21 +120,22 @@ def load_seed(directory: Path) -> bytes:
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise ConfigError(
             f"others can read the private key {path}; run `chmod 600 {path}`, or remove it to get "
-            "a new identity"
+            "a new identity",
+            code=ErrorCode.INSECURE_PERMISSIONS,
+            subject=str(path),
         )
     try:
         return parse_seed(data)
     except ValueError as error:
         raise ConfigError(
-            f"{path} {error}; restore it, or remove it to get a new identity"
+            f"{path} {error}; restore it, or remove it to get a new identity",
+            code=ErrorCode.DAMAGED_IDENTITY,
+            subject=str(path),
         ) from None
 
 
 def parse_seed(data: bytes) -> bytes:
-    """Return the seed in the bytes of a key file.
-
-    Raises ValueError, whose text names the file's fault.
-    """
+    """Return the seed in a key file's content, or raise `ValueError` with the defect."""
     if len(data) != KEY_FILE_BYTES:
         raise ValueError(f"has {len(data)} bytes instead of {KEY_FILE_BYTES}")
     seed = data[:KEY_BYTES]
@@ -139,20 +146,16 @@ def parse_seed(data: bytes) -> bytes:
 
 
 def write_seed(path: Path, seed: bytes) -> None:
-    """Write a key file, whole or not at all. Raises OSError."""
     write_atomically(path, seed + compute_checksum(KEY_FILE, seed))
 
 
 def peer_id(directory: Path) -> str:
-    """Return the peer id, as text, of this directory's node; its key is drawn when there is none.
-
-    Raises ConfigError.
-    """
+    """Return the node's peer id as text. See `load_seed`."""
     return peer_text(Identity(load_seed(directory)).peer)
 
 
 def lock_holder(directory: Path) -> str:
-    """Return the id of the process that has locked `directory`; empty if none has."""
+    """Return the id of the process that has locked `directory`, or an empty string."""
     with contextlib.suppress(OSError), (directory / LOCK_FILE).open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -161,27 +164,25 @@ def lock_holder(directory: Path) -> str:
     return ""
 
 
-def _listens(directory: Path) -> bool:
+def _has_listening_daemon(directory: Path) -> bool:
     with socket.socket(socket.AF_UNIX) as client, socket_address(directory, SOCKET_FILE) as address:
         client.setblocking(False)
         return client.connect_ex(address) == 0
 
 
 class InUseError(ConfigError):
-    """Error for a data directory that another process holds."""
+    """Another node holds the lock on a data directory."""
 
 
 class Lock:
-    """Lock of a data directory: one holder, in this process or another.
+    """An exclusive lock on a data directory. The kernel releases it if the process dies.
 
-    The kernel releases it when the process dies.
+    Raises:
+        InUseError: Another node, in this process or another, holds the lock.
+        ConfigError: The directory is unusable.
     """
 
     def __init__(self, directory: Path) -> None:
-        """Take the lock.
-
-        Raises InUseError when another node holds `directory`, ConfigError when it can't be used.
-        """
         try:
             self._fd = os.open(
                 directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE
@@ -191,7 +192,7 @@ class Lock:
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:  # Lustre and some network and FUSE file systems have no locks
-            if isinstance(error, BlockingIOError) or _listens(directory):
+            if isinstance(error, BlockingIOError) or _has_listening_daemon(directory):
                 holder = (
                     os.pread(self._fd, LOCK_BYTES_MAX, 0).decode("ascii", "replace").strip()
                     or "unknown"
@@ -199,21 +200,24 @@ class Lock:
                 os.close(self._fd)
                 raise InUseError(
                     f"the data directory {directory} is in use by process {holder}; stop it "
-                    f"({command('stop', directory)}) or choose another --data-dir"
+                    f"({command('stop', directory)}) or choose another --data-dir",
+                    code=ErrorCode.DATA_DIR_IN_USE,
+                    subject=str(directory),
                 ) from None
             log.warning(
                 "the file system of %s has no locks (%s); run one node only in this directory",
                 directory,
                 error.strerror,
             )
-        # Only for people; a full disk must not keep a node from starting.
+        # The process id is only informative, so a full disk must not prevent the start.
         with contextlib.suppress(OSError):
             os.ftruncate(self._fd, 0)
             os.pwrite(self._fd, b"%d\n" % os.getpid(), 0)
 
     def release(self) -> None:
-        """Release the lock, once.
+        """Release the lock. Call this only once.
 
-        The file stays: removing it would let two holders lock two files of one name.
+        The file stays, because removing it would let two nodes lock different files of the same
+        name.
         """
         os.close(self._fd)

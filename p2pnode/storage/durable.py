@@ -1,17 +1,16 @@
-"""Durable writes, all in this file: temporary file → fsync → rename → fsync of the directory.
+"""Write files atomically and durably: temporary file, fsync, rename, fsync of the directory.
 
-Owns that order, so that after a power cut there is the old file or the new one, whole. Never
-changes a file in place. All writes go through the functions under "steps": a test replaces them,
-logs the calls, and simulates a power cut after any of them.
+After a power cut, a file has either its old or its new content. No file is changed in place. Every
+write goes through the primitives below, so that tests can record them and simulate a power cut
+after each one. All functions raise `OSError` on failure.
 
-Source: the guarantees of ext4, XFS and btrfs: a rename is atomic, and lasts once the directory is
-synced. Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014.
+This relies on a guarantee of ext4, XFS and btrfs: a rename is atomic, and durable once the
+directory is synced. See Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014.
 """
 
 from __future__ import annotations
 
 import fcntl
-import itertools
 import os
 import sys
 from collections.abc import Iterable, Iterator
@@ -19,63 +18,55 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 FILE_MODE = 0o600
-# With less a disk counts as full: a database needs 64 KiB to be opened at all.
+# A disk with less free space counts as full. Opening a database alone takes 64 KiB.
 ROOM_BYTES_MIN = 1 << 20
 
 Buffer = bytes | bytearray | memoryview
 
-# --- steps ----------------------------------------------------------------------------------------
+# Primitives
 
 
 def open_file(path: Path, flags: int) -> int:
-    """Return a descriptor of `path`, for writing. Raises OSError."""
     return os.open(path, flags | os.O_CLOEXEC, FILE_MODE)
 
 
 def put(fd: int, data: Buffer, offset: int) -> None:
-    """Write all of `data` at `offset`. Raises OSError."""
+    """Write all of `data` at `offset`."""
     view = memoryview(data).cast("B")
-    done = 0
-    while done < len(view):
-        done += os.pwrite(fd, view[done:], offset + done)
+    written = 0
+    while written < len(view):
+        written += os.pwrite(fd, view[written:], offset + written)
 
 
 def sync(fd: int) -> None:
-    """Make a file's content durable, or, with a directory's descriptor, the names in it.
-
-    Raises OSError.
-    """
+    """Make a file's content durable, or the entries of a directory."""
     os.fsync(fd)
-    if sys.platform == "darwin":  # its fsync leaves the data in the disk's own cache
-        with suppress(OSError):  # some file systems can't do more
+    if sys.platform == "darwin":  # There, fsync leaves the data in the drive's cache.
+        with suppress(OSError):  # Not every file system supports this.
             fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
 
 
 def rename(source: Path, target: Path) -> None:
-    """Replace `target` by `source`. Raises OSError."""
     source.replace(target)
 
 
 def link(source: Path, target: Path) -> None:
-    """Give a file one more name. Raises OSError."""
     os.link(source, target)
 
 
 def make_directory(directory: Path, mode: int) -> None:
-    """Make a new directory. Raises OSError."""
     directory.mkdir(mode)
 
 
 def unlink(path: Path) -> None:
-    """Remove a name, if it exists. Raises OSError."""
     path.unlink(missing_ok=True)
 
 
-# --- writes made of these steps -------------------------------------------------------------------
+# Operations built from the primitives
 
 
 def sync_file(path: Path) -> None:
-    """Make the content of `path` durable, even if another process wrote it. Raises OSError."""
+    """Make the content of `path` durable, even if another process wrote it."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         sync(fd)
@@ -84,43 +75,42 @@ def sync_file(path: Path) -> None:
 
 
 def sync_directory(directory: Path) -> None:
-    """Make renames, new and removed names in `directory` durable. Raises OSError."""
+    """Make created, renamed and removed entries of `directory` durable."""
     sync_file(directory)
 
 
 def temporary_path(target: Path) -> Path:
-    """Return the name under which `target` is written.
+    """Return the path at which the new content of `target` is written.
 
-    One writer a file: the next one overwrites a killed writer's file.
+    The name is fixed, so the next writer replaces the file that a killed writer has left.
     """
     return target.with_name(f".{target.name}.tmp")
 
 
 def write_atomically(target: Path, pieces: Buffer | Iterable[Buffer]) -> None:
-    """Write `pieces`, one after the other, to `target`: durable, or nothing changed.
+    """Write `pieces` to `target` in order. On any error, `target` is unchanged.
 
-    Raises OSError.
-
-    Errors of `pieces` pass through; nothing has changed then either.
+    Exceptions that the iterable raises propagate.
     """
     with replacing(target) as temporary:
-        unlink(temporary)  # a mode is given to new files only
+        unlink(temporary)  # The mode applies only to a new file.
+        if isinstance(pieces, Buffer):
+            pieces = (pieces,)
         fd = open_file(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
         try:
-            at = 0
-            for piece in (pieces,) if isinstance(pieces, Buffer) else pieces:
-                put(fd, piece, at)
-                at += memoryview(piece).nbytes
+            offset = 0
+            for piece in pieces:
+                put(fd, piece, offset)
+                offset += memoryview(piece).nbytes
         finally:
             os.close(fd)
 
 
 @contextmanager
 def replacing(target: Path) -> Iterator[Path]:
-    """Yield a name to write a file under; at the end it replaces `target`, durably, or nothing has
-    changed.
+    """Yield a temporary path that atomically replaces `target` if the block succeeds.
 
-    For writers that take a path, such as safetensors. Raises OSError.
+    This is for writers that need a path, such as safetensors.
     """
     temporary = temporary_path(target)
     try:
@@ -135,14 +125,16 @@ def replacing(target: Path) -> Iterator[Path]:
 
 
 def quarantine_path(path: Path) -> Path:
-    """Return the name under which an unreadable file is kept for inspection; the same again after
-    an interrupted attempt.
-    """
-    names = (path.with_name(f"{path.name}.unreadable-{number}") for number in itertools.count(1))
-    return next(one for one in names if not one.exists() or (path.exists() and one.samefile(path)))
+    """Return the path at which to keep a damaged file. An interrupted attempt's path is reused."""
+    number = 1
+    while True:
+        candidate = path.with_name(f"{path.name}.unreadable-{number}")
+        if not candidate.exists() or (path.exists() and candidate.samefile(path)):
+            return candidate
+        number += 1
 
 
 def is_full(directory: Path) -> bool:
-    """Return True if the disk of `directory` has no room for us. Raises OSError."""
-    found = os.statvfs(directory)
-    return found.f_bavail * found.f_frsize < ROOM_BYTES_MIN
+    """Return True if the file system of `directory` has almost no free space."""
+    stats = os.statvfs(directory)
+    return stats.f_bavail * stats.f_frsize < ROOM_BYTES_MIN

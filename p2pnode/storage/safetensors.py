@@ -1,12 +1,11 @@
-"""Writer and reader of safetensors files, piece by piece, with a hash of the written bytes.
+"""Write and read safetensors files in pieces, and hash the bytes that are written.
 
-Owns the format. Never holds more than a piece of a tensor, runs nothing that a file contains, and
-needs no torch, so that the command line extracts a model from a checkpoint at once. (The library's
-own writer needs all tensors in memory, and returns no hash.)
+The library's own writer needs all tensors in memory and returns no hash. This module holds at most
+one tensor, executes nothing from a file, and doesn't import torch, so the command line can extract
+a model from a checkpoint quickly.
 
-Source: the format's description, huggingface/safetensors: eight bytes of length, JSON, then the
-buffers without gaps. Wide elements come first, as in the library's files, so that every tensor lies
-at a multiple of its element's size.
+The format (huggingface/safetensors) is an eight-byte length, a JSON header, and the buffers without
+gaps. As in the library's files, wider element types come first, so that every tensor is aligned.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ from pathlib import Path
 
 from p2pnode.storage.durable import Buffer, write_atomically
 
-HEADER_BYTES_MAX = 100_000_000  # as in the library: a longer header is damage
-PIECE_BYTES = 1 << 23  # written and hashed at a time: a hundredth of a second on a fast disk
-COMPLEX = "complex"  # key of the metadata: names of complex tensors, with spaces between
+HEADER_BYTES_MAX = 100_000_000  # The library's limit.
+PIECE_BYTES = 1 << 23  # Written and hashed at a time. This takes 10 ms on a fast disk.
+COMPLEX = "complex"  # Metadata key for the space-separated names of complex tensors.
 ITEM_BYTES = {
     **dict.fromkeys(("F64", "I64", "U64", "C64"), 8),
     **dict.fromkeys(("F32", "I32", "U32"), 4),
@@ -34,9 +33,11 @@ ITEM_BYTES = {
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """Tensor to be written.
+    """A tensor to write.
 
-    `dtype`: as the format names it; `data`: returns its bytes, called when they are written.
+    Attributes:
+        dtype: The format's name for the element type, such as "F32".
+        data: Returns the tensor's bytes. It is called only when they are written.
     """
 
     name: str
@@ -56,11 +57,10 @@ def write_tensors(
     metadata: Mapping[str, str],
     beat: Callable[[], None] = lambda: None,
 ) -> tuple[bytes, int]:
-    """Write a file: durable at `path`, or nothing changed.
+    """Write a file atomically, and call `beat` after each piece.
 
-    Return its SHA-256 and its size. Raises OSError.
-
-    `beat` is called after each piece.
+    Returns:
+        The file's SHA-256 and its size in bytes.
     """
     ordered = sorted(entries, key=lambda entry: -ITEM_BYTES[entry.dtype])
     hasher = sha256()
@@ -76,17 +76,17 @@ def write_tensors(
 
 
 def encode_header(entries: Iterable[Entry], metadata: Mapping[str, str] | None = None) -> bytes:
-    """Return the part of a file before the tensors, which lie in the order of `entries`."""
-    described: dict[str, object] = {} if metadata is None else {"__metadata__": dict(metadata)}
-    at = 0
+    """Return the bytes that precede the tensors, which follow in the order of `entries`."""
+    header: dict[str, object] = {} if metadata is None else {"__metadata__": dict(metadata)}
+    offset = 0
     for entry in entries:
-        described[entry.name] = {
+        header[entry.name] = {
             "dtype": entry.dtype,
             "shape": entry.shape,
-            "data_offsets": (at, at + entry.size),
+            "data_offsets": (offset, offset + entry.size),
         }
-        at += entry.size
-    text = json.dumps(described, separators=(",", ":")).encode()
+        offset += entry.size
+    text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text
 
@@ -102,9 +102,10 @@ def _pieces(entries: Sequence[Entry], metadata: Mapping[str, str]) -> Iterator[B
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """Header of a file.
+    """A decoded header.
 
-    `places`: of each tensor, its dtype, shape, and the range of its bytes in the file.
+    Attributes:
+        places: For each tensor, its dtype, its shape, and its start and end offsets in the file.
     """
 
     metadata: Mapping[str, str]
@@ -112,9 +113,10 @@ class Header:
 
 
 def read_header(path: Path) -> Header:
-    """Return a file's metadata and the places of its tensors.
+    """Read and validate a file's header.
 
-    Raises OSError, ValueError for another or an incomplete file.
+    Raises:
+        ValueError: The file is not in this format, or is truncated.
     """
     with path.open("rb") as file:
         size = path.stat().st_size
@@ -123,24 +125,16 @@ def read_header(path: Path) -> Header:
             raise ValueError("it is no safetensors file")
         text = file.read(length)
     try:
-        described = json.loads(text)
-        metadata = {
-            str(key): str(value) for key, value in described.pop("__metadata__", {}).items()
-        }
+        header = json.loads(text)
+        metadata = {str(key): str(value) for key, value in header.pop("__metadata__", {}).items()}
         places = {}
-        for name, one in described.items():
-            first, last = one["data_offsets"]
-            places[name] = (
-                one["dtype"],
-                tuple(one["shape"]),
-                8 + length + first,
-                8 + length + last,
-            )
-            if (
-                last - first != ITEM_BYTES[one["dtype"]] * math.prod(one["shape"])
-                or not 0 <= first <= last
-            ):
-                raise ValueError(f"'{name}' has not the bytes of its shape")
+        for name, spec in header.items():
+            first, last = spec["data_offsets"]
+            shape = tuple(spec["shape"])
+            expected_bytes = ITEM_BYTES[spec["dtype"]] * math.prod(shape)
+            if last - first != expected_bytes or not 0 <= first <= last:
+                raise ValueError(f"the size of '{name}' doesn't match its shape")
+            places[name] = (spec["dtype"], shape, 8 + length + first, 8 + length + last)
     except (KeyError, TypeError, AttributeError, UnicodeDecodeError) as error:
         raise ValueError(f"its header is damaged ({error})") from None
     if max((end for *_, end in places.values()), default=8 + length) != size:
@@ -149,7 +143,7 @@ def read_header(path: Path) -> Header:
 
 
 def rename(path: Path, pattern: bytes, shorter: bytes) -> None:
-    """Shorten the names of a file's tensors in place. Raises OSError."""
+    """Replace `pattern` with `shorter` in the names of a file's tensors, in place."""
     with path.open("r+b") as file:
         header = file.read(int.from_bytes(file.read(8), "little"))
         file.seek(8)
@@ -159,12 +153,14 @@ def rename(path: Path, pattern: bytes, shorter: bytes) -> None:
 def extract(
     source: Path, prefixes: Sequence[str], target: Path, metadata: Mapping[str, str]
 ) -> int:
-    """Write the tensors of `source` whose names begin with one of `prefixes`, without it, to
-    `target`; return its size.
+    """Copy the tensors with one of `prefixes` to `target`, without the prefix. Return its size.
 
-    If several tensors get one name, that of the first prefix counts. Tensors named under `complex`
-    in the file's metadata are stored as pairs of real parts. So
-    `extract(checkpoint, ["model."], out, {...})` is a plain model file. Raises OSError, ValueError.
+    For example, `extract(checkpoint, ["model."], out, {})` writes a plain model file. If two
+    tensors get the same name, the earlier prefix wins. Tensors that the metadata lists under
+    `complex` are stored in `source` as pairs of reals, and become complex again.
+
+    Raises:
+        ValueError: `source` is invalid, or has no matching tensor.
     """
     header = read_header(source)
     pairs = header.metadata.get(COMPLEX, "").split()
@@ -179,12 +175,12 @@ def extract(
             return Entry(name, "C64", shape[:-1], data)
         return Entry(name, dtype, shape, data)
 
-    wanted = {
+    entries = {
         name.removeprefix(prefix): entry(name.removeprefix(prefix), *place)
         for prefix in reversed(prefixes)
         for name, place in header.places.items()
         if name.startswith(prefix)
     }
-    if not wanted:
+    if not entries:
         raise ValueError(f"it holds no '{prefixes[-1]}' tensors")
-    return write_tensors(target, wanted.values(), metadata)[1]
+    return write_tensors(target, entries.values(), metadata)[1]

@@ -1,8 +1,7 @@
-"""Store of a node: its key, known peers, members, ledger and checkpoints.
+"""A node's open data directory: identity, known peers, members, ledger and checkpoints.
 
-Owns the data directory as a whole: `state.db`, checkpoints and what belongs to them
-(`checkpoints.py`). Unreadable state is put aside and reported, never deleted. Calls block on the
-disk: the driver makes them in a thread of its own.
+Damaged state is quarantined and reported, never deleted. All calls block on the disk, so a running
+node makes them in `DiskWriter`'s thread.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pnode.config.addresses import CIRCUIT
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Contact, RecordKind, SignedRecord
@@ -48,65 +47,77 @@ class AccessChange(Protocol):
 
 log = logging.getLogger(__name__)
 
-RECORDS_MAX = 8192  # of the members: several times the valid ones
-PEERS_MAX = 256  # remembered between runs: as many as a core's table of contacts
+RECORDS_MAX = 8192  # Several times the number of valid membership records.
+PEERS_MAX = 256  # The size of the core's contact table.
 
 
 class Store:
-    """Open data directory of one node. Raises ConfigError when it can't be used."""
+    """Locks and opens a data directory. Methods that write raise `sqlite3.Error` on failure.
+
+    Attributes:
+        seed: The node's Ed25519 seed.
+        warnings: Messages about damage that was found.
+
+    Raises:
+        ConfigError: The directory is unusable or in use.
+    """
 
     def __init__(self, directory: Path) -> None:
         prepare_directory(directory)
         self.directory = directory
-        self._told = 0  # warnings that were logged
-        self.warnings: list[str] = []  # about the state that was found, for people
+        self._num_logged_warnings = 0
+        self.warnings: list[str] = []
         with ExitStack() as opened:
             opened.callback(Lock(directory).release)
             try:
                 self.seed = load_seed(directory)
-                fresh = not (directory / STATE_FILE).exists()
+                is_new_database = not (directory / STATE_FILE).exists()
                 self._db = opened.enter_context(closing(open_state(directory, self.warnings)))
                 self.checkpoints = Checkpoints(directory, self.warnings)
             except OSError as error:
                 raise ConfigError(
                     f"{directory} can't be used ({error}); free the disk or choose another "
-                    "--data-dir"
+                    "--data-dir",
+                    code=ErrorCode.UNUSABLE_DATA_DIR,
+                    subject=str(directory),
                 ) from None
             self._opened = opened.pop_all()
         self.ledger = LedgerStore(self._db, directory)
-        if fresh and self.checkpoints.newest:
+        if is_new_database and self.checkpoints.newest:
             self.warnings.append(
                 f"{STATE_FILE} is lost, and with it remembered peers, bans and the ledger"
             )
 
-    # --- peers and notes --------------------------------------------------------------------------
-
     def peers(self) -> tuple[Contact, ...]:
-        """Return the peers known from earlier runs, the last reached first."""
-        found = rows(self._db, "peers", "ORDER BY reached DESC, seen DESC, peer")
+        """Return the peers known from earlier runs, most recently reached first."""
+        known = rows(self._db, "peers", "ORDER BY reached DESC, seen DESC, peer")
         return tuple(
-            Contact(PeerId(peer), tuple(json.loads(addresses))) for peer, addresses, *_ in found
+            Contact(PeerId(peer), tuple(json.loads(addresses))) for peer, addresses, *_ in known
         )
 
     def remember(
         self, contacts: Iterable[Contact], links: Mapping[PeerId, str] | None = None
     ) -> None:
-        """Save the addresses of peers, the latest `PEERS_MAX` of them. Raises sqlite3.Error.
+        """Save peers' addresses, and keep only the most recent `PEERS_MAX` peers.
 
-        `links`: the connected peers and their addresses.
+        Args:
+            contacts: The peers to save.
+            links: The address of each peer that is connected now.
         """
         now = time.time()
         links = links or {}
-        # Of the last link: address, via, time.
-        before = {peer: how for peer, _, _, *how in rows(self._db, "peers")}
+        # For each peer's last link: its address, direct or relayed, and its time.
+        last_links = {peer: last_link for peer, _, _, *last_link in rows(self._db, "peers")}
         with self._db:
             for contact in contacts:
                 if not contact.addresses:
                     continue
-                how = before.get(contact.peer, ["", "", 0.0])
+                last_link = last_links.get(contact.peer, ["", "", 0.0])
                 if address := links.get(contact.peer):
-                    how = [address, "relayed" if CIRCUIT in address else "direct", now]
-                insert(self._db, "peers", contact.peer, json.dumps(contact.addresses), now, *how)
+                    last_link = [address, "relayed" if CIRCUIT in address else "direct", now]
+                insert(
+                    self._db, "peers", contact.peer, json.dumps(contact.addresses), now, *last_link
+                )
             self._db.execute(
                 "DELETE FROM peers WHERE peer NOT IN (SELECT peer FROM peers ORDER BY reached "
                 "DESC, seen DESC, peer LIMIT ?)",
@@ -114,59 +125,60 @@ class Store:
             )
 
     def records(self) -> list[tuple[RecordKind, SignedRecord]]:
-        """Return the records of the members."""
+        """Return the signed membership records."""
         return [
             (RecordKind(kind), SignedRecord(body, signature))
             for signature, kind, body in rows(self._db, "records")
         ]
 
     def allowed(self) -> frozenset[PeerId]:
-        """Return the peers that a person let in here by peer id."""
+        """Return the peers that the user has admitted by peer id."""
         return frozenset(peer for peer, _ in rows(self._db, "allowed"))
 
     def keep(self, change: AccessChange) -> None:
-        """Make a change of access durable, except for keys. Raises sqlite3.Error."""
+        """Save an access change. Keys are stored elsewhere."""
         with self._db:
             if change.allowed is not None:
                 insert(self._db, "allowed", change.allowed, time.time())
             if change.disallowed is not None:
                 self._db.execute("DELETE FROM allowed WHERE peer = ?", (change.disallowed,))
-            if (told := change.record) is not None:
-                insert(self._db, "records", told.record.signature, int(told.kind), told.record.body)
+            if (stored := change.record) is not None:
+                insert(
+                    self._db,
+                    "records",
+                    stored.record.signature,
+                    int(stored.kind),
+                    stored.record.body,
+                )
 
     def prune_records(self, kept: Callable[[], frozenset[bytes]]) -> None:
-        """Forget records when there are more than `RECORDS_MAX`.
-
-        `kept`: the signatures of the others. Raises sqlite3.Error.
-        """
+        """If there are more than `RECORDS_MAX` records, keep only the signatures from `kept`."""
         ((count,),) = self._db.execute("SELECT count(*) FROM records").fetchall()
         if count > RECORDS_MAX:
-            good = kept()
+            valid = kept()
             with self._db:
-                every = [
+                obsolete = [
                     row
                     for row in self._db.execute("SELECT signature FROM records")
-                    if row[0] not in good
+                    if row[0] not in valid
                 ]
-                self._db.executemany("DELETE FROM records WHERE signature = ?", every)
+                self._db.executemany("DELETE FROM records WHERE signature = ?", obsolete)
 
     def note(self, key: str) -> str | None:
-        """Return the text under `key`, kept between runs; None if there is none."""
+        """Return the text saved under `key`, or None."""
         return next((value for _, value in rows(self._db, "notes", "WHERE key = ?", (key,))), None)
 
     def put_note(self, key: str, value: str) -> None:
-        """Save a short text under `key`. Raises sqlite3.Error."""
+        """Save a short text under `key`."""
         with self._db:
             insert(self._db, "notes", key, value)
 
     def log_warnings(self) -> None:
-        """Log the warnings, each once."""
-        for warning in self.warnings[self._told :]:
+        """Log the warnings that haven't been logged yet."""
+        for warning in self.warnings[self._num_logged_warnings :]:
             log.warning("%s", warning)
-        self._told = len(self.warnings)
-
-    # --- the end ----------------------------------------------------------------------------------
+        self._num_logged_warnings = len(self.warnings)
 
     def close(self) -> None:
-        """Close everything and release the directory. May be called twice."""
+        """Close the database and release the lock. Calling this again has no effect."""
         self._opened.close()

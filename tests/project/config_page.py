@@ -10,7 +10,7 @@ change the key's own text.
 from dataclasses import fields
 from pathlib import Path
 
-from p2pnode.config.config import Config, key_of
+from p2pnode.config.config import Config, config_key
 from p2pnode.config.template import toml_value
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference-config.md"
@@ -36,7 +36,7 @@ def render() -> str:
     for key in fields(Config):
         default = '""' if key.name == "data_dir" else toml_value(key.default)
         about = str(key.metadata["doc"]).replace("<", "&lt;").replace("|", "\\|")
-        rows.append(f"| `{key_of(key.name)}` | `{default}` | {about} |\n")
+        rows.append(f"| `{config_key(key.name)}` | `{default}` | {about} |\n")
     return HEAD + "".join(rows)
 
 

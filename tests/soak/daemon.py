@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.config import Config, key_of
+from p2pnode.config.config import Config, config_key
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.modes import LEARNING_MODES, modes_using
@@ -110,7 +110,7 @@ class Daemon:
         settings = [
             part
             for key, value in self.settings.items()
-            for part in ("--set", f"{key_of(key)}={_text(value)}")
+            for part in ("--set", f"{config_key(key)}={_text(value)}")
         ]
         command = [
             *self._place.prefix,

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.config.config import Config, default_data_dir, key_of
+from p2pnode.config.config import Config, config_key, default_data_dir
 from p2pnode.config.invitation import Invitation, encode
 from p2pnode.config.loading import CONFIG_FILE, data_directory, load
 from p2pnode.config.template import render_config_file
@@ -68,7 +68,7 @@ def test_the_written_file_says_the_same(values: dict[str, Any]) -> None:
 )
 def test_the_environment_says_the_same(values: dict[str, Any]) -> None:
     environ = {
-        f"P2PNODE_{key_of(key).replace('.', '_').upper()}": text_of(value)
+        f"P2PNODE_{config_key(key).replace('.', '_').upper()}": text_of(value)
         for key, value in values.items()
     }
     config = load(environ={**environ, "XDG_DATA_HOME": "/nonexistent"})
@@ -80,7 +80,7 @@ def test_every_key_is_in_the_written_file_with_its_meaning() -> None:
     assert tomllib.loads(text) == {}, "what has its default stays commented out"
     for f in fields(Config):
         if f.name != "data_dir":
-            assert f"# {key_of(f.name)} = " in text
+            assert f"# {config_key(f.name)} = " in text
             assert f.metadata["doc"].split()[0] in text
     assert tomllib.loads(text.replace("# swarm =", "swarm =")) == {"swarm": "default"}
 

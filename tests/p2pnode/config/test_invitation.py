@@ -159,12 +159,12 @@ def test_it_says_what_was_said(one: Invitation) -> None:
 def test_it_is_found_however_it_was_pasted(
     one: Invitation, done: list[Callable[[str], str]]
 ) -> None:
-    text = pasted = encode(one)
+    text = find_invitations = encode(one)
     for change in done:
-        pasted = change(pasted)
-    assert is_invitation(pasted) or pasted.startswith("/")
-    assert read_join(pasted) == (text,)
-    assert decode(pasted) == one
+        find_invitations = change(find_invitations)
+    assert is_invitation(find_invitations) or find_invitations.startswith("/")
+    assert read_join(find_invitations) == (text,)
+    assert decode(find_invitations) == one
 
 
 @pytest.mark.parametrize(
@@ -185,9 +185,9 @@ def test_it_is_found_however_it_was_pasted(
         "{0}{1}\n\n> {0}{1}{2}",
     ],
 )
-def test_words_between_its_parts_are_left_out(pasted: str) -> None:
+def test_words_between_its_parts_are_left_out(find_invitations: str) -> None:
     text = encode(ONE)
-    assert read_join(pasted.format(text[:50], text[50:100], text[100:])) == (text,)
+    assert read_join(find_invitations.format(text[:50], text[50:100], text[100:])) == (text,)
 
 
 def test_a_pdf_joins_two_letters_into_one() -> None:
@@ -215,11 +215,12 @@ def test_any_lost_or_changed_character_is_noticed(one: Invitation, data: st.Data
         text[:at] + text[at + 1 :],
         text[: at + 1] if text[at + 1 :] else text[:at],
     ):
-        pasted = change(damaged)
+        find_invitations = change(damaged)
         with pytest.raises(
-            ConfigError, match="p2pnode1" if pasted[0] in "/@" else "paste it again, from p2pnode1"
+            ConfigError,
+            match="p2pnode1" if find_invitations[0] in "/@" else "paste it again, from p2pnode1",
         ) as caught:
-            Config(join=(pasted,))
+            Config(join=(find_invitations,))
         shown = str(caught.value).replace(PREFIX, "")
         assert not [
             start for start in range(len(PREFIX), len(text) - 6) if text[start : start + 6] in shown
