@@ -319,8 +319,8 @@ def _runs(screen: Screen, asked: SimulateOptions) -> bool:
                 results[label] = result
     else:
         scenario = load(asked.source, asked.changes, asked.seed)
-        with nullcontext() if asked.ray is None else trainers_on(asked.ray) as elsewhere:
-            results[scenario.name] = _run_here(screen, scenario, elsewhere)
+        with nullcontext() if asked.ray is None else trainers_on(asked.ray) as make_trainers:
+            results[scenario.name] = _run_here(screen, scenario, make_trainers)
         found = list(results.values())
     if results:
         _show_results(screen, results, several=bool(varied))
@@ -334,27 +334,27 @@ def _runs(screen: Screen, asked: SimulateOptions) -> bool:
 def _run_here(
     screen: Screen,
     scenario: Scenario,
-    elsewhere: TrainersFactory | None = None,
+    make_trainers: TrainersFactory | None = None,
     watch: Watcher | None = None,
 ) -> Result:
     # Loads torch: only after the flags are checked.
     from p2pnode.simulations.simulation import run_with_control
 
     with _progress(screen, scenario.seconds, "virtual s", f"{scenario.name}: ") as progress:
-        return run_with_control(scenario, progress, watch, elsewhere)
+        return run_with_control(scenario, progress, watch, make_trainers)
 
 
 def _watched(screen: Screen, scenario: Scenario, address: str) -> bool:
     """Run one scenario while a page shows it, and keep the page until Ctrl-C."""
     from p2pnode.monitoring.dashboard.server import Address, Dashboard, Film
     from p2pnode.monitoring.web import in_thread
-    from p2pnode.simulations.simulation import about, picture
+    from p2pnode.simulations.recording import describe_run, frame
 
-    film = Film(about(scenario))
+    film = Film(describe_run(scenario))
     with in_thread(Dashboard(film, Address.parse(address)), "dashboard") as page:
         screen.message(f"watch it at {page.url}")
         result = _run_here(
-            screen, scenario, watch=lambda simulation: film.feed.show(picture(simulation))
+            screen, scenario, watch=lambda simulation: film.feed.show(frame(simulation))
         )
         _show_results(screen, {scenario.name: result}, several=False)
         screen.message("the page stays until Ctrl-C")
@@ -418,14 +418,14 @@ def _show_results(screen: Screen, results: dict[str, Result], *, several: bool) 
             for label, result in results.items():
                 screen.text(_summary(label, result))
         else:
-            wrong = sum(len(result.violations) for result in results.values())
+            wrong = sum(result.num_violations for result in results.values())
             seconds = sum(result.wall_seconds for result in results.values())
             screen.text(
                 f"{counted(len(results), 'run')}, {counted(wrong, 'violation')}; {seconds:.0f} s, "
                 "one after the other"
             )
     for label, result in results.items():
-        for violation in result.violations:
+        for violation in result.violation_messages:
             screen.message(f"{label}: {violation}")
 
 
@@ -436,7 +436,7 @@ def _show_baselines(screen: Screen, result: Result) -> None:
     """
     from p2pnode.simulations.baselines import at_steps, baselines
 
-    for violation in result.violations:
+    for violation in result.violation_messages:
         screen.message(violation)
     steps = round(result.series[-1].steps)
     curves = [
@@ -448,12 +448,12 @@ def _show_baselines(screen: Screen, result: Result) -> None:
             {"label": name, "lr_factor": factor, "series": [asdict(point) for point in series]}
             for name, factor, series in curves
         ]
-        about = {
+        describe_run = {
             "scenario": result.scenario.name,
             "seed": result.scenario.seed,
             "metric": result.metric,
         }
-        screen.document({**about, "runs": runs})
+        screen.document({**describe_run, "runs": runs})
         return
     marks = [mark for mark in MARKS if mark < steps][-2:]
     rows = [
@@ -594,7 +594,7 @@ def _summary(label: str, result: Result) -> str:
     rate = result.events / max(result.wall_seconds, 1e-9)
     return (
         f"{label}: {counted(result.nodes, 'node')}, {_exchanged(result)}, "
-        f"{count(len(result.isolated))} isolated, {counted(len(result.violations), 'violation')}; "
+        f"{count(len(result.isolated))} isolated, {counted(result.num_violations, 'violation')}; "
         f"{result.virtual_seconds:g} virtual s in {result.wall_seconds:.1f} s, "
         f"{counted(result.events, 'event')} ({rate:,.0f} per second); seed "
         f"{result.scenario.seed}, trace {result.trace_hash[:16]}"

@@ -34,6 +34,7 @@ from p2pnode.simulations.training.batched_merges import MergePlan, averaged_tens
 from p2pnode.simulations.training.fleet import Fleet, by_row, select_rows
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.state import cloned
+from p2pnode.simulations.violations import InvariantViolation, ViolationKind
 
 BATCH_WINDOW = 0.25  # Fraction of a round.
 # Frame sizes: a signed offer, and a request for a model plus the header of its chunk.
@@ -332,8 +333,14 @@ class FastSimulation:
     def _result(self) -> Result:
         scenario = self._scenario
         accuracy = self._series[-1].accuracy_mean
-        missed = scenario.target_accuracy and accuracy < scenario.target_accuracy
-        text = f"promise: mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}"
+        violations = []
+        if scenario.target_accuracy and accuracy < scenario.target_accuracy:
+            detail = f"mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}"
+            violations.append(
+                InvariantViolation(
+                    kind=ViolationKind.TARGET_MISSED, time=scenario.seconds, detail=detail
+                )
+            )
         return Result(
             scenario=scenario,
             trace_hash=self._trace.hexdigest(),
@@ -346,7 +353,7 @@ class FastSimulation:
             bytes=self._bytes,
             merges=self._merges,
             merges_refused=self._refused,
-            violations=[text] if missed else [],
+            violations=violations,
             series=self._series,
             **self.learners.measure,
         )

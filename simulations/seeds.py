@@ -44,6 +44,7 @@ def seed_document(result: Result) -> Document:
         name: getattr(result, name)
         for name in (*names, "injected_faults", "faults", "metric", "is_share")
     }
+    document["violations"] = result.violation_messages
     document["end"] = asdict(result.series[-1]) if result.series else None
     # In the form that `--set` takes. regressions.toml stores these, in case the draw changes.
     if scenario.draw and not result.ok:

@@ -1,11 +1,7 @@
-"""Runs one scenario in virtual time: builds nodes, network and faults from it, and plays it to the
-end.
+"""Assemble the nodes, network and faults of a scenario, run it in virtual time, and measure it.
 
-Owns this assembly, and the measurements of a run. Decisions are made elsewhere: exchanges by the
-cores, the network's behavior by the rules, faults by the nemesis, and violations by the checks.
-
-A run whose faults end before it does is compared with the same run without faults
-(`run_with_control`): its models must end about as close to each other.
+The decisions are made elsewhere: exchanges by the cores, packet loss by the rules, faults by the
+nemesis, and violations by the checks.
 """
 
 from __future__ import annotations
@@ -13,96 +9,83 @@ from __future__ import annotations
 import gc
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 
-import torch
-
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.encoding.tensors import Schema, State
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.merging.aligned import match
-from p2pnode.protocols.merging.permutation import chain_of, reordered
-from p2pnode.simulations.environment.disk import BlobCache
+from p2pnode.simulations.environment.blobs import BlobCache
 from p2pnode.simulations.environment.network import SimulatedNetwork
 from p2pnode.simulations.environment.rules import PacketRules
 from p2pnode.simulations.environment.topology import components, neighbors
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.fast import FastSimulation
 from p2pnode.simulations.faults.nemesis import Nemesis
-from p2pnode.simulations.faults.partitions import partition_order, partition_side
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
-from p2pnode.simulations.result import Document, Point, Result
+from p2pnode.simulations.result import Point, Result
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.swarm.checks import CHECK_S, FRAMING_BYTES, Checks
-from p2pnode.simulations.swarm.swarm import Environment, SimulatedSwarm
+from p2pnode.simulations.spread import align_to_first, spread
+from p2pnode.simulations.swarm.checks import CHECK_S, Checks
+from p2pnode.simulations.swarm.ledger_checks import FRAMING_BYTES, LedgerResult
+from p2pnode.simulations.swarm.node import Environment
+from p2pnode.simulations.swarm.swarm import SimulatedSwarm
 from p2pnode.simulations.training.distributed import Trainers, check_distributable
 from p2pnode.simulations.training.learners import SWARM, Learners
+from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.trainers import LocalTrainers
+from p2pnode.simulations.violations import InvariantViolation, ViolationKind
 
-BAN_S = 0.1  # between two counts of the entries that poisoners have published
-SPREAD_SHARE = 3  # distances between models are averaged over the last third of the healed phase
-
-
-def _steps(seen: CoreStatus) -> int:
-    """Return the local steps of a node, plus its entries of a ledger."""
-    ledger = seen.of(LedgerStatus)
-    return seen.steps + (0 if ledger is None else ledger.own_steps)
+BAN_CHECK_INTERVAL_S = 0.1
+SPREAD_SHARE = 3  # The spread is averaged over the last third of the healed phase.
 
 
-def in_one_order(schema: Schema, states: Sequence[State]) -> list[State]:
-    """Return the models with their hidden units in the order of the first; islands may have ordered
-    them differently.
-    """
-    chain = chain_of(schema)
-    return [
-        dict(reordered(chain, state, match(schema, chain, states[0], state))) for state in states
-    ]
+def total_steps(status: CoreStatus) -> int:
+    """Return a node's local steps plus its ledger entries."""
+    ledger = status.of(LedgerStatus)
+    return status.steps + (0 if ledger is None else ledger.own_steps)
 
 
-def spread(states: Sequence[State]) -> float:
-    """Return the mean distance of models from their mean, as a share of its length."""
-    if not states:
-        return 0.0
-    rows = torch.stack(
-        [torch.cat([value.flatten().float() for value in state.values()]) for state in states]
-    )
-    mean = rows.mean(0)
-    return float((rows - mean).norm(dim=1).mean() / mean.norm().clamp_min(1e-12))
-
-
-SLICES = 200  # parts of a run, between which progress is reported
-# New objects until Python looks for cycles among them; more than there ever were.
-OBJECTS = 1_000_000
+SLICES = 200  # Progress is reported this many times in a run.
+# Allocations between garbage collections. In practice, this disables them.
+GC_THRESHOLD = 1_000_000
 
 Progress = Callable[[float], None]
-Watcher = Callable[["Simulation"], None]  # called with the progress, and may read everything
-# Makes the trainers of so many nodes; gets the learners of node 0.
+Watcher = Callable[["Simulation"], None]  # Called after each slice. It must not change anything.
+# Creates the trainers for a number of nodes, given the learners of node 0.
 TrainersFactory = Callable[[Scenario, int, Learners], Trainers]
 
 
 class Simulation:
-    """A scenario that is ready to run. Raises ConfigError when it can't be run."""
+    """A scenario that is ready to run.
 
-    def __init__(self, scenario: Scenario, elsewhere: TrainersFactory | None = None) -> None:
-        """`elsewhere`: trains the nodes in other processes."""
+    Args:
+        scenario: The scenario.
+        make_trainers: Creates trainers in other processes. By default, all models are in this one.
+
+    Raises:
+        ConfigError: The scenario can't be run.
+    """
+
+    def __init__(self, scenario: Scenario, make_trainers: TrainersFactory | None = None) -> None:
         self.scenario = scenario
         world = self.world = World(scenario.seed)
         faults = schedule(scenario, world.randomness("nemesis"))
-        identities = scenario.nodes + sum(one.kind is FaultKind.JOIN for one in faults)
+        identities = scenario.nodes + sum(fault.kind is FaultKind.JOIN for fault in faults)
         self.graph = neighbors(
             scenario.topology, scenario.nodes, scenario.degree, world.seed("topology")
         )
         limits = scenario.core_limits()
-        learners = self.learners = Learners(scenario, world, identities if elsewhere is None else 1)
+        learners = self.learners = Learners(
+            scenario, world, identities if make_trainers is None else 1
+        )
         trainers = (
             LocalTrainers(learners)
-            if elsewhere is None
-            else elsewhere(scenario, identities, learners)
+            if make_trainers is None
+            else make_trainers(scenario, identities, learners)
         )
         self.rules = PacketRules()
         latency_s = (scenario.latency_ms_min / 1000, scenario.latency_ms_max / 1000)
@@ -118,7 +101,14 @@ class Simulation:
             overlay=self.graph is None or scenario.repair,
         )
         self.environment = Environment(
-            scenario, world, self.network, learners, trainers, self.checks, BlobCache(), limits
+            scenario=scenario,
+            world=world,
+            network=self.network,
+            learners=learners,
+            trainers=trainers,
+            checks=self.checks,
+            blob_cache=BlobCache(),
+            limits=limits,
         )
         swarm = self.swarm = SimulatedSwarm(self.environment, self.graph, identities)
         self.nodes = swarm.nodes
@@ -126,10 +116,10 @@ class Simulation:
 
         self._began = time.perf_counter()
         self.series: list[Point] = []
-        self.accuracies: dict[int, float] = {}  # of each node, when it was last measured
-        self._settled_s: float | None = None  # from the pause until all ledgers were first equal
-        self._spreads: list[float] = []  # one for each sample in the last third of the healed phase
-        # When the network was last whole again, or the disaster happened.
+        self.accuracies: dict[int, float] = {}  # Each node's latest test metric.
+        self._settled_s: float | None = None  # From the pause until all ledgers were equal.
+        self._spreads: list[float] = []  # Samples from the last third of the healed phase.
+        # When the last partition ended, or the disaster happened.
         self._healing_since: float | None = None
         # The last sample since then with an isolated node or a split overlay.
         self._last_split: float | None = None
@@ -142,17 +132,17 @@ class Simulation:
         world.at(swarm.quiet_at, swarm.pause)
         self._every(scenario.evaluate_s, self._evaluate)
         if scenario.ban_entries:
-            self._every(BAN_S, swarm.ban_poisoners)
+            self._every(BAN_CHECK_INTERVAL_S, swarm.ban_poisoners)
         self._every(CHECK_S, self._sample)
 
     def run(self, progress: Progress | None = None, watch: Watcher | None = None) -> Result:
-        """Run to the end. `progress` is called with the virtual time, `SLICES` times."""
+        """Run to the end. `progress` and `watch` are each called `SLICES` times."""
         thresholds = gc.get_threshold()
-        # Python's usual collections take a tenth of a run, and nodes make hardly any cycles.
-        gc.set_threshold(OBJECTS)
+        # Default garbage collection takes a tenth of a run, and nodes create hardly any cycles.
+        gc.set_threshold(GC_THRESHOLD)
         try:
-            for part in range(1, SLICES + 1):
-                self.world.run(self.scenario.seconds * part / SLICES)
+            for step in range(1, SLICES + 1):
+                self.world.run(self.scenario.seconds * step / SLICES)
                 if progress is not None:
                     progress(self.world.now)
                 if watch is not None:
@@ -163,18 +153,16 @@ class Simulation:
             gc.set_threshold(*thresholds)
 
     def _every(self, seconds: float, action: Callable[[], None]) -> None:
-        def again() -> None:
+        def repeat() -> None:
             action()
-            self.world.after(seconds, again)
+            self.world.after(seconds, repeat)
 
-        self.world.at(0.0, again)
+        self.world.at(0.0, repeat)
 
     # --- measurements -----------------------------------------------------------------------------
 
     def _start_healing(self) -> None:
-        """Note that the overlay can recover from now on: a disaster is over, or a partition has
-        ended.
-        """
+        """Record that the overlay can start to recover from a disaster or a partition."""
         self._healing_since = self.world.now
         self._last_split = None
 
@@ -184,12 +172,12 @@ class Simulation:
         swarm = self.swarm
         now = self.world.now
         ledgers = set()
-        for node, seen in swarm.living():
-            self.checks.check_snapshot(node.index, seen)
-            self.checks.table(
+        for node, status in swarm.statuses():
+            self.checks.check_status(node.index, status)
+            self.checks.check_table(
                 node.index, "links", self.network.links_of(node), self.environment.limits.links_max
             )
-            if ledger := seen.of(LedgerStatus):
+            if ledger := status.of(LedgerStatus):
                 ledgers.add(ledger.ledger)
         if now >= swarm.quiet_at and self._settled_s is None and len(ledgers) == 1:
             self._settled_s = now - swarm.quiet_at
@@ -197,7 +185,7 @@ class Simulation:
             models = [node.model() for node in swarm.alive]
             self._spreads.append(
                 spread(
-                    in_one_order(self.learners.schema, models) if scenario.islands > 1 else models
+                    align_to_first(self.learners.schema, models) if scenario.islands > 1 else models
                 )
             )
         if self._healing_since is not None and self._components() > 1:
@@ -207,22 +195,24 @@ class Simulation:
         """Add a point to the series, unless there is one for this moment."""
         swarm = self.swarm
         now = self.world.now
-        living = [node for node in swarm.alive if self.learners.lie_of(node.index) is None]
-        if not living or (self.series and self.series[-1].t == now):
+        honest = [node for node in swarm.alive if self.learners.lie_of(node.index) is None]
+        if not honest or (self.series and self.series[-1].t == now):
             return
         if swarm.ledgers is None:
-            scores = self.environment.trainers.test([(node.index, node.shown) for node in living])
+            scores = self.environment.trainers.test(
+                [(node.index, node.model_bytes) for node in honest]
+            )
         else:
             scores = [
                 (score, None)
-                for score in self.learners.accuracies([node.model() for node in living])
+                for score in self.learners.accuracies([node.model() for node in honest])
             ]
         accuracies = [score for score, _ in scores]
         backdoored = [share for _, share in scores if share is not None]
         self.accuracies |= {
-            node.index: accuracy for node, accuracy in zip(living, accuracies, strict=True)
+            node.index: accuracy for node, accuracy in zip(honest, accuracies, strict=True)
         }
-        steps = sum(_steps(seen) for _, seen in swarm.living()) / len(swarm.alive)
+        steps = sum(total_steps(status) for _, status in swarm.statuses()) / len(swarm.alive)
         mean = sum(accuracies) / len(accuracies)
         trigger = sum(backdoored) / len(backdoored) if backdoored else None
         self.series.append(
@@ -235,40 +225,26 @@ class Simulation:
         swarm = self.swarm
         world = self.world
         network = self.network
-        alone = [
+        isolated = [
             node.index
-            for node, seen in swarm.living()
-            if world.now - node.born >= scenario.grace_s and not seen.active_count
+            for node, status in swarm.statuses()
+            if world.now - node.started_at >= scenario.grace_s and not status.active_count
         ]
-        parts = self._components()
-        self._check_final_state(alone, parts)
+        num_components = self._components()
+        self._check_final_state(isolated, num_components)
         faults = Counter[str]()
         gossips = list[GossipStatus]()
-        crossed = 0.0  # entries, once for each link
         for index, node in self.nodes.items():
-            seen = node.core.status(world.now)
-            faults.update(seen.faults)
-            if index not in swarm.byzantine and (gossip := seen.of(GossipStatus)):
+            status = node.core.status(world.now)
+            faults.update(status.faults)
+            if index not in swarm.byzantine and (gossip := status.of(GossipStatus)):
                 gossips.append(gossip)
-            if ledger := seen.of(LedgerStatus):
-                crossed += ledger.link_entries / 2  # both ends count it
         models = {
             node.index: node.ledger_jobs.model
             for node in swarm.alive
             if node.ledger_jobs is not None
         }
-        ending = None
-        if swarm.ledgers is not None:
-            ledgers = [ledger for _, seen in swarm.living() if (ledger := seen.of(LedgerStatus))]
-            ending = swarm.ledgers.end(models, ledgers, self._settled_s)
-            if scenario.quiet_s:
-                swarm.ledgers.promise(ending)
-            if crossed:
-                each, wire = (
-                    round((network.bytes + more) / crossed, 3)
-                    for more in (0, network.messages * FRAMING_BYTES)
-                )
-                ending = replace(ending, bytes_per_gradient=each, bytes_per_gradient_wire=wire)
+        ledger_result = self._ledger_result(models)
         return Result(
             scenario=scenario,
             trace_hash=world.trace_hash,
@@ -285,98 +261,145 @@ class Simulation:
             merges_refused=sum(gossip.merges_refused for gossip in gossips),
             joined=len(self.nodes) - scenario.nodes,
             left=len(swarm.leaving),
-            isolated=alone,
-            components=parts,
-            rejoined_s=self._rejoined(),
+            isolated=isolated,
+            components=num_components,
+            rejoined_s=self._rejoin_time(),
             spread=round(sum(self._spreads) / len(self._spreads), 6) if self._spreads else None,
             injected_faults=dict(sorted(self._nemesis.injected_faults.items())),
             faults=dict(sorted(faults.items())),
-            violations=self.checks.sentences,
+            violations=list(self.checks.violations),
+            violations_omitted=self.checks.violations_omitted,
             series=self.series,
             **self.learners.measure,
-            ledger=ending,
+            ledger=ledger_result,
             members=self.learners.members(models) if scenario.compare_members else [],
         )
 
-    def _rejoined(self) -> float | None:
-        """Return the seconds from the end of the fault until the overlay was connected, with every
-        node in it, and stayed so.
-        """
+    def _ledger_result(self, models: Mapping[int, LedgerModel]) -> LedgerResult | None:
+        """Run the final ledger checks and summarize the ledgers, if this mode has any."""
+        checks = self.swarm.ledgers
+        if checks is None:
+            return None
+        statuses = [
+            ledger for _, status in self.swarm.statuses() if (ledger := status.of(LedgerStatus))
+        ]
+        result = checks.end(models, statuses, self._settled_s)
+        if self.scenario.quiet_s:
+            checks.check_converged(result)
+
+        transmissions = 0.0  # Entries times the links that they crossed.
+        for node in self.nodes.values():
+            if ledger := node.core.status(self.world.now).of(LedgerStatus):
+                transmissions += ledger.link_entries / 2  # Both ends count each entry.
+        if not transmissions:
+            return result
+        wire_bytes = self.network.bytes + self.network.messages * FRAMING_BYTES
+        return replace(
+            result,
+            bytes_per_gradient=round(self.network.bytes / transmissions, 3),
+            bytes_per_gradient_wire=round(wire_bytes / transmissions, 3),
+        )
+
+    def _rejoin_time(self) -> float | None:
+        """Return the time from the end of the fault until the overlay was connected for good."""
         since = self._healing_since
         split = self._last_split
         if since is None or (split is not None and split > self.world.now - CHECK_S):
             return None
         return 0.0 if split is None else split + CHECK_S - since
 
-    def _check_final_state(self, alone: list[int], parts: int) -> None:
+    def _check_final_state(self, isolated: list[int], num_components: int) -> None:
         """Check L1, L4 and the target accuracy. The last node of a swarm needs no peer.
 
-        L4: after healing no node holds useless blobs, and honest nodes no longer avoid each other.
+        L4: after healing, no node holds unused blobs or still graylists an honest peer.
         """
         scenario = self.scenario
         violated = self.checks.violated
         honest = {node.peer for node in self.swarm.alive}
         if scenario.must_be_connected and len(honest) > 1:
-            for index in alone:
-                violated(index, "L1", "ends without an active peer")
-            if parts - len(alone) > 1:
-                violated(None, "L1", f"the overlay ends in {parts} parts")
-        for node, seen in self.swarm.living() if scenario.heal_s else ():
-            node.check_leftovers(seen)
-            if gray := [
-                one
-                for one in seen.peers
-                if one.peer in honest and one.score >= self.environment.limits.penalty_graylist
-            ]:
-                violated(node.index, "L4", f"still shuns {len(gray)} honest nodes")
+            for index in isolated:
+                violated(index, ViolationKind.ISOLATED_NODE, "ends without an active peer")
+            if num_components - len(isolated) > 1:
+                violated(
+                    None,
+                    ViolationKind.SPLIT_OVERLAY,
+                    f"the overlay ends in {num_components} components",
+                )
+        if scenario.heal_s:
+            threshold = self.environment.limits.penalty_graylist
+            for node, status in self.swarm.statuses():
+                node.check_leftovers(status)
+                graylisted = sum(
+                    peer.peer in honest and peer.score >= threshold for peer in status.peers
+                )
+                if graylisted:
+                    violated(
+                        node.index,
+                        ViolationKind.HONEST_PEER_GRAYLISTED,
+                        f"still graylists {graylisted} honest nodes",
+                    )
         accuracy = self.series[-1].accuracy_mean if self.series else 0.0
         if scenario.target_accuracy and accuracy < scenario.target_accuracy:
             violated(
                 None,
-                "promise",
+                ViolationKind.TARGET_MISSED,
                 f"mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}",
             )
 
     def _components(self) -> int:
-        """Return the number of parts in the graph of active links, without parts whose nodes are
-        all younger than `grace_s`.
+        """Count the overlay's components, except those whose nodes are all younger than
+        `grace_s`.
         """
         living = self.swarm.alive
-        number = {node.peer: node.index for node in living}
+        index_by_peer = {node.peer: node.index for node in living}
         links = [
-            (node.index, number[status.peer])
-            for node, seen in self.swarm.living()
-            for status in seen.peers
-            if status.active and status.peer in number
+            (node.index, index_by_peer[status.peer])
+            for node, node_status in self.swarm.statuses()
+            for status in node_status.peers
+            if status.active and status.peer in index_by_peer
         ]
-        old = [node.index for node in living if self.world.now - node.born >= self.scenario.grace_s]
-        return components([*number.values()], links, old)
+        established = [
+            node.index
+            for node in living
+            if self.world.now - node.started_at >= self.scenario.grace_s
+        ]
+        return components([*index_by_peer.values()], links, established)
 
 
 def run(
     scenario: Scenario,
     progress: Progress | None = None,
     watch: Watcher | None = None,
-    elsewhere: TrainersFactory | None = None,
+    make_trainers: TrainersFactory | None = None,
 ) -> Result:
-    """Simulate `scenario`.
+    """Simulate a scenario at its fidelity.
 
-    `elsewhere`: as for `Simulation`. Raises ConfigError when it can't be run as written.
+    Args:
+        scenario: The scenario.
+        progress: Called from time to time with the virtual time.
+        watch: Called from time to time with the running simulation.
+        make_trainers: See `Simulation`.
+
+    Raises:
+        ConfigError: The scenario can't be run.
     """
-    if elsewhere is not None:
+    if make_trainers is not None:
         check_distributable(scenario)
     if scenario.fidelity == "fast":
         if watch is not None:
-            raise ConfigError("there is no network to watch where fidelity=fast; leave it out.")
+            raise ConfigError(
+                "there is no network to watch with fidelity=fast; leave it out.",
+                code=ErrorCode.CONFLICTING_SETTINGS,
+                subject="fidelity",
+            )
         return FastSimulation(scenario).run(progress)
-    return Simulation(scenario, elsewhere).run(progress, watch)
+    return Simulation(scenario, make_trainers).run(progress, watch)
 
 
-# Models may end so many times as far from each other as without faults, plus the distance below.
-# Measured over seeds 1-200, half of them with models: 0.76 to 2.42 times as far, 1.12 in the mean
-# (seed 164: 3.55), and without faults 0.003 to 0.008 of their length; where a node never
-# reconnected: 0.1
-SPREAD_TIMES_MAX = 2.0
+# The spread may be this many times the control run's, plus the slack. Over seeds 1-200, half of
+# them in `models` mode, the ratio was 0.76 to 2.42 with a mean of 1.12 (seed 164: 3.55). The spread
+# was 0.003 to 0.008 without faults, and 0.1 where a node never reconnected.
+SPREAD_RATIO_MAX = 2.0
 SPREAD_SLACK = 0.01
 
 
@@ -384,147 +407,23 @@ def run_with_control(
     scenario: Scenario,
     progress: Progress | None = None,
     watch: Watcher | None = None,
-    elsewhere: TrainersFactory | None = None,
+    make_trainers: TrainersFactory | None = None,
 ) -> Result:
-    """Run a scenario.
+    """Like `run`, but also check L3 if the scenario has a healed phase.
 
-    If it has time to heal, also check L3: models end about as close as in a run without faults.
+    L3: the models end about as close to each other as in the same run without faults.
     """
-    result = run(scenario, progress, watch, elsewhere)
+    result = run(scenario, progress, watch, make_trainers)
     if not scenario.heal_s or scenario.mode != "models":
         return result
-    control = run(scenario.control, elsewhere=elsewhere)
-    assert result.spread is not None, "who heals is measured"
-    assert control.spread is not None, "as its control"
-    bound = control.spread * SPREAD_TIMES_MAX + SPREAD_SLACK
+    control = run(scenario.control, make_trainers=make_trainers)
+    assert result.spread is not None, "a run with a healed phase measures the spread"
+    assert control.spread is not None, "so does its control"
+    bound = control.spread * SPREAD_RATIO_MAX + SPREAD_SLACK
     if result.spread > bound:
-        text = (
-            f"L3 at {scenario.seconds:.3f} s: models end {result.spread:.3f} apart, without "
-            f"faults {control.spread:.3f}"
+        detail = f"models end {result.spread:.3f} apart, without faults {control.spread:.3f}"
+        violation = InvariantViolation(
+            kind=ViolationKind.MODELS_DIFFER, time=scenario.seconds, detail=detail
         )
-        result = replace(result, violations=[*result.violations, text])
+        result = replace(result, violations=[*result.violations, violation])
     return replace(result, spread_control=control.spread)
-
-
-# --- recording ------------------------------------------------------------------------------------
-# Takes pictures of a run while it goes on, for the dashboard: nodes, links, and how well each node
-# has learned.
-#
-# Owns the content of the pictures, in the shape that `p2pnode.monitoring.dashboard.daemons` gives
-# them; their destination is an argument. Must never change the simulation: a run has the same trace
-# with and without pictures.
-
-
-BITS = 8  # hex digits of a digest: enough to tell two apart
-MERGES_MAX = 200  # shown of the time between two pictures
-
-
-def about(scenario: Scenario) -> Document:
-    """Return the facts of a run that are known before it begins: its name, its length, and the
-    times of its faults.
-    """
-    return {
-        "kind": "simulation",
-        "title": scenario.name,
-        "task": scenario.task,
-        "seconds": scenario.seconds,
-        "incidents": [
-            {"text": text, "begins": begins, "ends": ends}
-            for text, begins, ends in _incidents(scenario)
-        ],
-    }
-
-
-def _incidents(scenario: Scenario) -> Iterator[tuple[str, float, float | None]]:
-    if scenario.partition_for_s:
-        yield "partition", scenario.partition_s, scenario.partition_s + scenario.partition_for_s
-    if scenario.islands > 1:
-        yield "islands", 0.0, scenario.islands_until_s or scenario.seconds
-    if scenario.loss_fraction:
-        yield "disaster", scenario.disaster_s, None
-    if scenario.flash_crowd:
-        yield "crowd joins", scenario.flash_s, None
-
-
-def picture(simulation: Simulation) -> Document:
-    """Return the swarm at this moment. Unknown figures are left out."""
-    nodes = simulation.nodes
-    now = simulation.world.now
-    sides = _sides(simulation)
-    seen = {index: node.core.status(now) for index, node in sorted(nodes.items()) if node.alive}
-    number = {nodes[index].peer: index for index in seen}
-    split = any(
-        ends is not None and begins <= now < ends
-        for _, begins, ends in _incidents(simulation.scenario)
-    )
-    peers = [
-        (index, number[peer.peer], peer)
-        for index, one in seen.items()
-        for peer in one.peers
-        if peer.peer in number
-    ]
-    links = sorted(
-        {(min(index, other), max(index, other)) for index, other, peer in peers if peer.active}
-    )
-    slice_s = simulation.scenario.seconds / SLICES
-    merges = [  # since the last picture, as pairs of receiver and author
-        [str(index), str(other)]
-        for index, other, peer in peers
-        if peer.last_merged_s is not None and peer.last_merged_s < slice_s
-    ]
-    # Both ends may still see it as up.
-    cut = {link for link in links if split and sides.get(link[0]) != sides.get(link[1])}
-    return {
-        "time": round(now, 3),
-        "tested": simulation.series[-1].t if simulation.series else 0.0,
-        "bytes": simulation.network.bytes,
-        "nodes": [
-            _node(simulation, index, seen.get(index), sides.get(index)) for index in sorted(nodes)
-        ],
-        "links": [
-            {"ends": [str(one) for one in link], **({"cut": True} if link in cut else {})}
-            for link in links
-        ],
-        "merges": merges[:MERGES_MAX],
-        "split": split or None,
-        "findings": [
-            {"severity": "error", "message": text, "remedy": ""}
-            for text in simulation.checks.sentences
-        ],
-    }
-
-
-def _sides(simulation: Simulation) -> dict[int, int]:
-    """Return the part that each node belongs to, if this run has a partition or islands."""
-    scenario = simulation.scenario
-    identities = simulation.swarm.identities
-    if scenario.islands > 1:
-        return {index: scenario.island(index) for index in range(identities)}
-    if not scenario.partition_for_s:
-        return {}
-    part = partition_side(scenario.partition_shape, partition_order(simulation.world, identities))
-    return {index: int(index in part) for index in range(identities)}
-
-
-def _node(
-    simulation: Simulation, index: int, seen: CoreStatus | None, side: int | None
-) -> Document:
-    ledger = None if seen is None else seen.of(LedgerStatus)
-    accuracy = simulation.accuracies.get(index)
-    metric = simulation.learners.metric
-    shown = {
-        "id": str(index),
-        "name": f"n{index}",
-        "value": None if accuracy is None else round(accuracy, 4),
-        "metric": metric.name,
-        "share": None if metric.percent else False,
-        "side": side,
-        "attacker": index in simulation.swarm.byzantine or None,
-        "down": "away" if seen is None else None,
-        "age": seen.age or None if seen else None,
-        "steps": _steps(seen) if seen else None,
-        "ledger": ledger.ledger[:BITS] if ledger else None,
-        "bits": ledger.state_digest[:BITS] if ledger else None,
-        "ledger_entries": ledger.entries if ledger else None,
-    }
-    return {key: value for key, value in shown.items() if value is not None}

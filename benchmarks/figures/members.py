@@ -41,12 +41,12 @@ from p2pnode.protocols.sparse.pace import steps_of
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import Identity, LogId, log_id, verify
-from p2pnode.simulations.environment.disk import BlobCache
+from p2pnode.simulations.environment.blobs import BlobCache
 from p2pnode.simulations.environment.network import SimulatedNetwork
 from p2pnode.simulations.environment.signatures import Signatures, SimulatedIdentity
 from p2pnode.simulations.scenarios.scenario import load
 from p2pnode.simulations.simulation import Simulation
-from p2pnode.simulations.swarm.checks import LedgerChecks
+from p2pnode.simulations.swarm.ledger_checks import LedgerChecks
 from p2pnode.simulations.training.learners import Learners
 
 PATH = Path(__file__).with_suffix(".json")
@@ -88,7 +88,7 @@ def learning(mode: str, members: int, seed: int) -> Run:
         [point.t, round(point.bytes / members), round(point.accuracy_mean, 4)]
         for point in simulation.series
     ]
-    return {"series": rows, "violations": simulation.checks.sentences}
+    return {"series": rows, "violations": simulation.checks.violation_messages}
 
 
 def traffic(mode: str, members: int, start_s: int, end_s: int) -> Run:
@@ -268,7 +268,7 @@ def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -
         "held": round(mean(mode.ledger.held for mode in modes)),
         "tables": round(tables),
         "above_cut": round(mean(mode.compaction.above for mode in modes)),
-        "violations": simulation.checks.sentences,
+        "violations": simulation.checks.violation_messages,
     }
 
 
@@ -289,7 +289,7 @@ def limits(members: int) -> Run:
         for minute in range(1, 11):
             simulation.world.run(60 * minute)
             counts.append(modes[0].ledger.entries)
-    return {"entries": np.diff(counts).tolist(), "violations": simulation.checks.sentences}
+    return {"entries": np.diff(counts).tolist(), "violations": simulation.checks.violation_messages}
 
 
 def adding(parameters: int, members: int) -> Run:

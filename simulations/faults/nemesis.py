@@ -31,7 +31,8 @@ from p2pnode.simulations.environment.rules import (
 from p2pnode.simulations.faults.contacts import only_contacts, read_contacts
 from p2pnode.simulations.faults.partitions import partition_of_shape, partition_order
 from p2pnode.simulations.faults.schedule import FaultKind, ScheduledFault, nights, random_times
-from p2pnode.simulations.swarm.swarm import Environment, SimulatedSwarm
+from p2pnode.simulations.swarm.node import Environment
+from p2pnode.simulations.swarm.swarm import SimulatedSwarm
 
 BATTERY_CHECK_INTERVAL_S = 1.0
 SPIKE_S = 5.0  # Duration of a latency spike.
@@ -208,7 +209,7 @@ class Nemesis:
             ),
             (
                 scenario.slow_share and scenario.slow_ms,
-                delayed(self._swarm.gray, scenario.slow_ms / 1000),
+                delayed(self._swarm.slow_nodes, scenario.slow_ms / 1000),
             ),
         ):
             if is_set:

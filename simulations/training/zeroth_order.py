@@ -15,15 +15,15 @@ from p2pnode.tasks.samples import Indices, Samples, outputs_for
 from p2pnode.tasks.task import Task
 
 # Peers take up to 50 times as many entries from one author as a node makes at 0.05 s each.
-HASTE = 10
+POISONER_SPEEDUP = 10
 
 
 class ZerothOrderModel(LedgerModel):
     """Learns from measured gradients. Batches of `samples` come in `order`; `task` has their loss.
 
     A member that `lies` publishes the opposite of each gradient: as large as possible, or in its
-    own size where sizes are checked. It makes entries `HASTE` times as fast as others: a node that
-    knows one whole gradient knows how the loss changes in any direction.
+    own size where sizes are checked. It makes entries `POISONER_SPEEDUP` times as fast as others: a
+    node that knows one whole gradient knows how the loss changes in any direction.
     """
 
     sum: SpsaModel

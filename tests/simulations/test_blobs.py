@@ -7,45 +7,45 @@ import gc
 import pytest
 
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree
-from p2pnode.simulations.environment import disk
-from p2pnode.simulations.environment.disk import BlobCache
+from p2pnode.simulations.environment import blobs
+from p2pnode.simulations.environment.blobs import BlobCache
 
 
 def test_older_models_leave_memory_and_come_back_as_they_were(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(disk, "MEMORY_BYTES", 3000)
-    library = BlobCache()
+    monkeypatch.setattr(blobs, "MEMORY_BYTES", 3000)
+    blob_cache = BlobCache()
     contents = [bytes([index]) * 1000 for index in range(10)]
-    kept = [library.add(data, Tree.of(data)) for data in contents]
+    kept = [blob_cache.add(data, Tree.of(data)) for data in contents]
     assert [not one._data for one in kept] == [True] * 7 + [False] * 3
     assert [one.data for one in kept] == contents
     assert [one.has_chunk(0, memoryview(contents[0])) for one in kept] == [True] + [False] * 9
     assert [one.has(bytes([9]) * 64, 936) for one in kept] == [False] * 9 + [True]
-    assert library.add(contents[0], Tree.of(contents[0])) is kept[0]
+    assert blob_cache.add(contents[0], Tree.of(contents[0])) is kept[0]
     del kept[2]
     gc.collect()
     # Puts another aside, in the place that is free now.
-    more = library.add(b"more" * 250, Tree.of(b"more" * 250))
-    assert library._spool is not None
-    assert library._spool._end == 7000
+    more = blob_cache.add(b"more" * 250, Tree.of(b"more" * 250))
+    assert blob_cache._spool is not None
+    assert blob_cache._spool._end == 7000
     assert [one.data for one in (*kept, more)] == [*contents[:2], *contents[3:], b"more" * 250]
 
 
 def test_a_chunk_of_a_known_model_is_not_hashed_again_and_any_other_is(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    library = BlobCache()
+    blob_cache = BlobCache()
     data = bytes(range(256)) * 2000
-    kept = library.add(data, Tree.of(data))
+    kept = blob_cache.add(data, Tree.of(data))
     digest = kept.tree.digest
     second = data[CHUNK_BYTES:]
-    monkeypatch.setattr(disk, "leaf", lambda chunk: b"hashed")
-    assert library.leaf_of(digest, 1, memoryview(second)) == kept.tree.levels[0][1]
+    monkeypatch.setattr(blobs, "leaf", lambda chunk: b"hashed")
+    assert blob_cache.leaf_of(digest, 1, memoryview(second)) == kept.tree.levels[0][1]
     others = [
         (digest, 0, second),
         (digest, 1, second[:-1]),
         (digest, 1, second[:-1] + b"x"),
         (Tree.of(b"").digest, 1, second),
     ]
-    assert all(library.leaf_of(*other) == b"hashed" for other in others)  # type: ignore[arg-type]
+    assert all(blob_cache.leaf_of(*other) == b"hashed" for other in others)  # type: ignore[arg-type]

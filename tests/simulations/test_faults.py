@@ -41,7 +41,8 @@ from p2pnode.simulations.faults.schedule import nights, random_times
 from p2pnode.simulations.scenarios.scenario import Scenario, build, load
 from p2pnode.simulations.simulation import Simulation, run
 from p2pnode.simulations.swarm.checks import Checks
-from tests.support.simulations import Watched
+from p2pnode.simulations.violations import ViolationKind
+from tests.support.simulations import CheckedNode
 
 SMALL = {
     "name": "small",
@@ -421,10 +422,10 @@ def test_a_full_disk_answers_when_there_is_room() -> None:
 
 def test_a_checkpoint_that_is_torn_gives_way_to_the_one_before() -> None:
     disk = SimulatedDisk()
-    model = Simulation(small()).environment.library
+    model = Simulation(small()).environment.blob_cache
     assert not model
     for at in (1.0, 2.0, 3.0):
-        disk.add_checkpoint(SimulatedCheckpoint(at, None))  # type: ignore[arg-type]
+        disk.add_checkpoint(SimulatedCheckpoint(at=at, model=None))  # type: ignore[arg-type]
     assert [one.at for one in disk.checkpoints] == [2.0, 3.0]
     disk.crash(Random(1), torn=True)
     disk.crash(Random(1), torn=True)
@@ -454,31 +455,31 @@ def test_who_comes_back_goes_on_from_its_checkpoint() -> None:
 # --- checks over restarts -------------------------------------------------------------------------
 
 
-def _merge(checks: Checks, digest: bytes) -> list[str]:
+def _merge(checks: Checks, digest: bytes) -> list[ViolationKind]:
     before = len(checks.violations)
     checks.after(0, Identity(b"m" * 32).peer, [Merge(1.0, (MergeInput(Digest(digest * 32), 1.0),))])
-    return checks.violations[before:]
+    return [violation.kind for violation in checks.violations[before:]]
 
 
 def test_what_went_into_the_checkpoint_is_not_merged_again_and_what_was_lost_may_be() -> None:
-    watched = Watched()
-    author = watched.author
-    scope = watched.scope
+    node = CheckedNode()
+    author = node.author
+    scope = node.scope
     for number, digest in enumerate((b"a", b"b"), 1):
         offer = Offer(author.peer, number, 1, 1, Digest(digest * 32), 100)
-        watched.hears(sign_offer(author, scope, offer, pull=False))
-    assert _merge(watched.checks, b"a") == []
-    kept = watched.checks.merged(0)
-    assert _merge(watched.checks, b"b") == []
-    watched.checks.returned(0, kept)
-    assert _merge(watched.checks, b"b") == []
-    assert _merge(watched.checks, b"a")[0].startswith("S2")
+        node.receives(sign_offer(author, scope, offer, pull=False))
+    assert _merge(node.checks, b"a") == []
+    kept = node.checks.merged(0)
+    assert _merge(node.checks, b"b") == []
+    node.checks.restarted(0, kept)
+    assert _merge(node.checks, b"b") == []
+    assert _merge(node.checks, b"a") == [ViolationKind.MERGED_TWICE]
 
 
 def test_a_number_that_was_said_stays_said_over_a_crash() -> None:
-    watched = Watched()
-    assert watched.says(3, b"a") == []
-    watched.checks.returned(0, 0)
-    assert watched.says(3, b"a") == []
-    assert "two things" in watched.says(3, b"b")[0]
-    watched.checks.before(0, Frame(watched.author.peer, encode(watched.offer(1, b"x"))))
+    node = CheckedNode()
+    assert node.publishes(3, b"a") == []
+    node.checks.restarted(0, 0)
+    assert node.publishes(3, b"a") == []
+    assert node.publishes(3, b"b") == [ViolationKind.EQUIVOCATION]
+    node.checks.before(0, Frame(node.author.peer, encode(node.offer(1, b"x"))))

@@ -46,16 +46,22 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest, Tree
-from p2pnode.simulations.environment.disk import SimulatedDisk, opened, packed
+from p2pnode.simulations.environment.disk import (
+    SimulatedDisk,
+    pack_ledger_checkpoint,
+    unpack_ledger_checkpoint,
+)
 from p2pnode.simulations.environment.rules import DROP, PASS, Packet, PacketKind, partition
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
 from p2pnode.simulations.scenarios.scenario import Scenario, build
-from p2pnode.simulations.swarm.attacker import equivocation, garbage
-from p2pnode.simulations.swarm.checks import Checks, LedgerChecks
+from p2pnode.simulations.swarm.checks import Checks
+from p2pnode.simulations.swarm.ledger_checks import LedgerChecks
+from p2pnode.simulations.swarm.tampering import equivocation, garbage
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 from p2pnode.simulations.training.networks import convolutional, shift_named
+from p2pnode.simulations.violations import ViolationKind
 
 SCOPE = swarm_digest("test") + bytes(16)
 SMALL = {
@@ -266,7 +272,7 @@ class Machine:
     def __init__(self, disk: SimulatedDisk, life: int = 1) -> None:
         self.world = World(1)
         self.blobs: dict[Digest, bytes] = {}
-        self.complaints: list[str] = []
+        self.violations: list[ViolationKind] = []
         self.me = Identity(b"m" * 32).peer
         self.log = log_id(self.me, 0)
         learners = Learners(small(), World(1), 4)
@@ -282,8 +288,8 @@ class Machine:
     def held(self, digest: Digest) -> bytes | None:
         return self.blobs.get(digest)
 
-    def violated(self, rule: str, text: str) -> None:
-        self.complaints.append(f"{rule} {text}")
+    def violated(self, kind: ViolationKind, detail: str) -> None:
+        self.violations.append(kind)
 
     def does(self, effect: Effect) -> Event:
         if isinstance(effect, AppendLedger | TrimLedger):
@@ -327,10 +333,10 @@ def test_a_snapshot_is_the_sum_without_its_tail_and_adopting_it_gives_the_sum() 
     compacted = one.does(Compact(prefixes, (EntryRange(author, 256, codes[256:]),)))
     assert compacted == other.does(Compact(prefixes, ()))
     assert isinstance(compacted, Compacted)
-    assert (one.complaints, one.ledger_jobs.model.sum.counts) == ([], {author: 381})
+    assert (one.violations, one.ledger_jobs.model.sum.counts) == ([], {author: 381})
     data = one.blobs[compacted.digest]
-    assert opened(data)[0] == prefixes
-    assert packed(*opened(data)) == data
+    assert unpack_ledger_checkpoint(data)[0] == prefixes
+    assert pack_ledger_checkpoint(*unpack_ledger_checkpoint(data)) == data
     empty.keep(data)
     assert empty.does(Adopt(compacted.digest)) == Adopted(prefixes)
     empty.does(Apply((EntryRange(author, 256, codes[256:]),)))
@@ -339,9 +345,9 @@ def test_a_snapshot_is_the_sum_without_its_tail_and_adopting_it_gives_the_sum() 
     assert empty.does(Adopt(empty.keep(data[:-4]))).reason.startswith("a sum of")  # type: ignore[union-attr]
     assert empty.ledger_jobs.model.sum.digest == one.ledger_jobs.model.sum.digest
     one.does(Compact(prefixes, ()))
-    assert one.complaints == ["S6 compacts another sum than that of the cut"]
+    assert one.violations == [ViolationKind.INVALID_COMPACTION]
     one.does(Apply((EntryRange(author, 500, b"\x01"),)))
-    assert one.complaints[1].startswith("S6 is told to apply what can't be")
+    assert one.violations[1] is ViolationKind.INVALID_APPLY
 
 
 def test_a_crash_keeps_what_was_durable_and_nothing_else() -> None:
@@ -374,8 +380,8 @@ def test_a_crash_keeps_what_was_durable_and_nothing_else() -> None:
 # --- checks ---------------------------------------------------------------------------------------
 
 
-class Watched:
-    """The book, and what nodes 0 and 1 would do; node 2 is known to lie."""
+class CheckedLedgers:
+    """The book, and what nodes 0 and 1 would do; node 2 is Byzantine."""
 
     def __init__(self) -> None:
         self.checks = Checks(World(1), LAPTOP, SCOPE, 100, overlay=True)
@@ -385,52 +391,54 @@ class Watched:
     def run(self, author: int, first: int, codes: bytes) -> SignedBatch:
         return sign_batch(self.keys[author], SCOPE, first, len(codes), codes)
 
-    def logs(self, who: int, run: SignedBatch) -> list[str]:
+    def logs(self, who: int, run: SignedBatch) -> list[ViolationKind]:
         before = len(self.checks.violations)
         self.record.after(who, self.keys[who].peer, [AppendLedger((run,))])
-        return self.checks.violations[before:]
+        return [violation.kind for violation in self.checks.violations[before:]]
 
-    def says(self, who: int, run: SignedBatch) -> list[str]:
+    def publishes(self, who: int, run: SignedBatch) -> list[ViolationKind]:
         before = len(self.checks.violations)
         frame = encode(SignedBatches((run,), BatchesKind.NEWS))
         self.record.after(who, self.keys[who].peer, [Send(PeerId(b"x" * 32), frame)])
-        return self.checks.violations[before:]
+        return [violation.kind for violation in self.checks.violations[before:]]
 
 
 def test_nobody_says_two_things_of_one_step() -> None:
-    watched = Watched()
-    assert watched.logs(0, watched.run(0, 0, b"\x01\x02")) == []
-    assert watched.says(0, watched.run(0, 0, b"\x01\x02")) == []
-    assert "two entries are known of step 1" in watched.says(0, watched.run(0, 0, b"\x01\x03"))[0]
-    assert "a gap before step 9" in watched.logs(1, watched.run(0, 9, b"\x01"))[0]
-    assert watched.says(1, watched.run(0, 0, b"\x07")) == [], (
+    ledgers = CheckedLedgers()
+    assert ledgers.logs(0, ledgers.run(0, 0, b"\x01\x02")) == []
+    assert ledgers.publishes(0, ledgers.run(0, 0, b"\x01\x02")) == []
+    assert ledgers.publishes(0, ledgers.run(0, 0, b"\x01\x03")) == [ViolationKind.EQUIVOCATION]
+    assert "step 1" in ledgers.checks.violations[-1].detail
+    assert ledgers.logs(1, ledgers.run(0, 9, b"\x01")) == [ViolationKind.LOG_GAP]
+    assert "step 9" in ledgers.checks.violations[-1].detail
+    assert ledgers.publishes(1, ledgers.run(0, 0, b"\x07")) == [], (
         "what one forwards of others is theirs"
     )
-    assert all(text.startswith("S3") for text in watched.checks.violations)
-    clean = Watched()
+    assert all(violation.kind.invariant == "S3" for violation in ledgers.checks.violations)
+    clean = CheckedLedgers()
     assert (
         clean.logs(0, clean.run(2, 0, b"\x01")) == clean.logs(1, clean.run(2, 0, b"\x02")) == []
     ), "an attacker may"
 
 
 def test_lost_entries_and_wrong_sums_are_seen() -> None:
-    watched = Watched()
+    ledgers = CheckedLedgers()
     learners = Learners(small(), World(1), 4)
-    models = {who: learners.ledger_model(who, watched.keys[who].peer, 1) for who in range(2)}
-    me = log_id(watched.keys[0].peer, 0)
-    watched.logs(0, watched.run(0, 0, b"\x01\x02\x03"))
+    models = {who: learners.ledger_model(who, ledgers.keys[who].peer, 1) for who in range(2)}
+    me = log_id(ledgers.keys[0].peer, 0)
+    ledgers.logs(0, ledgers.run(0, 0, b"\x01\x02\x03"))
     models[0].change([EntryRange(me, 0, b"\x01\x02\x03")], [])
     models[1].change([EntryRange(me, 0, b"\x01")], [])
-    assert watched.record.lost(models) == (3, 2)
-    watched.record.promise(watched.record.end(models, [], None))
-    assert [text.partition(": ")[2] for text in watched.checks.violations] == [
-        "2 of 3 entries are missing on some node",
-        "ends with 0 ledgers and 2 sums",
-    ]
+    assert ledgers.record.lost(models) == (3, 2)
+    ledgers.record.check_converged(ledgers.record.end(models, [], None))
+    lost, differ = ledgers.checks.violations
+    assert (lost.kind, differ.kind) == (ViolationKind.LOST_ENTRIES, ViolationKind.LEDGERS_DIFFER)
+    assert "2 of 3" in lost.detail
+    assert "2 sums" in differ.detail
     models[1].change([EntryRange(me, 0, b"\x01\x02\x03\x04")], [])
-    watched.record.add_up(1, models[1])
-    assert "that no node has" in watched.checks.violations[2]
+    ledgers.record.check_sum(1, models[1])
+    assert ledgers.checks.violations[2].kind is ViolationKind.UNKNOWN_ENTRIES
     models[0].change([EntryRange(me, 0, b"\x01\x02\x03")], [EntryRange(me, 0, b"\x01\x02\x03")])
     models[0].change([EntryRange(me, 0, b"\x01\x02\x04")], [EntryRange(me, 0, b"\x01\x02\x03")])
-    watched.record.add_up(0, models[0])
-    assert "another sum than its entries add up to" in watched.checks.violations[3]
+    ledgers.record.check_sum(0, models[0])
+    assert ledgers.checks.violations[3].kind is ViolationKind.WRONG_SUM

@@ -175,7 +175,7 @@ def test_halves_that_both_learned_become_one_with_nothing_lost(seed: int) -> Non
     result = simulation.run()
     agreed(result)
     assert result.ledger is not None
-    assert 1 <= result.ledger.void <= 2, (
+    assert 1 <= result.ledger.equivocators <= 2, (
         "the equivocator was caught; rubbish may contradict itself too"
     )
     assert result.ledger.entries > (700 if SMALLER else 5000)

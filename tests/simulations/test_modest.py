@@ -23,7 +23,7 @@ BEHIND = 3  # rounds: who trains ends that first, and then follows
 
 def parts(simulation: Simulation) -> list[Participation]:
     """What each living node has done so far."""
-    found = [seen.of(GossipStatus) for _, seen in simulation.swarm.living()]
+    found = [seen.of(GossipStatus) for _, seen in simulation.swarm.statuses()]
     return [one.participation for one in found if one is not None and one.participation is not None]
 
 
@@ -140,7 +140,7 @@ def test_who_loses_power_in_any_phase_of_a_round_starts_again_from_its_disk(phas
         present = newest()
         if not 6 < now < 30 or present <= max(killed.values(), default=0):
             return
-        for node, _ in simulation.swarm.living():
+        for node, _ in simulation.swarm.statuses():
             mode = node.core.mode(ModestMode)
             if (
                 mode is not None

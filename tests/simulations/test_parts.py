@@ -61,10 +61,10 @@ class Here:
 
 
 def in_shards(count: int) -> Any:
-    def elsewhere(scenario: Scenario, nodes: int, learners: Learners) -> DistributedTrainers:
+    def make_trainers(scenario: Scenario, nodes: int, learners: Learners) -> DistributedTrainers:
         return DistributedTrainers(scenario, nodes, learners, [Here() for _ in range(count)])
 
-    return elsewhere
+    return make_trainers
 
 
 def same(one: Result, other: Result) -> None:
@@ -94,7 +94,7 @@ def test_it_is_the_same_run(changes: dict[str, Any], monkeypatch: pytest.MonkeyP
     # As with models so large that each goes alone.
     monkeypatch.setattr(distributed, "SENT_BYTES", 1)
     whole = run(scenario)
-    divided = run(scenario, elsewhere=in_shards(3))
+    divided = run(scenario, make_trainers=in_shards(3))
     same(whole, divided)
     assert whole.merges > 0
     assert whole.events > 100
@@ -102,7 +102,7 @@ def test_it_is_the_same_run(changes: dict[str, Any], monkeypatch: pytest.MonkeyP
 
 def test_what_needs_all_models_in_one_process_is_refused() -> None:
     with pytest.raises(ConfigError, match="with this fidelity and attack"):
-        run(replace(SWARM, attack="flip", fidelity="fast"), elsewhere=in_shards(2))
+        run(replace(SWARM, attack="flip", fidelity="fast"), make_trainers=in_shards(2))
 
 
 # --- on a real cluster, of this machine alone -----------------------------------------------------
@@ -116,8 +116,8 @@ def test_a_cluster_trains_the_nodes_of_one_run_and_losing_a_process_ends_it() ->
         for process in called("ray::TrainerShard"):
             os.kill(process, signal.SIGKILL)
 
-    with trainers_on("local") as elsewhere:
-        same(run(SWARM), run(SWARM, elsewhere=elsewhere))
+    with trainers_on("local") as make_trainers:
+        same(run(SWARM), run(SWARM, make_trainers=make_trainers))
         with pytest.raises(ProcessLost, match="is gone, and with it what they had learned last"):
-            run(SWARM, lose_one, elsewhere=elsewhere)
+            run(SWARM, lose_one, make_trainers=make_trainers)
     wait_for(lambda: not called("ray::TrainerShard"), "the end of all that it started")

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
+from p2pnode.simulations.recording import describe_run, frame
 from p2pnode.simulations.scenarios.scenario import build
-from p2pnode.simulations.simulation import SLICES, about, picture, run
+from p2pnode.simulations.simulation import SLICES, run
 
 LITTLE = {
     "name": "watched",
@@ -34,11 +35,13 @@ WRONG = {
 def test_a_watched_run_is_the_same_run_and_its_pictures_show_what_went_wrong() -> None:
     scenario = build(LITTLE | WRONG)
     scenes: list[dict[str, Any]] = []
-    watched = run(scenario, watch=lambda simulation: scenes.append(picture(simulation)))
+    watched = run(scenario, watch=lambda simulation: scenes.append(frame(simulation)))
     assert watched.trace_hash == run(scenario).trace_hash
     assert len(scenes) == SLICES
     json.dumps(scenes, allow_nan=False)
-    told = [(one["text"], one["begins"], one["ends"]) for one in about(scenario)["incidents"]]
+    told = [
+        (one["text"], one["begins"], one["ends"]) for one in describe_run(scenario)["incidents"]
+    ]
     assert told == [("partition", 4.0, 10.0), ("disaster", 13.0, None)]
 
     split = [scene for scene in scenes if scene["split"]]

@@ -23,7 +23,8 @@ from p2pnode.simulations.scenarios.scenario import Scenario, build, load
 from p2pnode.simulations.simulation import Simulation, run
 from p2pnode.simulations.swarm.checks import VIOLATIONS_MAX
 from p2pnode.simulations.training.learners import MergeOutcome
-from tests.support.simulations import Watched
+from p2pnode.simulations.violations import ViolationKind
+from tests.support.simulations import CheckedNode
 
 ROOT = Path(__file__).resolve().parents[2]
 SMALL = {
@@ -219,7 +220,7 @@ def test_a_blob_nobody_holds_any_more_is_put_together_from_its_pieces() -> None:
     """
     calm = small(cycle_s=1.0)
     simulation = Simulation(calm)
-    simulation.environment.library.get = lambda digest: None  # type: ignore[method-assign, assignment, misc]
+    simulation.environment.blob_cache.get = lambda digest: None  # type: ignore[method-assign, assignment, misc]
     result = simulation.run()
     assert result.ok, result.violations
     assert result.trace_hash == run(calm).trace_hash
@@ -227,48 +228,46 @@ def test_a_blob_nobody_holds_any_more_is_put_together_from_its_pieces() -> None:
 
 def test_a_promise_that_is_not_kept_is_a_violation() -> None:
     result = run(small(**CALM, target_accuracy=1.0))
-    assert [text.split(" at ")[0] for text in result.violations] == ["promise"]
+    assert [violation.kind for violation in result.violations] == [ViolationKind.TARGET_MISSED]
 
 
 # --- checks ---------------------------------------------------------------------------------------
 
 
 def test_what_is_merged_must_have_been_offered_signed_sized_and_fresh() -> None:
-    watched = Watched()
-    watched.hears(watched.offer(1, b"g"))
-    assert watched.merges(b"g") == []
-    assert "which no peer has offered" in watched.merges(b"x")[0]
-    watched.hears(replace(watched.offer(2, b"f"), signature=bytes(64)))
-    assert "wrong signature" in watched.merges(b"f")[0]
-    watched.hears(watched.offer(5, b"n", author=watched.me))
-    assert "which no peer has offered" in watched.merges(b"n")[0], (
-        "somebody else's model as one's own"
-    )
-    watched.hears(watched.offer(3, b"s", size=999))
-    assert "999 bytes" in watched.merges(b"s")[0]
-    watched.hears(watched.offer(4, b"o"))
-    assert "999999 s on its way" in watched.merges(b"o", now=999_999.0)[0]
-    assert all(text.startswith("S1 at ") for text in watched.checks.violations)
+    node = CheckedNode()
+    node.receives(node.offer(1, b"g"))
+    assert node.merges(b"g") == []
+    assert node.merges(b"x") == [ViolationKind.NOT_OFFERED]
+    node.receives(replace(node.offer(2, b"f"), signature=bytes(64)))
+    assert node.merges(b"f") == [ViolationKind.BAD_SIGNATURE]
+    node.receives(node.offer(5, b"n", author=node.me))
+    assert node.merges(b"n") == [ViolationKind.NOT_OFFERED], "somebody else's model as one's own"
+    node.receives(node.offer(3, b"s", size=999))
+    assert node.merges(b"s") == [ViolationKind.WRONG_SIZE]
+    node.receives(node.offer(4, b"o"))
+    assert node.merges(b"o", now=999_999.0) == [ViolationKind.STALE_MODEL]
+    assert all(violation.kind.invariant == "S1" for violation in node.checks.violations)
 
 
 def test_nothing_is_merged_twice_under_one_number() -> None:
-    watched = Watched()
+    node = CheckedNode()
     for digest in (b"a", b"b"):
-        watched.hears(watched.offer(7, digest))
-    assert watched.merges(b"a") == []
-    assert watched.merges(b"a")[0].startswith("S2")
-    assert watched.merges(b"b")[0].startswith("S2")
+        node.receives(node.offer(7, digest))
+    assert node.merges(b"a") == []
+    assert node.merges(b"a") == [ViolationKind.MERGED_TWICE]
+    assert node.merges(b"b") == [ViolationKind.MERGED_TWICE]
 
 
 def test_a_full_table_and_too_many_violations() -> None:
-    watched = Watched()
-    watched.checks.table(0, "links", 32, 32)
-    assert watched.checks.violations == []
+    node = CheckedNode()
+    node.checks.check_table(0, "links", 32, 32)
+    assert node.checks.violations == []
     for _ in range(VIOLATIONS_MAX + 10):
-        watched.checks.table(0, "links", 33, 32)
-    assert watched.checks.violations[0] == "S4 at 0.000 s, node 0: links holds 33, at most 32"
-    assert len(watched.checks.violations) == VIOLATIONS_MAX
-    assert watched.checks.sentences[-1] == "and 10 more"
+        node.checks.check_table(0, "links", 33, 32)
+    assert str(node.checks.violations[0]) == "S4 at 0.000 s, node 0: links holds 33, at most 32"
+    assert len(node.checks.violations) == VIOLATIONS_MAX
+    assert node.checks.violation_messages[-1] == "and 10 more"
 
 
 def test_a_core_that_raises_is_caught_and_its_node_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -282,8 +281,8 @@ def test_a_core_that_raises_is_caught_and_its_node_is_lost(monkeypatch: pytest.M
     simulation = Simulation(small(**CALM))
     monkeypatch.setattr(Core, "handle", planted)
     result = simulation.run()
-    assert [text.split(" at ")[0] for text in result.violations] == ["S5"]
-    assert "planted" in result.violations[0]
+    assert [violation.kind for violation in result.violations] == [ViolationKind.EXCEPTION]
+    assert "planted" in result.violations[0].detail
     assert result.nodes == 5
     assert result.isolated == []
 

@@ -299,7 +299,7 @@ def test_the_command_compares_draws_and_says_what_failed(
     status, answer, rest = here(scenario_file, *values)
     assert status == 1
     assert answer.splitlines()[0].split()[:2] == ["run", "steps"]
-    assert "merge=FedAvg: promise at 6.000 s" in rest
+    assert "merge=FedAvg: target at 6.000 s" in rest
     assert plot.read_bytes().startswith(b"\x89PNG")
 
 
@@ -379,13 +379,13 @@ def test_a_run_whose_models_are_lost_ends_with_one_and_a_sentence(
 
     @contextmanager
     def lost(address: str) -> Iterator[Callable[..., None]]:
-        def elsewhere(*asked: object) -> None:
+        def make_trainers(*asked: object) -> None:
             raise ProcessLost(
                 f"a process at {address} is gone; run it again.",
                 code=ErrorCode.CLUSTER_PROCESS_LOST,
             )
 
-        yield elsewhere
+        yield make_trainers
 
     monkeypatch.setattr(cluster, "trainers_on", lost)
     status, answer, rest = here(scenario_file, "--ray")

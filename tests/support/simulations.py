@@ -1,4 +1,4 @@
-"""A simulation that a test can look into while it runs."""
+"""Feeds events and effects to a simulation's invariant checks, without a simulation."""
 
 from __future__ import annotations
 
@@ -13,12 +13,11 @@ from p2pnode.protocols.wire.messages import ForwardedOffer, Offer, SignedOffer
 from p2pnode.protocols.wire.signatures import sign_offer
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.swarm.checks import Checks
+from p2pnode.simulations.violations import ViolationKind
 
-# --- checks ---------------------------------------------------------------------------------------
 
-
-class Watched:
-    """The checks of node 0, and what a driver would tell them."""
+class CheckedNode:
+    """Plays the driver of node 0. Its methods return the violations that they cause."""
 
     def __init__(self) -> None:
         self.scope = swarm_digest("test") + bytes(16)
@@ -35,20 +34,20 @@ class Watched:
             who, self.scope, Offer(who.peer, sequence, 1, 1, Digest(digest * 32), size), pull=False
         )
 
-    def hears(self, signed: SignedOffer | ForwardedOffer, now: float = 0.0) -> None:
+    def receives(self, signed: SignedOffer | ForwardedOffer, now: float = 0.0) -> None:
         self.world.now = now
         self.checks.before(0, Frame(self.author.peer, encode(signed)))
 
-    def merges(self, digest: bytes, now: float = 1.0) -> list[str]:
+    def merges(self, digest: bytes, now: float = 1.0) -> list[ViolationKind]:
         return self.does(Merge(1.0, (MergeInput(Digest(digest * 32), 1.0),)), now)
 
-    def does(self, effect: Effect, now: float = 1.0) -> list[str]:
+    def does(self, effect: Effect, now: float = 1.0) -> list[ViolationKind]:
         before = len(self.checks.violations)
         self.world.now = now
         self.checks.after(0, self.me.peer, [effect])
-        return self.checks.violations[before:]
+        return [violation.kind for violation in self.checks.violations[before:]]
 
-    def says(self, sequence: int, digest: bytes) -> list[str]:
+    def publishes(self, sequence: int, digest: bytes) -> list[ViolationKind]:
         return self.does(
             Send(self.author.peer, encode(self.offer(sequence, digest, author=self.me)))
         )

@@ -415,9 +415,10 @@ def test_a_ban_reaches_all_of_a_swarm_also_who_was_away_and_the_victim_is_alone(
     back()
     result = simulation.run()
     assert result.isolated == [BANNED]
-    assert all(text.startswith(f"L1 at 150.000 s, node {BANNED}:") for text in result.violations), (
-        result.violations
-    )
+    assert all(
+        (violation.kind.invariant, violation.time, violation.node) == ("L1", 150.0, BANNED)
+        for violation in result.violations
+    ), result.violations
     assert result.faults == {}
     for number, node in nodes.items():
         seen = node.core.status(150.0)

@@ -13,8 +13,9 @@ import pytest
 
 from p2pnode.monitoring.dashboard.daemons import Daemons
 from p2pnode.monitoring.dashboard.server import Address, Dashboard, Film
+from p2pnode.simulations.recording import describe_run, frame
 from p2pnode.simulations.scenarios.scenario import build
-from p2pnode.simulations.simulation import about, picture, run
+from p2pnode.simulations.simulation import run
 from tests.support.browser import CHROMIUM, Page, browser
 from tests.support.processes import running
 
@@ -122,8 +123,8 @@ async def test_a_partition_is_seen_when_time_goes_there(page: Page) -> None:
         "cycle_s": 2.0,
     }
     scenario = build(keys | {"evaluate_s": 5.0, "partition_s": 6.0, "partition_for_s": 8.0})
-    film = Film(about(scenario))
-    run(scenario, watch=lambda simulation: film.feed.show(picture(simulation)))
+    film = Film(describe_run(scenario))
+    run(scenario, watch=lambda simulation: film.feed.show(frame(simulation)))
     async with Dashboard(film, Address("127.0.0.1", 0)) as dashboard:
         await page.open(dashboard.url)
         await page.until("document.querySelectorAll('#graph .nodes > g').length === 8")
