@@ -23,7 +23,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode import Shard
-from p2pnode.loop import trainer as loop_trainer
+from p2pnode.loop import models_learner
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.encoding import tensors
@@ -68,7 +68,10 @@ def times() -> None:
         ours, node = socket.socketpair()
         with tempfile.TemporaryDirectory() as directory, node:
             trainer = LoopTrainer(
-                Connection(ours, lambda: None), loop, tensors.schema_of(model), 1, loop.copy()
+                Connection(ours, lambda: None),
+                loop,
+                schema=tensors.schema_of(model),
+                initial=loop.copy(),
             )
             first = trainer.answer(Start(TrainerSettings("custom-loop"), Path(directory)))
             print(f"{first.parameters / 1e6:.1f} million parameters")
@@ -171,9 +174,9 @@ class Loop:
         self.trainer = LoopTrainer(
             Connection(ours, lambda: None),
             self.loop,
-            schema,
-            len(self.task.train_data[1]),
-            self.loop.copy(),
+            schema=schema,
+            samples=len(self.task.train_data[1]),
+            initial=self.loop.copy(),
         )
         self.trainer.answer(Start(settings, directory))
 
@@ -206,7 +209,7 @@ def merges() -> None:
     for alike in (True, False):
         for name, (aligning, momentum) in WAYS.items():
             rule = Adaptive(aligning=aligning)
-            loop_trainer.rule_named = lambda _, rule=rule: rule
+            models_learner.rule_named = lambda _, rule=rule: rule
             found = [
                 _merged_accuracy(seed, momentum, alike=alike, alone=name == "alone")
                 for seed in range(10, 10 + MERGE_SEEDS)
@@ -233,7 +236,7 @@ def _merged_accuracy(seed: int, momentum: float, *, alike: bool, alone: bool) ->
         right = []
         for loop in loops:
             inputs, labels = loop.task.test_data
-            state = loop.trainer.newest() or loop.loop.copy()
+            state = loop.trainer.merged_weights() or loop.loop.copy()
             outputs = torch.func.functional_call(loop.task.model, state, (inputs,))
             right.append(float((outputs.argmax(1) == labels).float().mean()))
             loop.node.close()

@@ -116,7 +116,14 @@ def tune(
             source, invitation, directory, {key: value for key, value in given.items() if value}
         )
         model, tokeniser = load(choice, seed)
-        swarm = Friend(model, title, len(examples[0]), invitation, directory, config)
+        swarm = Friend(
+            model,
+            title,
+            samples=len(examples[0]),
+            invitation=invitation,
+            directory=directory,
+            config=config,
+        )
     except ConfigError as error:
         raise ConfigError(
             re.sub(r"(?<=another )(with )?--data-dir", r"\1--out", str(error))

@@ -1,9 +1,7 @@
-"""Peer-to-peer gossip learning: every node trains on its own data and learns from its peers.
+"""Train one PyTorch model across many machines, without a server and without sharing data.
 
-No server.
-
-Public names, loaded when first used, so that importing this package (or running a simulation) loads
-neither libp2p nor torch.
+The public names are imported on first use, so that importing this package, or running a simulation,
+loads neither libp2p nor torch.
 """
 
 from __future__ import annotations
@@ -16,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from p2pnode.config.config import Config
     from p2pnode.config.privacy import Private
-    from p2pnode.errors import ConfigError
-    from p2pnode.loop.swarm import join
+    from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
+    from p2pnode.loop.swarm import Swarm, join
     from p2pnode.monitoring.alerts import Alert, AlertCode
     from p2pnode.monitoring.status import NodeStatus
     from p2pnode.node.node import Node
@@ -31,45 +29,55 @@ __all__ = [
     "BalancedCrossEntropy",
     "Config",
     "ConfigError",
+    "ErrorCode",
     "Metric",
     "Node",
+    "P2PNodeError",
     "NodeStatus",
     "Private",
     "Recipe",
     "Shard",
+    "Swarm",
     "Task",
     "join",
 ]
 
-_HOMES = {
-    "Alert": "p2pnode.monitoring.alerts",
-    "AlertCode": "p2pnode.monitoring.alerts",
+_MODULES = {
     "BalancedCrossEntropy": "p2pnode.tasks.balanced",
     "Config": "p2pnode.config.config",
     "ConfigError": "p2pnode.errors",
+    "ErrorCode": "p2pnode.errors",
+_HOMES = {
+    "Alert": "p2pnode.monitoring.alerts",
+    "AlertCode": "p2pnode.monitoring.alerts",
     "Node": "p2pnode.node.node",
     "NodeStatus": "p2pnode.monitoring.status",
     "Metric": "p2pnode.tasks.task",
+    "Node": "p2pnode.node.node",
+    "P2PNodeError": "p2pnode.errors",
     "Private": "p2pnode.config.privacy",
     "Recipe": "p2pnode.protocols.spsa.recipe",
     "Shard": "p2pnode.tasks.task",
+    "Swarm": "p2pnode.loop.swarm",
     "Task": "p2pnode.tasks.task",
     "join": "p2pnode.loop.swarm",
 }
 
-# A library says nothing unless asked.
+# Log nothing unless the application configures logging.
 logging.getLogger("p2pnode").addHandler(logging.NullHandler())
 
 
 def __getattr__(name: str) -> Any:
-    home = _HOMES.get(name)
-    if home is None:
+    module = _MODULES.get(name)
+    if module is None:
         raise AttributeError(f"module 'p2pnode' has no attribute '{name}'")
-    if sys.platform == "win32" and name in ("join", "Node"):
-        from p2pnode.errors import NO_WINDOWS, ConfigError
+    if sys.platform == "win32" and name in ("join", "Swarm", "Node"):
+        from p2pnode.errors import NO_WINDOWS, ConfigError, ErrorCode
 
-        raise ConfigError(f"p2pnode has no node here: {NO_WINDOWS}")
-    return getattr(importlib.import_module(home), name)
+        raise ConfigError(
+            f"p2pnode cannot run a node here: {NO_WINDOWS}", code=ErrorCode.UNSUPPORTED_PLATFORM
+        )
+    return getattr(importlib.import_module(module), name)
 
 
 def __dir__() -> list[str]:

@@ -96,7 +96,18 @@ class ErrorCode(StrEnum):
     OPACUS_MISUSED = "opacus-misused"  # A training loop's noisy steps cannot be counted.
 
     # Training loops and recipes
-    TODO_3 = "todo-3"  # Replace this line with the codes of this section.
+    UNSUPPORTED_MODEL = "unsupported-model"  # Its parameters cannot be shared with peers.
+    NODE_START_FAILED = "node-start-failed"
+    NODE_IN_USE = "node-in-use"  # Another training loop is attached to the daemon.
+    OTHER_SWARM = "other-swarm"  # The data directory belongs to a different swarm.
+    LOOP_REQUEST_FAILED = "loop-request-failed"
+    NO_PROCESS_GROUP = "no-process-group"
+    RANK_ZERO_ONLY = "rank-zero-only"
+    SINGLE_PROCESS_ONLY = "single-process-only"
+    INVALID_EXAMPLES = "invalid-examples"  # The file that is passed to `p2pnode tune`.
+    EXAMPLES_TOO_LONG = "examples-too-long"
+    NOT_A_TUNING_SWARM = "not-a-tuning-swarm"
+    UNUSABLE_BASE_MODEL = "unusable-base-model"
 
     # Data directory and storage
     UNUSABLE_DATA_DIR = "unusable-data-dir"

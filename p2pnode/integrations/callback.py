@@ -60,14 +60,14 @@ class LoopCallback:
     def _show_merged(self) -> None:
         """Put the merged model in the place of the trained one, unless it is there."""
         if self.swarm is not None and self._own is None:
-            self._own = self.swarm.show_merged()
+            self._own = self.swarm._swap_in_merged()
             self._shown = _sums(self.swarm.model, self._own)
 
     def _show_own(self) -> None:
         """Put the trained model back, unless another callback has changed the weights meanwhile."""
         if self.swarm is not None and self._own is not None:
             if _sums(self.swarm.model, self._own) == self._shown:
-                self.swarm.show_own(self._own)
+                self.swarm._restore_local(self._own)
             self._own = None
 
 

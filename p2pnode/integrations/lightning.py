@@ -73,7 +73,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Pass the merged model's metrics to `swarm.report` and to the node's status."""
         if self.swarm is not None:
-            self.swarm.tell(
+            self.swarm.log_metrics(
                 {
                     name: float(value)
                     for name, value in trainer.callback_metrics.items()
@@ -114,5 +114,5 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         """
         self._show_own()
         if self.swarm is not None:
-            self.swarm.abandon()
+            self.swarm._abort()
             self.swarm = None

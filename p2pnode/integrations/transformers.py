@@ -93,7 +93,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         """Pass the merged model's metrics to `swarm.report` and to the node's status."""
         if self.swarm is not None and self._own is not None:
             figures = others.get("metrics") or {}
-            self.swarm.tell(
+            self.swarm.log_metrics(
                 {
                     name: float(value)
                     for name, value in figures.items()

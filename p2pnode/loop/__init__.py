@@ -1,6 +1,6 @@
-"""Takes part in a swarm from within somebody's own training loop, which keeps its optimizer, data
-and devices.
+"""`join` and `Swarm`: peer-to-peer training for custom training loops.
 
-`swarm.py` is the loop's interface. Beside it a thread (`loop_trainer.py`) answers the node as our
-own training process does, and touches the model only between two steps (`loop_model.py`).
+`swarm` is the public interface. In a background thread, `trainer` answers the node's requests, as
+the daemon's training process would, and delegates to one learner per mode (`models_learner`,
+`sparse_learner`). That thread reaches the user's model only through `model`, between two steps.
 """

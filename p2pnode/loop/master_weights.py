@@ -1,11 +1,9 @@
-"""Master weights: copies of a model's parameters that an optimizer keeps, and writes into the model
-at each step.
+"""Find an optimizer's master weights, so that a change to the model survives the next step.
 
-Owns the search for them. A change to the model lasts only if it reaches these copies too.
-Optimizers keep them anywhere, so they are recognised by their values. Must never take a moment or
-another model's parameter for a copy.
-
-Source: Micikevicius et al. 2018, Mixed Precision Training, §3.1.
+A mixed-precision optimizer keeps its own copies of the parameters, and writes them into the model
+at each step (Micikevicius et al. 2018, Mixed Precision Training, section 3.1). Optimizers store
+these copies in arbitrary places, so they are recognized by their values. A moment, or a parameter
+of another model, must not be mistaken for a copy.
 """
 
 from __future__ import annotations
@@ -13,117 +11,207 @@ from __future__ import annotations
 import gc
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from p2pnode.protocols.encoding.tensors import State, parameters_of
+from p2pnode.loop.notices import notify
+from p2pnode.protocols.encoding.tensors import State, is_sharded, parameters_of
 
-DEPTH_MAX = 5  # of containers below an optimizer: `param_groups[0]["params"][0]` has 4
+MAX_DEPTH = 5  # Of containers inside an optimizer; `param_groups[0]["params"][0]` has depth 4.
+MAX_UNDONE_CHANGES = 5  # The user is notified when this many changes in a row were undone.
+NUM_WATCHED_VALUES = 256
 
-# A parameter's name, and a view of a copy in the parameter's shape.
+# Pairs of a parameter's name and a view of its master copy, in the parameter's shape.
 Masters = list[tuple[str, Tensor]]
+# An optimizer's tensors by the path that leads to them, such as `.state.exp_avg`.
+_TensorsByPath = dict[str, list[Tensor]]
 
 
-def find_masters(model: nn.Module, live: State) -> Masters:
-    """Return the copies that optimizers of this process keep of `live`, the trained parameters of
-    `model` by name.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _WatchedChange:
+    """A few of the model's values around a change. `current` is a view of the model."""
 
-    Takes about 0.1 s, since it looks at all objects of the process.
+    before: Tensor
+    after: Tensor
+    current: Tensor
+
+    def is_undone(self) -> bool:
+        remaining = (self.current - self.before).norm()
+        return bool(remaining < (self.after - self.before).norm() / 4)
+
+
+class MasterWeights:
+    """Tracks the master weights of `model`, and detects copies that the search has missed.
+
+    Args:
+        model: The model that the loop trains.
+        is_sharded: Whether this process holds only a part of it. If so, there is no search.
     """
-    kinds: list[type] = [Optimizer]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
-    own = {value.data_ptr() for value in model.parameters() if type(value) is nn.Parameter}
-    trained = [value for name, value in parameters_of(model).items() if name in live]
-    # Not `gc.get_objects`: its list holds tuples that other threads are still building, and these
-    # fail with SystemError
-    optimizers = [
-        _tensors_by_place(one, trained) for one in gc.get_referrers(*kinds) if type(one) in kinds
-    ]
-    ours = [
-        one
-        for one in optimizers
-        if any(value.data_ptr() in own for place in one.values() for value in place)
-    ]
-    narrowest = min(value.element_size() for value in live.values())
-    found = dict[int, tuple[str, Tensor]]()  # by address: several places may hold the same copy
-    # An optimizer may know the masters only, and then they have a wider dtype.
-    for places in ours or optimizers:
-        for place in places.values():
-            copies = [
-                one
-                for one in place
-                if one.element_size() > narrowest or (ours and type(one) is Tensor)
-            ]
-            matched = list(
-                _match(live, [one.detach() for one in copies if one.data_ptr() not in own])
+
+    def __init__(self, model: nn.Module, *, is_sharded: bool) -> None:
+        self._model = model
+        self._is_sharded = is_sharded
+        self._masters: Masters = []
+        self._num_changes = 0
+        self._num_undone = 0  # In a row.
+        self._watched: _WatchedChange | None = None
+
+    def find(self, live: State) -> Masters:
+        """Return the master weights of the parameters `live`. Call this before each change.
+
+        The search is repeated at growing intervals, because optimizers may be created late or
+        replaced.
+        """
+        self._num_changes += 1
+        if self._is_sharded:
+            return self._masters
+        is_due = self._num_changes.bit_count() == 1 or self._num_undone == 1
+        if is_due or not _are_current(self._masters, live):
+            self._masters = _search(self._model, live)
+        return self._masters
+
+    def roll_back(self, backup: State) -> None:
+        """Reset the master weights to `backup`, after the model was reset to it."""
+        for name, master in self._masters:
+            master.copy_(backup[name])
+        self._watched = None
+
+    def watch_change(self, *, before: State, live: State) -> None:
+        """Remember a sample of the change that was just applied, for `after_step`."""
+        largest = max(live, key=lambda name: live[name].numel())
+        if is_sharded(live[largest]) or not live[largest].is_contiguous():
+            return
+        current = _sample(live[largest])
+        self._watched = _WatchedChange(
+            before=_sample(before[largest]).clone(), after=current.clone(), current=current
+        )
+
+    def after_step(self) -> None:
+        """Notify the user if optimizer steps keep undoing the changes."""
+        if self._watched is None:
+            return
+        self._num_undone = self._num_undone + 1 if self._watched.is_undone() else 0
+        self._watched = None
+        if self._num_undone == MAX_UNDONE_CHANGES:
+            notify(
+                "each step undoes the peers' updates; if your optimizer keeps copies of the "
+                "weights, update them after step()"
             )
-            # Zeros alone are no proof: moments begin so.
-            if any(copy.min() != copy.max() for _, copy in matched):
-                found |= {copy.data_ptr(): (name, copy) for name, copy in matched}
+
+
+def _sample(value: Tensor) -> Tensor:
+    stride = value.numel() // NUM_WATCHED_VALUES + 1
+    return value.detach().reshape(-1)[::stride]
+
+
+def _are_current(masters: Masters, live: State) -> bool:
+    return all(torch.equal(master.to(live[name]), live[name]) for name, master in masters)
+
+
+def _search(model: nn.Module, live: State) -> Masters:
+    """Search all optimizers of this process for copies of `live`. This takes about 0.1 s."""
+    addresses = {value.data_ptr() for value in model.parameters() if type(value) is nn.Parameter}
+    trained = [value for name, value in parameters_of(model).items() if name in live]
+    all_states = [_tensors_by_path(optimizer, trained) for optimizer in _live_optimizers()]
+    model_states = [state for state in all_states if _refers_to(state, addresses)]
+    min_element_size = min(value.element_size() for value in live.values())
+
+    def may_be_master(tensor: Tensor) -> bool:
+        if tensor.data_ptr() in addresses:
+            return False
+        # If the optimizer knows only the masters and not the model, they have a wider dtype.
+        is_wider = tensor.element_size() > min_element_size
+        return is_wider or (bool(model_states) and type(tensor) is Tensor)
+
+    found: dict[int, tuple[str, Tensor]] = {}  # By address: several paths may lead to one copy.
+    for state in model_states or all_states:
+        for group in state.values():
+            candidates = [tensor.detach() for tensor in group if may_be_master(tensor)]
+            matches = list(_match(live, candidates))
+            # Constant tensors prove nothing, because moments start as zeros.
+            if any(master.min() != master.max() for _, master in matches):
+                found |= {master.data_ptr(): (name, master) for name, master in matches}
     return list(found.values())
 
 
-def are_current(masters: Masters, live: State) -> bool:
-    """Return True if the copies still have the model's values."""
-    return all(torch.equal(copy.to(live[name]), live[name]) for name, copy in masters)
+def _live_optimizers() -> list[Optimizer]:
+    classes: list[type] = [Optimizer]
+    for cls in classes:  # The list grows until it holds all descendants.
+        classes += cls.__subclasses__()
+    # Not `gc.get_objects`: its list would hold tuples that other threads are still building, and
+    # those threads would fail with SystemError.
+    return [instance for instance in gc.get_referrers(*classes) if type(instance) in classes]
 
 
-def _tensors_by_place(optimizer: Optimizer, trained: list[nn.Parameter]) -> dict[str, list[Tensor]]:
-    """Return an optimizer's plain tensors by the names that lead to them, such as `.state.exp_avg`.
+def _refers_to(state: _TensorsByPath, addresses: set[int]) -> bool:
+    return any(tensor.data_ptr() in addresses for group in state.values() for tensor in group)
 
-    State by parameter is read for `trained` only, in that order: new layers have equal values.
+
+def _tensors_by_path(optimizer: Optimizer, trained: list[nn.Parameter]) -> _TensorsByPath:
+    """Collect an optimizer's dense floating-point tensors.
+
+    Per-parameter state is read only for `trained`, and in that order, because new layers can have
+    equal values.
     """
-    places = defaultdict[str, list[Tensor]](list)
+    found: _TensorsByPath = defaultdict(list)
 
-    def visit(value: object, place: str, depth: int) -> None:
+    def visit(value: object, path: str, depth: int) -> None:
         if isinstance(value, Tensor):
-            is_plain = (
-                type(value) in (Tensor, nn.Parameter)
-                and value.layout == torch.strided
-                and not value.is_meta
-            )
-            if is_plain and value.is_floating_point():
-                places[place].append(value)
+            if _is_dense_float(value):
+                found[path].append(value)
         elif depth and isinstance(value, Mapping):
-            by_parameter = isinstance(next(iter(value), None), Tensor)
-            for key in filter(value.__contains__, trained) if by_parameter else value:
-                visit(
-                    value[key],
-                    f"{place}.{key}" if isinstance(key, str) and "." not in key else place,
-                    depth - 1,
-                )
+            is_per_parameter = isinstance(next(iter(value), None), Tensor)
+            keys = [key for key in trained if key in value] if is_per_parameter else value
+            for key in keys:
+                is_field = isinstance(key, str) and "." not in key
+                visit(value[key], f"{path}.{key}" if is_field else path, depth - 1)
         elif depth and isinstance(value, list | tuple):
-            for inner in value:
-                visit(inner, place, depth - 1)
+            for item in value:
+                visit(item, path, depth - 1)
 
-    visit(vars(optimizer), "", DEPTH_MAX)
-    return places
+    visit(vars(optimizer), "", MAX_DEPTH)
+    return found
 
 
-def _match(live: State, copies: list[Tensor]) -> Iterator[tuple[str, Tensor]]:
-    """Yield each parameter with the first unused copy that has its values.
+def _is_dense_float(value: Tensor) -> bool:
+    return (
+        type(value) in (Tensor, nn.Parameter)
+        and value.layout == torch.strided
+        and not value.is_meta
+        and value.is_floating_point()
+    )
 
-    A flat copy may hold several parameters in a row.
+
+def _match(live: State, candidates: list[Tensor]) -> Iterator[tuple[str, Tensor]]:
+    """Yield each parameter's name with the first unused candidate that has the same values.
+
+    A flat candidate may hold several parameters in a row.
     """
-    for dtype in dict.fromkeys(value.dtype for value in live.values() if value.is_floating_point()):
-        unused = defaultdict[tuple[float, ...], list[Tensor]](list)
-        for copy in copies:
-            unused[_head(copy, dtype)].append(copy)
+    dtypes = dict.fromkeys(value.dtype for value in live.values() if value.is_floating_point())
+    for dtype in dtypes:
+        unused: dict[tuple[float, ...], list[Tensor]] = defaultdict(list)  # By first value.
+        for candidate in candidates:
+            unused[_first_value(candidate, dtype)].append(candidate)
         for name, value in live.items():
-            candidates = unused[_head(value, dtype)] if value.dtype == dtype else []
-            for index, copy in enumerate(candidates):
-                is_flat = copy.dim() == 1 and len(copy) >= value.numel()
-                part = copy[: value.numel()].view(value.shape) if is_flat else copy
-                if torch.equal(part.to(value), value):
-                    del candidates[index]
-                    if is_flat:
-                        unused[_head(rest := copy[value.numel() :], dtype)].insert(0, rest)
-                    yield name, part
-                    break
+            if value.dtype != dtype:
+                continue
+            similar = unused[_first_value(value, dtype)]
+            for index, candidate in enumerate(similar):
+                is_flat = candidate.dim() == 1 and len(candidate) >= value.numel()
+                master = candidate[: value.numel()].view(value.shape) if is_flat else candidate
+                if not torch.equal(master.to(value), value):
+                    continue
+                del similar[index]
+                if is_flat:
+                    rest = candidate[value.numel() :]
+                    unused[_first_value(rest, dtype)].insert(0, rest)
+                yield name, master
+                break
 
 
-def _head(value: Tensor, dtype: torch.dtype) -> tuple[float, ...]:
+def _first_value(value: Tensor, dtype: torch.dtype) -> tuple[float, ...]:
+    """Return a tuple, which is empty for an empty tensor."""
     return tuple(value.reshape(-1)[:1].to(dtype).tolist())

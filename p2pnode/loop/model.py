@@ -1,60 +1,56 @@
-"""Model of a training loop, and the work on it between two steps.
+"""Give a background thread safe access to a training loop's model.
 
-Owns access to the model: only the loop's own thread touches it (in a job of several processes, that
-of each, at the same step). Another thread publishes work, and waits. A step without work takes
-microseconds.
+Only the loop's own thread touches the model. The background thread submits a job with
+`LoopModel.between_steps` and waits until the loop has run it. In a distributed job, all ranks apply
+a change at the same step. A step without a job takes microseconds.
 """
 
 from __future__ import annotations
 
 import copy
 import math
-import os
 import signal
 import threading
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from enum import IntEnum
 from typing import Any, TypeVar
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
-from torch.utils.hooks import RemovableHandle
 
-from p2pnode.errors import ConfigError
-from p2pnode.loop.master_weights import Masters, are_current, find_masters
-from p2pnode.loop.notices import notify
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.input_capture import InputCapture
+from p2pnode.loop.master_weights import MasterWeights
+from p2pnode.loop.ranks import Ranks, placed_like
 from p2pnode.protocols.encoding import tensors
-from p2pnode.protocols.encoding.tensors import Model, State, is_sharded
+from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.sparse.model import is_adapter
 from p2pnode.tasks.evaluation import outputs_of
-from p2pnode.tasks.samples import each_tensor
 
-NOTHING, ADD, ROLL_BACK, REPLACE = range(4)
-LOSSES_KEPT = 50  # of the last steps: a merge is judged by them
-# Steps in which its inputs are looked for: never before the first, when people copy, script and
-# compile models.
-LOOKS_MAX = 10
-# Samples, to compare models by: with 8, honest members sometimes seem wrong (measured).
-INPUTS_KEPT = 32
-RANKS_EVERY = 10  # steps between two checks for work, which all processes must make together
-UNDONE_MAX = 5  # changes in a row that the next step has undone: then the user is told
-SAMPLED = 256  # values of a change that are checked after the next step
+LOSS_WINDOW = 50  # Number of recent losses by which a merge is evaluated.
+RANK_SYNC_INTERVAL = 10  # Steps between two checks for a job; each check is a collective call.
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
+
+
+class _Change(IntEnum):
+    """A change to the model that rank 0 broadcasts."""
+
+    NONE = 0
+    ADD = 1
+    ROLL_BACK = 2
+    REPLACE = 3
 
 
 @contextmanager
-def _interrupt_deferred() -> Iterator[None]:
-    """Hold Ctrl-C back until the end of the block: a notebook goes on after it, and must not have
-    half a merge.
-    """
-    if threading.current_thread() is not threading.main_thread() or not callable(
-        signal.getsignal(signal.SIGINT)
-    ):
+def _defer_sigint() -> Iterator[None]:
+    """Delay Ctrl-C until the block ends. A notebook survives it, and must not keep half a merge."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if not is_main_thread or not callable(signal.getsignal(signal.SIGINT)):
         yield
         return
     caught: list[int] = []
@@ -67,103 +63,20 @@ def _interrupt_deferred() -> Iterator[None]:
             signal.raise_signal(signal.SIGINT)
 
 
-class _FirstInputs:
-    """Forward hook that keeps some inputs of one call. It is copied and pickled with the model."""
-
-    def __init__(self) -> None:
-        # As a `Task` has them; None if there are both positional and named inputs.
-        self.inputs: object = None
-
-    def __call__(
-        self, model: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]
-    ) -> None:
-        if torch.compiler.is_compiling() or self.inputs is not None or (args and kwargs):
-            return
-        with suppress(Exception):  # sparse and nested tensors have no first samples
-            inputs = kwargs or (args[0] if len(args) == 1 else args)
-            self.inputs = each_tensor(
-                inputs, lambda value: value.detach()[:INPUTS_KEPT].clone() if value.dim() else value
-            )
-
-
-# The latest broadcasts, kept so that Gloo's thread doesn't free their tensors: it needs Python's
-# lock for that. A group that ends at that moment waits for the thread while it holds the lock, for
-# ever (torch 2.13, pytorch/pytorch#56297)
-_held: list[dist.Work] = []
-
-
-class Ranks:
-    """Processes of this job.
-
-    `leads`: this process is the first. `sharded`: each holds a part of the model (FSDP's DTensors).
-    """
-
-    def __init__(self, model: nn.Module) -> None:
-        parameters = list(model.parameters())
-        self.leads = dist.get_rank() == 0
-        self.sharded = any(map(is_sharded, parameters))
-        self._device = parameters[0].device
-
-    @classmethod
-    def of(cls, model: nn.Module) -> Ranks | None:
-        """Return the job's processes; None where this process trains by itself.
-
-        Raises ConfigError if they haven't met.
-        """
-        if dist.is_available() and dist.is_initialized():
-            return cls(model) if dist.get_world_size() > 1 else None
-        if "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":  # as torchrun says
-            raise ConfigError(
-                "this process is one of a job's; call torch.distributed.init_process_group before "
-                "p2pnode.join."
-            )
-        return None
-
-    def agree(self, number: int) -> int:
-        """Return the first process's number."""
-        said = torch.tensor([number], dtype=torch.int64, device=self._device)
-        _held.clear()
-        _broadcast(said)
-        return int(said)
-
-    def share(
-        self, state: Mapping[str, Tensor] | None, live: Mapping[str, Tensor]
-    ) -> Iterator[tuple[str, Tensor]]:
-        """Yield the tensors of the first process's `state`, which is None elsewhere.
-
-        `live`: those of the model.
-        """
-        for name, value in live.items():
-            whole = torch.empty(value.shape, dtype=value.dtype, device=value.device)
-            if state is not None:
-                whole.copy_(state[name])
-            _broadcast(whole)
-            yield name, whole
-
-
-def _broadcast(value: Tensor) -> None:
-    """Replace `value` by the first process's."""
-    if (work := dist.broadcast(value, 0, async_op=True)) is not None:
-        work.wait()
-        _held.append(work)
-
-
-def placed_like(value: Tensor, live: Tensor) -> Tensor:
-    """Return `value` placed as `live`: on its device, or the part of it that this process holds."""
-    if not is_sharded(live):
-        return value.to(live.device)
-    from torch.distributed.tensor import DTensor, distribute_tensor
-
-    assert isinstance(live, DTensor), "that is what sharded means"
-    return distribute_tensor(
-        value.to(live.device), live.device_mesh, live.placements, src_data_rank=None
-    )
-
-
 class LoopModel:
-    """Model of a loop.
+    """The model of a training loop.
 
-    `names`: of the tensors that peers get. `hurry`: set by the node when it waits for the model.
+    Args:
+        model: The model that the loop trains.
+        names: Names of the parameters that are shared with peers.
+        ranks: The processes of a distributed job, or None for a single process.
+
+    Attributes:
+        steps: Number of optimizer steps so far.
+        ended: True once the loop has left the swarm.
+        interrupt: While this is set, a waiting job runs at the next step, even if it is not due.
+        half_dtypes: For an adapter, the dtype of each half-precision parameter, as in a 4-bit
+            model. These are exchanged in float32, because peers may use either precision.
     """
 
     def __init__(self, model: nn.Module, names: frozenset[str], ranks: Ranks | None = None) -> None:
@@ -173,82 +86,182 @@ class LoopModel:
         self.device = next(iter(model.parameters())).device
         self.steps = 0
         self.ended = False
-        self.hurry = threading.Event()
-        self._losses: deque[Tensor | float] = deque(maxlen=LOSSES_KEPT)
-        self._lock = threading.Lock()
-        self._due = math.inf  # the step at which there is work
+        self.interrupt = threading.Event()
+        self.half_dtypes = _half_dtypes(self._live()) if is_adapter(model) else {}
+        self._losses: deque[Tensor | float] = deque(maxlen=LOSS_WINDOW)
+        self._lock = threading.Lock()  # Guards `_job` and `_job_step`.
         self._job: tuple[Callable[[], Any], Future[Any]] | None = None
-        # A copy that all processes have made, where each holds a part.
-        self._whole: State | None = None
-        # For all processes: the kind of change, and its tensors.
-        self._order: tuple[int, State | None] = NOTHING, None
-        self._before: State = {}  # the model before the last change
+        self._job_step = math.inf
+        self._pending_change: tuple[_Change, State | None] = (_Change.NONE, None)
+        # What `copy` returns while a job runs on a sharded model, and after the loop has ended.
+        self._gathered: State | None = None
+        self._backup: State = {}  # The model before the last change.
         self._shapes = {
             name: value.shape
             for name, value in tensors.parameters_of(model).items()
             if name in names
         }
-        # adapters in half precision, as those of a 4-bit model, are exchanged in float32: peers'
-        # may be in either
-        halves = {
-            name: value.dtype
-            for name, value in self._live().items()
-            if value.dtype in (torch.float16, torch.bfloat16)
-        }
-        self.halves = halves if is_adapter(model) else {}
-        self._warned = False
-        self._first = _FirstInputs()
-        self._look: RemovableHandle | None = None
-        self._looks = 0
-        self._masters: Masters = []
-        self._changes = self._undone = 0  # all changes; the last ones in a row that didn't last
-        # Of the last change: a view, its values before and after.
-        self._sample: tuple[Tensor, Tensor, Tensor] | None = None
+        self._warned_layers_changed = False
+        self._capture = InputCapture(model)
+        self._masters = MasterWeights(model, is_sharded=self.is_sharded)
 
-    # --- in the loop's thread ---------------------------------------------------------------------
+    @property
+    def is_sharded(self) -> bool:
+        """True if this process holds only a part of the model."""
+        return self.ranks is not None and self.ranks.is_sharded
+
+    # Called by the loop's thread
 
     def step(self, loss: Tensor | float | None) -> None:
-        """Count one more step, and do the work that is due."""
+        """Count an optimizer step, and run the waiting job if it is due."""
         if self.ended:
-            warnings.warn("the swarm was left: join again to give and take", stacklevel=3)
+            warnings.warn("step() called after close(); call join() again", stacklevel=3)
         self.steps += 1
-        if self._look is not None:
-            self._look.remove()
-            self._look = None
-        elif self._first.inputs is None and self.ranks is None and self._looks < LOOKS_MAX:
-            self._looks += 1
-            with suppress(RuntimeError):  # a scripted module doesn't take this hook
-                self._look = self.model.register_forward_pre_hook(self._first, with_kwargs=True)
-        if self._sample is not None:
-            self._check_that_it_lasted(*self._sample)
+        if self.ranks is None:
+            self._capture.after_step()
+        self._masters.after_step()
         if loss is not None:
             self._losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
+
         if self.ranks is not None:
-            if self.steps % RANKS_EVERY == 0:
-                self._work_together(self.ranks)
-        elif self.steps >= self._due or (self._job is not None and self.hurry.is_set()):
-            with _interrupt_deferred():
-                self._work()
+            if self.steps % RANK_SYNC_INTERVAL == 0:
+                self._run_job_on_all_ranks(self.ranks)
+        elif self._is_job_due():
+            with _defer_sigint():
+                self._run_job()
 
     def idle(self) -> None:
-        """Do the waiting work without a step, however many steps it waits for.
+        """Run the waiting job without a step, even if it is not due.
 
-        Only in a job of one process.
+        Raises:
+            ConfigError: This is a distributed job.
         """
         if self.ranks is not None:
-            raise ConfigError("a job of several processes exchanges only in its steps.")
-        with _interrupt_deferred():
-            self._work()
+            raise ConfigError(
+                "idle() is not available in a distributed job, which exchanges only in step()",
+                code=ErrorCode.SINGLE_PROCESS_ONLY,
+                subject="idle",
+            )
+        with _defer_sigint():
+            self._run_job()
 
-    def twin(self) -> Callable[[Model], object] | None:
-        """Copy the trained part, between steps.
+    def end(self, *, collective: bool = True) -> State:
+        """Stop changing the model, and finish the waiting job.
 
-        Return a function that computes the copy's outputs for the loop's first inputs.
+        Args:
+            collective: Whether all ranks make this call at the same step.
 
-        It takes other values for the tensors, and runs in any thread. None without inputs, or if
-        the model can't be copied.
+        Returns:
+            The final weights. Empty if the layers have changed, or if the model is sharded and the
+            call is not collective.
         """
-        if self._first.inputs is None:
+        self._capture.close()
+        is_lost = self._layers_changed() or (self.is_sharded and not collective)
+        self._gathered = State() if is_lost else self.copy()
+        self.ended = True
+        self._run_job()
+        return self._gathered
+
+    def load(self, state: State | None, *, permanently: bool = True) -> bool:
+        """Load weights into the model. In a distributed job, all ranks load those of rank 0.
+
+        Args:
+            state: The weights, or None to leave the model unchanged.
+            permanently: Whether training continues from these weights. If so, the optimizer's
+                master weights are updated too.
+
+        Returns:
+            True if weights were loaded.
+        """
+        if self._layers_changed():
+            return False
+        values: Iterable[tuple[str, Tensor]]
+        if self.ranks is None and state is not None:
+            values = state.items()
+        elif self.ranks is not None and self.ranks.broadcast_int(int(state is not None)):
+            values = self.ranks.broadcast_state(state, self._live())
+        else:
+            return False
+
+        live = self._live()
+        masters = self._masters.find(live) if permanently else []
+        for name, value in values:
+            live[name].data.copy_(placed_like(value, live[name]))
+        for name, master in masters:
+            master.copy_(live[name].detach())
+        return True
+
+    def load_buffers(self, buffers: State) -> None:
+        """Load the buffers whose shapes match. DDP copies them from rank 0 to the other ranks."""
+        with torch.no_grad():
+            for name, value in tensors.named_tensors(self.model):
+                if name in buffers and buffers[name].shape == value.shape:
+                    value.copy_(buffers[name])
+
+    # Called by the background thread
+
+    def between_steps(self, job: Callable[[], T], at_step: float = 0) -> T:
+        """Run `job` in the loop's thread, after step `at_step` or later, and return its result.
+
+        Raises:
+            RuntimeError: The job failed or was interrupted.
+        """
+        result: Future[T] = Future()
+        with self._lock:
+            self._job = (job, result)
+            self._job_step = at_step
+        if self.ended:  # There will be no further step.
+            self._run_job()
+        return result.result()
+
+    def commit(self) -> None:
+        """Make the last change final, and free the backup."""
+        if self.ranks is None:
+            self._backup = {}
+
+    # Called inside a job
+
+    def copy(self, out: State | None = None) -> State:
+        """Copy the shared parameters to the CPU. This is a collective call for a sharded model.
+
+        Args:
+            out: Preallocated tensors to copy into.
+        """
+        if self._gathered is not None:
+            return self._gathered
+        if self._layers_changed():
+            raise RuntimeError("the model's layers have changed")
+        self._warn_if_unfrozen()
+        state = State()
+        with torch.no_grad():
+            for name, value in self._live().items():
+                if out and name in out:
+                    state[name] = out[name].copy_(value)
+                else:
+                    dtype = torch.float32 if name in self.half_dtypes else None
+                    state[name] = tensors.whole(value).to("cpu", dtype, copy=True)
+        return state
+
+    def copy_buffers(self) -> State:
+        """Copy the buffers, such as running statistics, to the CPU. Peers never receive them."""
+        if self.is_sharded:
+            return {}
+        parameters = tensors.parameters_of(self.model)
+        return {
+            name: value.detach().to("cpu", copy=True)
+            for name, value in tensors.named_tensors(self.model)
+            if name not in parameters
+        }
+
+    def copy_forward(self) -> Callable[[Model], object] | None:
+        """Return a function that computes the outputs of given weights for the captured inputs.
+
+        It runs on a copy of the model, so any thread may call it. Frozen parameters are not copied.
+
+        Returns:
+            None if no inputs were captured, or if the model cannot be copied.
+        """
+        if self._capture.inputs is None:
             return None
         frozen = {
             id(value): value
@@ -256,278 +269,163 @@ class LoopModel:
             if name not in self.names
         }
         try:
-            return outputs_of(copy.deepcopy(self.model, frozen), self._first.inputs)
-        except Exception:  # a model may hold anything: a lock, a file, a state with its graph
+            return outputs_of(copy.deepcopy(self.model, memo=frozen), self._capture.inputs)
+        except Exception:  # A model may hold anything: a lock, a file, a tensor with its graph.
             return None
 
-    def end(self, *, together: bool = True) -> State:
-        """End the steps, and finish waiting work.
+    def add(self, delta: State, backup: State | None = None) -> None:
+        """Add `delta` to the weights, which preserves the loop's progress since the last copy.
 
-        Return the last model, which isn't changed any more.
-
-        Empty where each process holds a part and they aren't `together` any more.
-        """
-        if self._look is not None:
-            self._look.remove()
-        lost = self._has_other_layers() or (
-            self.ranks is not None and self.ranks.sharded and not together
-        )
-        self._whole = State() if lost else self.copy()
-        self.ended = True
-        self._work()
-        return self._whole
-
-    def copy(self, room: State | None = None) -> State:
-        """Copy the tensors that peers get to the CPU, into `room` if given.
-
-        If each process holds a part, all call this.
-        """
-        if self._whole is not None:
-            return self._whole
-        if self._has_other_layers():
-            raise RuntimeError("the model has other layers now")
-        for name, value in tensors.parameters_of(self.model).items():
-            if value.requires_grad and name not in self.names:
-                warnings.warn(
-                    f"'{name}' was frozen when this loop joined, so peers never get it; join when "
-                    "all that is to learn can",
-                    stacklevel=1,
-                )
-                break
-        room = room or {}
-        with torch.no_grad():
-            return {
-                name: room[name].copy_(value)
-                if name in room
-                else tensors.whole(value).to(
-                    "cpu", self.halves.get(name) and torch.float32, copy=True
-                )
-                for name, value in self._live().items()
-            }
-
-    def home(self) -> State:
-        """Copy the buffers, such as running statistics, to the CPU: peers never get them."""
-        if self.ranks is not None and self.ranks.sharded:
-            return {}
-        parameters = tensors.parameters_of(self.model)
-        named = tensors.named_tensors(self.model)
-        return {
-            name: value.detach().to("cpu", copy=True)
-            for name, value in named
-            if name not in parameters
-        }
-
-    def put_home(self, state: State) -> None:
-        """Restore buffers that have the same shape.
-
-        In a job of several processes, DDP copies them from the first one.
-        """
-        with torch.no_grad():
-            for name, value in tensors.named_tensors(self.model):
-                if name in state and state[name].shape == value.shape:
-                    value.copy_(state[name])
-
-    def put(self, state: State | None, *, lasting: bool = True) -> bool:
-        """Put `state` into the model; in a job of several processes, the first one's into all.
-
-        Return False if there is none.
-
-        `lasting`: training goes on from it, so the optimizer's master weights get it too.
-        """
-        if self._has_other_layers():
-            return False
-        if self.ranks is None:
-            pairs: Iterable[tuple[str, Tensor]] = () if state is None else state.items()
-        elif self.ranks.agree(int(state is not None)):
-            pairs = self.ranks.share(state, self._live())
-        else:
-            return False
-        if self.ranks is None and state is None:
-            return False
-        live = self._live()
-        masters = self._current_masters(live) if lasting else []
-        for name, value in pairs:
-            live[name].data.copy_(placed_like(value, live[name]))
-        for name, master in masters:
-            master.copy_(live[name].detach())
-        return True
-
-    def _current_masters(self, live: State) -> Masters:
-        """Return the optimizer's master weights.
-
-        They are searched ever more rarely: optimizers are made late, or replaced.
-        """
-        self._changes += 1
-        is_due = self._changes.bit_count() == 1 or self._undone == 1
-        if not (self.ranks and self.ranks.sharded) and (
-            is_due or not are_current(self._masters, live)
-        ):
-            self._masters = find_masters(self.model, live)
-        return self._masters
-
-    def _check_that_it_lasted(self, now: Tensor, before: Tensor, after: Tensor) -> None:
-        """Count the last change as undone if one step has brought the model nearly back."""
-        self._sample = None
-        self._undone = (
-            self._undone + 1 if (now - before).norm() < (after - before).norm() / 4 else 0
-        )
-        if self._undone == UNDONE_MAX:
-            notify(
-                "each step undoes what peers have added; if your optimizer keeps copies of the "
-                "weights, update them after step"
-            )
-
-    def _live(self) -> State:
-        return tensors.state_of(self.model, self.names)
-
-    def _has_other_layers(self) -> bool:
-        """Return True if layers were replaced since this loop joined. Warns of it once."""
-        known = tensors.parameters_of(self.model)
-        if all(
-            name in known and known[name].shape == shape for name, shape in self._shapes.items()
-        ):
-            return False
-        if not self._warned:
-            self._warned = True
-            warnings.warn(
-                "the model has other layers than when this loop joined, so it exchanges nothing "
-                "any more; join again, with another data_dir",
-                stacklevel=2,
-            )
-        return True
-
-    def _work(self) -> None:
-        """Do the work that the other thread waits for."""
-        with self._lock:
-            job = self._job
-            self._job = None
-            self._due = math.inf
-        if job is not None:
-            work, done = job
-            try:
-                done.set_result(work())
-            except BaseException as error:
-                failure = RuntimeError(f"the loop was interrupted ({error!r})")
-                failure.__cause__ = error
-                done.set_exception(failure)
-                if not isinstance(error, Exception):
-                    raise  # Ctrl-C is the loop's
-
-    def _work_together(self, ranks: Ranks) -> None:
-        """Do the work in a job of several processes, of which the first has the other thread."""
-        is_due = self._job is not None and (self.steps >= self._due or self.hurry.is_set())
-        if not ranks.agree(int(is_due)):
-            return
-        self._whole = self.copy() if ranks.sharded else None
-        self._work()
-        self._whole = None
-        (order, change) = self._order
-        self._order = (NOTHING, None)
-        order = ranks.agree(order)
-        if order == ADD:
-            self._add(ranks.share(change, self._live()), {})
-        elif order == ROLL_BACK:
-            self._go_back()
-        elif order == REPLACE:
-            self.put(change)
-
-    @torch.no_grad()
-    def _add(self, change: Iterable[tuple[str, Tensor]], room: State) -> None:
-        live = self._live()
-        fits = self.device.type == "cpu"  # on a GPU a new copy is quicker
-        self._before = {
-            name: room[name].copy_(live[name]) if fits and name in room else live[name].clone()
-            for name in live
-        }
-        masters = self._current_masters(live)
-        try:
-            for name, value in change:
-                # A loop may have a graph for another backward pass (GANs).
-                live[name].data.add_(placed_like(value, live[name]))
-            # In their own precision, since their last bits hold the smallest updates.
-            for name, master in masters:
-                master.add_(live[name].to(master)).sub_(self._before[name].to(master))
-                live[name].data.copy_(master)
-        except BaseException:  # apply all of it or nothing
-            self._go_back()
-            raise
-        name = max(live, key=lambda one: live[one].numel())
-        if not is_sharded(live[name]) and live[name].is_contiguous():
-            now, before = (
-                one.detach().reshape(-1)[:: one.numel() // SAMPLED + 1]
-                for one in (live[name], self._before[name])
-            )
-            self._sample = now, before.clone(), now.clone()
-
-    @torch.no_grad()
-    def _go_back(self) -> None:
-        for name, value in self._live().items():
-            value.data.copy_(self._before[name])
-        for name, master in self._masters:
-            master.copy_(self._before[name])
-        self._before = {}
-        self._sample = None
-
-    # --- for another thread -----------------------------------------------------------------------
-
-    def between_steps(self, work: Callable[[], Answer], at: float = 0) -> Answer:
-        """Have the loop do `work` between two steps, once it has made `at` of them.
-
-        Raises RuntimeError if interrupted.
-        """
-        done: Future[Answer] = Future()
-        with self._lock:
-            self._job = (work, done)
-            self._due = at
-        if self.ended:  # there will be no other step
-            self._work()
-        return done.result()
-
-    def add(self, change: State, room: State) -> None:
-        """Add `change` to the model, between steps: work since its last copy stays.
-
-        `room`: for a copy of the model before.
+        Args:
+            delta: The change, by parameter name.
+            backup: Preallocated tensors for the weights that `roll_back` restores.
         """
         if self.ranks is not None:
-            self._order = ADD, change
+            self._pending_change = (_Change.ADD, delta)
         elif not self.ended:
-            self._add(change.items(), room)
+            self._add(delta.items(), backup or {})
 
     def replace(self, state: State) -> None:
-        """Put `state` into the model, between steps."""
+        """Replace the weights."""
         if self.ranks is not None:
-            self._order = REPLACE, state
+            self._pending_change = (_Change.REPLACE, state)
         elif not self.ended:
-            self.put(state)
+            self.load(state)
 
     def roll_back(self) -> None:
-        """Restore the model before the last change, between steps, to the bit; work since then is
-        lost.
-        """
+        """Restore the exact weights from before the last `add`. Later progress is lost."""
         if self.ranks is not None:
-            self._order = ROLL_BACK, None
+            self._pending_change = (_Change.ROLL_BACK, None)
         elif not self.ended:
-            self._go_back()
+            self._restore_backup()
 
-    def keep(self) -> None:
-        """Keep the last change, and drop the copy of the model before it."""
-        if self.ranks is None:
-            self._before = {}
-
-    def forget_losses(self) -> None:
-        """Forget the losses, between steps, after the model has changed."""
+    def clear_losses(self) -> None:
+        """Forget the recent losses, after the weights have changed."""
         self._losses.clear()
 
     def mean_loss(self) -> float:
-        """Return the mean loss since `forget_losses`, between steps, over at most 50 steps; NaN if
-        the loop reports none.
+        """Return the mean of the recent losses, or NaN if the loop reports none.
 
-        Losses that aren't finite are left out, as loops leave out such batches (CTC, float16),
-        unless there are no others.
+        Non-finite losses are left out unless there are no others, because loops skip such batches
+        (CTC, float16).
         """
         losses = [
             float(loss.float().mean()) if isinstance(loss, Tensor) else float(loss)
             for loss in self._losses
         ]
-        finite = list(filter(math.isfinite, losses))
-        return sum(finite) / len(finite) if finite else next(iter(losses), math.nan)
+        finite = [loss for loss in losses if math.isfinite(loss)]
+        if finite:
+            return sum(finite) / len(finite)
+        return losses[0] if losses else math.nan
+
+    # Running jobs
+
+    def _is_job_due(self) -> bool:
+        return self._job is not None and (self.steps >= self._job_step or self.interrupt.is_set())
+
+    def _run_job(self) -> None:
+        with self._lock:
+            waiting = self._job
+            self._job = None
+            self._job_step = math.inf
+        if waiting is None:
+            return
+        job, result = waiting
+        try:
+            result.set_result(job())
+        except BaseException as error:
+            failure = RuntimeError(f"the loop was interrupted ({error!r})")
+            failure.__cause__ = error
+            result.set_exception(failure)
+            if not isinstance(error, Exception):
+                raise  # Ctrl-C is meant for the loop.
+
+    def _run_job_on_all_ranks(self, ranks: Ranks) -> None:
+        """Run the job on rank 0, then apply the change that it requested on all ranks."""
+        if not ranks.broadcast_int(int(self._is_job_due())):
+            return
+        self._gathered = self.copy() if ranks.is_sharded else None
+        self._run_job()
+        self._gathered = None
+
+        change, state = self._pending_change
+        self._pending_change = (_Change.NONE, None)
+        match _Change(ranks.broadcast_int(change)):
+            case _Change.ADD:
+                self._add(ranks.broadcast_state(state, self._live()), {})
+            case _Change.ROLL_BACK:
+                self._restore_backup()
+            case _Change.REPLACE:
+                self.load(state)
+
+    # Access to the parameters
+
+    def _live(self) -> State:
+        """Return the shared parameters themselves, not copies."""
+        return tensors.state_of(self.model, self.names)
+
+    @torch.no_grad()
+    def _add(self, delta: Iterable[tuple[str, Tensor]], backup: State) -> None:
+        live = self._live()
+        if self.device.type != "cpu":
+            backup = {}  # On a GPU, a new copy is faster.
+        self._backup = {
+            name: backup[name].copy_(value) if name in backup else value.clone()
+            for name, value in live.items()
+        }
+        masters = self._masters.find(live)
+        try:
+            for name, value in delta:
+                # Through `.data`, because the loop may hold a graph for another backward pass
+                # (GANs).
+                live[name].data.add_(placed_like(value, live[name]))
+            # Update the masters in their own precision: their last bits hold the smallest updates.
+            for name, master in masters:
+                master.add_(live[name].to(master)).sub_(self._backup[name].to(master))
+                live[name].data.copy_(master)
+        except BaseException:  # Apply all of the change or none of it.
+            self._restore_backup()
+            raise
+        self._masters.watch_change(before=self._backup, live=live)
+
+    @torch.no_grad()
+    def _restore_backup(self) -> None:
+        for name, value in self._live().items():
+            value.data.copy_(self._backup[name])
+        self._masters.roll_back(self._backup)
+        self._backup = {}
+
+    def _layers_changed(self) -> bool:
+        """Return True if layers were replaced since the loop joined, and warn the first time."""
+        parameters = tensors.parameters_of(self.model)
+        if all(
+            name in parameters and parameters[name].shape == shape
+            for name, shape in self._shapes.items()
+        ):
+            return False
+        if not self._warned_layers_changed:
+            self._warned_layers_changed = True
+            warnings.warn(
+                "the model's layers have changed since join(), so it no longer exchanges updates; "
+                "join again with another data_dir",
+                stacklevel=2,
+            )
+        return True
+
+    def _warn_if_unfrozen(self) -> None:
+        for name, value in tensors.parameters_of(self.model).items():
+            if value.requires_grad and name not in self.names:
+                warnings.warn(
+                    f"'{name}' was frozen at join(), so peers never receive it; unfreeze it before "
+                    "you join",
+                    stacklevel=1,
+                )
+                return
+
+
+def _half_dtypes(state: State) -> dict[str, torch.dtype]:
+    return {
+        name: value.dtype
+        for name, value in state.items()
+        if value.dtype in (torch.float16, torch.bfloat16)
+    }

@@ -1,13 +1,10 @@
-"""Node of a training loop, as the loop sees it: a process that it starts, or the daemon that
-already runs in the directory.
-
-Owns that process, and the socket by which the two find each other.
-"""
+"""Start a node for a training loop, or attach to the daemon that runs in its data directory."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import subprocess
 from collections.abc import Iterator, Mapping
@@ -15,193 +12,214 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from p2pnode.config.privacy import parse_private
 from p2pnode.config.template import toml_value
-from p2pnode.errors import ConfigError, ControlError, NotRunning
+from p2pnode.config.privacy import parse_private
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.loop.notices import notify
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.storage.directory import prepare_directory, socket_address
 from p2pnode.training.attached import CUSTOM_LOOP, LOOP_SOCKET
 from p2pnode.training.child import child_environment, python_executable
 
-LOG_FILE = "node.log"  # in the data directory: the node's log
-LAST_WORDS = "p2pnode: "  # begins the line in which a command reports its failure
-STOP_S_MAX = 60.0
+LOG_FILE = "node.log"  # In the data directory.
+STOP_TIMEOUT_S = 60.0
+# The line with which the command line reports an error.
+_ERROR_LINE = re.compile(r"p2pnode: (?P<message>.*?)(?: \[(?P<code>[a-z0-9-]+)\])?")
 
 
 class NodeProcess:
-    """Node beside a loop. `socket`: connected to the node."""
+    """The node of a training loop: a child process, or a daemon that was already running.
+
+    Args:
+        directory: The node's data directory.
+        swarm: Name of the swarm.
+        invitation: The invitation with which a new node joins.
+        config: Settings for a new node, with the same keys as `config.toml`.
+
+    Attributes:
+        socket: The socket over which the node sends its requests.
+
+    Raises:
+        ConfigError: The node could not be started.
+    """
 
     def __init__(
         self, directory: Path, swarm: str, invitation: str | None, config: Mapping[str, object]
     ) -> None:
-        """Connect to the directory's daemon, or start a node. Raises ConfigError."""
         self._directory = directory
-        self._process = None
+        self._process: subprocess.Popen[bytes] | None = None  # None for a daemon.
+        self._log_offset = 0  # Where the output of earlier nodes ends.
         try:
             prepare_directory(directory)
-            if (running := _connected(directory)) is not None:
-                self.socket = running
-                if any(key.startswith("private") for key in config):
-                    running.close()
-                    raise ConfigError(
-                        f"a daemon runs in {directory}, with its own settings; set private there, "
-                        "not in join."
-                    )
-                return
-            with _streams_open():
-                self.socket, theirs = socket.socketpair()
-            with theirs, (directory / LOG_FILE).open("ab") as log_file:
-                self._logged = log_file.tell()  # by earlier nodes
-                self._process = subprocess.Popen(
-                    _command(directory, theirs.fileno(), swarm, invitation, config),
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    stderr=log_file,
-                    pass_fds=[theirs.fileno()],
-                    # Arguments are public.
-                    env=child_environment()
-                    | ({} if invitation is None else {"P2PNODE_JOIN": invitation}),
-                    start_new_session=True,
-                )
+            self.socket = _connect_to_daemon(directory) or self._spawn(swarm, invitation, config)
         except OSError as error:
             raise ConfigError(
-                f"the node can't be started in {directory}: {error}; choose another data_dir."
+                f"could not start a node in {directory}: {error}; use another data_dir",
+                code=ErrorCode.NODE_START_FAILED,
+                subject="data_dir",
             ) from None
-
-    def wait_until_ready(self, began: Future[None], swarm: str) -> None:
-        """Wait until the node takes part.
-
-        `began`: done when it knows our model. Raises ConfigError with the node's sentence.
-        """
-        if self._process is None:
-            try:
-                its_swarm = fetch_status(self._directory).swarm
-            except TimeoutError as error:  # a suspended daemon still takes connections
-                raise ConfigError(f"{error}.") from None
-            began.result()
-            if swarm not in ("default", its_swarm):
-                raise ConfigError(
-                    f"the daemon that runs in {self._directory} is in swarm '{its_swarm}', not "
-                    f"'{swarm}'."
-                )
-            return
-        assert self._process.stdout is not None, "it was piped"
-        said = b""
-        while line := self._process.stdout.readline():
-            said += line
-            with suppress(ValueError):
-                json.loads(said)
-                return
-        self._end(self._process)
-        raise ConfigError(self._last_words())
-
-    def _last_words(self) -> str:
-        """Return why the node has ended.
-
-        Another node that holds the directory may write to the same log.
-        """
-        lines = (
-            (self._directory / LOG_FILE)
-            .read_bytes()[self._logged :]
-            .decode("utf-8", "replace")
-            .splitlines()
-        )
-        said = [line.removeprefix(LAST_WORDS) for line in lines if line.startswith(LAST_WORDS)]
-        return (said or lines or ["no reason given"])[-1]
-
-    def on_end(self) -> None:
-        """Say that the node has hung up, though the loop goes on."""
-        if self._process is None:
-            notify(f"the daemon in {self._directory} has ended; your loop goes on alone")
-        else:
-            notify(
-                f"the node has ended, and {self._directory / LOG_FILE} says why; your loop goes "
-                "on alone"
+        if self._process is None and any(key.startswith("private") for key in config):
+            self.socket.close()
+            raise ConfigError(
+                f"the daemon in {directory} has its own settings; set private there, not in join()",
+                code=ErrorCode.UNUSED_SETTING,
+                subject="private",
             )
 
-    def part(self) -> None:
-        """Have the last model saved.
+    def wait_until_ready(self, started: Future[None], swarm: str) -> None:
+        """Wait until the node has accepted the loop's model and is running.
 
-        A node that we started ends; it saves and says goodbye first.
+        Args:
+            started: Completes when the trainer has answered the node's first request.
+            swarm: The swarm that a daemon must belong to, unless it is "default".
+
+        Raises:
+            ConfigError: The node failed to start, or the daemon belongs to another swarm.
         """
         if self._process is None:
+            self._wait_for_daemon(started, swarm)
+            return
+        assert self._process.stdout is not None
+        output = b""
+        for line in self._process.stdout:  # A node that is ready prints one JSON document.
+            output += line
+            with suppress(ValueError):
+                json.loads(output)
+                return
+        _reap(self._process)
+        raise self._read_startup_error()
+
+    def report_exit(self) -> None:
+        """Notify the user that the node has stopped while the loop is still running."""
+        if self._process is None:
+            notify(f"the daemon in {self._directory} has stopped; your loop continues alone")
+        else:
+            log_path = self._directory / LOG_FILE
+            notify(f"the node has stopped (see {log_path}); your loop continues alone")
+
+    def stop(self) -> None:
+        """Have the node save a checkpoint. A child process then leaves the swarm and exits."""
+        if self._process is None:
             with suppress(NotRunning, ControlError, TimeoutError):
-                ask(self._directory, {"do": "checkpoint"}, STOP_S_MAX)
+                ask(self._directory, {"do": "checkpoint"}, STOP_TIMEOUT_S)
             return
         self._process.terminate()
-        self._end(self._process)
+        _reap(self._process)
 
-    def forget(self) -> None:
-        """Close inherited descriptors in a process that was forked from the loop's, so that the
-        node sees the loop's own end.
+    def kill(self) -> None:
+        """Kill a child process that never became ready."""
+        if self._process is not None and self._process.poll() is None:
+            self._process.kill()
+            _reap(self._process)
+
+    def detach(self) -> None:
+        """Close the descriptors that a fork has inherited, so the node notices when the loop
+        exits.
         """
         os.close(self.socket.detach())
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
 
-    def kill(self) -> None:
-        """End a node that never took part."""
-        if self._process is not None and self._process.poll() is None:
-            self._process.kill()
-            self._end(self._process)
+    def _spawn(
+        self, swarm: str, invitation: str | None, config: Mapping[str, object]
+    ) -> socket.socket:
+        environment = child_environment()
+        if invitation is not None:  # Not an argument, because other users can read those.
+            environment = environment | {"P2PNODE_JOIN": invitation}
+        with _reserve_standard_descriptors():
+            loop_end, node_end = socket.socketpair()
+        with ExitStack() as on_error, node_end:
+            on_error.callback(loop_end.close)
+            with (self._directory / LOG_FILE).open("ab") as log_file:
+                self._log_offset = log_file.tell()
+                self._process = subprocess.Popen(
+                    _command(self._directory, node_end.fileno(), swarm, invitation, config),
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    stderr=log_file,
+                    pass_fds=[node_end.fileno()],
+                    env=environment,
+                    start_new_session=True,
+                )
+            on_error.pop_all()
+        return loop_end
 
-    @staticmethod
-    def _end(process: subprocess.Popen[bytes]) -> None:
-        """Wait for the process's end, and kill it after `STOP_S_MAX`."""
+    def _wait_for_daemon(self, started: Future[None], swarm: str) -> None:
         try:
-            process.wait(STOP_S_MAX)
-        except subprocess.TimeoutExpired:
-            process.kill()
-        with process:  # closes its pipes
-            pass
+            daemon_swarm = fetch_status(self._directory).swarm
+        except TimeoutError as error:  # A suspended daemon still accepts connections.
+            raise ConfigError(str(error), code=ErrorCode.NOT_RUNNING) from None
+        started.result()
+        if swarm not in ("default", daemon_swarm):
+            raise ConfigError(
+                f"the daemon in {self._directory} belongs to swarm '{daemon_swarm}', not '{swarm}'",
+                code=ErrorCode.OTHER_SWARM,
+                subject="swarm",
+            )
+
+    def _read_startup_error(self) -> ConfigError:
+        """Return the error that the child process printed before it exited.
+
+        That need not be the last line: another node in the same directory writes to the same log.
+        """
+        output = (self._directory / LOG_FILE).read_bytes()[self._log_offset :]
+        lines = output.decode("utf-8", "replace").splitlines()
+        codes = {code.value: code for code in ErrorCode}
+        for line in reversed(lines):
+            if match := _ERROR_LINE.fullmatch(line):
+                code = codes.get(match["code"], ErrorCode.NODE_START_FAILED)
+                return ConfigError(match["message"], code=code)
+        message = lines[-1] if lines else "the node exited without an error message"
+        return ConfigError(message, code=ErrorCode.NODE_START_FAILED)
+
+
+def _reap(process: subprocess.Popen[bytes]) -> None:
+    """Wait for the process to exit, and kill it after `STOP_TIMEOUT_S`."""
+    try:
+        process.wait(STOP_TIMEOUT_S)
+    except subprocess.TimeoutExpired:
+        process.kill()
+    with process:  # Closes its pipes.
+        pass
 
 
 @contextmanager
-def _streams_open() -> Iterator[None]:
-    """Occupy the numbers of closed standard streams in this context: in the node's process they are
-    open, as other files.
-    """
-    with ExitStack() as held:
-        while (number := os.open(os.devnull, os.O_RDWR)) <= 2:
-            held.callback(os.close, number)
-        os.close(number)
+def _reserve_standard_descriptors() -> Iterator[None]:
+    """Keep new files off descriptors 0 to 2, which the child process would overwrite."""
+    with ExitStack() as reserved:
+        while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
+            reserved.callback(os.close, descriptor)
+        os.close(descriptor)
         yield
 
 
-def _connected(directory: Path) -> socket.socket | None:
-    """Return a connection to the node that waits for a loop in `directory`; None if there is
-    none.
-    """
-    found = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+def _connect_to_daemon(directory: Path) -> socket.socket | None:
+    """Return a connection to the daemon that waits for a loop in `directory`, if there is one."""
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         with socket_address(directory, LOOP_SOCKET) as address:
-            found.connect(address)
+            connection.connect(address)
     except (FileNotFoundError, ConnectionRefusedError):
-        found.close()
+        connection.close()
         return None
-    return found
+    return connection
 
 
 def _command(
     directory: Path, fd: int, swarm: str, invitation: str | None, config: Mapping[str, object]
 ) -> list[str]:
-    command = [
-        python_executable(),
-        "-P",
-        "-m",
-        "p2pnode",
-        "run",
-        "--json",
-        "--until-stdin-closes",
-        "--loop-fd",
-        str(fd),
-    ]
-    command += ["--data-dir", str(directory), "--task", CUSTOM_LOOP]
+    command = [python_executable(), "-P", "-m", "p2pnode", "run", "--json", "--until-stdin-closes"]
+    command += ["--loop-fd", str(fd), "--data-dir", str(directory), "--task", CUSTOM_LOOP]
     if invitation is None and swarm != "default":
         command += ["--swarm", swarm]
     for key, value in config.items():
-        text = ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
-        text = toml_value(parse_private(value)) if key == "private" else text
-        command += ["--set", f"{key}={text}"]
+        command += ["--set", f"{key}={_format_setting(key, value)}"]
     return command
+
+
+def _format_setting(key: str, value: object) -> str:
+    if key == "private":
+        return toml_value(parse_private(value))
+    if isinstance(value, list | tuple):
+        return ",".join(str(item) for item in value)
+    return str(value)

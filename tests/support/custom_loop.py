@@ -23,16 +23,14 @@ POINTS = torch.randn(800, 2, generator=torch.Generator().manual_seed(0))
 LABELS = (POINTS.sum(1) > 0).long()  # the last 200 are for testing
 
 
-class TestedLoop(LoopTrainer):
-    """One that tests the model when it is asked to."""
-
-    __test__ = False
+class EvaluatingTrainer(LoopTrainer):
+    """A trainer that evaluates the model on request."""
 
     def answer(self, request: Request[Any]) -> Any:
         if not isinstance(request, EvaluateModel):
             return super().answer(request)
-        model = deepcopy(self._loop.model)  # the loop's own is trained meanwhile
-        outputs = torch.func.functional_call(model, self.known, (POINTS[600:],))
+        model = deepcopy(self._context.loop.model)  # The loop keeps training the original.
+        outputs = torch.func.functional_call(model, self.latest.weights, (POINTS[600:],))
         right = float((outputs.argmax(1) == LABELS[600:]).float().mean())
         return Evaluation(float(cross_entropy(outputs, LABELS[600:])), right, None, 200, 0.0)
 
@@ -44,11 +42,13 @@ def main() -> None:
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
     connection = Connection.of_child()
     loop = LoopModel(model, frozenset(tensors.parameters_of(model)))
-    trainer = TestedLoop(connection, loop, tensors.schema_of(model), 600, loop.copy())
+    trainer = EvaluatingTrainer(
+        connection, loop, schema=tensors.schema_of(model), initial=loop.copy(), samples=600
+    )
     threading.Thread(target=trainer.serve, daemon=True).start()
-    trainer.began.result()
-    loop.put(trainer.resumed)
-    loop.steps = trainer.steps
+    start = trainer.restored.result()
+    loop.load(start.weights)
+    loop.steps = start.steps
     while True:
         batch = torch.randint(600, (20,))
         loss = cross_entropy(model(POINTS[batch]), LABELS[batch])

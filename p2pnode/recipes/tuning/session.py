@@ -36,11 +36,13 @@ from trl import SFTConfig, SFTTrainer
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import decode
 from p2pnode.errors import ConfigError
+from p2pnode.loop.learner import StartingPoint
 from p2pnode.loop.notices import notify
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor.examination import credentials, read_targets
 from p2pnode.network.access import key_file
+from p2pnode.protocols.encoding.tensors import State
 from p2pnode.recipes.tuning.examples import Example
 from p2pnode.storage.directory import (
     INITIAL_WEIGHTS_FILE,
@@ -211,7 +213,7 @@ def system_prompt(tokeniser: Any) -> str:
 class Friend(Swarm):
     """Membership of the command, whose user has no `join` to give arguments to."""
 
-    def _say_start(self, saved_at: float | None, *, resume: bool, has_changed: bool) -> None:
+    def _report_starting_point(self, point: StartingPoint, initial: State, *, resume: bool) -> None:
         if self.steps:
             notify(
                 f"continues from step {self.steps:,} in {self.directory.parent}; another --out "
@@ -352,15 +354,15 @@ class Session:
     @contextmanager
     def _mine(self) -> Iterator[None]:
         """Show the adapter in `mine/`, once there is one."""
-        own = self.swarm.show_merged()
+        own = self.swarm._swap_in_merged()
         saved = self._out / "mine" / "adapter_model.safetensors"
-        self.swarm.show_own(own)
+        self.swarm._restore_local(own)
         try:
             if saved.exists():
                 set_peft_model_state_dict(self._model, load_file(saved))
             yield
         finally:
-            self.swarm.show_own(own)
+            self.swarm._restore_local(own)
 
     def _answer(self, question: str) -> str:
         if chat := self._asked.get("prompt"):

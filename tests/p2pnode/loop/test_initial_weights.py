@@ -53,7 +53,7 @@ def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
         ) as newcomer,
     ):
         assert torch.equal(theirs[1].weight, ours[1].weight.bfloat16())
-        assert "begins with the swarm's weights" in capsys.readouterr().err
+        assert "replaced your weights" in capsys.readouterr().err
         assert newcomer.status().mode == mode.replace("auto", "sparse")
 
         def has_learned() -> bool:
@@ -127,5 +127,5 @@ def test_a_newcomer_whose_inviter_was_off_takes_the_weights_over_at_its_next_sta
         ) as newcomer,
     ):
         assert torch.equal(theirs[1].weight, ours[1].weight)
-        assert "begins with the swarm's weights" in capsys.readouterr().err
+        assert "replaced your weights" in capsys.readouterr().err
         wait_for(lambda: newcomer.status().peers, "a link")

@@ -5,7 +5,6 @@ and `kill -9`.
 from __future__ import annotations
 
 import logging
-import re
 import signal
 import socket
 import subprocess
@@ -25,7 +24,7 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 import p2pnode
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.loop import node_process
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
@@ -34,6 +33,7 @@ from p2pnode.protocols.encoding.tensors import parameters_of
 from p2pnode.storage.directory import SOCKET_FILE, lock_holder, socket_address
 from p2pnode.training.attached import LOOP_SOCKET
 from tests.p2pnode.loop.test_swarm import ALONE, network, trained
+from tests.support.errors import raises
 from tests.support.processes import environment
 from tests.support.waiting import COME_S, wait_for
 
@@ -90,7 +90,7 @@ def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
 
     def interrupted() -> str:
         signal.raise_signal(signal.SIGINT)
-        loop.add({name: torch.ones_like(value) for name, value in before.items()}, {})
+        loop.add({name: torch.ones_like(value) for name, value in before.items()})
         return "done"
 
     with ThreadPoolExecutor(1) as beside:
@@ -126,13 +126,11 @@ def test_a_cell_that_is_interrupted_and_run_again(
             torch.equal(one, other)
             for one, other in zip(again.parameters(), model.parameters(), strict=True)
         )
-    line = rf"p2pnode: continues from step {first.steps:,} of \d\d:\d\d in \S+ \(resume=False starts again; a new fold needs a swarm"
-    assert re.fullmatch(line + ".*\n", capsys.readouterr().err)
+    [line] = capsys.readouterr().err.splitlines()
+    assert line.startswith(f"p2pnode: resuming from step {first.steps:,} in {tmp_path / 'n'}")
     assert "ERROR" not in (tmp_path / "n" / "node.log").read_text()
     p2pnode.join(network(), data_dir=tmp_path / "n", config=config, resume=False).close()
-    assert capsys.readouterr().err.startswith(
-        "p2pnode: starts from your weights, but peers may bring back"
-    )
+    assert capsys.readouterr().err.startswith("p2pnode: starting from your weights")
 
 
 @pytest.mark.long
@@ -158,7 +156,7 @@ def test_a_merge_that_is_rolled_back_names_the_peer(
                 )  # type: ignore[index]
             said += capsys.readouterr().err
             # The name comes seconds after the first models.
-            return "p2pnode: rolled back a merge with bob: the loss rose" in said
+            return "p2pnode: rolled back a merge with bob" in said
 
         wait_for(is_said, "the line")
 
@@ -182,7 +180,7 @@ def test_a_fast_loop_gets_the_merged_model_or_is_told_that_it_doesnt(
         def has_merged() -> bool:
             trained(theirs, bob, 10)
             trained(ours, us, 10)
-            return us._merges[True] > 0
+            return us._merge_counts[True] > 0
 
         def is_own() -> bool:
             own = nn.utils.parameters_to_vector(ours.parameters())
@@ -193,15 +191,13 @@ def test_a_fast_loop_gets_the_merged_model_or_is_told_that_it_doesnt(
         us._loop.steps += 1_000_000  # before the node could ask for a copy
         with torch.no_grad():
             next(ours.parameters()).add_(0.01)
-        monkeypatch.setattr("p2pnode.loop.swarm.FRESH_S", COME_S)
+        monkeypatch.setattr("p2pnode.loop.swarm.RECENT_MERGE_S", COME_S)
         assert not is_own()
-        assert "behind" not in capsys.readouterr().err
-        monkeypatch.setattr("p2pnode.loop.swarm.FRESH_S", 0.0)
+        assert "out of date" not in capsys.readouterr().err
+        monkeypatch.setattr("p2pnode.loop.swarm.RECENT_MERGE_S", 0.0)
         assert [is_own(), is_own()] == [True, True]
-        assert (
-            capsys.readouterr().err.count("p2pnode: the merged model is far behind your loop") == 1
-        )
-        monkeypatch.setattr("p2pnode.loop.swarm.FRESH_S", COME_S)
+        assert capsys.readouterr().err.count("p2pnode: the merged model is out of date") == 1
+        monkeypatch.setattr("p2pnode.loop.swarm.RECENT_MERGE_S", COME_S)
         us.close(keep=True)
         assert is_own(), "after the end nothing would bring the loop's own model back"
 
@@ -233,7 +229,7 @@ class SavesCopies(nn.Linear):
 def test_merges_reach_all_parameters_whatever_state_dict_returns(layer: nn.Module) -> None:
     for model in (layer, nn.Sequential(layer)):
         loop = LoopModel(model, frozenset(parameters_of(model)))
-        loop.add({name: -value for name, value in loop.copy().items()}, {})
+        loop.add({name: -value for name, value in loop.copy().items()})
         assert not any(value.any() for value in model.parameters())
         for value in model.parameters():
             nn.init.ones_(value)
@@ -246,5 +242,5 @@ def test_a_suspended_daemon_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyP
             with socket_address(tmp_path, name) as address:
                 silent.bind(address)
             silent.listen()
-        with pytest.raises(ConfigError, match="doesn't answer"):
+        with raises(ErrorCode.NOT_RUNNING):
             p2pnode.join(network(), data_dir=tmp_path)

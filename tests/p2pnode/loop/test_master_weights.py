@@ -15,7 +15,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Adagrad, Optimizer
 
-from p2pnode.loop.model import UNDONE_MAX, LoopModel
+from p2pnode.loop.master_weights import MAX_UNDONE_CHANGES
+from p2pnode.loop.model import LoopModel
 from p2pnode.protocols.encoding import tensors
 
 Step = Callable[[], None]
@@ -95,10 +96,10 @@ def test_a_resumed_model_a_merge_and_its_undoing_last(
     model, loop = looped(dtype)
     step = optimizer(model)
     resumed = {name: torch.randn_like(value) for name, value in loop.copy().items()}
-    loop.put(resumed)
+    loop.load(resumed)
     step()
     assert same(loop.copy(), resumed)
-    loop.add(changes(loop), {})
+    loop.add(changes(loop))
     merged = loop.copy()
     step()
     assert same(loop.copy(), merged)
@@ -115,7 +116,7 @@ def test_moments_and_the_optimizer_of_an_equal_model_stay_as_they_are() -> None:
     theirs = InState(twin)
     before = loop.copy()
     theirs.step()
-    loop.add(changes(loop), {})
+    loop.add(changes(loop))
     theirs.step()
     assert not any(state["sum"].any() for state in ours.state.values()), "zeros, as the biases were"
     assert same(dict(twin.state_dict()), before)
@@ -124,16 +125,16 @@ def test_moments_and_the_optimizer_of_an_equal_model_stay_as_they_are() -> None:
 def test_copies_that_no_optimizer_holds_are_named(capsys: pytest.CaptureFixture[str]) -> None:
     model, loop = looped(torch.float16)
     hidden = loop.copy()
-    for _ in range(UNDONE_MAX):
-        loop.add(changes(loop), {})
+    for _ in range(MAX_UNDONE_CHANGES):
+        loop.add(changes(loop))
         loop.step(1.0)
     assert not capsys.readouterr().err
-    for _ in range(2 * UNDONE_MAX):
+    for _ in range(2 * MAX_UNDONE_CHANGES):
         model.load_state_dict(hidden)
-        loop.add(changes(loop), {})
+        loop.add(changes(loop))
         model.load_state_dict(hidden)
         loop.step(1.0)
-    assert capsys.readouterr().err.count("p2pnode: each step undoes what peers have added") == 1
+    assert capsys.readouterr().err.count("p2pnode: each step undoes") == 1
 
 
 def test_masters_in_two_places_get_a_merge_once() -> None:
@@ -142,7 +143,7 @@ def test_masters_in_two_places_get_a_merge_once() -> None:
     vars(optimizer)["masters"] = optimizer.param_groups[0]["params"]
     before = loop.copy()
     change = changes(loop)
-    loop.add(change, {})
+    loop.add(change)
     assert same(loop.copy(), {name: before[name] + change[name] for name in before})
 
 
@@ -151,7 +152,7 @@ def test_an_equal_model_in_the_same_optimizer_stays_as_it_is() -> None:
     twin = copy.deepcopy(model)
     before = loop.copy()
     _optimizer = SGD([*model.parameters(), *twin.parameters()])
-    loop.add(changes(loop), {})
+    loop.add(changes(loop))
     assert same(dict(twin.state_dict()), before)
 
 
@@ -161,9 +162,9 @@ def test_slow_weights_that_agree_in_their_first_values_undo_no_training() -> Non
     optimizer = SGD(model.parameters())
     optimizer.state[model.weight]["slow"] = model.weight.detach().clone()
     for _ in range(2):
-        loop.add(changes(loop), {})
+        loop.add(changes(loop))
     learned = model.weight.data[1:].add_(5).clone()
-    loop.add(changes(loop), {})
+    loop.add(changes(loop))
     assert torch.equal(model.weight[1:], learned + 1)
 
 
@@ -173,7 +174,7 @@ def test_equal_layers_get_their_own_masters_in_any_order() -> None:
     resumed = {name: torch.randn_like(value) for name, value in loop.copy().items()}
     optimizer.param_groups[0]["params"].reverse()
     optimizer.step()
-    loop.put(resumed)
+    loop.load(resumed)
     optimizer.step()
     assert same(loop.copy(), resumed)
 
@@ -190,7 +191,7 @@ def test_the_search_leaves_other_threads_alone() -> None:
         building = beside.submit(build)
         try:
             for _ in range(2):
-                loop.add(changes(loop), {})
+                loop.add(changes(loop))
         finally:
             done.set()
         building.result()

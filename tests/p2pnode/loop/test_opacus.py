@@ -16,6 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import p2pnode
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.jobs import PrivacySpent, count_steps
 from p2pnode.protocols.merging.merger import Merger
 from p2pnode.storage.directory import BUDGET_FILE
@@ -25,6 +26,7 @@ from p2pnode.training.privacy.budget import STARTS_KEPT
 from p2pnode.training.privacy.loop_budget import LoopBudget, find_step_counter
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.daemons import Daemon
+from tests.support.errors import raises
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -163,7 +165,7 @@ def test_a_daemon_sends_no_model_of_a_later_loop_that_is_beyond_the_budget(
         merge = Merger.merge
 
         def overheard(merger: Merger, host: Any, weight: float, received: Any, **how: bool) -> Any:
-            if host is lab._trainer:
+            if host is lab._trainer._learner:
                 biases.extend(float(model["bias"].max()) for _, model in received)
             return merge(merger, host, weight, received, **how)
 
@@ -192,7 +194,7 @@ def test_a_daemon_refuses_a_private_loop_after_a_plain_one_at_once(tmp_path: Pat
         p2pnode.join(nn.Linear(8, 2), "test", data_dir=daemon.directory).close()
         loop = private_loop()
         make_steps(loop, 3)
-        with pytest.raises(p2pnode.ConfigError, match="take a new data directory"):
+        with raises(ErrorCode.PRIVACY_CHANGED):
             p2pnode.join(loop[1], "test", data_dir=daemon.directory)
         assert not (daemon.directory / BUDGET_FILE).exists()
         p2pnode.join(nn.Linear(8, 2), "test", data_dir=daemon.directory).close()

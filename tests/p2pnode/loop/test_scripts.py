@@ -17,6 +17,7 @@ from torch import nn
 
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.loop.model import LoopModel
+from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.encoding import encoding_named, tensors
@@ -142,8 +143,6 @@ def take_part(kind: str, directory: Path) -> None:
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 
-    from p2pnode.loop.model import Ranks
-
     torch.manual_seed(0)
     model: nn.Module = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 2))
     start = {name: value.clone() for name, value in model.state_dict().items()}
@@ -152,19 +151,21 @@ def take_part(kind: str, directory: Path) -> None:
     else:
         fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
     names = frozenset(tensors.parameters_of(model))
-    ranks = Ranks.of(model)
+    ranks = Ranks.detect(model)
     assert ranks is not None
-    assert ranks.sharded == (kind == "fsdp")
+    assert ranks.is_sharded == (kind == "fsdp")
     loop = LoopModel(model, names, ranks)
     schema = tensors.schema_of(model, names)
     finished = threading.Event()
     first = loop.copy()
     assert all(torch.equal(first[name], value) for name, value in start.items())
-    if ranks.leads:
+    if ranks.is_leader:
 
         def work() -> None:
             ours, node = socket.socketpair()
-            trainer = LoopTrainer(Connection(ours, lambda: None), loop, schema, 1, first)
+            trainer = LoopTrainer(
+                Connection(ours, lambda: None), loop, schema=schema, initial=first
+            )
             trainer.answer(Start(TrainerSettings("custom-loop", merge="FedAvg"), directory))
             other = {name: value + 0.2 for name, value in start.items()}
             digest = Digest(
@@ -176,15 +177,17 @@ def take_part(kind: str, directory: Path) -> None:
                 finished.set()
 
         threading.Thread(target=work, daemon=True).start()
-    while not ranks.agree(int(finished.is_set())):
+    while not ranks.broadcast_int(int(finished.is_set())):
         for _ in range(10):
             loop.step(1.0)
     now = {name: tensors.whole(value) for name, value in tensors.state_of(model, names).items()}
     assert all(torch.allclose(now[name], value + 0.1) for name, value in start.items()), (
         "half of the difference"
     )
-    assert loop.put(
-        {name: torch.zeros_like(value) for name, value in start.items()} if ranks.leads else None
+    assert loop.load(
+        {name: torch.zeros_like(value) for name, value in start.items()}
+        if ranks.is_leader
+        else None
     )
     assert not any(
         value.any() for value in map(tensors.whole, tensors.state_of(model, names).values())

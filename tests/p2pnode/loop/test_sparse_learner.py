@@ -18,8 +18,9 @@ import torch
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.loop.model import LoopModel
+from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.ledger.settings import entry_code
@@ -38,6 +39,7 @@ from p2pnode.training.messages import (
     WriteCheckpoint,
 )
 from p2pnode.training.service import Connection
+from tests.support.errors import raises
 
 WEIGHTS = 400
 
@@ -70,7 +72,11 @@ class Loop:
         self.loop = LoopModel(self.model, frozenset({"weight"}))
         schema = tensors.schema_of(self.model)
         self.trainer = LoopTrainer(
-            Connection(ours, lambda: None), self.loop, schema, 1, self.loop.copy(), resume=resume
+            Connection(ours, lambda: None),
+            self.loop,
+            schema=schema,
+            initial=self.loop.copy(),
+            resume=resume,
         )
         settings = TrainerSettings(
             "custom-loop", mode="sparse", swarm=bytes(16), author=author_of(self.log), resume=saved
@@ -83,8 +89,7 @@ class Loop:
         self.trainer.answer(RestoreSum(None, tuple((span.log, span.first + 1) for span in spans)))
         self.trainer.answer(Apply(spans))
         self.trainer.answer(Fingerprint())
-        self.trainer.restored.result(0)
-        self.loop.put(self.trainer.resumed)
+        self.loop.load(self.trainer.restored.result(0).weights)
         return self
 
     def ask(self, request: Request[Any]) -> Any:
@@ -114,8 +119,8 @@ class Loop:
 
     @property
     def common(self) -> torch.Tensor:
-        assert self.trainer._sum is not None
-        return self.trainer._sum.shared_parameters()["weight"]
+        assert isinstance(self.trainer._learner, SparseLoopLearner)
+        return self.trainer._learner.shared_weights()["weight"]
 
 
 @pytest.fixture
@@ -226,7 +231,7 @@ def test_who_is_alone_keeps_what_its_loop_has_and_the_next_start_goes_on_from_it
 ) -> None:
     one, _ = two
     codes = one.ask(TrainLocally(0, 1)).codes
-    assert one.trainer.newest() is None, "the shared model has a small part of it"
+    assert one.trainer.merged_weights() is None, "the shared model has a small part of it"
     one.ask(SaveModel(tmp_path / "model.safetensors", {}))
     one.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
     learned = tensors_in(tmp_path / "model.safetensors")["weight"]
@@ -257,12 +262,14 @@ def test_with_others_the_shared_model_is_what_is_saved_and_gone_on_from(
     theirs = EntryRange(other.log, 0, other.ask(TrainLocally(0, 1)).codes)
     mine = EntryRange(one.log, 0, one.ask(TrainLocally(0, 1)).codes)
     one.ask(Apply((theirs,)))
-    newest = one.trainer.newest()
+    newest = one.trainer.merged_weights()
     assert newest is not None
     assert torch.equal(newest["weight"], one.common)
     for _ in range(200):
         one.step()
-    assert one.trainer.newest() is None, "much was learned since, and perhaps the node is gone"
+    assert one.trainer.merged_weights() is None, (
+        "much was learned since, and perhaps the node is gone"
+    )
     with ExitStack() as stack:
         again = Loop(1, 1.0, tmp_path, stack, begins=0.3).restore(mine, theirs)
         assert torch.equal(again.model.weight, one.common)
@@ -299,10 +306,6 @@ def tensors_in(path: Path) -> dict[str, torch.Tensor]:
 
 
 def test_what_cannot_be_is_said_in_a_sentence(tmp_path: Path) -> None:
-    with (
-        ExitStack() as stack,
-        pytest.raises(
-            ConfigError, match=r"can't learn by sparse updates: 'weight' is torch.bfloat16"
-        ),
-    ):
+    with ExitStack() as stack, raises(ErrorCode.UNSUITABLE_MODE, "mode") as caught:
         Loop(1, 1.0, tmp_path, stack, torch.bfloat16)
+    assert "'weight' is torch.bfloat16" in str(caught.value)

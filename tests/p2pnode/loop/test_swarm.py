@@ -22,7 +22,7 @@ from torch.nn.functional import cross_entropy
 import p2pnode
 from p2pnode import Config
 from p2pnode.config.invitation import Invitation, encode
-from p2pnode.errors import ConfigError, ControlError
+from p2pnode.errors import ControlError, ErrorCode
 from p2pnode.loop import node_process
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask_async, fetch_status_async
@@ -31,6 +31,7 @@ from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.training import blob_files
 from p2pnode.training.attached import LOOP_SOCKET
 from p2pnode.training.blob_files import write_blob
+from tests.support.errors import raises
 from tests.support.processes import SOMEBODY
 from tests.support.waiting import COME_S
 
@@ -106,39 +107,34 @@ def test_the_next_start_goes_on(after_one_run: tuple[Path, dict[str, torch.Tenso
 def test_another_model_is_refused_in_one_sentence(
     after_one_run: tuple[Path, dict[str, torch.Tensor]],
 ) -> None:
-    with pytest.raises(
-        ConfigError, match="holds has other layers than yours; name another data_dir"
-    ):
+    with raises(ErrorCode.CHECKPOINT_MISMATCH):
         p2pnode.join(network(3), data_dir=after_one_run[0], config=ALONE)
 
 
 @pytest.mark.parametrize(
-    ("said", "told"),
+    ("stderr", "message", "code"),
     [
-        (
-            "p2pnode: the directory is in use\n2026-12-21 INFO of the node that has it\n",
-            "the directory is in use",
-        ),
-        ("", "no reason given"),
+        ("p2pnode: in use\n2026-12-21 INFO from the other node\n", "in use", "node-start-failed"),
+        ("p2pnode: no key [x] [unknown-name]\n", "no key [x]", "unknown-name"),
+        ("", "the node exited without an error message", "node-start-failed"),
     ],
 )
-def test_a_node_that_cannot_start_says_why(
-    said: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_reports_the_error_of_a_node_that_cannot_start(
+    stderr: str, message: str, code: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also where another one writes to the same log, and after a failure that was told another
-    day.
-    """
+    """The log may also hold another node's lines, and the errors of earlier runs."""
     directory = tmp_path / "node"
     directory.mkdir(mode=0o700)
     (directory / node_process.LOG_FILE).write_text("p2pnode: what was wrong yesterday\n")
     monkeypatch.setattr(
         node_process,
         "_command",
-        lambda *_: [sys.executable, "-c", f"import sys; sys.stderr.write({said!r})"],
+        lambda *_: [sys.executable, "-c", f"import sys; sys.stderr.write({stderr!r})"],
     )
     node = node_process.NodeProcess(directory, "greenhouse", None, {})
-    with node.socket, pytest.raises(ConfigError, match=f"^{told}$"):
+    with node.socket, raises(ErrorCode(code)) as caught:
         node.wait_until_ready(Future(), "greenhouse")
+    assert str(caught.value) == message
 
 
 def test_a_program_without_standard_streams_has_a_node(
@@ -161,31 +157,23 @@ def test_a_program_without_standard_streams_has_a_node(
     with node.socket:
         node.wait_until_ready(Future(), "greenhouse")
         assert node.socket.recv(4) == b"here"
-    node.part()
+    node.stop()
 
 
 @pytest.mark.parametrize(
-    ("given", "others", "told"),
+    ("args", "kwargs", "subject"),
     [
-        (
-            ["greenhouse"],
-            {},
-            "join takes the model that your loop trains, a torch.nn.Module, not str",
-        ),
-        (
-            [nn.Linear(1, 1), torch.optim.SGD],
-            {},
-            "the second argument of join is the swarm's name, not type; leave it out",
-        ),
-        ([nn.Linear(1, 1)], {"samples": "ten"}, "a whole number for samples"),
-        ([nn.Linear(1, 1)], {"config": "node.toml"}, "for config a dictionary"),
+        (["greenhouse"], {}, "model"),
+        ([nn.Linear(1, 1), torch.optim.SGD], {}, "swarm"),
+        ([nn.Linear(1, 1)], {"samples": "ten"}, "samples"),
+        ([nn.Linear(1, 1)], {"config": "node.toml"}, "config"),
     ],
 )
-def test_what_join_cannot_take_is_refused_in_one_sentence(
-    given: list[Any], others: dict[str, Any], told: str
+def test_join_rejects_arguments_of_the_wrong_type(
+    args: list[Any], kwargs: dict[str, Any], subject: str
 ) -> None:
-    with pytest.raises(ConfigError, match=told):
-        p2pnode.join(*given, **others)
+    with raises(ErrorCode.INVALID_VALUE, subject):
+        p2pnode.join(*args, **kwargs)
 
 
 def test_nobody_elses_swarm_names_a_directory_elsewhere() -> None:
@@ -203,7 +191,7 @@ def test_nobody_elses_swarm_names_a_directory_elsewhere() -> None:
             bytes(64),
         )
     )
-    with pytest.raises(ConfigError, match="can't name a directory; give a data_dir"):
+    with raises(ErrorCode.INVALID_VALUE, "swarm"):
         p2pnode.join(
             network(),
             invitation=f"Hi, here it is: “{invitation[:70]}\n{invitation[70:]}”",
@@ -244,8 +232,16 @@ async def test_a_daemon_that_runs_by_itself_takes_one_loop_after_the_other(
             await ask_async(tmp_path, {"do": "invite"})
         first = await asyncio.to_thread(p2pnode.join, model, data_dir=tmp_path)
         await started.wait()
-        with pytest.raises(ConfigError, match="another training loop has that node"):
-            await asyncio.to_thread(Swarm, network(), "default", 1, None, tmp_path, {})
+        with raises(ErrorCode.NODE_IN_USE):
+            await asyncio.to_thread(
+                Swarm,
+                network(),
+                "default",
+                samples=1,
+                invitation=None,
+                directory=tmp_path,
+                config={},
+            )
         await asyncio.to_thread(trained, model, first, 100)
         await asyncio.to_thread(first.close)
         await until_alone(tmp_path)
@@ -254,9 +250,9 @@ async def test_a_daemon_that_runs_by_itself_takes_one_loop_after_the_other(
         assert all(torch.equal(value, exported[name]) for name, value in model.state_dict().items())
 
         again = network()
-        with pytest.raises(ConfigError, match="holds has other layers than yours"):
+        with raises(ErrorCode.CHECKPOINT_MISMATCH):
             await asyncio.to_thread(p2pnode.join, network(3), data_dir=tmp_path)
-        with pytest.raises(ConfigError, match="is in swarm 'greenhouse', not 'field'"):
+        with raises(ErrorCode.OTHER_SWARM, "swarm"):
             await asyncio.to_thread(p2pnode.join, again, "field", data_dir=tmp_path)
         left = {*threading.enumerate()} - others
         assert not [one for one in left if one.name == "p2pnode-merges"], (

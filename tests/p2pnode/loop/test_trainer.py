@@ -17,8 +17,9 @@ import pytest
 import torch
 from torch import nn
 
-from p2pnode.errors import ConfigError
-from p2pnode.loop.model import LoopModel, Ranks
+from p2pnode.errors import ErrorCode
+from p2pnode.loop.model import LoopModel
+from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.encoding import encoding_named, tensors
 from p2pnode.protocols.wire.merkle import Digest
@@ -35,6 +36,7 @@ from p2pnode.training.messages import (
     WriteCheckpoint,
 )
 from p2pnode.training.service import Connection
+from tests.support.errors import raises
 
 ROOT = Path(__file__).parents[3]
 PLAIN = encoding_named("plain")
@@ -50,7 +52,7 @@ def loop(tmp_path: Path) -> Iterator[tuple[LoopModel, LoopTrainer, nn.Linear]]:
     ours, node = socket.socketpair()
     one = LoopModel(model, frozenset({"weight"}))
     trainer = LoopTrainer(
-        Connection(ours, lambda: None), one, tensors.schema_of(model), 1, one.copy()
+        Connection(ours, lambda: None), one, schema=tensors.schema_of(model), initial=one.copy()
     )
     trainer.answer(Start(TrainerSettings("custom-loop", merge="FedAvg"), tmp_path))
     with ours, node:
@@ -85,7 +87,7 @@ def test_what_was_learned_meanwhile_stays(
     )
     assert (result.kept, len(result.used)) == (True, 1)
     assert model.weight.tolist() == [[2.5, 2.0]]
-    assert trainer.known["weight"].tolist() == [[2.0, 2.0]], "peers get what was merged"
+    assert trainer.latest.weights["weight"].tolist() == [[2.0, 2.0]], "peers get what was merged"
 
 
 def test_a_merge_that_makes_the_loss_much_worse_is_rolled_back(
@@ -107,7 +109,7 @@ def test_a_merge_that_makes_the_loss_much_worse_is_rolled_back(
         assert not result.kept
         assert math.isnan(result.loss) if judged is None else result.loss == pytest.approx(judged)
         assert model.weight.tolist() == [[1.0, 1.0]]
-        assert trainer.known["weight"].tolist() == [[1.0, 1.0]]
+        assert trainer.latest.weights["weight"].tolist() == [[1.0, 1.0]]
 
 
 def test_a_model_that_diverged_is_not_what_the_next_start_goes_on_from(
@@ -123,7 +125,7 @@ def test_what_is_unfrozen_later_is_told(loop: tuple[LoopModel, LoopTrainer, nn.L
     """As by Lightning's `BackboneFinetuning`: peers never get it."""
     one, trainer, model = loop
     model.register_parameter("bias", nn.Parameter(torch.zeros(1)))
-    with pytest.warns(UserWarning, match="'bias' was frozen when this loop joined"):
+    with pytest.warns(UserWarning, match="'bias' was frozen"):
         answered(one, lambda: trainer.answer(Train(10)), lambda: 2.0)
 
 
@@ -149,7 +151,7 @@ def test_a_loops_own_test_is_what_the_node_shows(
     accuracy: float,
 ) -> None:
     _, trainer, _ = loop
-    trainer.test = measured
+    trainer.metrics = measured
     found = trainer.answer(EvaluateModel())
     assert (found.test_loss, found.test_metric) == (
         pytest.approx(loss, nan_ok=True),
@@ -163,7 +165,7 @@ def test_losses_of_batches_that_the_loop_leaves_out_do_not_count(
     one = loop[0]
     one._losses.extend([1.0, float("inf"), torch.tensor(3.0), float("nan")])
     assert one.mean_loss() == 2.0
-    one.forget_losses()
+    one.clear_losses()
     one._losses.append(float("inf"))
     assert one.mean_loss() == float("inf"), "training has diverged"
 
@@ -173,7 +175,7 @@ def test_a_merge_between_two_backward_passes_leaves_the_graph_whole() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
     one = LoopModel(model, frozenset(name for name, _ in model.named_parameters()))
     loss = model(torch.ones(1, 2)).sum()
-    one.add({name: torch.ones_like(value) for name, value in model.named_parameters()}, {})
+    one.add({name: torch.ones_like(value) for name, value in model.named_parameters()})
     one.roll_back()
     loss.backward()
 
@@ -183,18 +185,16 @@ def test_layers_that_are_replaced_are_named_once_and_nothing_is_written_to_them(
     one = LoopModel(model, frozenset({"0.weight", "0.bias"}))
     state = one.copy()
     model[0] = nn.Linear(2, 5)
-    with pytest.warns(UserWarning, match="the model has other layers than when this loop joined"):
-        assert not one.put(state)
+    with pytest.warns(UserWarning, match="layers have changed"):
+        assert not one.load(state)
     assert one.end() == {}
 
 
 def test_a_process_of_a_job_is_told_to_make_its_group_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert Ranks.of(nn.Linear(1, 1)) is None
+    assert Ranks.detect(nn.Linear(1, 1)) is None
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    with pytest.raises(
-        ConfigError, match=r"call torch.distributed.init_process_group before p2pnode.join"
-    ):
-        Ranks.of(nn.Linear(1, 1))
+    with raises(ErrorCode.NO_PROCESS_GROUP):
+        Ranks.detect(nn.Linear(1, 1))

@@ -1,0 +1,73 @@
+"""Capture a few inputs of a training loop's model, so that models can be compared by their outputs.
+
+The loop's data loader and loss function are unknown, so this is the only data available.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import torch
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+from p2pnode.tasks.samples import each_tensor
+
+MAX_ATTEMPTS = 10
+NUM_SAMPLES = 32  # With 8, honest members were sometimes taken for outliers (measured).
+
+
+class InputCapture:
+    """Keeps the inputs of one forward pass of `model`.
+
+    The hook is installed for one step at a time. It is never installed before the first step,
+    because that is when users copy, script and compile their models.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._hook = _CaptureHook()
+        self._handle: RemovableHandle | None = None
+        self._attempts = 0
+
+    @property
+    def inputs(self) -> object:
+        """The captured inputs in the format of a `Task`, or None if there are none."""
+        return self._hook.inputs
+
+    def after_step(self) -> None:
+        """Remove the hook, or install it for the next step if inputs are still missing."""
+        if self._handle is not None:
+            self.close()
+        elif self.inputs is None and self._attempts < MAX_ATTEMPTS:
+            self._attempts += 1
+            with suppress(RuntimeError):  # A scripted module does not accept this hook.
+                self._handle = self._model.register_forward_pre_hook(self._hook, with_kwargs=True)
+
+    def close(self) -> None:
+        """Remove the hook."""
+        if self._handle is not None:
+            self._handle.remove()
+            self._handle = None
+
+
+class _CaptureHook:
+    """A separate object, because a hook is copied and pickled along with the model."""
+
+    def __init__(self) -> None:
+        self.inputs: object = None
+
+    def __call__(
+        self, model: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> None:
+        if torch.compiler.is_compiling() or self.inputs is not None:
+            return
+        if args and kwargs:  # A `Task` cannot express both positional and named inputs.
+            return
+        positional = args[0] if len(args) == 1 else args
+        with suppress(Exception):  # Sparse and nested tensors cannot be sliced.
+            self.inputs = each_tensor(kwargs or positional, _first_samples)
+
+
+def _first_samples(batch: Tensor) -> Tensor:
+    return batch.detach()[:NUM_SAMPLES].clone() if batch.dim() else batch

@@ -1,0 +1,285 @@
+"""The base class of a training loop's learners, and the state that they share with
+`LoopTrainer`.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.model import LoopModel
+from p2pnode.protocols.encoding import encoding_named, settled, tensors
+from p2pnode.protocols.encoding.outline import ENTRIES
+from p2pnode.protocols.encoding.tensors import Schema, State
+from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
+from p2pnode.tasks.classes import names_in_config
+from p2pnode.training.blob_files import OfferedModel
+from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
+from p2pnode.training.messages import CheckpointResult, Ready, Request, Start
+from p2pnode.training.privacy.loop_budget import LoopBudget, StepCounter
+
+MAX_ROUNDS_ALONE = 10  # The user is warned after this many rounds without an update from a peer.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartingPoint:
+    """The state from which the loop continues.
+
+    Attributes:
+        weights: The weights to load, or None if the loop keeps its own.
+        buffers: The saved buffers, such as running statistics.
+        steps: Number of optimizer steps in earlier runs.
+        saved_at: Unix time of the last model in the data directory, or None if there is none.
+    """
+
+    weights: State | None
+    buffers: State
+    steps: int
+    saved_at: float | None
+
+
+class LatestCopy:
+    """The most recent copy of the loop's model, for peers and for checkpoints.
+
+    Attributes:
+        weights: The shared parameters.
+        buffers: The tensors that peers never receive.
+        steps: The loop's step count when the copy was made.
+        is_final: True if the loop has ended and this is its final model.
+    """
+
+    def __init__(self, loop: LoopModel, weights: State) -> None:
+        self.weights = weights
+        self.buffers = loop.copy_buffers()
+        self.steps = loop.steps
+        self.is_final = False
+        self._loop = loop
+        self._lock = threading.Lock()
+        self._has_ended = False
+
+    def update(self, weights: State, steps: int) -> None:
+        """Store a newer copy, unless the loop has ended in the meantime."""
+        with self._lock:
+            if not self._has_ended:
+                self.weights = weights
+                self.steps = steps
+
+    def finalize(self, schema: Schema, weights: State) -> None:
+        """Store the loop's final model. If it is invalid, keep the last valid copy."""
+        with suppress(tensors.ModelError), self._lock:
+            tensors.check(schema, weights)
+            self.weights = weights
+            self.buffers = self._loop.copy_buffers()
+            self.steps = self._loop.steps
+            self.is_final = True
+        self._has_ended = True
+
+
+class LoopEvents:
+    """Callbacks for events that the loop's user should know about.
+
+    Attributes:
+        on_alone: Called once if the first rounds bring no update from a peer.
+        on_merge: Called after peers' updates reached the model, with False if they were rolled
+            back.
+    """
+
+    def __init__(self) -> None:
+        self.on_alone: Callable[[], None] = lambda: None
+        self.on_merge: Callable[[bool], None] = lambda kept: None
+        self._rounds = 0
+        self._merge_was_kept: bool | None = None
+
+    def count_round(self, *, is_alone: bool) -> None:
+        self._rounds += 1
+        if self._rounds == MAX_ROUNDS_ALONE and is_alone:
+            self.on_alone()
+
+    def queue_merge(self, *, kept: bool) -> None:
+        """Schedule `on_merge` for the next request, when the node has processed the merge."""
+        self._merge_was_kept = kept
+
+    def flush(self) -> None:
+        kept = self._merge_was_kept
+        if kept is not None:
+            self._merge_was_kept = None
+            self.on_merge(kept)
+
+
+class LossTracker:
+    """Tracks the loop's mean loss from round to round.
+
+    Attributes:
+        first: The first mean loss, which stands in for that of the untrained model. NaN until the
+            loop reports a loss.
+    """
+
+    def __init__(self, loop: LoopModel) -> None:
+        self.first = math.nan
+        self._loop = loop
+        self._last = 0.0
+
+    def mean(self) -> float:
+        """Return the mean of the recent losses, or else the previous mean.
+
+        Call this inside a job.
+        """
+        loss = self._loop.mean_loss()
+        if math.isnan(self.first):
+            self.first = loss
+        if not math.isnan(loss):
+            self._last = loss
+        return self._last
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoopContext:
+    """Everything about a training loop that is known before the node chooses a mode.
+
+    Attributes:
+        samples: Number of local training samples.
+        resume: Whether to continue from the model in the data directory.
+        counter: The step counter of a private loop, or None. In a private loop, no decision that
+            peers can observe may depend on its losses or inputs.
+        beat: Signals to the node that long work is still making progress.
+    """
+
+    loop: LoopModel
+    schema: Schema
+    samples: int
+    resume: bool
+    counter: StepCounter | None
+    latest: LatestCopy
+    events: LoopEvents
+    beat: Callable[[], None]
+
+
+class LoopLearner(ABC):
+    """Handles the requests of one mode for a training loop.
+
+    Attributes:
+        starting_point: The state from which the loop continues, or None while it is being restored.
+    """
+
+    def __init__(self, context: LoopContext, start: Start, budget: LoopBudget) -> None:
+        self.starting_point: StartingPoint | None = None
+        self._context = context
+        self._loop = context.loop
+        self._schema = context.schema
+        self._latest = context.latest
+        self._budget = budget
+        self._settings = start.settings
+        self._blobs = start.blobs
+        self._directory = start.blobs.parent
+        self._encoding = encoding_named(settled(start.settings.encoding, start.settings.mode))
+        self._losses = LossTracker(context.loop)
+
+    @abstractmethod
+    def ready(self) -> Ready:
+        """Return the answer to `Start`."""
+
+    @abstractmethod
+    def answer(self, request: Request[Any]) -> Any:
+        """Return the result of a request that is specific to this mode."""
+
+    @abstractmethod
+    def merged_weights(self, max_age_s: float = 0.0) -> State | None:
+        """Return the weights that include the peers' updates. Any thread may call this.
+
+        Returns:
+            None if there are none, or if they are more than two rounds behind the loop and older
+            than `max_age_s`.
+        """
+
+    @abstractmethod
+    def exported_tensors(self) -> State:
+        """Return the weights and buffers that `p2pnode export` writes."""
+
+    @abstractmethod
+    def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
+        """Return the model's tensors and this mode's JSON state for a checkpoint."""
+
+    def close(self) -> None:  # noqa: B027 - an optional hook
+        """Remove this learner's hooks. The loop's thread calls this, outside an optimizer step."""
+
+    def write_checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
+        """Save the latest copy of the model, which is at most one round old."""
+        started = time.perf_counter()
+        model, state = self._prepare_checkpoint()
+        state |= self._budget.checkpoint()
+        steps = self._latest.steps
+        metadata = {
+            **metadata,
+            "steps": str(steps),
+            "schema": self._schema.digest.hex(),
+            "partial": "yes",
+        }
+        prefixed = {f"model.{name}": value for name, value in model.items()}
+        digest, size = write_checkpoint(path, prefixed, state, metadata, self._context.beat)
+        return CheckpointResult(digest, size, steps, time.perf_counter() - started)
+
+    def _make_ready(self, offered: OfferedModel, schema_digest: bytes, code: str = "") -> Ready:
+        schema = self._schema
+        return Ready(
+            schema_digest=schema_digest,
+            size=offered.size,
+            size_max=self._encoding.size_max(schema),
+            parameters=sum(spec.numel for spec in schema.tensors),
+            samples=self._context.samples,
+            batch_size=1,
+            device=str(self._loop.device),
+            digest=offered.tree.digest,
+            leaves=offered.tree.levels[0],
+            steps=self._latest.steps,
+            code=code,
+            outline=(*schema.outline, f"{ENTRIES} {code}") if code else schema.outline,
+            mode=self._settings.mode,
+            classes=() if self._context.counter else names_in_config(self._loop.model),
+            spent=self._budget.spent(),
+        )
+
+    def _read_swarm_weights(self) -> State | None:
+        """Return the swarm's initial weights, if the node has fetched them from a peer."""
+        return read_initial_weights(self._directory / SWARM_WEIGHTS_FILE, self._schema)
+
+    def _read_buffers(self, checkpoint: CheckpointFile) -> State:
+        return {
+            name: checkpoint.tensor(f"model.{name}")
+            for name in self._latest.buffers
+            if f"model.{name}" in checkpoint.names
+        }
+
+    def _model_mismatch(self) -> ConfigError:
+        return ConfigError(
+            f"the model in {self._directory} has different layers than yours; use another data_dir",
+            code=ErrorCode.CHECKPOINT_MISMATCH,
+            subject="data_dir",
+        )
+
+
+def last_save_time(start: Start) -> float | None:
+    """Return the Unix time of the last model in the data directory, or None if there is none."""
+    path = start.last[0] if start.last else start.settings.resume
+    if path is None:
+        return None
+    try:
+        return path.stat().st_mtime
+    except OSError:
+        return None
+
+
+def unsupported_mode() -> ConfigError:
+    """Return the error for a mode, or a mode's request, that training loops do not support."""
+    return ConfigError(
+        "a custom training loop supports only the modes sparse and models; set mode to one of them",
+        code=ErrorCode.UNSUITABLE_MODE,
+        subject="mode",
+    )

@@ -1,0 +1,231 @@
+"""`sparse` mode for a training loop: publish its progress as ledger entries, and apply the peers'.
+
+The learner keeps a second copy of the shared parameters in a `SparseModel`, and drives it with the
+same `SparseLearner` as the daemon's training process. The shared model is the initial weights plus
+the sum of all entries, as on every other node; it is the model that is evaluated and saved.
+"""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from torch import nn
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.learner import (
+    LoopContext,
+    LoopLearner,
+    StartingPoint,
+    last_save_time,
+    unsupported_mode,
+)
+from p2pnode.loop.notices import notify
+from p2pnode.loop.sparse_steps import LoopSteps, unflatten
+from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.sparse.model import SparseModel, is_adapter
+from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
+from p2pnode.training.blob_files import OfferedModel
+from p2pnode.training.checkpoint_file import CheckpointFile
+from p2pnode.training.messages import (
+    Apply,
+    EntryRequest,
+    Fingerprint,
+    Ready,
+    Request,
+    Start,
+    TrainedLocally,
+    TrainLocally,
+)
+from p2pnode.training.privacy.loop_budget import LoopBudget
+from p2pnode.training.sparse import SparseLearner
+from p2pnode.training.sum_file import compatibility_digest, ledger_scope
+
+
+class SparseLoopLearner(LoopLearner):
+    """Exchanges sparse updates for a training loop.
+
+    After `Start`, the node replays its ledger. `starting_point` is set when that is complete.
+
+    Raises:
+        ConfigError: The model does not support sparse updates, or the data directory holds a model
+            with different layers.
+    """
+
+    def __init__(self, context: LoopContext, start: Start, budget: LoopBudget) -> None:
+        super().__init__(context, start, budget)
+        settings = start.settings
+        self._saved_at = last_save_time(start)
+        initial = self._choose_initial_weights()
+        self._offered = OfferedModel(self._schema, self._encoding, self._blobs, initial)
+        self._checkpoint = None if settings.resume is None else CheckpointFile(settings.resume)
+        self._loop.steps = self._checkpoint.steps if self._checkpoint else 0
+        self._latest.steps = self._loop.steps
+
+        self._model = self._build_sparse_model(initial)
+        code = self._model.code.name.encode()
+        self._digest = compatibility_digest(
+            self._schema, code, self._model.live, self._offered.tree.digest
+        )
+        # Guards `_model`, because the loop may ask for the shared model at any time.
+        self._lock = threading.Lock()
+        self._steps = LoopSteps(
+            self._loop,
+            self._model,
+            mean_loss=self._losses.mean,
+            lock=self._lock,
+            allows=budget.allows if context.counter else None,
+        )
+        self._learner = SparseLearner(
+            self._model,
+            self._steps,
+            ledger_scope(settings.swarm, self._digest),
+            self._blobs,
+            context.beat,
+            compare=self._steps.compare,
+        )
+        write_initial_weights(self._directory, self._loop.model, self._schema, initial)
+
+    def ready(self) -> Ready:
+        return self._make_ready(self._offered, self._digest, self._model.code.name)
+
+    def answer(self, request: Request[Any]) -> Any:
+        if isinstance(request, TrainLocally):
+            return self._train(request)
+        if not isinstance(request, EntryRequest):
+            raise unsupported_mode()
+
+        with self._lock:
+            result = self._learner.answer(request)
+            self._update_loop()
+        if self.starting_point is not None:
+            if isinstance(request, Apply):
+                self._context.events.queue_merge(kept=True)
+        elif isinstance(request, Fingerprint):  # The node requests it after the last entry.
+            with self._lock:
+                self._steps.mark_synchronized()
+            self.starting_point = self._find_starting_point()
+        return result
+
+    def shared_weights(self) -> State:
+        """Return a copy of the shared model's parameters."""
+        with self._lock:
+            return unflatten(self._model, self._model.shared_parameters())
+
+    def merged_weights(self, max_age_s: float = 0.0) -> State | None:
+        if self._is_alone or self._steps.is_stale(max_age_s):
+            return None
+        return self.shared_weights()
+
+    def exported_tensors(self) -> State:
+        """Prefer the loop's final model, then the shared model, then the latest local model."""
+        if self._latest.is_final:
+            return self._latest.weights | self._latest.buffers
+        weights = self.merged_weights()
+        if weights is None:
+            with self._lock:
+                weights = unflatten(self._model, self._model.local)
+        return weights | self._steps.buffers
+
+    def close(self) -> None:
+        self._steps.optimizer.close()
+
+    def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
+        with self._lock:
+            self._learner.checkpoint()
+        self._latest.steps = self._loop.steps
+        return self.exported_tensors(), {"sum": self._digest.hex()}
+
+    @property
+    def _is_alone(self) -> bool:
+        """True if this node has published all entries so far."""
+        authors = {author_of(log) for log in list(self._model.counts)}
+        return authors <= {author_of(self._model.log)}
+
+    # Startup
+
+    def _choose_initial_weights(self) -> State:
+        """Prefer stored weights, because a later loop may be initialized differently."""
+        swarm_weights = self._read_swarm_weights()
+        path = self._directory / INITIAL_WEIGHTS_FILE
+        stored = read_initial_weights(path, self._schema)
+        if stored is None and self._settings.resume is not None and path.exists():
+            raise self._model_mismatch()
+        return swarm_weights or stored or self._latest.weights
+
+    def _build_sparse_model(self, initial: State) -> SparseModel:
+        try:
+            return SparseModel(
+                _parameter_container(initial),
+                log_id(PeerId(self._settings.author), 0),
+                self._settings.byzantine_max,
+                adapter=is_adapter(self._loop.model),
+            )
+        except ValueError as error:
+            raise ConfigError(
+                f"your model does not support sparse updates: {error}",
+                code=ErrorCode.UNSUITABLE_MODE,
+                subject="mode",
+            ) from None
+
+    def _find_starting_point(self) -> StartingPoint:
+        """Continue from the shared model, or from the last local model if no peer has
+        contributed.
+        """
+        checkpoint = self._checkpoint
+        # A checkpoint that started from other initial weights belongs to another run.
+        is_other_run = checkpoint is not None and checkpoint.state.get("sum") != self._digest.hex()
+        weights: State | None = None
+        buffers: State = {}
+        # Once peers have contributed, `resume=False` is ignored: an older model would undo their
+        # work.
+        if self._context.resume or not self._is_alone:
+            weights = self.shared_weights()
+            if checkpoint is not None and checkpoint.fits(self._schema, "model"):
+                buffers = self._read_buffers(checkpoint)
+                if self._is_alone and not is_other_run:
+                    weights = {name: checkpoint.tensor(f"model.{name}").clone() for name in weights}
+        return StartingPoint(
+            weights=weights,
+            buffers=buffers,
+            steps=self._latest.steps,
+            saved_at=None if is_other_run else self._saved_at,
+        )
+
+    # Rounds
+
+    def _train(self, request: TrainLocally) -> TrainedLocally:
+        with self._lock:
+            self._learner.use_log(request.log)
+            result = self._learner.probe(request, np.random.default_rng(), self._loop.interrupt)
+            self._update_loop()
+        result = replace(result, spent=self._budget.spent())
+        self._context.events.count_round(is_alone=self._is_alone)
+        return result
+
+    def _update_loop(self) -> None:
+        """Apply new entries to the loop's model, once the ledger has been replayed."""
+        if self.starting_point is None:
+            return
+        try:
+            self._steps.synchronize()
+        except RuntimeError as error:
+            if not self._loop.ended:
+                notify(f"could not apply the peers' updates to your model ({error}); will retry")
+
+
+def _parameter_container(state: State) -> nn.Module:
+    """Return a module without a forward pass that holds copies of `state` under the same names."""
+    root = nn.Module()
+    for name, value in state.items():
+        *path, leaf = name.split(".")
+        module = root
+        for part in path:
+            if part not in module._modules:
+                module.add_module(part, nn.Module())
+            module = module.get_submodule(part)
+        module.register_parameter(leaf, nn.Parameter(value.clone()))
+    return root

@@ -1,0 +1,238 @@
+"""Present a training loop to `SparseLearner` as the source of its local steps.
+
+The loop's model is copied into the `SparseModel` between two steps. The effect of ledger entries
+is added back between two later steps, so the loop's progress in the meantime is preserved. The
+lock on the `SparseModel` is always released while waiting for the loop, which may need it too.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from p2pnode.loop.model import LoopModel
+from p2pnode.loop.notices import notify
+from p2pnode.protocols.encoding import tensors
+from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.sparse.model import SECOND_MOMENTS, OptimizerState, SparseModel
+from p2pnode.protocols.sparse.outliers import ModelComparison
+
+# Converts squared distances between outputs into the regression that losses would show: 0.75 by
+# outputs corresponds to 0.5 by losses (measured).
+OUTPUT_REGRESSION_SCALE = 2 / 3
+
+log = logging.getLogger(__name__)
+
+
+class OptimizerObserver:
+    """Finds the loop's optimizer at its first step, and exposes its second moments.
+
+    Second moments, such as Adam's, indicate how much a change to each parameter matters.
+    """
+
+    def __init__(self, loop: LoopModel, model: SparseModel) -> None:
+        self._parameters = tensors.parameters_of(loop.model)
+        self._copies = model.live
+        # Reading the moments of a sharded parameter would be a collective call.
+        self._ids = set() if loop.is_sharded else {id(value) for value in self._parameters.values()}
+        self._optimizer: torch.optim.Optimizer | None = None
+        self._hook = register_optimizer_step_post_hook(self._on_step)
+
+    @property
+    def state(self) -> OptimizerState:
+        """The second moments on the CPU, keyed by the `SparseModel`'s copies of the parameters."""
+        state = {} if self._optimizer is None else self._optimizer.state
+        return {
+            copy: {
+                key: value.detach().cpu()
+                for key, value in state.get(self._parameters[name], {}).items()
+                if key in SECOND_MOMENTS
+            }
+            for name, copy in self._copies.items()
+        }
+
+    def close(self) -> None:
+        """Stop observing optimizers. Do not call this during an optimizer step."""
+        self._hook.remove()
+        self._optimizer = None
+
+    def _on_step(self, optimizer: torch.optim.Optimizer, args: object, kwargs: object) -> None:
+        if optimizer is self._optimizer:
+            return
+        groups = optimizer.param_groups
+        if any(id(value) in self._ids for group in groups for value in group["params"]):
+            self._optimizer = optimizer
+
+
+class LoopSteps:
+    """Keeps the local model of a `SparseModel` in step with a training loop.
+
+    Args:
+        loop: The loop's model.
+        model: The model that holds the sum of all entries.
+        mean_loss: Returns the loop's recent mean loss. It is called inside a job.
+        lock: Guards `model`. The caller holds it, except when calling `is_stale`.
+        allows: For a private loop, returns whether the latest copy is within the privacy budget.
+
+    Attributes:
+        steps: The loop's step count at the latest copy.
+        buffers: The loop's buffers at the latest copy.
+    """
+
+    def __init__(
+        self,
+        loop: LoopModel,
+        model: SparseModel,
+        *,
+        mean_loss: Callable[[], float],
+        lock: threading.Lock,
+        allows: Callable[[], bool] | None,
+    ) -> None:
+        self.steps = loop.steps
+        self.buffers = loop.copy_buffers()
+        self.model = model.model
+        self.optimizer = OptimizerObserver(loop, model)
+        self._loop = loop
+        self._sparse = model
+        self._mean_loss = mean_loss
+        self._lock = lock
+        self._allows = allows
+        if allows is not None:  # The moments may include steps beyond the privacy budget.
+            self.optimizer.close()
+        self._synchronized = model.local.clone()  # The local model as the loop last had it.
+        self._round_steps = 0  # Steps between the last two copies.
+        self._copied_at = -math.inf
+        self._has_diverged = False
+
+    def is_stale(self, max_age_s: float) -> bool:
+        """Return True if the latest copy is more than two rounds behind and `max_age_s` old."""
+        is_behind = self._loop.steps - self.steps > 2 * self._round_steps
+        return is_behind and time.monotonic() - self._copied_at >= max_age_s
+
+    def learn(self, steps: int, age: int) -> float:
+        """Wait until the loop has taken `steps` more steps, and copy its model.
+
+        Returns:
+            The mean loss. It is 0 if the loop reports no finite loss, and NaN if the loop has
+            ended.
+        """
+        loop = self._loop
+        at_step = loop.steps + steps
+        self.synchronize()
+        if loop.ended:
+            return math.nan
+
+        def copy_model() -> tuple[State, State, int, float]:
+            return loop.copy(), loop.copy_buffers(), loop.steps, self._mean_loss()
+
+        with self._unlocked():
+            weights, buffers, total_steps, loss = loop.between_steps(copy_model, at_step=at_step)
+        self.buffers = buffers
+        if self._allows is None or self._allows():
+            self._store_copy(weights, total_steps)
+        return loss if math.isfinite(loss) else 0.0  # Divergence is detected in the weights.
+
+    def give_up_round(self) -> None:
+        """Replace the loop's model at the next `synchronize`, because it is no longer finite."""
+        self._has_diverged = not self._loop.ended  # The loop's end also yields a NaN loss.
+
+    def compare(self, shared: Tensor) -> ModelComparison:
+        """Compare `shared` with the local model by their outputs; the loss function is unknown."""
+        if self._allows is not None:  # Peers would observe a decision that depends on the inputs.
+            return ModelComparison(0.0)
+        vectors = (self._sparse.base, self._sparse.local, shared)
+        states = [unflatten(self._sparse, vector) for vector in vectors]
+        try:
+            with self._unlocked():
+                forward = self._loop.between_steps(self._loop.copy_forward)
+                if forward is None:
+                    return ModelComparison(0.0)
+                outputs = [_flatten_outputs(forward(state)) for state in states]
+        except Exception:  # A copy of a user's model may not work by itself.
+            log.debug("could not compare the shared model with the local model", exc_info=True)
+            return ModelComparison(0.0)
+        initial_outputs, local_outputs, shared_outputs = outputs
+        progress = (initial_outputs - local_outputs).norm().clamp(min=1e-9)
+        distance = (shared_outputs - local_outputs).norm()
+        return ModelComparison(OUTPUT_REGRESSION_SCALE * float(distance / progress) ** 2)
+
+    def synchronize(self) -> None:
+        """Add the effect of the entries since the latest copy to the loop's model.
+
+        Raises:
+            RuntimeError: The loop could not apply the change.
+        """
+        local = self._rounded_local_model()
+        if self._has_diverged and not self._loop.ended:
+            weights = unflatten(self._sparse, local)
+            with self._unlocked():
+                self._loop.between_steps(lambda: self._loop.replace(weights))
+            notify("your model is no longer finite; continuing from the shared model")
+        elif not torch.equal(local, self._synchronized):
+            delta = unflatten(self._sparse, local - self._synchronized)
+            with self._unlocked():
+                self._loop.between_steps(lambda: self._loop.add(delta))
+            self._loop.commit()
+        else:
+            return
+        self._has_diverged = False
+        self.mark_synchronized()
+
+    def mark_synchronized(self) -> None:
+        """Record that the loop holds the current local model."""
+        self._synchronized = self._rounded_local_model()
+
+    def _store_copy(self, weights: State, total_steps: int) -> None:
+        self._round_steps = total_steps - self.steps
+        self.steps = total_steps
+        self._copied_at = time.monotonic()
+        # What half precision has rounded away stays in the local model until it adds up.
+        residual = self._sparse.local - self._synchronized if self._loop.half_dtypes else 0.0
+        self._synchronized = torch.cat([weights[name].reshape(-1) for name in self._sparse.live])
+        torch.add(self._synchronized, residual, out=self._sparse.local)
+
+    def _rounded_local_model(self) -> Tensor:
+        """Return a flat copy of the local model, rounded to the loop's precision."""
+        dtypes = self._loop.half_dtypes
+        parts = [
+            value.to(dtypes.get(name)).float().reshape(-1)
+            for name, value in self._sparse.live.items()
+        ]
+        return torch.cat(parts)
+
+    @contextmanager
+    def _unlocked(self) -> Iterator[None]:
+        self._lock.release()
+        try:
+            yield
+        finally:
+            self._lock.acquire()
+
+
+def unflatten(model: SparseModel, vector: Tensor) -> State:
+    """Split a flat parameter vector of `model` into copies of its named tensors."""
+    state = State()
+    offset = 0
+    for name, value in model.live.items():
+        state[name] = vector[offset : offset + value.numel()].view(value.shape).clone()
+        offset += value.numel()
+    return state
+
+
+def _flatten_outputs(outputs: object) -> Tensor:
+    """Return a model's main output as a vector: the logits if they are named, or else the first."""
+    if isinstance(outputs, Mapping):
+        outputs = outputs.get("logits", next(iter(outputs.values())))
+    while isinstance(outputs, tuple | list):
+        outputs = outputs[0]
+    if not isinstance(outputs, Tensor):
+        raise TypeError(f"expected a tensor as the model's output, got {type(outputs).__name__}")
+    return outputs.detach().float().flatten()
