@@ -23,6 +23,7 @@ from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.tasks.classes import names_in_config
 from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
+from p2pnode.training.initial_weights import read_initial_weights
 from p2pnode.training.messages import CheckpointResult, Ready, Request, Start
 from p2pnode.training.privacy.loop_budget import LoopBudget, StepCounter
 

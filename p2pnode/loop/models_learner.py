@@ -34,7 +34,8 @@ from p2pnode.protocols.merging.base import MergeRule, ModelReader
 from p2pnode.protocols.merging.merger import Merger, adapt_rule, without_alignment
 from p2pnode.training.blob_files import OfferedModel, map_blob
 from p2pnode.training.checkpoint_file import CheckpointFile
-from p2pnode.training.merging import merge_files
+from p2pnode.training.initial_weights import write_initial_weights
+from p2pnode.training.merging import merge_files, resolve_inputs
 from p2pnode.training.messages import Merge, Merged, Ready, Request, Start, Train, Trained
 from p2pnode.training.privacy.loop_budget import LoopBudget
 
@@ -81,13 +82,13 @@ class ModelsLoopLearner(LoopLearner):
         except tensors.ModelError:
             raise self._model_mismatch() from None
         weights = point.weights or self._latest.weights
-        self._offered = OfferedModel(self._schema, self._encoding, self._blobs, weights)
+        self.offered = OfferedModel(self._schema, self._encoding, self._blobs, weights)
         self._latest.update(weights, point.steps)
         self.starting_point = point
 
     def ready(self) -> Ready:
         schema_digest = with_encoding(self._schema.digest, self._encoding.name)
-        return self._make_ready(self._offered, schema_digest)
+        return self._make_ready(self.offered, schema_digest)
 
     def answer(self, request: Request[Any]) -> Any:
         match request:
@@ -167,11 +168,11 @@ class ModelsLoopLearner(LoopLearner):
         except OSError as error:
             write_error = f"the model can't be written to {self._blobs}: {error}"
         return Trained(
-            digest=self._offered.tree.digest,
-            size=self._offered.size,
+            digest=self.offered.tree.digest,
+            size=self.offered.size,
             steps=new_steps,
             loss=loss,
-            leaves=self._offered.tree.levels[0],
+            leaves=self.offered.tree.levels[0],
             seconds=time.perf_counter() - started,
             learning_s=learning_s,
             write_error=write_error,
@@ -186,7 +187,7 @@ class ModelsLoopLearner(LoopLearner):
         new_steps = total_steps - self._latest.steps
         tensors.check(self._schema, weights)
         if self._budget.allows():
-            self._offered.write(weights)
+            self.offered.write(weights)
             self._latest.update(weights, total_steps)
         else:
             new_steps = 0
@@ -236,7 +237,7 @@ class ModelsLoopLearner(LoopLearner):
         return self._latest.weights
 
     def published_reader(self) -> ModelReader:
-        return self._offered.reader()
+        return self.offered.reader()
 
     def change(self, how: Callable[[State], None]) -> None:
         """Apply `how` to the latest copy, and add the difference to the loop's model."""
@@ -284,7 +285,7 @@ class ModelsLoopLearner(LoopLearner):
             self._context.events.queue_merge(kept=False)
 
     def keep(self) -> None:
-        self._offered.write(self._candidate)
+        self.offered.write(self._candidate)
         self._loop.commit()
         self._latest.update(self._candidate, self._latest.steps)
         self._last_merge = _KeptMerge(

@@ -30,6 +30,7 @@ from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile
+from p2pnode.training.initial_weights import read_initial_weights, write_initial_weights
 from p2pnode.training.messages import (
     Apply,
     EntryRequest,
