@@ -32,8 +32,8 @@ __all__ = [
     "ErrorCode",
     "Metric",
     "Node",
-    "P2PNodeError",
     "NodeStatus",
+    "P2PNodeError",
     "Private",
     "Recipe",
     "Shard",
@@ -43,17 +43,15 @@ __all__ = [
 ]
 
 _MODULES = {
+    "Alert": "p2pnode.monitoring.alerts",
+    "AlertCode": "p2pnode.monitoring.alerts",
     "BalancedCrossEntropy": "p2pnode.tasks.balanced",
     "Config": "p2pnode.config.config",
     "ConfigError": "p2pnode.errors",
     "ErrorCode": "p2pnode.errors",
-_HOMES = {
-    "Alert": "p2pnode.monitoring.alerts",
-    "AlertCode": "p2pnode.monitoring.alerts",
-    "Node": "p2pnode.node.node",
-    "NodeStatus": "p2pnode.monitoring.status",
     "Metric": "p2pnode.tasks.task",
     "Node": "p2pnode.node.node",
+    "NodeStatus": "p2pnode.monitoring.status",
     "P2PNodeError": "p2pnode.errors",
     "Private": "p2pnode.config.privacy",
     "Recipe": "p2pnode.protocols.spsa.recipe",

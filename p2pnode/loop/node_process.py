@@ -12,8 +12,8 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from p2pnode.config.template import toml_value
 from p2pnode.config.privacy import parse_private
+from p2pnode.config.template import toml_value
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.loop.notices import notify
 from p2pnode.monitoring.client import ask, fetch_status

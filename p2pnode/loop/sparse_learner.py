@@ -1,7 +1,7 @@
 """`sparse` mode for a training loop: publish its progress as ledger entries, and apply the peers'.
 
 The learner keeps a second copy of the shared parameters in a `SparseModel`, and drives it with the
-same `SparseLearner` as the daemon's training process. The shared model is the initial weights plus
+same `SparseRounds` as the daemon's training process. The shared model is the initial weights plus
 the sum of all entries, as on every other node; it is the model that is evaluated and saved.
 """
 
@@ -11,7 +11,6 @@ import threading
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
 from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode
@@ -42,8 +41,9 @@ from p2pnode.training.messages import (
     TrainLocally,
 )
 from p2pnode.training.privacy.loop_budget import LoopBudget
-from p2pnode.training.sparse import SparseLearner
+from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.sum_file import compatibility_digest, ledger_scope
+from p2pnode.training.sum_store import SparseSumStore
 
 
 class SparseLoopLearner(LoopLearner):
@@ -80,13 +80,10 @@ class SparseLoopLearner(LoopLearner):
             lock=self._lock,
             allows=budget.allows if context.counter else None,
         )
-        self._learner = SparseLearner(
-            self._model,
-            self._steps,
-            ledger_scope(settings.swarm, self._digest),
-            self._blobs,
-            context.beat,
-            compare=self._steps.compare,
+        self._rounds = SparseRounds(self._model, self._steps, compare=self._steps.compare)
+        scope = ledger_scope(settings.swarm, self._digest)
+        self._store = SparseSumStore(
+            self._rounds, scope=scope, blobs=self._blobs, beat=context.beat
         )
         write_initial_weights(self._directory, self._loop.model, self._schema, initial)
 
@@ -100,7 +97,7 @@ class SparseLoopLearner(LoopLearner):
             raise unsupported_mode()
 
         with self._lock:
-            result = self._learner.answer(request)
+            result = self._store.answer(request)
             self._update_loop()
         if self.starting_point is not None:
             if isinstance(request, Apply):
@@ -136,7 +133,7 @@ class SparseLoopLearner(LoopLearner):
 
     def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
         with self._lock:
-            self._learner.checkpoint()
+            self._store.write_cache()
         self._latest.steps = self._loop.steps
         return self.exported_tensors(), {"sum": self._digest.hex()}
 
@@ -200,8 +197,7 @@ class SparseLoopLearner(LoopLearner):
 
     def _train(self, request: TrainLocally) -> TrainedLocally:
         with self._lock:
-            self._learner.use_log(request.log)
-            result = self._learner.probe(request, np.random.default_rng(), self._loop.interrupt)
+            result = self._rounds.train(request, self._loop.interrupt)
             self._update_loop()
         result = replace(result, spent=self._budget.spent())
         self._context.events.count_round(is_alone=self._is_alone)

@@ -1,4 +1,4 @@
-"""Present a training loop to `SparseLearner` as the source of its local steps.
+"""Present a training loop to `SparseRounds` as the source of its local steps.
 
 The loop's model is copied into the `SparseModel` between two steps. The effect of ledger entries
 is added back between two later steps, so the loop's progress in the meantime is preserved. The
