@@ -61,13 +61,13 @@ class Plan:
 
     def config(self, index: int, directory: Path) -> Config:
         """Return node `index`'s config, counted from 0. Raises ConfigError."""
-        from p2pnode.tasks.loading import spec_of
+        from p2pnode.tasks.loading import to_task_spec
 
         return Config(
             swarm=f"demo-{self.seed}",
             name=f"node{index + 1}",
             data_dir=directory / f"node{index + 1}",
-            task=spec_of(self.task),
+            task=to_task_spec(self.task),
             listen=("/ip4/127.0.0.1/tcp/0",),
             mdns=False,
             upnp=False,
@@ -143,9 +143,9 @@ def demo(
 
 def _target(mode: str, task: str, merge: str, target: float | None) -> DemoTarget:
     """Return the target for these options. Raises ConfigError before any daemon is started."""
-    from p2pnode.tasks.loading import place_and_name
+    from p2pnode.tasks.loading import split_task_spec
 
-    place_and_name(task)
+    split_task_spec(task)
     if (spec := LEARNING_MODES.get(mode)) is None:
         raise ConfigError(f"--mode is '{mode}'; choose from {', '.join(LEARNING_MODES)}")
     if not spec.uses_optimizer and target is not None:

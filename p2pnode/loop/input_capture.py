@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from p2pnode.tasks.samples import each_tensor
+from p2pnode.tasks.samples import map_tensors
 
 MAX_ATTEMPTS = 10
 NUM_SAMPLES = 32  # With 8, honest members were sometimes taken for outliers (measured).
@@ -66,7 +66,7 @@ class _CaptureHook:
             return
         positional = args[0] if len(args) == 1 else args
         with suppress(Exception):  # Sparse and nested tensors cannot be sliced.
-            self.inputs = each_tensor(kwargs or positional, _first_samples)
+            self.inputs = map_tensors(kwargs or positional, _first_samples)
 
 
 def _first_samples(batch: Tensor) -> Tensor:

@@ -29,7 +29,7 @@ from p2pnode.loop.ranks import Ranks, placed_like
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.sparse.model import is_adapter
-from p2pnode.tasks.evaluation import outputs_of
+from p2pnode.tasks.evaluation import make_forward
 
 LOSS_WINDOW = 50  # Number of recent losses by which a merge is evaluated.
 RANK_SYNC_INTERVAL = 10  # Steps between two checks for a job; each check is a collective call.
@@ -269,7 +269,7 @@ class LoopModel:
             if name not in self.names
         }
         try:
-            return outputs_of(copy.deepcopy(self.model, memo=frozen), self._capture.inputs)
+            return make_forward(copy.deepcopy(self.model, memo=frozen), self._capture.inputs)
         except Exception:  # A model may hold anything: a lock, a file, a tensor with its graph.
             return None
 

@@ -45,7 +45,7 @@ from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage import checkpoints
-from p2pnode.tasks.loading import spec_of
+from p2pnode.tasks.loading import to_task_spec
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training import is_trainer
 from p2pnode.training.errors import log_level_for
@@ -81,7 +81,7 @@ class Node:
     ) -> None:
         self.config = config
         self.state = NodeState.NEW
-        self._task = spec_of(config.task if task is None else task)
+        self._task = to_task_spec(config.task if task is None else task)
         self._overrides = Overrides(
             transport, trainer, None if beside is None else lambda: beside(self)
         )

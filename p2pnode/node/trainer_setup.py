@@ -25,7 +25,7 @@ from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.storage.store import Store
-from p2pnode.tasks.loading import place_and_name
+from p2pnode.tasks.loading import split_task_spec
 from p2pnode.training import find_program
 from p2pnode.training.attached import CUSTOM_LOOP, AttachedLoop
 from p2pnode.training.errors import TrainerError, last_line
@@ -46,7 +46,7 @@ def default_trainer_factory(
     if task == CUSTOM_LOOP:
         return AttachedLoop
     if config.trainer == DEFAULT_TRAINER:
-        place_and_name(task)
+        split_task_spec(task)
     return partial(TrainingProcess, program=find_program(config.trainer))
 
 

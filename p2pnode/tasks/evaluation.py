@@ -18,7 +18,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding.tensors import Model, state_of
 from p2pnode.tasks.partition import Indices
 from p2pnode.tasks.running_statistics import remember
-from p2pnode.tasks.samples import Batch, SampleError, Samples, outputs_for
+from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model
 from p2pnode.tasks.task import Metric, Task
 from p2pnode.tasks.user_errors import failure_location
 
@@ -44,7 +44,7 @@ def evaluate(
     `beat` is called after each batch. `complain` is called when the metric fails for a model, which
     then has none. `with_losses`: compute losses; else they are zero.
     """
-    metric = metric_of(task)
+    metric = resolve_metric(task)
     losses = dict[int, float]()
     sums = dict[int, float | None]()
     counted = 0
@@ -70,12 +70,15 @@ def evaluate(
         counted += count
         beat()
     return [
-        (losses[index] / counted, None if total is None else over_all(metric, total / counted))
+        (
+            losses[index] / counted,
+            None if total is None else finalize_metric(metric, total / counted),
+        )
         for index, total in sums.items()
     ]
 
 
-def over_all(metric: Metric, mean: float) -> float:
+def finalize_metric(metric: Metric, mean: float) -> float:
     """Return the metric over all test data, given the mean of its batches; infinite where that is
     too large for a float.
     """
@@ -95,7 +98,7 @@ def evaluate_module(
     """Return the score of one model."""
     with evaluating(model), autocast(task, samples.device):
         [score] = evaluate(
-            task, lambda inputs: [outputs_for(model, inputs)], samples, beat, complain
+            task, lambda inputs: [call_model(model, inputs)], samples, beat, complain
         )
     return score
 
@@ -107,7 +110,7 @@ def autocast(task: Task, device: torch.device) -> torch.autocast:
     )
 
 
-def device_named(name: str) -> torch.device:
+def resolve_device(name: str) -> torch.device:
     """Return the device for the setting `device`: auto, cpu or cuda. Raises ConfigError."""
     if name == "auto":
         return torch.device("cuda" if torch.cuda.is_available() else "cpu")
@@ -128,22 +131,22 @@ def placed(task: Task, device: torch.device) -> nn.Module:
     return task.model.to(device)
 
 
-def device_of(model: nn.Module) -> torch.device:
+def model_device(model: nn.Module) -> torch.device:
     """Return the device of the model's parameters; the CPU if it has none."""
     return next((value.device for value in model.parameters()), torch.device("cpu"))
 
 
 def mean_loss(task: Task, model: nn.Module, batches: Sequence[Batch]) -> float:
     """Return the mean loss of a model over a few batches."""
-    with evaluating(model), autocast(task, device_of(model)):
+    with evaluating(model), autocast(task, model_device(model)):
         total = sum(
-            float(task.loss(outputs_for(model, inputs), targets)) * count
+            float(task.loss(call_model(model, inputs), targets)) * count
             for inputs, targets, count in batches
         )
     return total / sum(batch.size for batch in batches)
 
 
-def useless_samples(
+def find_nonfinite_samples(
     task: Task,
     model: nn.Module,
     samples: Samples,
@@ -156,13 +159,13 @@ def useless_samples(
     """
     indices = list(indices)
     found = dict[int, str]()
-    with evaluating(model), autocast(task, device_of(model)):
+    with evaluating(model), autocast(task, model_device(model)):
         for index in indices:
             try:
                 inputs, targets, _ = samples.take([index])
             except SampleError:
                 continue  # its fault is known already
-            loss = float(task.loss(outputs_for(model, inputs), targets))
+            loss = float(task.loss(call_model(model, inputs), targets))
             if not math.isfinite(loss):
                 found[index] = f"has a loss of {loss}"
             beat()
@@ -174,7 +177,7 @@ def evaluation_batch(task: Task) -> int:
     return task.eval_batch_size or task.batch_size
 
 
-def metric_of(task: Task) -> Metric:
+def resolve_metric(task: Task) -> Metric:
     """Return the task's metric, by default the accuracy.
 
     A plain function's metric has the function's name.
@@ -229,14 +232,14 @@ def holding(model: nn.Module, state: Model) -> Iterator[None]:
         restore()
 
 
-def outputs_of(model: nn.Module, inputs: object) -> Callable[[Model], object]:
+def make_forward(model: nn.Module, inputs: object) -> Callable[[Model], object]:
     """Return a function that computes `model`'s outputs for `inputs` with other values in its
     tensors, and restores them.
     """
 
     def outputs(state: Model) -> object:
         with evaluating(model), holding(model, state):
-            return outputs_for(model, inputs)
+            return call_model(model, inputs)
 
     return outputs
 

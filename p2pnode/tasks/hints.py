@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from p2pnode.tasks.samples import Batch, leaves, tensors_in
 
 
-def hint_for(model: nn.Module, outputs: Any, batch: Batch, *, is_training: bool = True) -> str:
+def failure_hint(model: nn.Module, outputs: Any, batch: Batch, *, is_training: bool = True) -> str:
     """Return the likely cause of an error of `model` (`outputs` is None) or else of the loss; empty
     if it isn't known.
     """
@@ -30,7 +30,7 @@ def hint_for(model: nn.Module, outputs: Any, batch: Batch, *, is_training: bool 
     )
 
 
-def wrong_labels(outputs: Any, targets: Any) -> str:
+def label_range_hint(outputs: Any, targets: Any) -> str:
     """Return the fault of labels that are higher than the outputs have classes; empty if there are
     none.
     """
@@ -41,7 +41,7 @@ def wrong_labels(outputs: Any, targets: Any) -> str:
     )
 
 
-def unusable_values(batch: Batch) -> str:
+def nonfinite_loss_hint(batch: Batch) -> str:
     """Return why no loss of this batch can be finite, if inputs or targets are at fault; else
     empty.
     """

@@ -50,7 +50,7 @@ DOWNLOAD_BYTES_MAX = 64 << 20  # packed it has 26 MB
 DOWNLOAD_GAP_S_MAX = 20.0  # a source that sends no byte for so long counts as down (guess)
 
 
-def content_of(name: str, url: str, sha256: str, *, packed: bool) -> bytes:
+def fetch_file(name: str, url: str, sha256: str, *, packed: bool) -> bytes:
     """Return the content of the file `name` (such as `mnist/t10k-labels-idx1-ubyte.gz`), downloaded
     from `url` if need be.
 
@@ -139,10 +139,10 @@ _CONTENT_SHA256 = {
 def read_idx(name: str, dimensions: int) -> NDArray[np.uint8]:
     """Return the array in the file `name`, downloaded if need be.
 
-    Raises ConfigError as `content_of`.
+    Raises ConfigError as `fetch_file`.
     """
     url = _SOURCES[name.partition("/")[0]] + name.rpartition("/")[2]
-    content = content_of(name, url, _CONTENT_SHA256[name], packed=True)
+    content = fetch_file(name, url, _CONTENT_SHA256[name], packed=True)
     shape = np.frombuffer(content, ">u4", dimensions, 4)
     return np.frombuffer(content, np.uint8, offset=4 + 4 * dimensions).reshape(shape)
 

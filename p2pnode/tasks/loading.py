@@ -54,7 +54,7 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
             f"a task is a name or a function, not {type(spec).__name__}; give a function of one "
             "shard."
         )
-    place, name = place_and_name(spec)
+    place, name = split_task_spec(spec)
     found: Any = (
         _load_file(spec, Path(place)) if place.endswith(".py") else _load_module(spec, place)
     )
@@ -73,7 +73,7 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
     return found  # type: ignore[no-any-return]
 
 
-def place_and_name(spec: str) -> tuple[str, str]:
+def split_task_spec(spec: str) -> tuple[str, str]:
     """Return the module or file of a task and its function there.
 
     Imports nothing, so that a typo is reported at once.
@@ -98,7 +98,7 @@ def place_and_name(spec: str) -> tuple[str, str]:
     return place, name
 
 
-def spec_of(task: str | TaskFunction) -> str:
+def to_task_spec(task: str | TaskFunction) -> str:
     """Return the text by which another process on this machine finds `task` again with `load_task`.
 
     That is `module:qualname`, or `path.py:function` when the function is in the program that was

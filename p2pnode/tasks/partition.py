@@ -42,7 +42,7 @@ _shared: dict[tuple[object, ...], tuple[NDArray[Any], list[Indices]]] | None = N
 
 
 @contextmanager
-def partitions_shared() -> Iterator[None]:
+def cache_partitions() -> Iterator[None]:
     """Share divisions among the nodes of one process in this context: the same data are divided
     once.
     """

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from p2pnode.tasks.samples import Batch, outputs_for
+from p2pnode.tasks.samples import Batch, call_model
 
 
 def remember(values: Iterable[Tensor]) -> Callable[[], None]:
@@ -30,7 +30,7 @@ def remember(values: Iterable[Tensor]) -> Callable[[], None]:
     return restore
 
 
-def statistics_of(model: nn.Module) -> Iterator[Tensor]:
+def tracked_statistics(model: nn.Module) -> Iterator[Tensor]:
     """Yield the running statistics that follow the data while `model` is trained."""
     return (value for layer in measured_layers(model) for value in layer.buffers())
 
@@ -49,11 +49,11 @@ def measured_layers(model: nn.Module) -> list[_NormBase]:
     return found
 
 
-def has_sound_statistics(model: nn.Module) -> bool:
+def has_finite_statistics(model: nn.Module) -> bool:
     """Return True if all running statistics are finite: one batch with a NaN in it spoils them for
     ever.
     """
-    return all(value.isfinite().all() for value in statistics_of(model))
+    return all(value.isfinite().all() for value in tracked_statistics(model))
 
 
 def measure_statistics(model: nn.Module, batches: Iterable[Batch]) -> None:
@@ -73,7 +73,7 @@ def measure_statistics(model: nn.Module, batches: Iterable[Batch]) -> None:
     try:
         with torch.no_grad():
             for batch in usable:
-                outputs_for(model, batch.inputs)
+                call_model(model, batch.inputs)
     finally:
         for layer, momentum in zip(layers, momenta, strict=True):
             layer.momentum = momentum

@@ -102,7 +102,7 @@ class Samples:
         """
         if self.is_whole:
             at = torch.as_tensor(np.asarray(indices), device=next(tensors_in(self._data)).device)
-            return self._on_device(each_tensor(self._data, lambda value: value[at]), len(at))
+            return self._on_device(map_tensors(self._data, lambda value: value[at]), len(at))
         return self._placed(self._reader[indices])
 
     def stream(self, order: Iterable[Indices]) -> Iterator[Batch]:
@@ -159,7 +159,7 @@ class Samples:
             yield from self.readable(filter(None, map(self.kept, spans)))
             return
         for span in spans:
-            part = each_tensor(self._data, lambda value, at=span: value[at.start : at.stop])  # type: ignore[misc]
+            part = map_tensors(self._data, lambda value, at=span: value[at.start : at.stop])  # type: ignore[misc]
             yield self._on_device(part, len(span))
 
     def _placed(self, read: _Read) -> Batch:
@@ -271,7 +271,7 @@ def _why_uneven(samples: Numbered) -> str:
 # --- inputs and targets of any structure ----------------------------------------------------------
 
 
-def outputs_for(model: nn.Module | Callable[..., Any], inputs: Any) -> Any:
+def call_model(model: nn.Module | Callable[..., Any], inputs: Any) -> Any:
     """Return `model`'s outputs for a batch's inputs: a dict is passed by names, a tuple or list by
     position.
     """
@@ -294,17 +294,17 @@ def moved(value: Any, device: torch.device) -> Any:
     """Return `value` with every tensor in it on `device`."""
     if not isinstance(value, tuple | list | dict) and hasattr(value, "to"):
         return value.to(device)  # a tensor, or another library's batch
-    return each_tensor(value, lambda tensor: tensor.to(device))
+    return map_tensors(value, lambda tensor: tensor.to(device))
 
 
 def detached(pair: tuple[Any, Any]) -> tuple[Any, Any]:
     """Return `pair` without its autograd graph: a second step would go through the graph again, and
     fail.
     """
-    return each_tensor(pair[0], Tensor.detach), each_tensor(pair[1], Tensor.detach)
+    return map_tensors(pair[0], Tensor.detach), map_tensors(pair[1], Tensor.detach)
 
 
-def each_tensor(value: Any, change: Callable[[Tensor], Tensor]) -> Any:
+def map_tensors(value: Any, change: Callable[[Tensor], Tensor]) -> Any:
     """Return `value`, a tensor or a structure of tuples, lists and dicts, with `change` applied to
     each tensor in it.
     """
@@ -312,11 +312,11 @@ def each_tensor(value: Any, change: Callable[[Tensor], Tensor]) -> Any:
         case Tensor():
             return change(value)
         case dict():
-            return {key: each_tensor(part, change) for key, part in value.items()}
+            return {key: map_tensors(part, change) for key, part in value.items()}
         case tuple() if hasattr(value, "_fields"):
-            return type(value)(*(each_tensor(part, change) for part in value))
+            return type(value)(*(map_tensors(part, change) for part in value))
         case tuple() | list():
-            return type(value)(each_tensor(part, change) for part in value)
+            return type(value)(map_tensors(part, change) for part in value)
     return value
 
 

@@ -41,7 +41,7 @@ def failure_location(error: BaseException) -> str:
     return f"in {last.filename}, line {last.lineno}: {text}"
 
 
-def kind_of(value: object) -> str:
+def describe_type(value: object) -> str:
     """Return the kind of a value that should be a number: `a tensor of shape (3,)`, `dict`."""
     name = type(value).__name__
     shape = getattr(value, "shape", None)

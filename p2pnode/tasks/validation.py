@@ -28,15 +28,15 @@ from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.tasks.evaluation import (
     PRECISIONS,
     autocast,
-    device_of,
     evaluation_batch,
-    useless_samples,
+    find_nonfinite_samples,
+    model_device,
 )
-from p2pnode.tasks.hints import hint_for
-from p2pnode.tasks.samples import SampleError, Samples, leaves, outputs_for, tensors_in
+from p2pnode.tasks.hints import failure_hint
+from p2pnode.tasks.samples import SampleError, Samples, call_model, leaves, tensors_in
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Metric, Task
-from p2pnode.tasks.user_errors import RewardError, failure_location, kind_of
+from p2pnode.tasks.user_errors import RewardError, describe_type, failure_location
 
 TRIED_SAMPLES = 2  # enough for a layer that needs a batch; more would delay each start
 AGES_TRIED = (0, 1, 1000, 10_000_000)
@@ -296,7 +296,7 @@ def _try_data(task: Task, *fields: str) -> None:
     task.model.eval()
     try:
         for field in fields:
-            samples = Samples.of(task, field, device_of(task.model))
+            samples = Samples.of(task, field, model_device(task.model))
             size = evaluation_batch(task)
             indices = _tried(getattr(task, field), len(samples))
             for at in range(0, len(indices), size):
@@ -311,29 +311,29 @@ def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> 
     try:
         batch = samples.take(indices)
         with autocast(task, samples.device):
-            outputs = outputs_for(task.model, batch.inputs)
+            outputs = call_model(task.model, batch.inputs)
             loss = task.loss(outputs, batch.targets)
     except RewardError:
         raise
     except SampleError as error:
         raise ConfigError(f"{field}: {error}.") from error
     except Exception as error:
-        hint = "" if batch is None else hint_for(task.model, outputs, batch, is_training=False)
+        hint = "" if batch is None else failure_hint(task.model, outputs, batch, is_training=False)
         raise ConfigError(
             f"model and loss don't fit {field}: failed "
             f"{failure_location(error)}{hint or '; correct it'}."
         ) from error
     if not isinstance(loss, Tensor) or loss.numel() != 1 or not loss.is_floating_point():
         raise ConfigError(
-            f"loss returns {kind_of(loss)}; return a tensor of one floating-point number, the "
-            "mean over the batch."
+            f"loss returns {describe_type(loss)}; return a tensor of one floating-point number, "
+            "the mean over the batch."
         )
     if remedy := _wrong_shape(task.loss, outputs, batch.targets):
         raise ConfigError(
             f"outputs have shape {tuple(outputs.shape)} and targets {tuple(batch.targets.shape)}, "
             f"so every output is compared with every target; give {remedy}."
         )
-    if not torch.isfinite(loss) and not useless_samples(task, task.model, samples, indices):
+    if not torch.isfinite(loss) and not find_nonfinite_samples(task, task.model, samples, indices):
         if any(
             value.is_floating_point() and value.isnan().any() for value in tensors_in(batch.inputs)
         ):

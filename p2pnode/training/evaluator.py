@@ -14,7 +14,7 @@ from pathlib import Path
 from torch import nn
 
 from p2pnode.protocols.encoding.tensors import State
-from p2pnode.tasks.evaluation import evaluate_module, metric_of, useless_samples
+from p2pnode.tasks.evaluation import evaluate_module, find_nonfinite_samples, resolve_metric
 from p2pnode.training.learners.base import Learner
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.local_steps import LocalSteps
@@ -107,7 +107,7 @@ class Evaluator:
         )
         if metric is None:
             return {"chosen": name, "metric": "test_loss", "value": str(loss)}
-        return {"chosen": name, "metric": metric_of(data.task).name, "value": str(metric)}
+        return {"chosen": name, "metric": resolve_metric(data.task).name, "value": str(metric)}
 
     def _score(
         self, model: nn.Module, warn: Callable[[str], None] = lambda warning: None
@@ -118,7 +118,7 @@ class Evaluator:
         # Search only once: if the loss is still not finite afterwards, the model is at fault.
         self._has_searched_faulty_samples = True
         test = self._data.test
-        test.left_out = useless_samples(
+        test.left_out = find_nonfinite_samples(
             self._data.task, self._model, test, range(len(test)), self._heartbeat.beat
         )
 

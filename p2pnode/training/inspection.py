@@ -15,11 +15,11 @@ from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.tensors import parameters_of
 from p2pnode.tasks.evaluation import (
-    device_named,
     evaluate_module,
     mean_loss,
-    metric_of,
     placed,
+    resolve_device,
+    resolve_metric,
 )
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
@@ -115,7 +115,7 @@ def _try_private(task: Task, private: Private, samples: Samples, tests: Samples)
         slower = step_s * steps / (time.perf_counter() - began)
         scores.append(evaluate_module(task, task.model, tests))
     with_, without = (loss if metric is None else metric for loss, metric in scores)
-    kind = "loss" if scores[0][1] is None else metric_of(task).name
+    kind = "loss" if scores[0][1] is None else resolve_metric(task).name
     return PrivateTrial(
         private,
         noise / NOISE_UNIT,
@@ -138,7 +138,7 @@ def inspect_task(
 
     Raises ConfigError when a node would refuse it.
     """
-    on = device_named(device)
+    on = resolve_device(device)
     task = make(name, shard, 0)
     if private := private or parse_private(task.private):
         check_private(task)
@@ -170,7 +170,7 @@ def inspect_task(
         at_home=tuple(f"{key} {'x'.join(map(str, parameters[key].shape))}" for key in at_home),
         step_s=tried.step_s,
         loss=tried.loss,
-        metric_name=metric_of(task).name,
+        metric_name=resolve_metric(task).name,
         metric=tried.metric,
         memory=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         * (1 if sys.platform == "darwin" else 1024),

@@ -26,14 +26,14 @@ from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding.tensors import parameters_of, state_of
-from p2pnode.tasks.evaluation import autocast, useless_samples
-from p2pnode.tasks.hints import hint_for, unusable_values, wrong_labels
+from p2pnode.tasks.evaluation import autocast, find_nonfinite_samples
+from p2pnode.tasks.hints import failure_hint, label_range_hint, nonfinite_loss_hint
 from p2pnode.tasks.running_statistics import (
-    has_sound_statistics,
+    has_finite_statistics,
     measure_statistics,
     measured_layers,
 )
-from p2pnode.tasks.samples import Batch, Samples, outputs_for
+from p2pnode.tasks.samples import Batch, Samples, call_model
 from p2pnode.tasks.task import Task
 from p2pnode.tasks.user_errors import failure_location
 from p2pnode.training.batch_feed import BatchError, BatchFeed
@@ -276,8 +276,8 @@ class LocalSteps:
         device = self.samples.device.type
         try:
             with autocast(self.task, self.samples.device):
-                outputs = outputs_for(self.model, batch.inputs)
-                if device == "cuda" and wrong_labels(outputs, batch.targets):
+                outputs = call_model(self.model, batch.inputs)
+                if device == "cuda" and label_range_hint(outputs, batch.targets):
                     on_cpu = (
                         copy.deepcopy(self.task.loss).cpu()
                         if isinstance(self.task.loss, nn.Module)
@@ -292,14 +292,14 @@ class LocalSteps:
                 return value
         except Exception as error:
             raise BatchError(
-                f"failed {failure_location(error)}{hint_for(self.model, outputs, batch)}"
+                f"failed {failure_location(error)}{failure_hint(self.model, outputs, batch)}"
             ) from error
         self._search(indices)
         kept = self.samples.kept(indices)
         # The samples at fault are known: the rest of the batch can be used.
         if 0 < len(kept) < len(indices):
             return self._backward(kept, self.samples.take(kept))
-        raise BatchError(f"the loss is {value}{unusable_values(batch)}")
+        raise BatchError(f"the loss is {value}{nonfinite_loss_hint(batch)}")
 
     def _search(self, indices: Sequence[int]) -> None:
         """Find the samples that alone make the loss infinite or NaN, and leave them out from now
@@ -307,14 +307,14 @@ class LocalSteps:
 
         A batch with a NaN in it spoils running statistics: they are measured again, without it.
         """
-        spoilt = not has_sound_statistics(self.model)
+        spoilt = not has_finite_statistics(self.model)
         if spoilt:
             for layer in measured_layers(self.model):
                 layer.reset_running_stats()
         if self._searches < SEARCHES_MAX and len(self.samples.left_out) < LEFT_OUT_MAX:
             self._searches += 1
             with suppress(Exception):  # the task may not accept a single sample
-                self.samples.left_out |= useless_samples(
+                self.samples.left_out |= find_nonfinite_samples(
                     self.task, self.model, self.samples, indices, self._heartbeat.beat
                 )
         if spoilt and (kept := self.samples.kept(indices)):

@@ -19,7 +19,7 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.tasks.balanced import BalancedCrossEntropy
-from p2pnode.tasks.evaluation import evaluate_module, metric_of
+from p2pnode.tasks.evaluation import evaluate_module, resolve_metric
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Task
 from p2pnode.training.local_steps import LocalSteps
@@ -86,7 +86,7 @@ def personalize(
     load_state(model, local_state)
     add_candidate(LOCAL)
 
-    best = _choose_best(scores, metric_of(task), len(test))
+    best = _choose_best(scores, resolve_metric(task), len(test))
     load_state(model, candidates[best])
     return best, *scores[best]
 

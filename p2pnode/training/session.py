@@ -18,7 +18,7 @@ import torch
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.outline import ENTRIES
-from p2pnode.tasks.evaluation import metric_of
+from p2pnode.tasks.evaluation import resolve_metric
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training import startup
@@ -170,7 +170,7 @@ class TrainingSession:
         """Answer `Start`."""
         context = self.context
         task = self.data.task
-        metric = metric_of(task)
+        metric = resolve_metric(task)
         outline = context.schema.outline
         if self.learner.code:
             outline += (f"{ENTRIES} {self.learner.code}",)

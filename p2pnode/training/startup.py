@@ -15,7 +15,7 @@ from p2pnode.protocols.encoding.base import Encoding
 from p2pnode.protocols.encoding.tensors import Schema, frozen_digest, state_of
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
-from p2pnode.tasks.evaluation import device_named, placed
+from p2pnode.tasks.evaluation import placed, resolve_device
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_schema
@@ -50,7 +50,7 @@ class ResumePoint:
 def prepare_device(settings: TrainerSettings, heartbeat: Heartbeat) -> torch.device:
     """Configure torch, and return the device to train on."""
     torch.set_num_threads(settings.threads)
-    device = device_named(settings.device)
+    device = resolve_device(settings.device)
     if device.type == "cuda":
         # A beat must stand for finished work, not for queued kernels.
         heartbeat.wait_for_device = lambda: torch.cuda.synchronize(device)

@@ -27,12 +27,12 @@ from p2pnode.tasks.evaluation import (
     autocast,
     evaluating,
     evaluation_batch,
-    metric_of,
-    over_all,
+    finalize_metric,
+    resolve_metric,
 )
-from p2pnode.tasks.samples import Samples, outputs_for
+from p2pnode.tasks.samples import Samples, call_model
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.tasks.user_errors import failure_location, kind_of
+from p2pnode.tasks.user_errors import describe_type, failure_location
 from p2pnode.training.batch_feed import BatchError
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.local_steps import LocalSteps
@@ -128,10 +128,10 @@ def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
 def try_evaluation(name: str, task: Task, test: Samples) -> float | None:
     """Return the metric of a batch."""
     inputs, targets, _ = test.take(range(min(evaluation_batch(task), len(test))))
-    metric = metric_of(task)
+    metric = resolve_metric(task)
     try:
         with evaluating(task.model), autocast(task, test.device):
-            value = metric.function(outputs_for(task.model, inputs), targets)
+            value = metric.function(call_model(task.model, inputs), targets)
     except Exception as error:
         graph = (
             "; tests run under torch.no_grad(): where a gradient is needed, say torch.enable_grad()"
@@ -144,11 +144,11 @@ def try_evaluation(name: str, task: Task, test: Samples) -> float | None:
     if value is None:
         return None
     try:
-        return over_all(metric, float(value))
+        return finalize_metric(metric, float(value))
     except (TypeError, ValueError, RuntimeError):
         raise ConfigError(
-            f"task '{name}': metric returns {kind_of(value)}; return one number, the mean over "
-            "the batch."
+            f"task '{name}': metric returns {describe_type(value)}; return one number, the mean "
+            "over the batch."
         ) from None
 
 

@@ -18,13 +18,13 @@ from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import (
     autocast,
-    device_of,
     evaluating,
     evaluation_batch,
-    metric_of,
+    model_device,
+    resolve_metric,
     validation_indices,
 )
-from p2pnode.tasks.samples import Samples, outputs_for
+from p2pnode.tasks.samples import Samples, call_model
 from p2pnode.tasks.task import Task
 
 SAMPLES = 100  # with 25, honest members sometimes seem wrong (measured)
@@ -48,7 +48,7 @@ class ValidationSet:
     ) -> None:
         self._task = task
         self._model = model
-        self._metric = metric_of(task)
+        self._metric = resolve_metric(task)
         self._is_accuracy = self._metric.percent and not self._metric.lower_is_better
         indices = validation_indices(len(samples), rng, SAMPLES).tolist()
         size = evaluation_batch(task)
@@ -92,9 +92,9 @@ class ValidationSet:
         """
         found = []
         balanced = isinstance(self._task.loss, BalancedCrossEntropy)
-        with evaluating(self._model), autocast(self._task, device_of(self._model)):
+        with evaluating(self._model), autocast(self._task, model_device(self._model)):
             for inputs, targets, count in self._batches:
-                out = outputs_for(self._model, inputs)
+                out = call_model(self._model, inputs)
                 tested = trained = self._mean_loss(out, targets, count)
                 if balanced:
                     with torch.enable_grad():

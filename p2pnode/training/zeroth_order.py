@@ -19,7 +19,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.spsa.model import REACH_MAX, SpsaModel, trainable
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, log_id
-from p2pnode.tasks.samples import Indices, Samples, Shuffled, outputs_for
+from p2pnode.tasks.samples import Indices, Samples, Shuffled, call_model
 from p2pnode.tasks.task import Task
 from p2pnode.tasks.user_errors import RewardError
 from p2pnode.training.messages import TrainedLocally, TrainLocally
@@ -123,7 +123,7 @@ class ZerothOrderRounds:
         losses: list[float] = []
 
         def compute_loss() -> float:
-            losses.append(float(self._task.loss(outputs_for(self._model.model, inputs), targets)))
+            losses.append(float(self._task.loss(call_model(self._model.model, inputs), targets)))
             return losses[-1]
 
         gradient = self._model.probe(

@@ -16,7 +16,7 @@ from torch.utils.data import Subset
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.simulations.training.optimizers import NotBatchable
-from p2pnode.tasks.samples import SampleError, Samples, each_tensor, leaves
+from p2pnode.tasks.samples import SampleError, Samples, leaves, map_tensors
 from p2pnode.tasks.task import Task
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def select_samples(task: Task, field: str, choose: Callable[[int], Sequence[int]
             step = max(1, len(indices) // REREAD_SAMPLES)
             reread = samples.take(indices[::step])
             if not samples.unreadable and _equal(
-                each_tensor(batch[:2], lambda value: value[::step]), reread[:2]
+                map_tensors(batch[:2], lambda value: value[::step]), reread[:2]
             ):
                 return batch[0], batch[1]
         except SampleError:

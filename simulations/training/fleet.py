@@ -39,7 +39,7 @@ from p2pnode.simulations.training.perceptrons import perceptrons
 from p2pnode.tasks.balanced import BalancedCrossEntropy, shifted_cross_entropy
 from p2pnode.tasks.evaluation import evaluating, holding
 from p2pnode.tasks.running_statistics import measure_statistics, measured_layers
-from p2pnode.tasks.samples import Batch, Indices, Shuffled, each_tensor
+from p2pnode.tasks.samples import Batch, Indices, Shuffled, map_tensors
 from p2pnode.tasks.task import Task
 
 K = TypeVar("K")
@@ -410,7 +410,7 @@ def _stacked(models: Sequence[nn.Module], names: Sequence[str]) -> State:
 
 def _row_outputs(outputs: Any, index: int) -> Any:
     """Return the outputs of one of several models."""
-    return each_tensor(outputs, lambda value: value[index])
+    return map_tensors(outputs, lambda value: value[index])
 
 
 def _zeros(parameter: Tensor, slot: str) -> Tensor:

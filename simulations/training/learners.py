@@ -69,14 +69,14 @@ from p2pnode.simulations.training.state import ParameterArena, cloned, copy_into
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import (
-    device_named,
     evaluate,
-    metric_of,
-    useless_samples,
+    find_nonfinite_samples,
+    resolve_device,
+    resolve_metric,
     validation_indices,
 )
 from p2pnode.tasks.loading import make
-from p2pnode.tasks.partition import SPLITS, partitions_shared
+from p2pnode.tasks.partition import SPLITS, cache_partitions
 from p2pnode.tasks.samples import Batch, Indices, Samples
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Metric, Shard, Task
@@ -180,7 +180,7 @@ class Learners:
     ) -> None:
         self._scenario = scenario
         self._world = world
-        self.device = device_named(scenario.device)
+        self.device = resolve_device(scenario.device)
         self._lr_factor = lr_factor
         torch.set_num_threads(scenario.threads)
         torch.manual_seed(world.seed("torch"))  # dropout and the like
@@ -194,7 +194,7 @@ class Learners:
         nodes = range(first, first + rows)
         tasks = list[Task]()
         room = ParameterArena(rows)
-        with partitions_shared():
+        with cache_partitions():
             for row, node in enumerate(nodes):
                 tasks.append(self._task(node, shards))
                 room.adopt(row, tasks[row].model.to(self.device))
@@ -396,7 +396,7 @@ class Learners:
         return (
             Metric(task.loss, "test loss", lower_is_better=True)
             if found is None
-            else metric_of(task)
+            else resolve_metric(task)
         )
 
     def _attack_data(self, shards: dict[int, Data], task: Task) -> None:
@@ -632,7 +632,9 @@ class Learners:
         if not math.isfinite(loss):
             task = self._tasks[row]
             samples = self._data[row]
-            samples.left_out |= useless_samples(task, task.model, samples, self._validation[row])
+            samples.left_out |= find_nonfinite_samples(
+                task, task.model, samples, self._validation[row]
+            )
             self._validation[row] = np.array(samples.kept(self._validation[row]))
             loss = self.local_loss(row)
         return loss

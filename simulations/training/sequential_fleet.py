@@ -14,7 +14,7 @@ from p2pnode.simulations.training.fleet import measured
 from p2pnode.simulations.training.state import copy_into
 from p2pnode.tasks.evaluation import autocast, evaluating, holding, mean_loss
 from p2pnode.tasks.running_statistics import measured_layers
-from p2pnode.tasks.samples import Batch, Samples, outputs_for
+from p2pnode.tasks.samples import Batch, Samples, call_model
 from p2pnode.tasks.task import Task
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.watchdog import Heartbeat
@@ -87,5 +87,5 @@ class SequentialFleet:
                 evaluating(first.model),
                 autocast(first.task, first.samples.device),
             ):
-                result = outputs_for(first.model, inputs)
+                result = call_model(first.model, inputs)
             yield result

@@ -11,7 +11,7 @@ from p2pnode.protocols.api.effects import (
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.simulations.training.ledger_model import LedgerModel
-from p2pnode.tasks.samples import Indices, Samples, outputs_for
+from p2pnode.tasks.samples import Indices, Samples, call_model
 from p2pnode.tasks.task import Task
 
 # Peers take up to 50 times as many entries from one author as a node makes at 0.05 s each.
@@ -47,7 +47,7 @@ class ZerothOrderModel(LedgerModel):
         recipe = self.sum.recipe
 
         def loss() -> float:  # of the present batch
-            losses.append(float(self._task.loss(outputs_for(self.sum.model, inputs), targets)))
+            losses.append(float(self._task.loss(call_model(self.sum.model, inputs), targets)))
             return losses[-1]
 
         for step in range(effect.first, effect.first + effect.count):

@@ -27,7 +27,7 @@ class Kind:
     good: Callable[[str], bool]
 
 
-def kind_of(hint: Any) -> Kind:
+def describe_type(hint: Any) -> Kind:
     """What a type annotation of a message's field says."""
     bare, *notes = get_args(hint) if get_origin(hint) is Annotated else (hint,)
     cap = next(
@@ -47,7 +47,7 @@ def hints_of(record: Any) -> list[Any]:
 
 def example(hint: Any) -> Any:
     """A good value: what a constructor takes."""
-    kind = kind_of(hint)
+    kind = describe_type(hint)
     if kind.bare is int:
         return min(7, kind.most)
     if kind.bare is bytes:
@@ -63,7 +63,7 @@ def example(hint: Any) -> Any:
 
 def fits(hint: Any, value: Any) -> bool:
     """Whether a field may hold this, as msgpack made it."""
-    kind = kind_of(hint)
+    kind = describe_type(hint)
     if kind.bare is int:
         return type(value) is int and kind.least <= value <= kind.most
     if kind.bare is bool:

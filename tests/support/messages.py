@@ -7,7 +7,7 @@ from typing import Any, get_args, get_origin
 
 from hypothesis import strategies as st
 
-from tests.corpus.fields import hints_of, kind_of
+from tests.corpus.fields import describe_type, hints_of
 from tests.support import letters
 
 PRINTABLE = [chr(code) for code in range(0x20, 0x7F)]
@@ -15,7 +15,7 @@ PRINTABLE = [chr(code) for code in range(0x20, 0x7F)]
 
 def values(hint: Any) -> st.SearchStrategy[Any]:
     """Good values for a field of this type, or for a whole dataclass."""
-    kind = kind_of(hint)
+    kind = describe_type(hint)
     if kind.bare is int:
         return st.integers(kind.least, kind.most)
     if kind.bare is bytes:

@@ -70,7 +70,7 @@ def network(kind: int, seed: int) -> tuple[nn.Module, Tensor]:
     return made(mlp(*widths), seed), torch.randn(3, widths[0], generator=rng, dtype=torch.float64)
 
 
-def outputs_of(module: nn.Module, inputs: Tensor, state: Model) -> Tensor:
+def make_forward(module: nn.Module, inputs: Tensor, state: Model) -> Tensor:
     with torch.no_grad():
         result: Tensor = functional_call(module, dict(state), (inputs,))
     return result

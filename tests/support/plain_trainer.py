@@ -21,7 +21,7 @@ from p2pnode.errors import ConfigError, DiskError
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
-from p2pnode.tasks.loading import place_and_name
+from p2pnode.tasks.loading import split_task_spec
 from p2pnode.training.messages import (
     CheckpointResult,
     EvaluateModel,
@@ -64,7 +64,7 @@ def begin(start: Start, connection: Connection) -> Answer:
     if task.endswith(".py"):
         told = runpy.run_path(task)
     else:
-        place_and_name(task)  # a typo is told by whoever trains
+        split_task_spec(task)  # a typo is told by whoever trains
     told.get("begin", lambda: None)()
     step: Callable[[], None] = told.get("step", lambda: None)
     schema = told.get("SCHEMA", bytes(SCHEMA_BYTES))

@@ -10,7 +10,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.wire.identity import PeerId, log_id
-from p2pnode.tasks.running_statistics import remember, statistics_of
+from p2pnode.tasks.running_statistics import remember, tracked_statistics
 from p2pnode.training.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.training.learners.base import Learner, LearnerContext
 from p2pnode.training.messages import Request, TrainLocally
@@ -56,7 +56,7 @@ class SparseLearner(Learner):
     @contextmanager
     def using_shared_model(self) -> Iterator[None]:
         with self.model.shown():
-            restore_statistics = remember(statistics_of(self._context.local.model))
+            restore_statistics = remember(tracked_statistics(self._context.local.model))
             try:
                 self._context.signals.update_statistics()
                 yield

@@ -13,7 +13,7 @@ import torch
 
 from p2pnode.protocols.encoding.tensors import Model, State, parameters_of, state_of
 from p2pnode.protocols.merging.base import ModelReader
-from p2pnode.tasks.running_statistics import remember, statistics_of
+from p2pnode.tasks.running_statistics import remember, tracked_statistics
 from p2pnode.training.learners.base import LearnerContext
 from p2pnode.training.model_files import load_state
 
@@ -96,7 +96,7 @@ class TaskModel:
         """Put `state` into the model until the result is closed, without making a third copy."""
         live = state_of(self._model, state)
         undo = ExitStack()
-        undo.callback(remember(statistics_of(self._model)))
+        undo.callback(remember(tracked_statistics(self._model)))
         _swap(live, state)
         undo.callback(_swap, live, state, backwards=True)
         return undo

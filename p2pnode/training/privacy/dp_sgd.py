@@ -35,7 +35,7 @@ from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, AccountPrivacy, Pr
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import autocast
 from p2pnode.tasks.running_statistics import remember
-from p2pnode.tasks.samples import FAULTS_MAX, Samples, each_tensor, outputs_for
+from p2pnode.tasks.samples import FAULTS_MAX, Samples, call_model, map_tensors
 from p2pnode.tasks.task import Task
 from p2pnode.tasks.user_errors import failure_location
 from p2pnode.training.local_steps import LocalSteps
@@ -286,7 +286,7 @@ class PrivateSteps(LocalSteps):
             try:
                 inputs, targets, _ = self.samples.take([index])
                 with autocast(self.task, self.samples.device):
-                    loss = self.task.loss(outputs_for(self.model, inputs), targets)
+                    loss = self.task.loss(call_model(self.model, inputs), targets)
                 gradients = self._gradients(loss)
                 norm = float(nn.utils.get_total_norm(gradients))
                 why = (
@@ -316,7 +316,7 @@ class PrivateSteps(LocalSteps):
         self._hooks.enable_hooks()
         restore = _buffers_of(self.model)
         try:
-            losses = self._losses(outputs_for(self.model, inputs), targets, size)
+            losses = self._losses(call_model(self.model, inputs), targets, size)
         finally:
             changed = restore()
         if changed or not _uses_each_once(losses):
@@ -345,7 +345,7 @@ class PrivateSteps(LocalSteps):
                 )
                 return each.reshape(size)
         parts = (
-            each_tensor((outputs, targets), lambda value, at=at: value[at : at + 1])  # type: ignore[misc]
+            map_tensors((outputs, targets), lambda value, at=at: value[at : at + 1])  # type: ignore[misc]
             for at in range(size)
         )
         return torch.stack([loss(*part).reshape(()) for part in parts])

@@ -19,9 +19,9 @@ from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import (
     evaluation_batch,
+    find_nonfinite_samples,
+    make_forward,
     mean_loss,
-    outputs_of,
-    useless_samples,
     validation_indices,
 )
 from p2pnode.tasks.running_statistics import measure_statistics
@@ -117,7 +117,7 @@ class RawSignals(DataSignals):
         return class_names(self._task)
 
     def fit_merge_rule(self, rule: MergeRule, schema: Schema) -> MergeRule:
-        outputs = outputs_of(self._model, self.batches[0].inputs)
+        outputs = make_forward(self._model, self.batches[0].inputs)
         shared = state_of(self._model, {spec.name for spec in schema.tensors})
         return adapt_rule(rule, schema, shared, outputs)
 
@@ -140,7 +140,7 @@ class RawSignals(DataSignals):
             loss = mean_loss(self._task, self._model, batches)
             if math.isfinite(loss):
                 return batches, loss
-            faulty = useless_samples(self._task, self._model, samples, indices, beat)
+            faulty = find_nonfinite_samples(self._task, self._model, samples, indices, beat)
             if not faulty:
                 return batches, loss
             samples.left_out |= faulty

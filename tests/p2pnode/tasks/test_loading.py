@@ -21,8 +21,8 @@ from torch.utils.data import TensorDataset
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.spsa.recipe import Recipe
-from p2pnode.tasks.loading import load_task, make, spec_of
-from p2pnode.tasks.partition import SHARD_SAMPLES_MIN, SPLITS, Indices, partition, partitions_shared
+from p2pnode.tasks.loading import load_task, make, to_task_spec
+from p2pnode.tasks.partition import SHARD_SAMPLES_MIN, SPLITS, Indices, cache_partitions, partition
 from p2pnode.tasks.task import Shard, Task
 
 RECIPE = Recipe(lr=1e-2, epsilon=1e-3, scale=4.0)
@@ -121,7 +121,7 @@ def test_nodes_of_one_process_divide_data_once(by: str) -> None:
         return Shard(index, 7, 3, 0.3, by, 3).split(DIGIT_LABELS, owners=OWNERS)
 
     alone = [part(index) for index in range(7)]
-    with partitions_shared():
+    with cache_partitions():
         shared = [part(index) for index in range(7)]
         assert all(part(index) is one for index, one in enumerate(shared))
     assert all(np.array_equal(one, other) for one, other in zip(alone, shared, strict=True))
@@ -213,8 +213,8 @@ def test_a_shard_draws_its_own_numbers_and_the_same_ones_again() -> None:
 
 
 def test_names_lead_back_to_the_function(tmp_path: Path) -> None:
-    assert load_task(spec_of(make_task)) is make_task
-    assert load_task(spec_of(Holder.make_task)) is Holder.make_task
+    assert load_task(to_task_spec(make_task)) is make_task
+    assert load_task(to_task_spec(Holder.make_task)) is Holder.make_task
     assert load_task(make_task) is make_task
     (tmp_path / "helper_beside.py").write_text("VALUE = 3\n")
     file = tmp_path / "mine.py"
@@ -224,16 +224,16 @@ def test_names_lead_back_to_the_function(tmp_path: Path) -> None:
         "assert __name__ != '__main__'\n"
     )
     assert load_task(f"{file}:make_task")(Shard()) == 3  # type: ignore[comparison-overlap]
-    assert spec_of("digits") == "digits"
-    assert spec_of("somewhere/mine.py:make") == f"{Path.cwd()}/somewhere/mine.py:make"
+    assert to_task_spec("digits") == "digits"
+    assert to_task_spec("somewhere/mine.py:make") == f"{Path.cwd()}/somewhere/mine.py:make"
 
 
 def test_a_function_of_the_started_program_is_found_by_its_file(tmp_path: Path) -> None:
     file = tmp_path / "program.py"
     file.write_text(
-        "from p2pnode.tasks.loading import spec_of\n"
+        "from p2pnode.tasks.loading import to_task_spec\n"
         "def make_task(shard): ...\n"
-        "print(spec_of(make_task))\n"
+        "print(to_task_spec(make_task))\n"
     )
     printed = subprocess.run(
         [sys.executable, file], env={"PYTHONPATH": "."}, capture_output=True, text=True, check=True
@@ -247,7 +247,7 @@ def test_a_function_without_an_address_is_refused() -> None:
 
     for homeless in (inner, lambda shard: a_task()):
         with pytest.raises(ConfigError, match="move it to the top level"):
-            spec_of(homeless)
+            to_task_spec(homeless)
 
 
 @pytest.mark.parametrize(

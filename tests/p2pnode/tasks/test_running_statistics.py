@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from p2pnode.tasks.running_statistics import has_sound_statistics, measure_statistics
+from p2pnode.tasks.running_statistics import has_finite_statistics, measure_statistics
 from p2pnode.tasks.samples import Batch
 
 
@@ -38,6 +38,6 @@ def test_they_are_measured_again_and_nothing_else_changes() -> None:
 
 def test_a_nan_in_them_is_noticed() -> None:
     model = nn.Sequential(nn.BatchNorm1d(3))
-    assert has_sound_statistics(model)
+    assert has_finite_statistics(model)
     model(torch.full((4, 3), float("nan")))
-    assert not has_sound_statistics(model)
+    assert not has_finite_statistics(model)

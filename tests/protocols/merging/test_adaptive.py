@@ -23,7 +23,7 @@ from p2pnode.protocols.merging.mean import FedAvg
 from p2pnode.protocols.merging.merger import adapt_rule, without_alignment
 from p2pnode.protocols.merging.permutation import Chain, Order, chain_of, reordered
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
-from tests.support.networks import Residual, made, mlp, network, outputs_of
+from tests.support.networks import Residual, made, make_forward, mlp, network
 
 examples = settings(deadline=None, max_examples=15)
 State = dict[str, Tensor]
@@ -95,10 +95,10 @@ def test_models_that_differ_in_the_order_of_units_come_to_one_order(
         agreement(schema, ours, local) > 0.999 and agreement(schema, theirs, other) > 0.999
     )
     event("one order" if one else "rank alike")
-    expected = outputs_of(module, inputs, local)
+    expected = make_forward(module, inputs, local)
     for state in (ours, theirs):
         assert torch.allclose(
-            outputs_of(module, inputs, state),
+            make_forward(module, inputs, state),
             expected,
             rtol=1e-6,
             atol=1e-6 * float(expected.abs().max()),
@@ -326,7 +326,10 @@ def test_a_rule_fits_the_architecture_or_goes_without_matching() -> None:
         rules = (Adaptive(), Aligned(), Aligned(DecDiff()), VarianceCorrected())
         found = [
             adapt_rule(
-                rule, schema, local, lambda state, module=module: outputs_of(module, inputs, state)
+                rule,
+                schema,
+                local,
+                lambda state, module=module: make_forward(module, inputs, state),
             )
             for rule in rules
         ]

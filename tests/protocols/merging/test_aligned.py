@@ -27,7 +27,7 @@ from p2pnode.protocols.merging.permutation import (
     reordered,
 )
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
-from tests.support.networks import Residual, convolutions, made, mlp, network, outputs_of
+from tests.support.networks import Residual, convolutions, made, make_forward, mlp, network
 
 examples = settings(deadline=None, max_examples=20)
 
@@ -132,7 +132,7 @@ def test_what_shapes_cannot_tell_a_few_inputs_can() -> None:
             is_permutation_invariant(
                 schema,
                 state_of(module),
-                lambda state, module=module: outputs_of(module, inputs, state),
+                lambda state, module=module: make_forward(module, inputs, state),
             )
             is sound
         )
@@ -146,7 +146,7 @@ def test_what_shapes_cannot_tell_a_few_inputs_can() -> None:
         assert not is_permutation_invariant(
             schema_of(grouped),
             state_of(grouped),
-            lambda state, module=grouped: outputs_of(module, images, state),
+            lambda state, module=grouped: make_forward(module, images, state),
         )
     assert not is_permutation_invariant(schema_of(nn.LSTM(2, 2)), {}, lambda state: images)
 
@@ -169,14 +169,16 @@ def test_a_reordered_copy_computes_the_same_and_is_brought_back(
     rng = torch.Generator().manual_seed(shuffle)
     orders = [torch.randperm(width, generator=rng) for width in chain.widths]
     copy = dict(reordered(chain, local, orders))
-    expected = outputs_of(module, inputs, local)
+    expected = make_forward(module, inputs, local)
     assert torch.allclose(
-        outputs_of(module, inputs, copy),
+        make_forward(module, inputs, copy),
         expected,
         rtol=1e-9,
         atol=1e-9 * float(expected.abs().max()),
     )
-    assert is_permutation_invariant(schema, local, lambda state: outputs_of(module, inputs, state))
+    assert is_permutation_invariant(
+        schema, local, lambda state: make_forward(module, inputs, state)
+    )
     (back,) = align(schema, local, [copy])
     assert all(torch.equal(back[name], local[name]) for name in local)
     for rule in (Aligned(), Aligned(FedAvg()), Aligned(DecDiff())):
