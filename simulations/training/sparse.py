@@ -1,10 +1,9 @@
-"""A simulated node's model in `sparse` mode."""
+"""A simulated node's model in `sparse` mode. It runs the daemon's `SparseRounds`."""
 
 from __future__ import annotations
 
 import copy
 import dataclasses
-import math
 import threading
 from collections.abc import Callable, Sequence
 
@@ -17,8 +16,7 @@ from p2pnode.protocols.api.effects import (
 )
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outliers import OutlierFilter
-from p2pnode.protocols.sparse.pace import steps_of, swarm_age
+from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.simulations.training.data import Pairs
@@ -33,12 +31,54 @@ from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.personal import personalize
+from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.validation import ValidationSet
 from p2pnode.training.watchdog import Heartbeat
 
 
+class _AttackerRounds(SparseRounds):
+    """Publishes a distorted version of its progress, and ignores nobody."""
+
+    def __init__(
+        self,
+        model: SparseModel,
+        local: LocalSteps,
+        *,
+        distort: Callable[[Tensor], Tensor],
+        steps_per_interval: int,
+    ) -> None:
+        super().__init__(
+            model,
+            local,
+            compare=lambda parameters: ModelComparison(0.0),
+            steps_per_interval=steps_per_interval,
+        )
+        self._distort = distort
+
+    def check_outliers(self) -> None:
+        pass
+
+    def publish_entry(self, position: int, authors: int, size_max: int) -> bytes:
+        model = self.model
+        progress = model.local - model.shared_parameters()
+        model.local.copy_(model.shared_parameters() + self._distort(progress))
+        codes = super().publish_entry(position, authors, size_max)
+        model.local.copy_(model.shared_parameters() + progress)
+        return codes
+
+
 class SparseLedgerModel(LedgerModel):
-    """Learns by the daemon's local steps."""
+    """Learns by local steps, and records when it started to ignore members.
+
+    Args:
+        task: The task, with a model that belongs to this node alone.
+        log: The log that the node writes.
+        samples: Training data.
+        rng: Chooses the validation data and the order of `samples`.
+        byzantine_max: Number of attackers that the entry code tolerates.
+        steps_per_interval: Number of local steps that fit between two rounds.
+        distort: Makes the node an attacker, which applies it to its progress before publishing.
+    """
 
     sum: SparseModel
 
@@ -49,62 +89,40 @@ class SparseLedgerModel(LedgerModel):
         samples: Samples,
         rng: np.random.Generator,
         byzantine_max: int,
-        fitting: int,
-        lie: Callable[[Tensor], Tensor] | None = None,
+        steps_per_interval: int,
+        distort: Callable[[Tensor], Tensor] | None = None,
     ) -> None:
-        """`task`: with a model of its own.
-
-        `rng`: for the order of `samples`. `byzantine_max`: of the code.
-
-        `fitting`: as of `steps_of`. `lie`: changes the member's difference from the shared model
-        before it is published.
-        """
         self._task = task
-        self._lie = lie
-        self._ignored_at: dict[PeerId, int] = {}  # the step at which it first ignored a member
-        self._silent_at: int | None = None
-        self._fresh = copy.deepcopy(task.model)
+        self._untrained = copy.deepcopy(task.model)
+        self._first_ignored_step: dict[PeerId, int] = {}
+        self._first_muted_step: int | None = None
         self.sum = SparseModel(task.model, log, byzantine_max)
-        self._fitting = fitting
-        held_out = ValidationSet(
-            task, task.model, Samples.of(task, "test_data", samples.device), rng
-        )
-        self.outliers = OutlierFilter(
-            self.sum, lambda values: held_out.compare(self.sum.shown(values))
-        )
+        test = Samples.of(task, "test_data", samples.device)
+        validation = ValidationSet(task, task.model, test, rng)
         self._local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
         check_optimizer_owns_model(self._local.optimizer, task.model)
+        if distort is None:
+            self._rounds = SparseRounds(
+                self.sum,
+                self._local,
+                compare=lambda parameters: validation.compare(self.sum.shown(parameters)),
+                steps_per_interval=steps_per_interval,
+            )
+        else:
+            self._rounds = _AttackerRounds(
+                self.sum, self._local, distort=distort, steps_per_interval=steps_per_interval
+            )
 
     def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
-        age = swarm_age(self.sum.code, self.sum.counts, self._local.steps)
-        loss = self._local.learn(self.steps(effect), age)
-        if not math.isfinite(loss):
-            self.sum.materialize()
-            self._local.give_up_round()
-            return b"", loss
-        if self._lie is None:
-            made = self._local.steps
-            self.outliers.check(made)
-            self._ignored_at = dict.fromkeys(self.sum.ignored, made) | self._ignored_at
-            if self._silent_at is None and self.outliers.is_muted:
-                self._silent_at = made
-        authors = max(1, effect.authors - len(self.sum.ignored))
-        steps = range(effect.first, effect.first + (0 if self.outliers.is_muted else effect.count))
-        with self.outliers.publishing():
-            return b"".join([self._publish(step, authors, effect.size_max) for step in steps]), loss
+        result = self._rounds.train(effect, threading.Event())
+        for member in self.sum.ignored:
+            self._first_ignored_step.setdefault(member, result.steps)
+        if self._first_muted_step is None and self._rounds.outliers.is_muted:
+            self._first_muted_step = result.steps
+        return result.codes, result.loss
 
     def steps(self, effect: TrainLocally) -> int:
-        """See `LedgerModel`."""
-        return steps_of(self.sum.code, effect.authors, effect.first, effect.count, self._fitting)
-
-    def _publish(self, step: int, authors: int, size_max: int) -> bytes:
-        if self._lie is not None:
-            learned = self.sum.local - self.sum.shared_parameters()
-            self.sum.local.copy_(self.sum.shared_parameters() + self._lie(learned))
-        codes = self.sum.publish(step, authors, self._local.optimizer.state, size_max).codes
-        if self._lie is not None:
-            self.sum.local.copy_(self.sum.shared_parameters() + learned)
-        return codes
+        return self._rounds.steps_for(effect)
 
     def without(self, tail: Sequence[EntryRange]) -> tuple[dict[LogId, int], bytes]:
         """See `LedgerModel`."""
@@ -114,23 +132,29 @@ class SparseLedgerModel(LedgerModel):
     def state(self) -> State:
         """Return the shared model, with running statistics of its own."""
         with self.sum.shown():
-            found = super().state()
+            state = super().state()
         samples = self._local.samples
-        return found | measured(
-            self.sum.model, found, samples.take(range(min(VALIDATION_SAMPLES_MAX, len(samples))))
+        return state | measured(
+            self.sum.model, state, samples.take(range(min(VALIDATION_SAMPLES_MAX, len(samples))))
         )
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
-        fresh = SparseModel(copy.deepcopy(self._fresh), self.sum.log, self.sum.code.byzantine_max)
+        fresh = SparseModel(
+            copy.deepcopy(self._untrained), self.sum.log, self.sum.code.byzantine_max
+        )
         fresh.add(*spans)
         return fresh.digest
 
     def compared(
         self, index: int, tested: Pairs, odd: frozenset[PeerId], seed: int
     ) -> MemberResult:
-        """Compare the model of member `index` with one trained alone, by the samples `tested`.
+        """Compare this member's models with a model that is trained alone for as many steps.
 
-        `odd`: the odd members.
+        Args:
+            index: The member's index.
+            tested: The samples to evaluate on.
+            odd: The members whose data or updates are unlike the others'.
+            seed: The scenario's seed.
         """
         task = self._task
         samples = self._local.samples
@@ -140,33 +164,32 @@ class SparseLedgerModel(LedgerModel):
         def accuracy(task: Task) -> float:
             return evaluate_module(task, task.model, Samples(tested, samples.device))[1] or 0.0
 
-        # Suits a node without a swarm.
+        # Balancing the classes only helps in a swarm.
         loss = cross_entropy if isinstance(task.loss, BalancedCrossEntropy) else task.loss
-        lonely = dataclasses.replace(task, model=copy.deepcopy(self._fresh), loss=loss)
-        LocalSteps(lonely, lonely.model, samples, rng, threading.Event(), Heartbeat()).learn(
-            steps, 0
-        )
-        alone = accuracy(lonely)
-        own = cloned(task.model.state_dict())
+        solo = dataclasses.replace(task, model=copy.deepcopy(self._untrained), loss=loss)
+        LocalSteps(solo, solo.model, samples, rng, threading.Event(), Heartbeat()).learn(steps, 0)
+        alone = accuracy(solo)
+
+        local_state = cloned(task.model.state_dict())
         with self.sum.shown():
-            common = accuracy(task)
-            held_out = Samples.of(task, "test_data", samples.device)
+            shared = accuracy(task)
             personalize(
                 task,
                 task.model,
-                own,
+                local_state,
                 train=samples,
-                test=held_out,
+                test=Samples.of(task, "test_data", samples.device),
                 rng=rng,
                 age=steps,
                 heartbeat=Heartbeat(),
             )
-            mine = accuracy(task)
+            personalized = accuracy(task)
+
         if author_of(self.sum.log) in odd:
-            return MemberResult(index, True, alone, common, mine, 0, self._silent_at)
-        found_at = min(
-            (at for member, at in self._ignored_at.items() if member in odd), default=None
-        )
+            return MemberResult(index, True, alone, shared, personalized, 0, self._first_muted_step)
+        detections = [step for member, step in self._first_ignored_step.items() if member in odd]
+        honest_ignored = len(self.sum.ignored.keys() - odd)
+        first_detection = min(detections, default=None)
         return MemberResult(
-            index, False, alone, common, mine, len(self.sum.ignored.keys() - odd), found_at
+            index, False, alone, shared, personalized, honest_ignored, first_detection
         )
