@@ -65,7 +65,7 @@ def check(
         ("data", f"{count(found.samples)} samples to train on, {count(found.tests)} to test on"),
         ("model", f"{count(found.parameters)} trained parameters{frozen}"),
         ("travels", f"{size(found.size)} a model: {_some(found.travels)}"),
-        *([("at home", _some(found.at_home))] if found.at_home else []),
+        *([("local", _some(found.local_tensors))] if found.local_tensors else []),
         (
             "step",
             f"{duration(found.step_s) if found.step_s >= 1 else f'{1000 * found.step_s:.1f} ms'} "

@@ -75,16 +75,16 @@ class Linear:
             case m.Start():
                 digest, size, leaves = self.hand_over()
                 return m.Ready(
-                    SCHEMA,
-                    size,
-                    SIZE,
-                    SIZE // 4,
-                    len(self.train[0]),
-                    BATCH,
-                    "cpu",
-                    digest,
-                    leaves,
-                    self.steps,
+                    schema_digest=SCHEMA,
+                    size=size,
+                    size_max=SIZE,
+                    parameters=SIZE // 4,
+                    samples=len(self.train[0]),
+                    batch_size=BATCH,
+                    device="cpu",
+                    digest=digest,
+                    leaves=leaves,
+                    steps=self.steps,
                 )
             case m.Train(steps):
                 losses = [self.step()]

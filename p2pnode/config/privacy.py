@@ -1,16 +1,15 @@
-"""Settings of differentially private training, the same in a config, a `Task` and a training loop.
+"""The settings of differentially private training, for a config, a `Task` and a training loop.
 
-Owns `Private` and its checks. Imports neither torch nor Opacus, since the node's process imports it
-too.
+This module imports neither torch nor Opacus, because the node's process imports it.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 
-EPSILON_MAX = 1000.0  # promises nothing; a training loop with Opacus and without a budget has it
+EPSILON_MAX = 1000.0  # Guarantees nothing. An Opacus loop without a limit gets this value.
 RANGES = {
     "epsilon": (0.1, EPSILON_MAX),
     "steps": (1, 10**8),
@@ -19,21 +18,33 @@ RANGES = {
     "batch_size": (0, 10**8),
     "lr_factor": (0.0, 1e3),
 }
-SAMPLES_MIN = 32  # one picture of 16 can no longer be rebuilt (measured: docs/figures/privacy.md)
+# Among 16 samples, one image could no longer be reconstructed (docs/figures/privacy.md).
+SAMPLES_MIN = 32
 EXAMPLE = "{epsilon = 8, steps = 1000}"
 
 
 @dataclass(frozen=True, slots=True)
 class Private:
-    """Privacy budget of a node: (`epsilon`, `delta`) for each training sample, over all starts.
+    """A node's privacy budget for DP-SGD (Abadi et al. 2016, arXiv 1607.00133).
 
-    Raises ConfigError.
+    The budget applies to each training sample, over all runs of the node. A custom training loop
+    uses only `epsilon` and `delta`, and passes its own values for the rest to Opacus.
 
-    `steps`: optimizer steps that the budget lasts for; more steps get more noise. `clip`: largest
-    L2 norm of one sample's gradient. `batch_size`: about so many samples are in a step; 0: as in
-    the task. `lr_factor`: scales the task's learning rates; 0: as far down as the noise needs. A
-    training loop gives Opacus its own values for these four. Source: DP-SGD, Abadi et al. 2016,
-    arXiv 1607.00133.
+    Attributes:
+        epsilon: The privacy loss to stay within. Lower is more private.
+        steps: Number of optimizer steps that the budget lasts for. More steps get more noise.
+        delta: The probability with which the bound on epsilon may fail.
+        clip: Largest L2 norm of one sample's gradient.
+        batch_size: Expected number of samples in a step, or 0 for the task's batch size.
+        lr_factor: Scales the task's learning rates. 0 lowers them as far as the noise requires.
+
+    Raises:
+        ConfigError: A value has the wrong type or is out of range.
+
+    Example:
+        ::
+
+            p2pnode.Task(..., private=p2pnode.Private(epsilon=8, steps=1000))
     """
 
     epsilon: float
@@ -48,44 +59,50 @@ class Private:
             value = getattr(self, name)
             kind = int if isinstance(low, int) else int | float
             if isinstance(value, bool) or not isinstance(value, kind) or not low <= value <= high:
+                noun = "whole number" if kind is int else "number"
                 raise ConfigError(
-                    f"private.{name} is {value!r}; give a {'whole ' * (kind is int)}number from "
-                    f"{low:g} to {high:g}"
+                    f"private.{name} is {value!r}; give a {noun} from {low:g} to {high:g}",
+                    code=ErrorCode.INVALID_VALUE,
+                    subject=f"private.{name}",
                 )
 
 
-def parse_private(given: object) -> Private | None:
-    """Return the settings in a `Private` or a dictionary of its fields; None for None or an empty
-    one.
+def parse_private(value: object) -> Private | None:
+    """Convert a `Private` or a dictionary of its fields. None and `{}` mean no privacy.
 
-    Raises ConfigError.
+    Raises:
+        ConfigError: `value` is anything else, or has invalid fields.
     """
-    if given is None or given == {} or isinstance(given, Private):
-        return given if isinstance(given, Private) else None
-    if isinstance(given, dict) and (unknown := given.keys() - RANGES.keys()):
+    if isinstance(value, Private):
+        return value
+    if value is None or value == {}:
+        return None
+    if isinstance(value, dict) and (unknown := value.keys() - RANGES.keys()):
         raise ConfigError(
-            f"private has no key '{min(map(str, unknown))}'; its keys are {', '.join(RANGES)}"
+            f"private has no key '{min(map(str, unknown))}'; its keys are {', '.join(RANGES)}",
+            code=ErrorCode.UNKNOWN_NAME,
+            subject=f"private.{min(map(str, unknown))}",
         )
-    if not isinstance(given, dict) or "epsilon" not in given:
-        raise ConfigError(f"private is {given!r}; give a table with an epsilon, such as {EXAMPLE}")
-    return Private(**given)
+    if not isinstance(value, dict) or "epsilon" not in value:
+        raise ConfigError(
+            f"private is {value!r}; give a table with an epsilon, such as {EXAMPLE}",
+            code=ErrorCode.INVALID_VALUE,
+            subject="private",
+        )
+    return Private(**value)
 
 
 def coarse(samples: int) -> int:
-    """Return the nearest power of two: all that a private node's updates tell of its number of
-    samples.
-    """
+    """Round a number of samples to the nearest power of two, which counts as public."""
     return 1 << (max(1, samples * samples * 2).bit_length() - 1) // 2
 
 
 def few_samples_warning(samples: int, *, is_private: bool) -> str:
     """Return the warning for a node with fewer samples than `samples_min`."""
+    noun = "sample" if samples == 1 else "samples"
     risk = (
         "its updates are mostly noise; add data"
         if is_private
         else "members can rebuild them from its updates; add data or set private"
     )
-    return (
-        f"this node has only {samples} sample{'s' * (samples != 1)}, so {risk}, or lower "
-        "samples_min"
-    )
+    return f"this node has only {samples} {noun}, so {risk}, or lower samples_min"

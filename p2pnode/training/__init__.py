@@ -1,8 +1,8 @@
-"""Trains the model in a process of its own, so that the network never waits for torch.
+"""Train the model in a separate process, so that the network never waits for torch.
 
-The node sends the requests of `messages.py`; `supervisor.py` keeps a process alive that answers
-them. In our own process, `process.py` starts `learner.py`, which owns the model. The node's side
-never imports torch, and importing the package loads nothing.
+The node sends the requests in `messages.py`, and `supervisor.py` keeps a process alive that answers
+them. In that process, `session.py` routes each request to the learner of the mode (`learners/`).
+The node's side never imports torch, and neither does importing this package.
 """
 
 from __future__ import annotations
@@ -10,10 +10,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 
-# Trainers that a node can start, by their names in the configuration: modules that answer the
-# requests of `messages.py`.
+# The modules that answer the requests in `messages.py`, keyed by the `trainer` setting.
 PROGRAMS: Mapping[str, str] = {
     "torch": "p2pnode.training.process",
 }
@@ -26,7 +25,11 @@ def is_trainer() -> bool:
 
 
 def find_program(name: str) -> str:
-    """Return the module to run for a name in `PROGRAMS`. Raises ConfigError."""
+    """Return the module to run for a name in `PROGRAMS`, or raise ConfigError."""
     if name not in PROGRAMS:
-        raise ConfigError(f"there is no trainer '{name}'; choose from {', '.join(PROGRAMS)}")
+        raise ConfigError(
+            f"there is no trainer '{name}'; choose from {', '.join(PROGRAMS)}",
+            code=ErrorCode.UNKNOWN_NAME,
+            subject="trainer",
+        )
     return PROGRAMS[name]

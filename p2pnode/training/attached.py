@@ -1,11 +1,9 @@
-"""Trainer of a node whose model is trained by a user's own loop: the node doesn't start the loop,
-which may leave and come back.
+"""The node's side of a custom training loop, which the node neither starts nor ends.
 
-Owns the socket in the data directory that loops connect to (`p2pnode.join`), and the node's end of
-the conversation, with one loop at a time. Must never end or hurry a loop: it may rest in a debugger
-for as long as it likes. A node that a loop has started ends with it. A node that runs by itself
-(`p2pnode run --task custom-loop`) stays in the swarm without a loop, and gives the next loop the
-model of the last.
+A loop connects through a socket in the data directory (`p2pnode.join`), and only one loop is served
+at a time. There is no timeout, because a loop may be paused in a debugger. A node that a loop has
+started ends with that loop. A standalone node (`p2pnode run --task custom-loop`) stays in the
+swarm, and passes the model of one loop on to the next.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError, DiskError
+from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.storage.directory import socket_address
 from p2pnode.training.codec import LENGTH_BYTES, decode_answer, decode_frame, encode_request
@@ -43,8 +41,8 @@ from p2pnode.training.messages import (
 from p2pnode.training.serializer import RequestSerializer
 from p2pnode.training.trainer import LedgerContents
 
-CUSTOM_LOOP = "custom-loop"  # the name of the task of a node that doesn't train by itself
-LOOP_SOCKET = "loop.sock"  # in the data directory
+CUSTOM_LOOP = "custom-loop"  # The `task` of a node that does not train by itself.
+LOOP_SOCKET = "loop.sock"  # In the data directory.
 NO_LOOP = "no training loop is connected; call p2pnode.join(model, data_dir=…) in yours"
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -52,35 +50,37 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 log = logging.getLogger(__name__)
 
 
-def _listener(directory: Path) -> socket.socket:
-    """Return a listening socket in `directory`, which only its owner can open.
-
-    Raises ConfigError.
-    """
+def _listen(directory: Path) -> socket.socket:
+    """Return a listening socket in `directory` that only its owner can connect to."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     path = directory / LOOP_SOCKET
     try:
         path.unlink(missing_ok=True)
         with socket_address(directory, LOOP_SOCKET) as address:
             listener.bind(address)
-        path.chmod(0o600)  # no process can connect before listen()
+        path.chmod(0o600)  # No process can connect before `listen`.
         listener.listen()
     except OSError as error:
         listener.close()
         raise ConfigError(
-            f"no training loop can come in at {path}: {error}; choose another --data-dir."
+            f"no training loop can connect at {path}: {error}; choose another --data-dir.",
+            code=ErrorCode.UNWRITABLE_FILE,
+            subject=str(path),
         ) from None
     return listener
 
 
 class AttachedLoop:
-    """Trainer in a user's own loop.
+    """A `Trainer` that is the user's training loop.
 
-    `loop`: connected to the loop that has started this node; None: loops come and go.
+    Args:
+        settings: Sent to each new loop.
+        blobs: Directory in which models are exchanged.
+        loop: A socket to the loop that started this node, or None if loops come and go.
     """
 
     restarts = 0
-    pid = None  # the loop isn't a process of ours
+    pid = None  # The loop is not a child of the node.
 
     def __init__(
         self, settings: TrainerSettings, blobs: Path, loop: socket.socket | None = None
@@ -88,17 +88,17 @@ class AttachedLoop:
         self._settings = settings
         self._blobs = blobs
         self._loop = loop
-        self._stays = loop is None
+        self._outlives_loops = loop is None
         self._server: asyncio.Server | None = None
         self._streams: Streams | None = None
-        self._arrivals: asyncio.Queue[Streams | None] = asyncio.Queue()  # None: waiting ends
-        # The model that was handed over last; None: the checkpoint is newer.
+        self._arrivals: asyncio.Queue[Streams | None] = asyncio.Queue()  # None ends the wait.
+        # The last published model, or None if the checkpoint is newer.
         self._last: Path | None = None
-        self._steps = 0  # of that model or checkpoint
-        self._is_private: bool | None = None  # as the first loop was
-        self._code = ""  # of entries, in ledger mode
-        self._turns = RequestSerializer()
-        self._told_to_finish = False
+        self._steps = 0  # Of that model or checkpoint.
+        self._is_private: bool | None = None  # Fixed by the first loop.
+        self._code = ""  # The format of ledger entries.
+        self._requests = RequestSerializer()
+        self._is_finishing = False
 
     @property
     def trouble(self) -> str:
@@ -112,31 +112,33 @@ class AttachedLoop:
     async def start(self) -> Ready:
         """Wait for the first loop.
 
-        Raises ConfigError when the loop that has started this node can't take part.
+        Raises ConfigError if that loop started this node and is invalid.
         """
-        if self._stays and self._settings.mode != "models":
+        if self._outlives_loops and self._settings.mode != "models":
             raise ConfigError(
                 "a node that waits for training loops exchanges whole models, and mode is "
                 f"{self._settings.mode}; have your loop join with a node of its own: "
-                "p2pnode.join(model, invitation=…) and another data_dir."
+                "p2pnode.join(model, invitation=…) and another data_dir.",
+                code=ErrorCode.UNSUITABLE_MODE,
+                subject="mode",
             )
         self._blobs.mkdir(parents=True, exist_ok=True)
         if self._loop is not None:
             self._arrivals.put_nowait(await asyncio.open_connection(sock=self._loop))
         else:
             self._server = await asyncio.start_unix_server(
-                self._welcome, sock=_listener(self._blobs.parent)
+                self._accept, sock=_listen(self._blobs.parent)
             )
             log.info(
                 "waiting for a training loop: p2pnode.join(model, data_dir=%r)",
                 str(self._blobs.parent),
             )
-        ready: Ready = await self._turns.take(self._persist(None))
+        ready: Ready = await self._requests.run(self._ask_any_loop(None))
         self._code = ready.code
         return ready
 
-    async def _welcome(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Take one loop; hang up on a second one, which then knows."""
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Queue a new loop, or close its connection if another loop is attached."""
         if self._has_loop or not self._arrivals.empty():
             writer.close()
         else:
@@ -144,74 +146,66 @@ class AttachedLoop:
 
     async def ask(self, request: Request[Result]) -> Result:
         """See `Trainer.ask`."""
-        result: Result = await self._turns.take(self._persist(request))
+        result: Result = await self._requests.run(self._ask_any_loop(request))
         return result
 
-    async def _persist(self, request: Request[Any] | None) -> Any:
-        """Return the answer to `request`, from the present loop or a later one.
-
-        None: return the first loop's `Ready`.
-        """
+    async def _ask_any_loop(self, request: Request[Any] | None) -> Any:
+        """Return the answer to `request` from this loop or a later one, or its `Ready` for None."""
         while True:
             try:
                 if self._streams is None:
-                    ready = await self._begin()
+                    ready = await self._attach_next_loop()
                     if request is None:
                         return ready
                 assert request is not None, "a trainer is started once"
-                answer = await self._converse(request)
+                answer = await self._exchange(request)
             except (OSError, asyncio.IncompleteReadError):
-                self._hang_up()
-                if not self._stays:
+                self._disconnect()
+                if not self._outlives_loops:
                     raise LoopEnded(
                         "the training loop has ended; steps since the last checkpoint are lost"
                     ) from None
                 log.info("the training loop has ended; the node waits for the next one")
             else:
-                self._note(request, answer)
+                self._record_result(request, answer)
                 return answer
 
-    async def _begin(self) -> Ready:
-        """Wait for the next loop, and give it the model of the last."""
+    async def _attach_next_loop(self) -> Ready:
+        """Wait for the next loop, and send it the previous loop's model."""
         while True:
-            self._streams = (
-                None
-                if self._told_to_finish and self._arrivals.empty()
-                else await self._arrivals.get()
-            )
+            if not (self._is_finishing and self._arrivals.empty()):
+                self._streams = await self._arrivals.get()
             if self._streams is None:
-                raise LoopEnded(
-                    NO_LOOP
-                    if self._stays
-                    else "the training loop has ended without leaving the swarm"
-                )
+                if self._outlives_loops:
+                    raise LoopEnded(NO_LOOP)
+                raise LoopEnded("the training loop has ended without leaving the swarm")
             try:
                 last = None if self._last is None else (self._last, self._steps)
-                ready: Ready = await self._converse(
+                ready: Ready = await self._exchange(
                     Start(self._settings, self._blobs, last=last, is_private=self._is_private)
                 )
                 self._is_private = ready.spent is not None
             except (ConfigError, DiskError) as error:
-                self._hang_up()
-                if not self._stays:
+                self._disconnect()
+                if not self._outlives_loops:
                     raise
                 log.warning("a training loop connected and can't take part: %s", error)
             else:
-                self._note(None, ready)
+                self._record_result(None, ready)
                 return ready
 
-    async def _converse(self, request: Request[Any]) -> Any:
+    async def _exchange(self, request: Request[Any]) -> Any:
         assert self._streams is not None, "a loop has come"
         reader, writer = self._streams
         writer.write(encode_request(request))
         while True:
             size = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
-            words = decode_frame(await reader.readexactly(size))
-            if words[0] != "beat":
-                return decode_answer(request, words[:-1], TrainerError)
+            items = decode_frame(await reader.readexactly(size))
+            if items[0] != "beat":
+                return decode_answer(request, items[:-1], TrainerError)
 
-    def _note(self, request: Request[Any] | None, answer: object) -> None:
-        """Remember the model and the steps that the next loop goes on from."""
+    def _record_result(self, request: Request[Any] | None, answer: object) -> None:
+        """Remember the model and the steps that the next loop continues from."""
         match answer:
             case Ready(digest=digest, steps=steps):
                 self._last = self._blobs / digest.hex()
@@ -226,39 +220,39 @@ class AttachedLoop:
                 self._last = None
                 self._steps = steps
 
-    async def restore(self, history: LedgerContents) -> RestoreResult:
+    async def restore(self, contents: LedgerContents) -> RestoreResult:
         """See `Trainer.restore`."""
-        ledger_checkpoint, spans = history()
+        ledger_checkpoint, spans = contents()
         size = entry_code(self._code).entry_bytes
         result = await self.ask(
             RestoreSum(ledger_checkpoint, tuple(range_ends(spans, size).items()))
         )
         for part in split_ranges(spans, size):
             await self.ask(Apply(part))
-        await self.ask(Fingerprint())  # marks the end of the entries
+        await self.ask(Fingerprint())  # Marks the end of the entries.
         return result
 
     def interrupt(self) -> None:
         """See `Trainer.interrupt`. Also ends the waiting for a loop."""
-        self._told_to_finish = True
+        self._is_finishing = True
         if self._streams is not None:
             self._streams[1].write(encode_request(Interrupt()))
         else:
             self._arrivals.put_nowait(None)
 
     async def stop(self) -> None:
-        """Hang up, and accept no other loop. Pending requests get a TrainerError."""
-        self._told_to_finish = True
-        self._stays = False
+        """See `Trainer.stop`. No further loop is accepted."""
+        self._is_finishing = True
+        self._outlives_loops = False
         if self._server is not None:
             self._server.close()
             with suppress(OSError):
                 (self._blobs.parent / LOOP_SOCKET).unlink(missing_ok=True)
-        self._hang_up()
+        self._disconnect()
         self._arrivals.put_nowait(None)
-        await self._turns.finish()
+        await self._requests.finish()
 
-    def _hang_up(self) -> None:
+    def _disconnect(self) -> None:
         streams = self._streams
         self._streams = None
         if streams is not None:

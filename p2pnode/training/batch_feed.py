@@ -12,28 +12,29 @@ from p2pnode.tasks.samples import Batch, Position, SampleError, Samples, Shuffle
 
 
 class BatchError(Exception):
-    """Fault of a batch that can't be learned from; the text says why. The model is as it was."""
+    """A batch cannot be learned from. The model is unchanged."""
 
 
 class BatchFeed:
-    """Batches of a node in their order, read ahead where the task has workers."""
+    """Yields shuffled batches, reading ahead if the task has workers."""
 
     def __init__(self, samples: Samples, size: int, rng: np.random.Generator) -> None:
         self.samples = samples
         self._order = Shuffled(lambda: len(samples), size, rng)
-        # Requested: indices, the order before and after.
+        # The batches being read ahead: their indices, and the positions before and after them.
         self._ahead: deque[tuple[Sequence[int], Position, Position]] = deque()
         self._stream: Iterator[Batch] | None = None
 
     def next(self) -> tuple[Sequence[int], Batch]:
-        """Return the next batch, and the indices of its samples.
+        """Return the indices of the next batch's samples, and the batch.
 
-        Raises BatchError, and goes on behind that batch.
+        Raises:
+            BatchError: The batch cannot be read. The next call continues after it.
         """
         while True:
             try:
                 if not self.samples.workers:
-                    indices = self._kept(next(self._order))
+                    indices = self._usable(next(self._order))
                     return indices, self.samples.take(indices)
                 if self._stream is None:
                     self._stream = self.samples.stream(self._epoch())
@@ -47,7 +48,6 @@ class BatchFeed:
                 raise BatchError(str(error)) from error
 
     def skip(self, batches: int) -> None:
-        """Skip so many batches."""
         for _ in range(batches):
             next(self._order)
 
@@ -64,17 +64,17 @@ class BatchFeed:
     def _epoch(self) -> Iterator[Sequence[int]]:
         """Yield the rest of this epoch, or the next one.
 
-        Each has new workers: they know the data as it was when they began.
+        Each epoch gets new workers, because a worker sees the data as it was when it started.
         """
-        going = True
-        while going:
+        has_more = True
+        while has_more:
             before = self._order.position()
-            indices = self._kept(next(self._order))
+            indices = self._usable(next(self._order))
             self._ahead.append((indices, before, self._order.position()))
-            going = not self._order.at_end
+            has_more = not self._order.at_end
             yield indices
 
-    def _kept(self, indices: np.ndarray[Any, np.dtype[np.int64]]) -> Sequence[int]:
+    def _usable(self, indices: np.ndarray[Any, np.dtype[np.int64]]) -> Sequence[int]:
         while True:
             if kept := self.samples.kept(indices):
                 return kept

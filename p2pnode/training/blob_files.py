@@ -1,4 +1,7 @@
-"""x"""
+"""Write and map blobs: the files, named after their digests, that peers fetch.
+
+A blob appears under its name only when it is complete, and is never held in memory as a whole.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,11 @@ from p2pnode.training.model_files import load_state
 
 
 def write_blob(directory: Path, pieces: Iterable[Buffer]) -> Tree:
-    """Write a blob into `directory` under its digest, and return its Merkle tree. Raises OSError.
+    """Write a blob into `directory` and return its Merkle tree. Raises OSError.
 
-    Not synced: it need only outlive this process. Its hashes are computed from a mapping of the
-    file, so a model is never held in memory a second time.
+    The file is not synced, because it only has to outlive this process.
     """
-    # One writer a directory; a file left by a killed writer is overwritten.
+    # Each directory has one writer, so this overwrites what a killed writer left behind.
     temporary = directory / ".trainer.tmp"
     try:
         with temporary.open("wb") as file:
@@ -35,26 +37,30 @@ def write_blob(directory: Path, pieces: Iterable[Buffer]) -> Tree:
         temporary.replace(directory / tree.digest.hex())
     except OSError:
         with suppress(OSError):
-            temporary.unlink(missing_ok=True)  # half a model takes up room on a full disk
+            temporary.unlink(missing_ok=True)  # A partial file takes up room on a full disk.
         raise
     return tree
 
 
 def map_blob(path: Path) -> memoryview:
-    """Map a blob's bytes, which are read on access.
+    """Map a blob copy-on-write, so that no change reaches the file.
 
-    The mapping is private: no change reaches the file.
-
-    Raises OSError when there is no file, ValueError when it is empty.
+    Raises:
+        OSError: The file is missing.
+        ValueError: The file is empty.
     """
     with path.open("rb") as file:
         return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
 
 
 class OfferedModel:
-    """Model that peers get: a blob in `blobs`, replaced as a whole.
+    """The model that peers can fetch, as a blob in the directory `blobs`.
 
-    `known`: the blob that has this model already, if any.
+    Args:
+        known: Merkle tree of a blob that already holds `model`. Otherwise a new one is written.
+
+    Raises:
+        OSError: The blob could not be written.
     """
 
     def __init__(
@@ -65,14 +71,13 @@ class OfferedModel:
         model: Model,
         known: Tree | None = None,
     ) -> None:
-        """Write `model` unless `known` has it. Raises OSError."""
         self._schema = schema
         self._encoding = encoding
         self.directory = blobs
         self.write(model, known)
 
     def write(self, model: Model, known: Tree | None = None) -> None:
-        """Replace the offered model by `model`. Raises OSError; then the earlier one stays."""
+        """Replace the offered model. If this raises OSError, the previous model stays."""
         tree = known or write_blob(self.directory, self._encoding.encode(self._schema, model))
         path = self.directory / tree.digest.hex()
         self.tree = tree
@@ -80,25 +85,23 @@ class OfferedModel:
         self.size = path.stat().st_size
 
     def reader(self) -> ModelReader:
-        """Return a function that decodes the present model.
-
-        It works after the file is gone: the mapping stays.
-        """
+        """Return a function that decodes the current model, even after its file is deleted."""
         blob = map_blob(self._path)
         return lambda: self._encoding.decode(self._schema, blob)
 
 
 def load_blob(
-    model: nn.Module, schema: Schema, encoding: Encoding, at: tuple[Path, int] | None
+    model: nn.Module, schema: Schema, encoding: Encoding, last: tuple[Path, int] | None
 ) -> Tree | None:
-    """Load the model that an earlier process handed over, if its file is there and undamaged;
-    return the file's tree, or None.
-    """
-    if at is None or not at[0].is_file() or not at[0].stat().st_size:
+    """Load a previous process's last blob and return its tree, or None if it is gone or damaged."""
+    if last is None:
         return None
-    data = map_blob(at[0])
+    path, _ = last
+    if not path.is_file() or not path.stat().st_size:
+        return None
+    data = map_blob(path)
     tree = Tree.of(data)
-    if tree.digest.hex() != at[0].name:
+    if tree.digest.hex() != path.name:
         return None
     load_state(model, encoding.decode(schema, data))
     return tree

@@ -7,25 +7,23 @@ from collections.abc import Iterable, Iterator, Mapping
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
 
-# Of entries in one request: minutes with a large model, and a crash repeats no more than that.
+# Limits of one request. With a large model it takes minutes, and a crash repeats all of it.
 PART_BYTES_MAX = 1 << 14
-PART_SPANS_MAX = 1 << 10  # in one request; each costs a look-up
+PART_SPANS_MAX = 1 << 10  # Each range costs a lookup.
 
 
-def split_ranges(spans: Iterable[EntryRange], size: int) -> Iterator[tuple[EntryRange, ...]]:
-    """Yield the same entries, of `size` bytes each, in parts of at most PART_BYTES_MAX bytes and
-    PART_SPANS_MAX spans.
-    """
+def split_ranges(spans: Iterable[EntryRange], entry_bytes: int) -> Iterator[tuple[EntryRange, ...]]:
+    """Regroup entries into parts within `PART_BYTES_MAX` and `PART_SPANS_MAX`."""
     part: list[EntryRange] = []
     room = PART_BYTES_MAX
     for span in spans:
-        at = 0
-        while at < len(span.codes):
-            piece = span.codes[at : at + room // size * size]
-            part.append(EntryRange(span.log, span.first + at // size, piece))
-            at = at + len(piece)
-            room = room - len(piece)
-            if room < size or len(part) == PART_SPANS_MAX:
+        offset = 0
+        while offset < len(span.codes):
+            piece = span.codes[offset : offset + room // entry_bytes * entry_bytes]
+            part.append(EntryRange(span.log, span.first + offset // entry_bytes, piece))
+            offset += len(piece)
+            room -= len(piece)
+            if room < entry_bytes or len(part) == PART_SPANS_MAX:
                 yield tuple(part)
                 part = []
                 room = PART_BYTES_MAX
@@ -33,19 +31,23 @@ def split_ranges(spans: Iterable[EntryRange], size: int) -> Iterator[tuple[Entry
         yield tuple(part)
 
 
-def range_ends(spans: Iterable[EntryRange], size: int) -> dict[LogId, int]:
-    """Return the number of entries of each log."""
-    found: dict[LogId, int] = {}
+def range_ends(spans: Iterable[EntryRange], entry_bytes: int) -> dict[LogId, int]:
+    """Return the position after the last entry of each log."""
+    ends: dict[LogId, int] = {}
     for span in spans:
-        found[span.log] = max(found.get(span.log, 0), span.first + len(span.codes) // size)
-    return found
+        end = span.first + len(span.codes) // entry_bytes
+        ends[span.log] = max(ends.get(span.log, 0), end)
+    return ends
 
 
 def truncate_ranges(
-    spans: Iterable[EntryRange], limits: Mapping[LogId, int], size: int
+    spans: Iterable[EntryRange], ends: Mapping[LogId, int], entry_bytes: int
 ) -> tuple[EntryRange, ...]:
-    """Return `spans` without the entries beyond the `limits`; a log without a limit has none."""
-    kept = ((span, max(limits.get(span.log, 0) - span.first, 0) * size) for span in spans)
-    return tuple(
-        EntryRange(span.log, span.first, span.codes[:length]) for span, length in kept if length
-    )
+    """Drop the entries at or beyond `ends`, and all entries of logs that it lacks."""
+    truncated = []
+    for span in spans:
+        num_entries = ends.get(span.log, 0) - span.first
+        if num_entries > 0:
+            codes = span.codes[: num_entries * entry_bytes]
+            truncated.append(EntryRange(span.log, span.first, codes))
+    return tuple(truncated)

@@ -1,4 +1,4 @@
-"""x"""
+"""Read and write the weights that all members of a swarm start from."""
 
 from __future__ import annotations
 
@@ -22,11 +22,10 @@ from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
 
 
 def read_initial_weights(path: Path, schema: Schema) -> State | None:
-    """Return the initial weights in a file, which may be a peer's; None unless they are a valid
-    model of `schema`.
-    """
+    """Return the weights in an untrusted file, or None unless they are valid for `schema`."""
     with suppress(ConfigError, ModelError):
-        if (file := CheckpointFile(path)).fits(schema, "model"):
+        file = CheckpointFile(path)
+        if file.fits(schema, "model"):
             state = {spec.name: file.tensor(f"model.{spec.name}") for spec in schema.tensors}
             check(schema, state)
             return state
@@ -34,31 +33,23 @@ def read_initial_weights(path: Path, schema: Schema) -> State | None:
 
 
 def write_initial_weights(directory: Path, model: nn.Module, schema: Schema, state: State) -> None:
-    """Write the weights that this node begins with, unless they are there, and the config of a PEFT
-    adapter.
+    """Write the weights that this node starts from, and the config of its PEFT adapter if any.
 
-    Raises DiskError.
+    Equal weights give equal bytes, so a newcomer that already has them fetches nothing.
 
-    Equal weights give equal bytes, so a newcomer that has them fetches nothing.
+    Raises:
+        DiskError: The weights could not be written.
     """
     config = next(iter(getattr(model, "peft_config", {}).values()), None)
-    adapter = (
-        ""
-        if config is None
-        else json.dumps(config.to_dict(), indent=1, sort_keys=True, default=sorted)
-    )
-    kept = read_initial_weights(directory / INITIAL_WEIGHTS_FILE, schema)
-    if kept is None or not all(
-        torch.equal(value, state[name].cpu()) for name, value in kept.items()
-    ):
-        whole = {f"model.{name}": value for name, value in state.items()}
-        write_checkpoint(
-            directory / INITIAL_WEIGHTS_FILE,
-            whole,
-            {},
-            {"schema": schema.digest.hex(), "adapter": adapter},
-            lambda: None,
-        )
+    adapter = ""
+    if config is not None:
+        adapter = json.dumps(config.to_dict(), indent=1, sort_keys=True, default=sorted)
+    path = directory / INITIAL_WEIGHTS_FILE
+    stored = read_initial_weights(path, schema)
+    if stored is None or any(not torch.equal(stored[name], state[name].cpu()) for name in stored):
+        tensors = {f"model.{name}": value for name, value in state.items()}
+        metadata = {"schema": schema.digest.hex(), "adapter": adapter}
+        write_checkpoint(path, tensors, state={}, metadata=metadata, beat=lambda: None)
     if adapter:
-        with suppress(OSError):  # only `export` needs it
+        with suppress(OSError):  # Only `p2pnode export` needs it.
             write_atomically(directory / ADAPTER_FILE, adapter.encode())

@@ -31,24 +31,28 @@ from p2pnode.training.privacy.dp_sgd import PrivateSteps, check_private
 from p2pnode.training.trial import Trial, preserving_model, try_evaluation, try_task
 from p2pnode.training.watchdog import Heartbeat
 
-TRIAL_S = 10.0  # of private training in `p2pnode check`
+TRIAL_S = 10.0  # Duration of the private training run.
 
 
 def _try_reward(name: str, task: Task, samples: Samples, test: Samples) -> Trial:
-    """Time the two sides of a probe, and test once. Raises ConfigError."""
+    """Time the two evaluations behind one scalar gradient, and evaluate once."""
     batch = samples.take(range(min(task.batch_size, len(samples))))
-    began = time.perf_counter()
+    started = time.perf_counter()
     loss = mean_loss(task, task.model, [batch, batch])
-    return Trial(time.perf_counter() - began, loss, try_evaluation(name, task, test), frozenset())
+    return Trial(time.perf_counter() - started, loss, try_evaluation(name, task, test), frozenset())
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PrivateTrial:
-    """Findings of private training.
+    """The findings of a short private training run.
 
-    `noise`: its multiplier; `rate`: of sampling; `slower`: than a step without privacy.
-
-    `with_privacy`, `without`: the test's `metric` after `steps` steps.
+    Attributes:
+        noise: The noise multiplier.
+        rate: The sampling rate.
+        in_batches: Whether Opacus can clip whole batches.
+        slower: Duration of a step, relative to a step without privacy.
+        with_privacy: The value of `metric` after `steps` private steps.
+        without: The same after as many ordinary steps.
     """
 
     settings: Private
@@ -64,15 +68,20 @@ class PrivateTrial:
     without: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Findings:
-    """Findings about a task.
+    """The findings about a task.
 
-    Sizes in bytes; `memory`: the most that this process took, torch included.
-
-    `travels`: the tensors that peers get, `at_home`: trained tensors that they don't get, each a
-    name and a shape. `frozen`: number of parameters that aren't trained. `step_s`: seconds of a
-    training step; `loss`, `metric`: the untrained model's.
+    Attributes:
+        tests: Number of test samples.
+        frozen: Number of parameters that are not trained.
+        size: Size of an encoded model, in bytes.
+        travels: Name and shape of each tensor that peers receive.
+        local_tensors: Name and shape of each trained tensor that they do not receive.
+        step_s: Duration of a training step, in seconds.
+        loss: The untrained model's loss on one batch.
+        metric: Its metric on one batch.
+        memory: Peak memory of this process including torch, in bytes.
     """
 
     samples: int
@@ -82,7 +91,7 @@ class Findings:
     frozen: int
     size: int
     travels: tuple[str, ...]
-    at_home: tuple[str, ...]
+    local_tensors: tuple[str, ...]
     step_s: float
     loss: float
     metric_name: str
@@ -94,69 +103,77 @@ class Findings:
 
 def _try_private(task: Task, private: Private, samples: Samples, tests: Samples) -> PrivateTrial:
     """Train for a few seconds with the noise of the whole budget, then as many steps without."""
-    beat = Heartbeat()
+    heartbeat = Heartbeat()
     with preserving_model(task.model):
-        local = PrivateSteps(task, samples, Budget(private), threading.Event(), beat)
+        local = PrivateSteps(task, samples, Budget(private), threading.Event(), heartbeat)
         rate = local.rate
         factor = local.lr_factor()
         noise = local.budget.noise_for(local.rate)
-        began = time.perf_counter()
-        while local.steps < private.steps and time.perf_counter() < began + TRIAL_S:
+        started = time.perf_counter()
+        while local.steps < private.steps and time.perf_counter() < started + TRIAL_S:
             local.learn(1 + local.steps // 4, local.steps)
-        step_s = (time.perf_counter() - began) / local.steps
+        step_s = (time.perf_counter() - started) / local.steps
         steps = local.steps
         scores = [evaluate_module(task, task.model, tests)]
     with preserving_model(task.model):
         plain = LocalSteps(
-            task, task.model, samples, np.random.default_rng(0), threading.Event(), beat
+            task, task.model, samples, np.random.default_rng(0), threading.Event(), heartbeat
         )
-        began = time.perf_counter()
+        started = time.perf_counter()
         plain.learn(steps, 0)
-        slower = step_s * steps / (time.perf_counter() - began)
+        slower = step_s * steps / (time.perf_counter() - started)
         scores.append(evaluate_module(task, task.model, tests))
-    with_, without = (loss if metric is None else metric for loss, metric in scores)
-    kind = "loss" if scores[0][1] is None else resolve_metric(task).name
+    with_privacy, without = (loss if metric is None else metric for loss, metric in scores)
     return PrivateTrial(
-        private,
-        noise / NOISE_UNIT,
-        rate / RATE_UNIT,
-        factor,
-        local.in_batches,
-        step_s,
-        slower,
-        steps,
-        kind,
-        with_,
-        without,
+        settings=private,
+        noise=noise / NOISE_UNIT,
+        rate=rate / RATE_UNIT,
+        lr_factor=factor,
+        in_batches=local.in_batches,
+        step_s=step_s,
+        slower=slower,
+        steps=steps,
+        metric="loss" if scores[0][1] is None else resolve_metric(task).name,
+        with_privacy=with_privacy,
+        without=without,
     )
+
+
+def _peak_memory_bytes() -> int:
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak if sys.platform == "darwin" else 1024 * peak  # Linux reports KiB.
 
 
 def inspect_task(
     name: str, shard: Shard, encoding: str, device: str, private: Private | None = None
 ) -> Findings:
-    """Try the task called `name`, with `private` in place of its own.
+    """Try the task called `name`. `private` overrides the task's own privacy budget.
 
-    Raises ConfigError when a node would refuse it.
+    Raises:
+        ConfigError: A node would refuse the task.
     """
-    on = resolve_device(device)
+    torch_device = resolve_device(device)
     task = make(name, shard, 0)
-    if private := private or parse_private(task.private):
+    private = private or parse_private(task.private)
+    if private:
         check_private(task)
-    placed(task, on)
-    samples = Samples.of(task, "train_data", on)
-    tests = Samples.of(task, "test_data", on)
-    tried = (
+    placed(task, torch_device)
+    samples = Samples.of(task, "train_data", torch_device)
+    tests = Samples.of(task, "test_data", torch_device)
+    trial = (
         _try_reward(name, task, samples, tests)
         if task.reward
         else try_task(name, task, shard, samples, tests, Heartbeat())
     )
-    schema = shared_schema(task, tried.learned)
+    schema = shared_schema(task, trial.learned)
     parameters = parameters_of(task.model)
     sent = {spec.name for spec in schema.tensors}
     # Tied parameters are sent under one of their names.
-    known = {id(parameters[key]) for key in sent if key in parameters}
-    at_home = [
-        key for key, value in parameters.items() if value.requires_grad and id(value) not in known
+    sent_ids = {id(parameters[key]) for key in sent if key in parameters}
+    local_tensors = [
+        key
+        for key, value in parameters.items()
+        if value.requires_grad and id(value) not in sent_ids
     ]
     trained = {id(value): value for value in parameters.values() if value.requires_grad}
     return Findings(
@@ -167,13 +184,14 @@ def inspect_task(
         frozen=sum(value.numel() for value in task.model.parameters() if not value.requires_grad),
         size=encoding_named(settled(encoding, "models")).size_max(schema),
         travels=schema.outline,
-        at_home=tuple(f"{key} {'x'.join(map(str, parameters[key].shape))}" for key in at_home),
-        step_s=tried.step_s,
-        loss=tried.loss,
+        local_tensors=tuple(
+            f"{key} {'x'.join(map(str, parameters[key].shape))}" for key in local_tensors
+        ),
+        step_s=trial.step_s,
+        loss=trial.loss,
         metric_name=resolve_metric(task).name,
-        metric=tried.metric,
-        memory=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        * (1 if sys.platform == "darwin" else 1024),
+        metric=trial.metric,
+        memory=_peak_memory_bytes(),
         private=_try_private(task, private, samples, tests) if private else None,
         trouble=samples.trouble or tests.trouble,
     )

@@ -1,4 +1,8 @@
-"""x"""
+"""Merge peers' models from blob files.
+
+The files are untrusted. Decoding checks shapes and types, and the merger checks values, before the
+local model is changed.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +22,16 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.blob_files import OfferedModel, map_blob
 from p2pnode.training.messages import Merged, MergeInput
 
-MergeInputs = Sequence[tuple[Digest, Path, float]]  # each a file and its weight
+MergeInputs = Sequence[tuple[Digest, Path, float]]  # Each model's digest, file and weight.
 
 
 def resolve_inputs(inputs: Sequence[MergeInput], blobs: Path) -> MergeInputs:
     """Return the paths and weights of the blobs that a merge names."""
-    return [(one.digest, blobs / one.digest.hex(), one.weight) for one in inputs]
+    return [(item.digest, blobs / item.digest.hex(), item.weight) for item in inputs]
 
 
 class HeartbeatModel(Mapping[str, Tensor]):
-    """Model of a peer that sends a beat whenever a tensor is read: matching the units of four
-    models may take a minute.
-    """
+    """Sends a beat whenever a tensor is read, because aligning four models can take a minute."""
 
     def __init__(self, model: Model, beat: Callable[[], None]) -> None:
         self._model = model
@@ -47,7 +49,7 @@ class HeartbeatModel(Mapping[str, Tensor]):
 
 
 class FileHost(ModelHost, Protocol):
-    """Model host that offers its model as a file."""
+    """A `ModelHost` that offers its model as a file."""
 
     @property
     def offered(self) -> OfferedModel: ...
@@ -63,37 +65,38 @@ def merge_files(
     *,
     judged: bool,
 ) -> Merged:
-    """Merge the valid models of `inputs` into the host's model, as `Merger.merge` does.
-
-    No input is changed.
-    """
+    """Decode `inputs`, and merge the valid models into the host's with `Merger.merge`."""
     digests = []
     models = []
     faults = []
     for digest, path, weight in inputs:
         try:
-            models.append(
-                (weight, HeartbeatModel(encoding.decode(merger.schema, map_blob(path)), beat))
-            )
-            digests.append(digest)
+            model = encoding.decode(merger.schema, map_blob(path))
         except FileNotFoundError:
-            continue  # lost on our side, no peer's fault
-        except ValueError as error:  # ModelError is one; so is mmap's error for an empty file
+            continue  # It was lost locally, so the peer is not at fault.
+        except ValueError as error:  # Includes ModelError, and mmap's error for an empty file.
             faults.append((digest, str(error)))
-    found = merger.merge(host, own_weight, models, validate=judged)
-    faults += [(digests[index], reason) for index, reason in found.faults.items()]
-    used, harmful = (
-        tuple(digests[index] for index in some) for some in (found.used, found.harmful)
-    )
-    write_error = (
-        found.write_error
-        and f"the merged model can't be written to {host.offered.directory}: {found.write_error}"
-    )
+        else:
+            digests.append(digest)
+            models.append((weight, HeartbeatModel(model, beat)))
+
+    result = merger.merge(host, own_weight, models, validate=judged)
+    faults += [(digests[index], reason) for index, reason in result.faults.items()]
+    offered = host.offered
+    write_error = ""
+    if result.write_error:
+        write_error = (
+            f"the merged model can't be written to {offered.directory}: {result.write_error}"
+        )
     return Merged(
-        *(host.offered.tree.digest, host.offered.size, found.kept, used, tuple(faults)),
-        loss=math.nan if write_error else found.loss,
-        harmful=harmful,
-        distances=tuple(zip(digests, found.distances, strict=True)),
-        leaves=host.offered.tree.levels[0],
+        digest=offered.tree.digest,
+        size=offered.size,
+        kept=result.kept,
+        used=tuple(digests[index] for index in result.used),
+        faults=tuple(faults),
+        loss=math.nan if write_error else result.loss,
+        harmful=tuple(digests[index] for index in result.harmful),
+        distances=tuple(zip(digests, result.distances, strict=True)),
+        leaves=offered.tree.levels[0],
         write_error=write_error,
     )

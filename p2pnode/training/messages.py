@@ -1,17 +1,16 @@
-"""Interface between a node and its trainer: a process that the node started, or any program that
-answers the same requests.
+"""The requests that a node sends to its trainer, and their results.
 
-Owns `Trainer`, which `node/` uses, and the requests that only the node makes; the core's jobs are
-declared in `p2pnode.protocols.api.jobs`, and `REQUESTS` lists all of them. `codec.py` makes bytes
-of them. Must never import torch: the network would wait for it.
+A trainer is a process that the node has started, or any program that answers the same requests. The
+core's jobs are declared in `p2pnode.protocols.api.jobs`; `REQUESTS` lists those and the node's own.
+This module does not import torch, because the node's process imports it.
 
-Models don't travel in messages: they are files in the directory of blobs (`Start.blobs`), each
-named by its digest in hex.
+Models are not sent in messages. They are files in the blob directory (`Start.blobs`), each named
+after its digest in hex.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +39,7 @@ from p2pnode.protocols.api.jobs import (
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
 
-# the core's jobs, for everybody who imports messages
+# The core's jobs are re-exported, so that a trainer needs only this module.
 __all__ = [
     "AccountPrivacy",
     "Adopt",
@@ -63,26 +62,29 @@ __all__ = [
     "TrainedLocally",
 ]
 
-# --- the beginning --------------------------------------------------------------------------------
-
 
 @dataclass(frozen=True, slots=True)
 class TrainerSettings:
-    """Settings of a trainer.
+    """The settings of a trainer. Undocumented fields equal the node's setting of the same name.
 
-    `task`: text for `loading.load_task`. `init_seed`: shared by all nodes that start from one
-    model, None for an independent start. `merge`, `encoding`: names in `p2pnode.protocols`'
-    registries, or auto. `device`: auto, cpu or cuda. `evaluate_alone`: train a second copy without
-    exchange, for `Evaluation.alone_metric`. `merge_tolerance`: as of
-    `p2pnode.protocols.merging.validation.ValidationCheck`, `merge_momentum`: as of
-    `p2pnode.protocols.merging.merger`. `resume`: a file that `WriteCheckpoint` wrote, to go on
-    from. `mode`: models, sparse or scalars; or auto, which is sparse, and models where the task
-    can't do that; `Ready.mode` has the choice. Except with models, `swarm` is the swarm's 16-byte
-    digest, `author` this node's id, and ledger checkpoints lie beside the directory of blobs.
-    `byzantine_max`, `cycle_s`, `private`: as of the daemon's keys.
+    Attributes:
+        task: A name or path for `p2pnode.tasks.loading`.
+        init_seed: Seed of the initial weights, or None for an independent start.
+        merge: Name of a merge rule.
+        encoding: Name of an encoding, or "auto".
+        device: "auto", "cpu" or "cuda".
+        evaluate_alone: Whether to train a second copy without exchange, for
+            `Evaluation.alone_metric`.
+        resume: A file written by `WriteCheckpoint` to continue from.
+        mode: "models", "sparse", "scalars" or "auto". `Ready.mode` reports what "auto" became.
+        swarm: The swarm's 16-byte digest. Only the modes with a ledger need it.
+        author: This node's peer id. Only the modes with a ledger need it.
+        is_invited: Whether the swarm's initial weights are kept next to the blob directory.
+        has_run: Whether the node was started before.
     """
 
     task: str
+    _: KW_ONLY
     shard_index: int = 0
     shard_count: int = 1
     shard_seed: int = 0
@@ -101,26 +103,34 @@ class TrainerSettings:
     author: bytes = b""
     byzantine_max: int = 0
     cycle_s: float = 0.0
-    # Then the initial weights lie beside the directory of blobs: `model_files.initial_weights`.
     is_invited: bool = False
     private: Private | None = None
-    has_run: bool = False  # the node was started before
+    has_run: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Ready:
-    """Answer of a trainer that has its task.
+    """The answer of a trainer that has loaded its task.
 
-    `leaves`: the Merkle leaves of blob `digest`, its first model, after `steps` steps.
-
-    `schema_digest`: must be the same on nodes that work together; in ledger mode it covers the
-    recipe too, and in `scalars` the first model. `outline`: a line for each tensor of the schema,
-    for people. `size`: of the blob, in bytes; `size_max`: of any model of the schema. `code`: packs
-    entries, empty where there are none. `warnings`: about the state resumed from a checkpoint, for
-    people. `metric`: the name of the task's; `is_share`: it goes from 0 to 1 and is shown as
-    percent. `lower_is_better`: it is an error. `mode`: the choice for `TrainerSettings.mode`;
-    empty: unchanged. `classes`: their names, if known. `spent`: the budget of a trainer whose steps
-    are private.
+    Attributes:
+        schema_digest: Must be equal on nodes that learn together. With a ledger, it also covers
+            the entry format and the initial weights.
+        size: Size of the current model's blob, in bytes.
+        size_max: Largest size of any model with this schema, in bytes.
+        parameters: Number of trained parameters.
+        samples: Number of training samples.
+        digest: Digest of the current model's blob.
+        leaves: Merkle leaves of that blob.
+        steps: Number of local steps that the current model has seen.
+        code: Name of the format of ledger entries, or empty without a ledger.
+        warnings: Parts of the checkpoint that could not be restored.
+        metric: Name of the task's metric.
+        is_share: Whether the metric lies between 0 and 1, and is shown as a percentage.
+        outline: One readable line for each tensor of the schema.
+        mode: The resolved `TrainerSettings.mode`, or empty if it is unchanged.
+        lower_is_better: Whether the metric measures an error.
+        classes: Names of the classes, if they are known and may be disclosed.
+        spent: The privacy budget, or None if the trainer is not private.
     """
 
     schema_digest: bytes
@@ -146,12 +156,14 @@ class Ready:
 
 @dataclass(frozen=True, slots=True)
 class Start(Request[Ready]):
-    """Load the task: always the first request, and sent once.
+    """Load the task. This is always the first request, and it is sent once.
 
-    `blobs`: the directory where models are handed over; the node may delete any file there but that
-    of the last model. `modules`: the directories with the user's modules, empty if the trainer
-    knows them. `last`: the file of the model that an earlier process handed over last, and its
-    steps. `is_private`: as the node's first loop was; None before it.
+    Attributes:
+        blobs: Directory in which models are exchanged. The node may delete any file there except
+            the latest model.
+        modules: The `sys.path` to find the user's modules in, or empty to keep the trainer's.
+        last: The blob that a previous process published last, and its number of steps.
+        is_private: Whether the node's first training loop was private, or None before that loop.
     """
 
     settings: TrainerSettings
@@ -163,22 +175,21 @@ class Start(Request[Ready]):
 
 @dataclass(frozen=True, slots=True)
 class Interrupt(Request[None]):
-    """End training after the present step, now and from now on: the node waits.
+    """End this and all later rounds after their current step, because the node is waiting.
 
-    Sent during another request; has no answer.
+    It is sent during another request, and has no answer.
     """
-
-
-# --- models ---------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """Means over the `samples` of the test data.
+    """Means over the test data. A metric is None if the task has none or it was not computed.
 
-    Metrics are None where the task has none, or none was asked for.
-
-    `trouble`: why samples were left out, for people.
+    Attributes:
+        alone_metric: Metric of the copy that trains without exchange.
+        samples: Number of test samples that were used.
+        trouble: A message about samples that were skipped.
+        local_metric: Metric of the local model, if that differs from the shared model.
     """
 
     test_loss: float
@@ -187,7 +198,7 @@ class Evaluation:
     samples: int
     seconds: float
     trouble: str = ""
-    local_metric: float | None = None  # of the local model, if another model is tested
+    local_metric: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,15 +206,15 @@ class EvaluateModel(Request[Evaluation]):
     """Compute loss and metric of the current model on all test data."""
 
 
-# --- files ----------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True, slots=True)
 class CheckpointResult:
-    """Durable checkpoint: `sha256` and `size` (bytes) of the file, local `steps` of its model,
-    `seconds` that it took.
+    """A checkpoint that is durably on disk.
 
-    `warnings`: what isn't in it, and why.
+    Attributes:
+        size: Size of the file, in bytes.
+        steps: Number of local steps that its model has seen.
+        seconds: Time taken to write it.
+        warnings: What is missing from it, and why.
     """
 
     sha256: bytes
@@ -215,11 +226,9 @@ class CheckpointResult:
 
 @dataclass(frozen=True, slots=True)
 class WriteCheckpoint(Request[CheckpointResult]):
-    """Write all that decides the next steps, durably and all or nothing, for
-    `TrainerSettings.resume`.
+    """Atomically write everything that determines the next steps, for `TrainerSettings.resume`.
 
-    Beside `metadata` the file gets `steps` and `schema`. Fails with DiskError when it can't be
-    written: nothing has changed.
+    The trainer adds `steps` and `schema` to `metadata`. The request may fail with DiskError.
     """
 
     path: Path
@@ -228,13 +237,13 @@ class WriteCheckpoint(Request[CheckpointResult]):
 
 @dataclass(frozen=True, slots=True)
 class SaveModel(Request[None]):
-    """Write the current model alone as safetensors, durably and all or nothing.
+    """Atomically write only the current model, as safetensors.
 
-    Fails with ConfigError when it can't be written.
+    The trainer adds `steps` and `schema` to `metadata`. The request may fail with ConfigError.
 
-    Beside `metadata` the file gets `steps` and `schema`. `for_me`: the model that does best on the
-    node's own test data, after some steps of fine-tuning (`training.personal`); the file's metadata
-    then name it and its score.
+    Attributes:
+        for_me: Whether to write the model that does best on the node's test data instead (see
+            `personal.py`). The metadata then names that model and its score.
     """
 
     path: Path
@@ -242,14 +251,9 @@ class SaveModel(Request[None]):
     for_me: bool = False
 
 
-# --- ledger mode: the model is a sum of entries ---------------------------------------------------
-
-
 @dataclass(frozen=True, slots=True)
 class RestoreResult:
-    """Restored state of a trainer: the `ledger_checkpoint`, now also a blob, if there is one; and
-    warnings for people.
-    """
+    """The ledger checkpoint that was loaded and is now a blob, if any, and warnings to log."""
 
     ledger_checkpoint: Compacted | None
     warnings: tuple[str, ...]
@@ -257,17 +261,17 @@ class RestoreResult:
 
 @dataclass(frozen=True, slots=True)
 class RestoreSum(Request[RestoreResult]):
-    """Begin the sum from our own `ledger_checkpoint`, or from a checkpoint of it; the entries above
-    follow, up to `ends` of each log.
+    """Start the sum from this node's ledger checkpoint, or from a newer cached sum.
 
-    Fails with ConfigError when the ledger checkpoint is gone or damaged.
+    The later entries follow in `Apply` requests, up to the counts in `ends`. The request fails with
+    ConfigError if the ledger checkpoint is missing or damaged.
     """
 
     ledger_checkpoint: Digest | None
     ends: tuple[tuple[LogId, int], ...]
 
 
-# Only in ledger mode.
+# The requests of the modes with a ledger.
 EntryRequest = TrainLocally | Apply | Fingerprint | Compact | Adopt | RestoreSum
 
 REQUESTS: tuple[type[Request[Any]], ...] = (

@@ -1,4 +1,7 @@
-"""x"""
+"""Convert nested state, such as an optimizer's, to JSON and a flat dictionary of tensors.
+
+This replaces pickle, so that loading a checkpoint cannot run code.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,12 @@ from p2pnode.protocols.encoding.tensors import (
 )
 from p2pnode.storage.safetensors import Entry
 
-NESTING_MAX = 16  # of an optimizer's state; torch's own have four levels
+NESTING_MAX = 16  # The state of torch's optimizers has four levels.
 
 Tensors = dict[str, Tensor]
-Json = Any  # JSON: None, bool, int, float, str, or a list whose first item names its type
+Json = Any  # None, bool, int, float, str, or a list whose first item names its type
 
+_PLAIN_TYPES = (type(None), bool, int, float, str)
 DTYPE_NAMES = {
     torch.float64: "F64",
     torch.float32: "F32",
@@ -37,45 +41,40 @@ DTYPE_NAMES = {
 
 
 class UnwritableError(Exception):
-    """Error for a value that is neither a plain tensor nor plain data; the text names it."""
+    """A value is neither a plain tensor nor plain data."""
 
 
 def pack_value(value: Any, name: str, tensors: Tensors, depth: int = 0) -> Json:
-    """Return `value` as JSON; each tensor in it goes into `tensors` under `name` and a number.
+    """Return `value` as JSON, and add its tensors to `tensors` as `<name>.<number>`.
 
-    Raises UnwritableError.
+    Raises:
+        UnwritableError: `value` contains something else, or is nested too deeply.
     """
     if depth > NESTING_MAX:
         raise UnwritableError(f"it is nested more than {NESTING_MAX} deep")
     match value:
-        # Older safetensors have no such dtype.
+        # Older versions of safetensors have no complex dtype.
         case Tensor() if value.is_complex() and value.layout == torch.strided:
             return [
                 "complex",
                 pack_value(torch.view_as_real(value.detach()), name, tensors, depth + 1),
             ]
-        case None | bool() | int() | float() | str() if type(value) in (
-            type(None),
-            bool,
-            int,
-            float,
-            str,
-        ):
+        case _ if type(value) in _PLAIN_TYPES:
             return value
         case Tensor() if (
             type(value) in (Tensor, torch.nn.Parameter)
             and value.layout == torch.strided
             and value.dtype in DTYPE_NAMES
         ):
-            place = f"{name}.{len(tensors)}"
-            tensors[place] = value.detach()
-            return ["tensor", place]
+            tensor_name = f"{name}.{len(tensors)}"
+            tensors[tensor_name] = value.detach()
+            return ["tensor", tensor_name]
         case list() | tuple() if type(value) in (list, tuple):
             return [
                 type(value).__name__,
                 *(pack_value(item, name, tensors, depth + 1) for item in value),
             ]
-        case dict():  # a defaultdict too
+        case dict():  # Includes defaultdict.
             pairs = [
                 [pack_value(part, name, tensors, depth + 1) for part in pair]
                 for pair in value.items()
@@ -85,15 +84,16 @@ def pack_value(value: Any, name: str, tensors: Tensors, depth: int = 0) -> Json:
 
 
 def unpack_value(tree: Json, tensor: Callable[[str], Tensor]) -> Any:
-    """Return the value that `pack_value` turned into `tree`.
+    """Invert `pack_value`, using `tensor` to look up tensors by name.
 
-    `tensor` returns a tensor by name. Raises ValueError for other JSON.
+    Raises:
+        ValueError: `tree` did not come from `pack_value`.
     """
     match tree:
         case None | bool() | int() | float() | str():
             return tree
-        case ["tensor", str() as place]:
-            return tensor(place)
+        case ["tensor", str() as tensor_name]:
+            return tensor(tensor_name)
         case ["complex", parts]:
             return torch.view_as_complex(unpack_value(parts, tensor))
         case ["list", *items]:

@@ -10,17 +10,14 @@ from p2pnode.training.messages import Result
 
 
 class RequestSerializer:
-    """Conversations with a trainer, one after the other.
-
-    A cancelled caller doesn't leave half a conversation behind.
-    """
+    """Runs requests in order. A cancelled caller never leaves a request half done."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
         self._tasks = set[asyncio.Task[Any]]()
 
-    async def take(self, work: Awaitable[Result]) -> Result:
-        """Return the result of `work`, which begins after all earlier work and runs to its end."""
+    async def run(self, work: Awaitable[Result]) -> Result:
+        """Return the result of `work`, which starts after all earlier work and runs to its end."""
 
         async def in_turn() -> Result:
             async with self._lock:
@@ -29,11 +26,11 @@ class RequestSerializer:
         task = asyncio.create_task(in_turn())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        # Seen, even if the caller is gone.
+        # Retrieve the exception even if the caller is gone, or asyncio would log it.
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
         return await asyncio.shield(task)
 
     async def finish(self) -> None:
-        """Wait for the end of all work."""
+        """Wait until all work has ended."""
         if self._tasks:
             await asyncio.wait(self._tasks)

@@ -1,11 +1,8 @@
-"""Trainer's end of the socket, for any program that trains for a node.
+"""The trainer's end of the socket, for any program that trains for a node.
 
-Owns the conversation and the process's own death: it ends when the node ends, for whatever reason,
-and it reports the error when the user's code raises. Must never write to stdout, handle Ctrl-C, or
-outlive its parent; nor import torch, which not every trainer has.
-
-`serve` is for a program that only answers requests, as our own does. A program with a loop of its
-own takes a `Connection` and looks for a request between two steps.
+A program that only answers requests calls `serve`. A program with its own loop uses a `Connection`,
+and polls for a request between two steps. A child process ends when its node ends, ignores Ctrl-C
+and writes nothing to the node's stdout. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -37,15 +34,19 @@ from p2pnode.training.watchdog import Heartbeat
 _PR_SET_PDEATHSIG = 1
 _INTERRUPT = encode_request(Interrupt())[LENGTH_BYTES:]
 
-Answer = Callable[[Request[Any]], Any]  # a request in, the result that it declares out
+Answer = Callable[[Request[Any]], Any]  # Maps a request to the result that it declares.
 
 
 class Connection:
-    """Connection to the node. One request at a time, each answered once.
+    """A connection to the node. Each request must be answered once, before the next arrives.
 
-    `interrupt`: set when a result is wanted soon. `heartbeat`: call its `beat` after each step,
-    else long work is taken for a hang. `at_end`: called when the node is gone, from a thread of the
-    connection's own.
+    Args:
+        node: The connected socket.
+        at_end: Called from a background thread when the node is gone.
+
+    Attributes:
+        interrupt: Set when the node wants a result soon.
+        heartbeat: Call its `beat` after each step, or long work is mistaken for a hang.
     """
 
     def __init__(self, node: socket.socket, at_end: Callable[[], None]) -> None:
@@ -58,7 +59,7 @@ class Connection:
 
     @classmethod
     def of_child(cls) -> Connection:
-        """Return the connection of a program that the node has started, and that ends with it."""
+        """Return the connection of a program that the node started, and tie it to the node."""
         # As `ChildProcess.spawn` gives them.
         fd, parent, trace = (int(number) for number in sys.argv[1:])
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -70,9 +71,7 @@ class Connection:
         return cls(socket.socket(fileno=fd), lambda: os._exit(0))
 
     def next_request(self, *, wait: bool = True) -> Request[Any] | None:
-        """Return the node's next request; None when there is none and we don't `wait`, or when the
-        node is gone.
-        """
+        """Return the next request, or None if the node is gone or none is waiting."""
         try:
             data = self._requests.get(block=wait)
         except queue.Empty:
@@ -82,7 +81,7 @@ class Connection:
         self.heartbeat.begin()
         request = decode_request(data)
         if isinstance(request, Start) and request.modules:
-            sys.path[:] = request.modules  # the user's modules are found as in the parent
+            sys.path[:] = request.modules  # Find the user's modules as the parent does.
         return request
 
     def answer(self, result: Any) -> None:
@@ -92,24 +91,22 @@ class Connection:
     def fail(self, error: BaseException) -> None:
         """Report why the last request has no result.
 
-        Errors that no user can fix end this process: the node starts another.
+        Any error other than a `P2PNodeError` ends this process, and the node starts a new one.
         """
         self._send([*describe_failure(error), self.heartbeat.silent_s])
         if not isinstance(error, P2PNodeError):
             os._exit(1)
 
     def close(self) -> None:
-        """Hang up."""
+        """Disconnect from the node."""
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
-    def _send(self, words: list[Any]) -> None:
-        self._socket.sendall(encode_frame(words))
+    def _send(self, items: list[Any]) -> None:
+        self._socket.sendall(encode_frame(items))
 
     def _listen(self) -> None:
-        """Read requests in a separate thread, to notice an interrupt or the parent's end in the
-        middle of a step.
-        """
+        """Read requests, so that an interrupt or the node's end is noticed during a step."""
         try:
             with suppress(ConnectionError), self._socket.makefile("rb") as stream:
                 while data := stream.read(int.from_bytes(stream.read(LENGTH_BYTES), "big")):
@@ -124,10 +121,11 @@ class Connection:
 
 
 def serve(begin: Callable[[Start, Connection], Answer]) -> None:
-    """Answer the requests of the node that has started this program, until it ends.
+    """Answer the requests of the node that started this program, until that node ends.
 
-    `begin` is called with the first request and returns the function that answers each request,
-    this one first.
+    Args:
+        begin: Called with the `Start` request. Returns the function that answers all requests,
+            including that one.
     """
     connection = Connection.of_child()
     answer = None
@@ -146,9 +144,7 @@ def serve(begin: Callable[[Start, Connection], Answer]) -> None:
 
 
 class _Output(io.FileIO):
-    """Output of a task, without errors: it learns on when the reader is gone, or the log's disk is
-    full.
-    """
+    """Ignores write errors, so that training survives a closed pipe or a full log disk."""
 
     def write(self, data: Any, /) -> int:
         with suppress(OSError):
@@ -157,19 +153,14 @@ class _Output(io.FileIO):
 
 
 def _stream(fd: int) -> io.TextIOWrapper:
-    """Return a stream that is written line by line: else a print is lost when the process is
-    killed.
-    """
+    """Return a line-buffered stream, so that no output is lost if the process is killed."""
     output = io.BufferedWriter(_Output(fd, "w", closefd=False))
     return io.TextIOWrapper(output, errors="backslashreplace", line_buffering=True)
 
 
 def _die_with(parent: int) -> None:
-    """Ask Linux for SIGKILL when the parent dies.
-
-    On every system the end of the socket's stream tells too.
-    """
+    """Ask Linux for SIGKILL when the parent dies. Elsewhere, only the closed socket shows it."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent:  # it died before we asked
+    if os.getppid() != parent:  # It died before the call above.
         os._exit(0)

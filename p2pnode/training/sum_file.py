@@ -1,4 +1,16 @@
-"""x"""
+"""The file format of a sum of ledger entries.
+
+A sum file is safetensors with these tensors:
+
+* `sum.<name>`: the sum for each parameter. All are int32, or all int64 if any value needs it.
+* `scope`: 16 bytes that identify the ledger.
+* `cut`: the version vector, sorted by log. Each row has 80 bytes: the log, its number of entries
+  as a big-endian u64, and its hash chain.
+
+The header depends only on the model and the number of logs, so equal states have equal bytes and
+equal digests. The library's own writer orders metadata randomly and needs everything in memory. A
+peer's file is accepted only if this module would have written exactly the same bytes.
+"""
 
 from __future__ import annotations
 
@@ -25,22 +37,18 @@ from p2pnode.storage.safetensors import Entry, encode_header
 
 SCOPE_BYTES = 16
 MARK_BYTES = MARK.size
-# Sixteen times what a ledger of limits 'laptop' keeps; bounds the header that we build for a
-# stranger's file.
-MARKS_MAX = 1 << 16
-WRITE_BLOCK = 1 << 20  # elements at a time on their way from a device to the file
+# Bounds the header that is built for a peer's file. It is 16 times the 'laptop' ledger's limit.
+MAX_LOGS = 1 << 16
+WRITE_BLOCK = 1 << 20  # Elements copied from the device at a time.
 
 
 class SumFileError(ValueError):
-    """Fault of a file that isn't a sum file, or not of our ledger; the text says why."""
+    """A file is not a sum file, or belongs to another ledger."""
 
 
 @dataclass(frozen=True, slots=True)
 class SumLayout:
-    """Expected content of a file.
-
-    `shapes`: of the parameters, in canonical order. `scope`: 16 bytes that name the ledger.
-    """
+    """The shapes of the parameters in canonical order, and 16 bytes that identify the ledger."""
 
     shapes: Mapping[str, tuple[int, ...]]
     scope: bytes
@@ -51,9 +59,7 @@ class SumLayout:
         return sum(math.prod(shape) for shape in self.shapes.values())
 
     def header(self, prefixes: int, width: int) -> bytes:
-        """Return the file's header for so many prefix hashes, with `width` bytes for each parameter
-        (4 or 8).
-        """
+        """Return the header for a number of logs, with `width` bytes (4 or 8) per parameter."""
         sums = (Entry(f"sum.{name}", f"I{8 * width}", shape) for name, shape in self.shapes.items())
         return encode_header(
             [
@@ -66,10 +72,7 @@ class SumLayout:
 
 @dataclass(frozen=True, slots=True)
 class SumFile:
-    """Checked content of a sum file.
-
-    `values`: int32 or int64 in host memory, a view of the file.
-    """
+    """The validated content of a sum file. `values` is an int32 or int64 view of the file."""
 
     prefixes: tuple[PrefixHash, ...]
     values: Tensor
@@ -78,10 +81,7 @@ class SumFile:
 def write_sum(
     path: Path, layout: SumLayout, prefixes: Sequence[PrefixHash], values: Tensor
 ) -> None:
-    """Write `values` (as of `Sums.narrow`) as of `prefixes`: durable at `path`, or nothing changed.
-
-    Raises OSError.
-    """
+    """Atomically write the result of `Sums.narrow` and its version vector. Raises OSError."""
     ordered = sorted(prefixes, key=lambda prefix: prefix.log)
 
     def pieces() -> Iterator[Buffer]:
@@ -95,9 +95,11 @@ def write_sum(
 
 
 def read_sum(path: Path, layout: SumLayout) -> SumFile:
-    """Read a sum file, and check all of it but the sums themselves.
+    """Map a sum file, and validate everything but the sums themselves.
 
-    Raises SumFileError for a file of another layout, OSError when it can't be read.
+    Raises:
+        SumFileError: The file is malformed or does not match `layout`.
+        OSError: The file cannot be read.
     """
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
@@ -105,9 +107,9 @@ def read_sum(path: Path, layout: SumLayout) -> SumFile:
         for dtype in (torch.int32, torch.int64):
             sums_bytes = dtype.itemsize * layout.count
             count, rest = divmod(size - 8 - length - sums_bytes - SCOPE_BYTES, MARK_BYTES)
-            if not rest and 0 <= count <= MARKS_MAX:
+            if not rest and 0 <= count <= MAX_LOGS:
                 header = layout.header(count, dtype.itemsize)
-                # It begins with its own length.
+                # The header starts with its own length.
                 if os.pread(file.fileno(), len(header), 0) == header:
                     break
         else:
@@ -118,7 +120,7 @@ def read_sum(path: Path, layout: SumLayout) -> SumFile:
     if data[end : end + SCOPE_BYTES] != layout.scope:
         raise SumFileError("it is of another swarm, model or recipe")
     prefixes = unpack_vector(data[end + SCOPE_BYTES :])
-    if any(one.log >= other.log for one, other in pairwise(prefixes)):
+    if any(first.log >= second.log for first, second in pairwise(prefixes)):
         raise SumFileError("its authors aren't in order, each once")
     for prefix in prefixes:
         if not 0 < prefix.count <= STEPS_MAX:
@@ -135,15 +137,13 @@ DIGEST_BYTES = 16
 def compatibility_digest(
     schema: Schema, recipe: bytes, names: Iterable[str], base: Digest | None
 ) -> bytes:
-    """Return 16 bytes that are the same where entries mean the same: schema, trained tensors,
-    recipe and, if given, base.
-    """
+    """Return 16 bytes that are equal on nodes whose ledger entries mean the same."""
     parts = [schema.digest, recipe, base or b"", *(name.encode() for name in names)]
     return sha256(
         b"p2pnode/1 scalars" + b"".join(len(part).to_bytes(4, "big") + part for part in parts)
     ).digest()[:DIGEST_BYTES]
 
 
-def ledger_scope(swarm: bytes, agreed: bytes) -> bytes:
-    """Return 16 bytes that name a ledger: files of another are refused."""
-    return sha256(b"p2pnode/1 sum" + swarm + agreed).digest()[:DIGEST_BYTES]
+def ledger_scope(swarm: bytes, compatibility: bytes) -> bytes:
+    """Return the 16 bytes that identify a ledger in its files."""
+    return sha256(b"p2pnode/1 sum" + swarm + compatibility).digest()[:DIGEST_BYTES]

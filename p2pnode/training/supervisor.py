@@ -1,18 +1,12 @@
-"""Supervisor of the training process: requests out, answers in, and a new process when one dies.
+"""Keep a training process alive, and repeat a request if the process dies during it.
 
-Owns the process and the state that a new one needs. Must never import torch, nor train or hold a
-model in this process: a busy Python thread ruins the network (402 to 85 MB/s beside a training
-loop, issue 2). Models pass as blob files, never over the socket.
+Training never runs in the node's process, because a busy Python thread ruins the network: beside a
+training loop, throughput fell from 402 to 85 MB/s (issue 2). Models are passed as files.
 
-A request is carried out to its end even when the coroutine that asked for it is cancelled; the next
-request waits its turn. A process that dies, or is killed because it was silent for too long
-(`watchdog`), is replaced, and the request is repeated. The new process continues from the last
-model handed over, with the optimizer of the last checkpoint, and in ledger mode with all entries,
-from the `LedgerContents` that `restore` named.
-
-So a caller gets an answer, a `ConfigError` that the user must fix (or, as `DiskError`, the disk),
-or a `TrainerError` after `CRASHES_MAX` crashes in a row. Idea: Erlang's supervisors (one child,
-bounded restarts); multiprocessing's spawn for the state that a child needs.
+A process that dies or hangs (see `watchdog.py`) is replaced. The new process continues from the
+last published model, with the optimizer of the last checkpoint and with all ledger entries. After
+`CRASHES_MAX` crashes in a row, the request fails with `TrainerError`. The design follows Erlang's
+supervisors: one child and a bounded number of restarts.
 """
 
 from __future__ import annotations
@@ -29,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError, DiskError
+from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.storage.durable import temporary_path
@@ -63,18 +57,19 @@ from p2pnode.training.watchdog import HangDetector
 
 log = logging.getLogger(__name__)
 
-CRASHES_MAX = 5  # in a row, during one request: more are no accident (guess)
-# As many within this time are no accident either, though it learns in between (guess).
+CRASHES_MAX = 5  # In a row, during one request. Not tuned.
+# That many crashes within this time are reported, even if they are not consecutive. Not tuned.
 CRASHES_S = 600.0
 
 
 class TrainingProcess:
-    """Trainer in a process of its own.
+    """A `Trainer` that runs in a child process.
 
-    `blobs`: the directory for its models, each named by its digest in hex.
-
-    The owner of the directory may delete any blob but the one named last. `program`: the module
-    that is run; it has the other end of the socket, a `service.Connection`.
+    Args:
+        settings: Sent to each new process.
+        blobs: Directory in which models are exchanged. The caller may delete any blob except the
+            one named in the latest result.
+        program: The module to run. It must answer through a `service.Connection`.
     """
 
     def __init__(
@@ -87,21 +82,21 @@ class TrainingProcess:
             directory or os.getcwd() for directory in sys.path if isinstance(directory, str)
         )
         self._child: ChildProcess | None = None
-        # With the digest and steps of the model that a new child starts from.
+        # Its digest and steps are kept up to date, and name the model for the next child.
         self._last: Ready | None = None
-        self._history: LedgerContents | None = None
-        # Number of each author's entries in the sum; None: all of them.
-        self._reached: dict[LogId, int] | None = None
-        self._is_new = False  # the child replaced another, and got no entries since
-        # The newest first: it may never be committed.
+        self._ledger_contents: LedgerContents | None = None
+        # Number of entries of each log in the sum. None means the whole ledger.
+        self._applied_counts: dict[LogId, int] | None = None
+        self._is_fresh_replacement = False  # The child has received no entries since it started.
+        # The newest comes first. The node may never commit it, so its predecessor is kept too.
         self._checkpoints = [settings.resume] if settings.resume else []
         self._hang_detector = HangDetector()
         self._warned: set[str] = set()
-        self._turns = RequestSerializer()
+        self._requests = RequestSerializer()
         self._stopped = False
-        self.restarts = 0  # children that replaced a dead one
-        self._crashes: deque[float] = deque(maxlen=CRASHES_MAX)  # times of the last crashes
-        self._crash_text = ""  # of the last of them
+        self.restarts = 0
+        self._crashes: deque[float] = deque(maxlen=CRASHES_MAX)  # Monotonic times.
+        self._crash_text = ""
 
     @property
     def pid(self) -> int | None:
@@ -110,9 +105,7 @@ class TrainingProcess:
 
     @property
     def trouble(self) -> str:
-        """Report for people of a task that crashes repeatedly, though not in a row; empty if it
-        doesn't.
-        """
+        """A report of frequent crashes that were not consecutive, or else empty."""
         if len(self._crashes) < CRASHES_MAX or time.monotonic() - self._crashes[0] > CRASHES_S:
             return ""
         return (
@@ -121,76 +114,68 @@ class TrainingProcess:
         )
 
     async def start(self) -> Ready:
-        """Start the process and the task.
-
-        Raises ConfigError with the child's sentence when the task is bad.
-        """
-        return await self._turns.take(self._persist("start", self._replace))
+        """Start the process and load the task. Raises ConfigError if the task is invalid."""
+        return await self._requests.run(self._retry_after_crashes("start", self._replace_child))
 
     async def ask(self, request: Request[Result]) -> Result:
-        """Return the answer to one request. Starts a child if there is none."""
+        """See `Trainer.ask`. This starts a child if there is none."""
         match request:
-            # May be many entries, so in parts: neither a frame nor a crash costs much.
+            # Send the entries in parts, to keep frames small and a crash cheap.
             case Apply(add=add, retract=retract):
                 if retract:
-                    await self._answer(Apply((), retract))
+                    await self._send(Apply((), retract))
                 for part in split_ranges(add, self._entry_bytes):
-                    await self._answer(Apply(part))
+                    await self._send(Apply(part))
                 applied: Any = Applied()
                 return applied
-        return await self._answer(request)
+        return await self._send(request)
 
-    async def restore(self, history: LedgerContents) -> RestoreResult:
-        """See `Trainer.restore`. Entries that are in a checkpoint aren't applied again.
-
-        Raises ConfigError when the ledger checkpoint is gone or damaged.
-        """
-        self._history = history
-        return await self._turns.take(self._persist("restore", self._restore_again))
+    async def restore(self, contents: LedgerContents) -> RestoreResult:
+        """See `Trainer.restore`. Raises ConfigError if the ledger checkpoint is unusable."""
+        self._ledger_contents = contents
+        return await self._requests.run(self._retry_after_crashes("restore", self._restore_again))
 
     def interrupt(self) -> None:
-        """End training after the present step, now and from now on: a caller waits for the
-        model.
-        """
+        """See `Trainer.interrupt`."""
         if self._child is not None:
             self._child.send(Interrupt())
 
     async def stop(self) -> None:
-        """End the process for good, even during work. Pending requests get a TrainerError."""
+        """See `Trainer.stop`."""
         self._stopped = True
-        await self._drop()
-        await self._turns.finish()
+        await self._close_child()
+        await self._requests.finish()
 
     @property
     def _entry_bytes(self) -> int:
         assert self._last is not None, "a process that learns from entries was started"
         return entry_code(self._last.code).entry_bytes
 
-    # --- one after the other, with as many children as it takes -----------------------------------
-
-    async def _answer(self, request: Request[Result]) -> Result:
+    async def _send(self, request: Request[Result]) -> Result:
         path = request.path if isinstance(request, WriteCheckpoint | SaveModel) else None
-        return await self._turns.take(
-            self._persist(type(request).__name__, partial(self._try, request), path)
+        return await self._requests.run(
+            self._retry_after_crashes(type(request).__name__, partial(self._attempt, request), path)
         )
 
-    async def _persist(
+    async def _retry_after_crashes(
         self, name: str, work: Callable[[], Awaitable[Result]], path: Path | None = None
     ) -> Result:
-        """Run `work`, again after each crash. `path`: a file that it writes."""
+        """Run `work`, and repeat it after each crash. `path` is a file that it writes."""
         for crash in range(1, CRASHES_MAX + 1):
             try:
                 return await work()
             except CrashError as error:
-                await self._drop()
+                await self._close_child()
                 self._remove_half_written(path)
                 if self._stopped:
-                    raise TrainerError("the trainer was stopped") from None
+                    raise TrainerError(
+                        "the trainer was stopped", code=ErrorCode.TRAINER_STOPPED
+                    ) from None
                 last = str(error)
                 before = self._crash_text
                 self._crashes.append(time.monotonic())
                 self._crash_text = last
-                # No traceback twice.
+                # Log the same traceback only once.
                 shown = f"as before: {last_line(last)}" if last == before else last
                 log.warning(
                     "training process crashed (%d of %d) during %s: %s",
@@ -206,37 +191,39 @@ class TrainingProcess:
     def _remove_half_written(self, path: Path | None) -> None:
         """Remove the unfinished files of a child that died while writing."""
         directory = self._blobs.parent
-        halves = [
+        leftovers = [
             *directory.glob(".sum.*.tmp"),
             *directory.glob(".ledger-checkpoint-*.tmp"),
             *directory.glob("ledger-checkpoint-new.*"),
         ]
         if path is not None:
-            halves.append(temporary_path(path))
+            leftovers.append(temporary_path(path))
         with suppress(OSError):
-            for half in halves:
-                half.unlink(missing_ok=True)
+            for leftover in leftovers:
+                leftover.unlink(missing_ok=True)
 
-    async def _try(self, request: Request[Result]) -> Result:
+    async def _attempt(self, request: Request[Result]) -> Result:
         """Carry out a request with one child."""
-        if isinstance(request, Apply) and self._reached is not None:
+        if isinstance(request, Apply) and self._applied_counts is not None:
             for span in request.retract:
-                self._reached[span.log] = min(span.first, self._reached.get(span.log, 0))
-            # Its sum has the entries that replaced these, and must keep them.
-            if request.retract and self._is_new:
-                await self._drop()
-            self._is_new = False
+                self._applied_counts[span.log] = min(
+                    span.first, self._applied_counts.get(span.log, 0)
+                )
+            # A fresh child's sum already has the entries that replace these, and must keep them.
+            if request.retract and self._is_fresh_replacement:
+                await self._close_child()
+            self._is_fresh_replacement = False
         if self._child is None:
-            await self._replace()
+            await self._replace_child()
         result = await self._ask(request)
-        self._note(request, result)
+        self._record_result(request, result)
         return result
 
     async def _ask(self, request: Request[Result]) -> Result:
         assert self._child is not None, "it was launched"
         return await self._child.ask(request, self._hang_detector)
 
-    def _note(self, request: Request[Any], result: object) -> None:
+    def _record_result(self, request: Request[Any], result: object) -> None:
         """Remember the state that a new child needs."""
         assert self._last is not None, "a child that answers was started"
         match result:
@@ -245,50 +232,47 @@ class TrainingProcess:
             case Merged(digest=digest):
                 self._last = replace(self._last, digest=digest)
             case TrainedLocally(first=first, codes=codes) if (
-                self._reached is not None and isinstance(request, TrainLocally)
+                self._applied_counts is not None and isinstance(request, TrainLocally)
             ):
-                self._reached[LogId(request.log)] = first + len(codes) // self._entry_bytes
+                self._applied_counts[LogId(request.log)] = first + len(codes) // self._entry_bytes
             case Adopted(vector=vector) if vector:
-                self._reached = {prefix.log: prefix.count for prefix in vector}
-            case Applied() if isinstance(request, Apply) and self._reached is not None:
+                self._applied_counts = {prefix.log: prefix.count for prefix in vector}
+            case Applied() if isinstance(request, Apply) and self._applied_counts is not None:
                 for span_log, end in range_ends(request.add, self._entry_bytes).items():
-                    self._reached[span_log] = max(end, self._reached.get(span_log, 0))
+                    self._applied_counts[span_log] = max(end, self._applied_counts.get(span_log, 0))
             case CheckpointResult(warnings=warnings) if isinstance(request, WriteCheckpoint):
                 self._checkpoints = [request.path, *filter(os.path.exists, self._checkpoints)][:2]
                 self._warn_once(warnings)
 
-    # --- a new child ------------------------------------------------------------------------------
-
-    async def _replace(self) -> Ready:
+    async def _replace_child(self) -> Ready:
         """Start a child with the state of the last one."""
         ready = await self._launch()
-        if self._history is not None:
+        if self._ledger_contents is not None:
             await self._restore()
-            self._is_new = True
+            self._is_fresh_replacement = True
         return ready
 
     async def _launch(self) -> Ready:
-        """Start a child with its task, at the last model handed over."""
+        """Start a child and load its task, at the last published model."""
         if self._stopped:
-            raise TrainerError("the trainer was stopped")
-        await self._drop()
+            raise TrainerError("the trainer was stopped", code=ErrorCode.TRAINER_STOPPED)
+        await self._close_child()
         self._blobs.mkdir(parents=True, exist_ok=True)
         self._child = await ChildProcess.spawn(self._program, self._settings.threads, self._blobs)
-        self.restarts += self._last is not None
-        if self._stopped:  # while the child was being born
-            await self._drop()
-            raise TrainerError("the trainer was stopped")
-        kept = [*filter(os.path.exists, self._checkpoints), *self._checkpoints]
-        settings = replace(self._settings, resume=kept[0] if kept else None)
-        last = (
-            None
-            if self._last is None
-            else (self._blobs / self._last.digest.hex(), self._last.steps)
-        )
+        if self._last is not None:
+            self.restarts += 1
+        if self._stopped:  # `stop` was called while the child was starting.
+            await self._close_child()
+            raise TrainerError("the trainer was stopped", code=ErrorCode.TRAINER_STOPPED)
+        candidates = [*filter(os.path.exists, self._checkpoints), *self._checkpoints]
+        settings = replace(self._settings, resume=candidates[0] if candidates else None)
+        last = None
+        if self._last is not None:
+            last = (self._blobs / self._last.digest.hex(), self._last.steps)
         try:
             ready = await self._ask(Start(settings, self._blobs, self._modules, last))
         except (ConfigError, DiskError):
-            await self._drop()
+            await self._close_child()
             raise
         if self._last is not None and ready.digest != self._last.digest:
             log.warning(
@@ -305,23 +289,21 @@ class TrainingProcess:
         return await self._restore()
 
     async def _restore(self) -> RestoreResult:
-        """Restore the child's sum to exactly the entries that were in it: pending requests rely on
-        that.
-        """
-        assert self._history is not None, "restore has named it"
-        ledger_checkpoint, spans = self._history()
-        if self._reached is not None:
-            spans = truncate_ranges(spans, self._reached, self._entry_bytes)
+        """Restore exactly the entries that were in the sum, because pending requests rely on it."""
+        assert self._ledger_contents is not None, "restore has named it"
+        ledger_checkpoint, spans = self._ledger_contents()
+        if self._applied_counts is not None:
+            spans = truncate_ranges(spans, self._applied_counts, self._entry_bytes)
         try:
-            reached = range_ends(spans, self._entry_bytes)
-            result = await self._ask(RestoreSum(ledger_checkpoint, tuple(reached.items())))
+            counts = range_ends(spans, self._entry_bytes)
+            result = await self._ask(RestoreSum(ledger_checkpoint, tuple(counts.items())))
             for part in split_ranges(spans, self._entry_bytes):
                 await self._ask(Apply(part))
         except (ConfigError, DiskError):
-            await self._drop()  # it must not go on with another sum
+            await self._close_child()  # It must not continue with a different sum.
             raise
-        if self._reached is None:
-            self._reached = reached
+        if self._applied_counts is None:
+            self._applied_counts = counts
         for warning in result.warnings:
             log.warning("%s", warning)
         return result
@@ -332,7 +314,7 @@ class TrainingProcess:
                 self._warned.add(warning)
                 log.warning("%s", warning)
 
-    async def _drop(self) -> None:
+    async def _close_child(self) -> None:
         child = self._child
         self._child = None
         if child is not None:

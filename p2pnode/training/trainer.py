@@ -13,19 +13,20 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.messages import Ready, RestoreResult
 
-# Returns the content that the sum should have now: the snapshot of compacted entries, and the
-# entries above its cut.
+# Returns what the sum should hold now: the ledger checkpoint, and the entries beyond it.
 LedgerContents = Callable[[], tuple[Digest | None, tuple[EntryRange, ...]]]
 
 
 class Trainer(Protocol):
-    """Trainer that answers the requests of `messages.py`, one after the other, from any task of one
-    event loop.
+    """Answers the requests in `messages.py` one at a time, for any task of one event loop.
 
-    Every method raises ConfigError when the user must fix something (as DiskError, the disk), and
-    TrainerError when the trainer gives up. `pid`: its process, None while there is none.
-    `restarts`: number of processes that replaced a dead one. `trouble`: why nothing is learned now
-    (a task that crashes repeatedly, a loop that has left), else empty.
+    Every method may raise ConfigError if the user must fix something, DiskError if the disk fails,
+    and TrainerError if the trainer gives up.
+
+    Attributes:
+        restarts: Number of processes that have replaced a dead one.
+        pid: The trainer's process id, or None while there is no process.
+        trouble: Why nothing is being learned, such as repeated crashes. Otherwise empty.
     """
 
     restarts: int
@@ -40,17 +41,16 @@ class Trainer(Protocol):
         """Load the task."""
 
     async def ask(self, request: Request[Result]) -> Result:
-        """Carry out one request, to its end even when the caller is cancelled."""
+        """Carry out one request. It runs to its end even if the caller is cancelled."""
 
-    async def restore(self, history: LedgerContents) -> RestoreResult:
-        """Put the entries of `history` into the sum, now and whenever a new process replaces a dead
-        one.
+    async def restore(self, contents: LedgerContents) -> RestoreResult:
+        """Load the ledger into the sum, now and whenever a new process replaces a dead one.
 
-        Called once, before all other requests of ledger mode.
+        With a ledger, this must be called once, before all other requests.
         """
 
     def interrupt(self) -> None:
-        """End training after the present step, now and from now on."""
+        """End this and all later rounds after their current step."""
 
     async def stop(self) -> None:
-        """End the trainer for good, even during work. Pending requests get a TrainerError."""
+        """End the trainer permanently, even during work. Pending requests raise TrainerError."""

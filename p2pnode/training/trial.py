@@ -1,9 +1,6 @@
-"""Trial of a task before a node relies on it: one real training step and one test, on the model
-itself, which is then restored.
+"""Try a task before a node relies on it, with one real training step and one evaluation.
 
-Owns the steps of the trial, the sentence when it fails, and the findings for `p2pnode check`, which
-tries a task without a node. Must leave no trace in the model, nor in any generator of random
-numbers.
+The trial runs on the task's own model, and leaves no trace in it or in any random number generator.
 """
 
 from __future__ import annotations
@@ -20,7 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import Role, parameters_of, schema_of, state_of
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import (
@@ -38,19 +35,20 @@ from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.watchdog import Heartbeat
 
-# Of a frozen parameter that is copied all the same: a teacher that follows the model changes too.
+# Frozen parameters up to this size are restored too, because a mean teacher changes in a step.
 FROZEN_BYTES_MAX = 1 << 26
-BATCHES_TRIED = 3  # of which one must succeed: a damaged sample is no fault of the task
+BATCHES_TRIED = 3  # One must succeed. A damaged sample is not the task's fault.
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """Findings of a trial.
+    """The findings of a trial.
 
-    `step_s`: seconds that a training step took; `loss`, `metric`: the untrained model's, on a
-    batch.
-
-    `learned`: names of the float buffers outside normalisation layers that the step changed.
+    Attributes:
+        step_s: Duration of a training step, in seconds.
+        loss: The untrained model's loss on one batch.
+        metric: Its metric on one batch.
+        learned: Names of the float buffers outside normalization layers that the step changed.
     """
 
     step_s: float
@@ -68,23 +66,30 @@ def try_task(
     heartbeat: Heartbeat,
     resume: Path | None = None,
 ) -> Trial:
-    """Train and test once. Raises ConfigError, one sentence with the user's line, when that fails.
+    """Train and evaluate once.
 
-    `resume`: a checkpoint whose optimizer and schedules make that step, so that their hooks see no
-    outdated learning rate.
+    Args:
+        name: The task's name in error messages.
+        resume: A checkpoint whose optimizer and schedulers make the step, so that their hooks see
+            no outdated learning rate.
+
+    Raises:
+        ConfigError: The task failed. The message names the line in the user's code.
     """
     if task.reward:
         raise ConfigError(
-            f"task '{name}' has a reward, and no gradient for another mode; set mode to scalars."
+            f"task '{name}' has a reward, and no gradient for another mode; set mode to scalars.",
+            code=ErrorCode.UNSUITABLE_MODE,
+            subject="reward",
         )
     class_names(task)
     devices = [samples.device] if samples.device.type == "cuda" else []
-    with preserving_model(task.model), torch.random.fork_rng(devices), _same_random_numbers(shard):
+    with preserving_model(task.model), torch.random.fork_rng(devices), _preserving_rng_state(shard):
         local = LocalSteps(
             task, task.model, samples, np.random.default_rng(0), threading.Event(), heartbeat
         )
         if resume is not None:
-            with suppress(ConfigError):  # the code that needs this file reports its faults
+            with suppress(ConfigError):  # Resuming reports a damaged checkpoint later.
                 file = CheckpointFile(resume)
                 local.load_state_dict(file, file.state.get("model"), [])
         before = _float_buffers(task.model)
@@ -93,7 +98,9 @@ def try_task(
         local.optimizer.zero_grad()
         metric = try_evaluation(name, task, test)
         if fault := local.scheduler_fault():
-            raise ConfigError(f"task '{name}': {fault}.")
+            raise ConfigError(
+                f"task '{name}': {fault}.", code=ErrorCode.TRIAL_FAILED, subject="optimizer"
+            )
     learned = {
         key
         for key, value in before.items()
@@ -103,43 +110,53 @@ def try_task(
 
 
 def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
-    """Return loss and seconds of one step."""
+    """Return the loss and the duration of one step."""
     local.model.train()
-    for tried in range(1, BATCHES_TRIED + 1):
+    for attempt in range(1, BATCHES_TRIED + 1):
         began = time.perf_counter()
         try:
             loss = local.step(0)
             return loss, time.perf_counter() - began
         except BatchError as error:
-            if tried == BATCHES_TRIED:
+            if attempt == BATCHES_TRIED:
                 raise ConfigError(
-                    f"task '{name}' can't be trained: a step in training mode: {error}; correct it."
+                    f"task '{name}' can't be trained: a step in training mode: {error}; correct "
+                    "it.",
+                    code=ErrorCode.TRIAL_FAILED,
+                    subject="task",
                 ) from error
         except ConfigError as error:
-            raise ConfigError(f"task '{name}': {error}") from None
+            raise ConfigError(
+                f"task '{name}': {error}", code=error.code, subject=error.subject
+            ) from None
         except Exception as error:
             raise ConfigError(
                 f"task '{name}' can't be trained: its first step failed "
-                f"{failure_location(error)}; correct it."
+                f"{failure_location(error)}; correct it.",
+                code=ErrorCode.TRIAL_FAILED,
+                subject="task",
             ) from error
     raise AssertionError("the last try returns or raises")
 
 
 def try_evaluation(name: str, task: Task, test: Samples) -> float | None:
-    """Return the metric of a batch."""
+    """Return the metric of one batch, or raise ConfigError."""
     inputs, targets, _ = test.take(range(min(evaluation_batch(task), len(test))))
     metric = resolve_metric(task)
     try:
         with evaluating(task.model), autocast(task, test.device):
             value = metric.function(call_model(task.model, inputs), targets)
     except Exception as error:
-        graph = (
-            "; tests run under torch.no_grad(): where a gradient is needed, say torch.enable_grad()"
+        no_grad_hint = (
+            "; evaluation runs under torch.no_grad(): where a gradient is needed, use "
+            "torch.enable_grad()"
         )
-        hint = graph if "does not require grad" in str(error) else ""
+        hint = no_grad_hint if "does not require grad" in str(error) else ""
         raise ConfigError(
-            f"task '{name}' can't be tested: its metric failed {failure_location(error)}{hint}; "
-            "correct it."
+            f"task '{name}' can't be evaluated: its metric failed {failure_location(error)}{hint}; "
+            "correct it.",
+            code=ErrorCode.TRIAL_FAILED,
+            subject="metric",
         ) from error
     if value is None:
         return None
@@ -148,48 +165,46 @@ def try_evaluation(name: str, task: Task, test: Samples) -> float | None:
     except (TypeError, ValueError, RuntimeError):
         raise ConfigError(
             f"task '{name}': metric returns {describe_type(value)}; return one number, the mean "
-            "over the batch."
+            "over the batch.",
+            code=ErrorCode.TRIAL_FAILED,
+            subject="metric",
         ) from None
 
 
 @contextmanager
 def preserving_model(model: nn.Module) -> Iterator[None]:
-    """Restore the tensors of `model` at the end of this context: the same objects with the same
-    values.
-    """
+    """Restore the model's tensors on exit, as the same objects with the same values."""
     was_training = model.training
     before = [
-        (place, name, value, value.detach().clone())
+        (registry, name, value, value.detach().clone())
         for layer in model.modules()
-        for place in (layer._parameters, layer._buffers)
-        for name, value in place.items()
+        for registry in (layer._parameters, layer._buffers)
+        for name, value in registry.items()
         if value is not None
-        and (value.requires_grad or place is layer._buffers or value.nbytes <= FROZEN_BYTES_MAX)
+        and (value.requires_grad or registry is layer._buffers or value.nbytes <= FROZEN_BYTES_MAX)
     ]
     try:
         yield
     finally:
         with torch.no_grad():
-            for place, name, value, values in before:
-                place[name] = value  # type: ignore[assignment]  # where it was
+            for registry, name, value, values in before:
+                registry[name] = value  # type: ignore[assignment]
                 value.copy_(values)
         model.train(was_training)
 
 
-def _same_random_numbers(shard: Shard) -> ExitStack:
-    """Return a context that restores Python's, numpy's and the shard's generators at its end."""
+def _preserving_rng_state(shard: Shard) -> ExitStack:
+    """Return a context that restores Python's, NumPy's and the shard's generators on exit."""
     undo = ExitStack()
-    drawn = shard.rng.bit_generator
-    undo.callback(setattr, drawn, "state", drawn.state)
+    shard_generator = shard.rng.bit_generator
+    undo.callback(setattr, shard_generator, "state", shard_generator.state)
     undo.callback(random.setstate, random.getstate())
     undo.callback(np.random.set_state, np.random.get_state())
     return undo
 
 
 def _float_buffers(model: nn.Module) -> dict[str, Tensor]:
-    """Copy the float buffers outside normalisation layers, by schema name, if they are saved with
-    the model.
-    """
+    """Copy the persistent float buffers outside normalization layers."""
     parameters = parameters_of(model)
     return {
         spec.name: value.clone()

@@ -1,14 +1,13 @@
-"""Test on a few held-out samples whether the shared model undoes what a node has learned.
+"""Compare the shared model with the local model, on a few held-out samples.
 
-Owns these samples and the comparison of two models on them. `protocols.sparse.outliers` decides
-what follows.
+The outlier filter (`protocols/sparse/outliers.py`) acts on the result.
 """
 
 from __future__ import annotations
 
 import math
 from contextlib import AbstractContextManager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -27,20 +26,42 @@ from p2pnode.tasks.evaluation import (
 from p2pnode.tasks.samples import Samples, call_model
 from p2pnode.tasks.task import Task
 
-SAMPLES = 100  # with 25, honest members sometimes seem wrong (measured)
-STATELESS = ("torch.nn", "p2pnode.tasks")  # losses that may be called for a single sample
-LEARNED_MIN = 0.1  # of the untrained model's loss: a node that has learned less has nothing to undo
+NUM_SAMPLES = 100  # With 25, honest members sometimes looked like outliers.
+MIN_PROGRESS = 0.1  # As a fraction of the untrained loss. Less progress counts as this much.
+_STATELESS_PACKAGES = ("torch.nn", "p2pnode.tasks")
+
+
+def is_stateless(loss: object) -> bool:
+    """Return True if a loss function is known to be safe to call on single samples."""
+    return (getattr(loss, "__module__", None) or "").startswith(_STATELESS_PACKAGES)
+
+
+def per_sample_losses(loss: Any, outputs: Any, targets: Any) -> Tensor:
+    """Apply a stateless loss to each sample as a batch of one."""
+    vectorized = torch.func.vmap(lambda output, target: loss(output[None], target[None]))
+    losses: Tensor = vectorized(outputs, targets)
+    return losses
+
+
+class _Scores(NamedTuple):
+    evaluation_loss: float
+    training_loss: float
+    accuracy: float  # NaN if the task's metric is not an accuracy.
 
 
 class ValidationSet:
-    """Test whether another model undoes what a node has learned, on a few of `samples`.
+    """Measures how much of a node's progress another model would lose.
 
-    `model`: untrained at first.
+    The training loss may weight classes by their local frequency (`BalancedCrossEntropy`), while
+    the test data may cover all nodes. So a model must be worse by both losses to count as worse.
+    Each sample's loss is capped at twice the untrained model's, because a young model that is
+    confidently wrong can reach ten times that.
 
-    A loss may depend on how often classes occur in a node's training data (`BalancedCrossEntropy`),
-    and test data may be those of all nodes. So a model has to fail by both losses, that of training
-    and that of tests. A sample's loss is capped at twice the untrained model's: where a young model
-    is sure and wrong, it may be ten times as much.
+    Args:
+        task: Provides the loss and the metric.
+        model: The local model. It must still be untrained.
+        samples: The data to draw from.
+        rng: Chooses the samples.
     """
 
     def __init__(
@@ -49,88 +70,67 @@ class ValidationSet:
         self._task = task
         self._model = model
         self._metric = resolve_metric(task)
-        self._is_accuracy = self._metric.percent and not self._metric.lower_is_better
-        indices = validation_indices(len(samples), rng, SAMPLES).tolist()
+        indices = validation_indices(len(samples), rng, NUM_SAMPLES).tolist()
         size = evaluation_batch(task)
-        self._batches = list(
-            samples.readable(indices[at : at + size] for at in range(0, len(indices), size))
+        groups = (indices[start : start + size] for start in range(0, len(indices), size))
+        self._batches = list(samples.readable(groups))
+        self._num_samples = max(1, len(indices))
+        self._max_loss = math.inf
+        self._untrained_loss = self._score().evaluation_loss
+        self._max_loss = self._untrained_loss + abs(self._untrained_loss)
+
+    def compare(self, other_model: AbstractContextManager[None]) -> ModelComparison:
+        """Compare the current model with the one that `other_model` temporarily swaps in."""
+        local = self._score()
+        with other_model:
+            shared = self._score()
+        regression = min(
+            self._regression(local.evaluation_loss, shared.evaluation_loss),
+            self._regression(local.training_loss, shared.training_loss),
         )
-        self._count = max(1, len(indices))
-        self._loss_max = math.inf
-        self._untrained = self._scores()[0]
-        self._loss_max = self._untrained + abs(self._untrained)
+        variance = max(0.0, local.accuracy * (1 - local.accuracy))
+        standard_error = math.sqrt(variance / self._num_samples)
+        if shared.accuracy >= local.accuracy - 2 * standard_error:
+            regression = min(regression, 0.0)  # A model that is right as often loses nothing.
+        return ModelComparison(regression, local.accuracy, shared.accuracy)
 
-    def compare(self, showing: AbstractContextManager[None]) -> ModelComparison:
-        """Compare the present model with the model that `showing` puts in its place while
-        entered.
-        """
-        *own_losses, own = self._scores()
-        with showing:
-            *losses, common = self._scores()
-        tested, trained = (self._undone(*pair) for pair in zip(own_losses, losses, strict=True))
-        undone = min(tested, trained)
-        # Two standard errors.
-        if common >= own - 2 * math.sqrt(max(0.0, own * (1 - own)) / self._count):
-            undone = min(undone, 0.0)  # a model that is right as often undoes nothing
-        return ModelComparison(undone, own, common)
+    def _regression(self, local_loss: float, shared_loss: float) -> float:
+        progress = self._untrained_loss - local_loss
+        lost = shared_loss - min(local_loss, self._untrained_loss)
+        if not math.isfinite(lost):
+            return 0.0
+        return lost / max(progress, MIN_PROGRESS * abs(self._untrained_loss), 1e-9)
 
-    def _undone(self, own: float, common: float) -> float:
-        """Return the share of what was learned that is lost where the loss rises from `own` to
-        `common`.
-        """
-        learned = self._untrained - own
-        lost = common - min(own, self._untrained)
-        return (
-            lost / max(learned, LEARNED_MIN * abs(self._untrained), 1e-9)
-            if math.isfinite(lost)
-            else 0.0
-        )
-
-    def _scores(self) -> tuple[float, float, float]:
-        """Return the mean losses of tests and of training, and the accuracy; NaN if the metric
-        isn't an accuracy.
-        """
-        found = []
-        balanced = isinstance(self._task.loss, BalancedCrossEntropy)
+    def _score(self) -> _Scores:
+        if not self._batches:
+            return _Scores(math.nan, math.nan, math.nan)
+        scores = []
         with evaluating(self._model), autocast(self._task, model_device(self._model)):
-            for inputs, targets, count in self._batches:
-                out = call_model(self._model, inputs)
-                tested = trained = self._mean_loss(out, targets, count)
-                if balanced:
-                    with torch.enable_grad():
-                        trained = self._mean_loss(out, targets, count)
-                accuracy = math.nan
-                with suppress(Exception):  # a user's metric: tests report its errors
-                    accuracy = (
-                        float(self._metric.function(out, targets))
-                        if self._is_accuracy
-                        else math.nan
-                    )
-                found.append((tested, trained, accuracy))
-        tested, trained, accuracy = (
-            np.average(found, 0, [batch.size for batch in self._batches])
-            if found
-            else (math.nan,) * 3
-        )
-        return float(tested), float(trained), float(accuracy)
+            for inputs, targets, size in self._batches:
+                outputs = call_model(self._model, inputs)
+                evaluation_loss = self._capped_loss(outputs, targets, size)
+                training_loss = evaluation_loss
+                if isinstance(self._task.loss, BalancedCrossEntropy):
+                    with torch.enable_grad():  # This switches the class weights on.
+                        training_loss = self._capped_loss(outputs, targets, size)
+                scores.append((evaluation_loss, training_loss, self._accuracy(outputs, targets)))
+        means = np.average(scores, axis=0, weights=[batch.size for batch in self._batches])
+        return _Scores(*map(float, means))
 
-    def _mean_loss(self, out: Any, targets: Any, count: int) -> float:
-        """Return the mean over the samples, each at most `_loss_max`; over the whole batch for a
-        user's own loss.
+    def _accuracy(self, outputs: Any, targets: Any) -> float:
+        if self._metric.percent and not self._metric.lower_is_better:
+            with suppress(Exception):  # Evaluation reports the errors of a user's metric.
+                return float(self._metric.function(outputs, targets))
+        return math.nan
 
-        A user's own loss may have a state, or may need more than one sample.
-        """
-        known = self._task.loss
-        whole = isinstance(out, Tensor) and isinstance(targets, Tensor) and out.dim() > 0
-        if (
-            whole
-            and len(out) == len(targets) == count
-            and (getattr(known, "__module__", None) or "").startswith(STATELESS)
-        ):
-            with suppress(Exception):  # not every loss can be computed for all samples at once
-                each = torch.func.vmap(lambda one, target: known(one[None], target[None]))(
-                    out, targets
-                )
-                return float(each.nan_to_num(math.inf).clamp(max=self._loss_max).mean())
-        loss = float(known(out, targets))
-        return loss if loss <= self._loss_max else self._loss_max
+    def _capped_loss(self, outputs: Any, targets: Any, size: int) -> float:
+        """Return the mean loss, capped for each sample if possible and else for the whole batch."""
+        loss = self._task.loss
+        are_tensors = isinstance(outputs, Tensor) and isinstance(targets, Tensor)
+        is_batched = are_tensors and outputs.dim() > 0 and len(outputs) == len(targets) == size
+        if is_batched and is_stateless(loss):
+            with suppress(Exception):  # Not every loss can be vectorized.
+                losses = per_sample_losses(loss, outputs, targets)
+                return float(losses.nan_to_num(math.inf).clamp(max=self._max_loss).mean())
+        value = float(loss(outputs, targets))
+        return value if value <= self._max_loss else self._max_loss  # This also caps NaN.

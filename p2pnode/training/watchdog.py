@@ -1,12 +1,9 @@
-"""Heartbeats of the training process, and how long its parent waits for the next.
+"""Detect a training process that hangs.
 
-Owns when work counts as hanging. The beats come from the thread that works, never from another: a
-process whose sockets are fine can still hang in a kernel. Must never take a slow step for a dead
-process: the allowed silence follows from the silences measured here. It is counted in time that the
-parent was awake, so a machine that slept, or a parent that was stopped, ends no child.
-
-Idea: deadlines from measured round trips (Jacobson 1988), with a large factor, since ending a
-process by mistake costs its work.
+The process sends heartbeats from the thread that does the work, because a process with healthy
+sockets can still hang in a kernel. The parent's timeout is a large multiple of the longest silence
+that it has measured (after Jacobson 1988), since killing a slow process by mistake loses its work.
+Only time in which the parent was awake counts, so suspending the machine kills no process.
 """
 
 from __future__ import annotations
@@ -27,46 +24,40 @@ from p2pnode.training.messages import (
     TrainLocally,
 )
 
-# At least so long between two beats: with a step of a millisecond they'd be most of the work.
+# Shortest interval between beats. With steps of a millisecond, beats would be most of the work.
 BEAT_S = 0.5
-# A node goes on within 30 s of a hang: this, and a start with its import of torch, measured 3 to 10
-# s.
-PATIENCE_S_MIN = 15.0
-# Times the longest silence so far: swapping, a busy machine or a long batch delay a step so much
-# (guess).
-PATIENCE_FACTOR = 20.0
-# For the first beat of each kind of work, while nothing was measured: compiling, caches, a slow
-# disk (guess).
-FIRST_S = 600.0
-# For a later start of a task, or 20 times the slowest: the first may download for hours, and isn't
-# bounded.
-START_S_MIN = 120.0
+# A node recovers within 30 s of a hang: this timeout, plus 3 to 10 s (measured) to import torch.
+MIN_TIMEOUT_S = 15.0
+# Multiple of the longest silence so far. It allows for swapping and a busy machine. Not tuned.
+TIMEOUT_FACTOR = 20.0
+# Before anything is measured: allows for compiling, cold caches and a slow disk. Not tuned.
+UNMEASURED_TIMEOUT_S = 600.0
+# For restarts. The first start has no timeout, because it may download data for hours.
+MIN_START_TIMEOUT_S = 120.0
 # Requests that run the user's code, with a beat after each step.
 STEPWISE = (Train, TrainLocally, EvaluateModel)
-# Requests that compute, so that once their time is known a silence is a hang; others wait for a
-# disk, and get FIRST_S at least.
+# Requests with a predictable duration. The others wait for a disk, and never get a short timeout.
 COMPUTING = (*STEPWISE, Merge, Apply, Fingerprint)
-# The parent counts its waiting in such slices: a longer one was sleep, not the child's silence.
+# The parent waits in slices of this length. If a slice takes longer, the parent was suspended.
 SLICE_S = 1.0
 
-Kind = type[Request[Any]]
+RequestType = type[Request[Any]]
 
 
 class Heartbeat:
-    """Sender of beats in the trainer.
+    """Sends the trainer's heartbeats.
 
-    `tell` sends the seconds that have passed since the last beat.
-
-    `wait_for_device`: returns when the device has finished its queue, so that a beat stands for
-    finished work.
+    Args:
+        send: Sends one beat, given the seconds since the previous one.
+        wait_for_device: Blocks until the GPU is idle, so that a beat stands for finished work.
     """
 
     def __init__(
         self,
-        tell: Callable[[float], None] = lambda seconds: None,
+        send: Callable[[float], None] = lambda seconds: None,
         wait_for_device: Callable[[], None] = lambda: None,
     ) -> None:
-        self._tell = tell
+        self._send = send
         self.wait_for_device = wait_for_device
         self._last = time.monotonic()
 
@@ -80,47 +71,41 @@ class Heartbeat:
         return time.monotonic() - self._last
 
     def beat(self) -> None:
-        """Send a beat if the last is older than `BEAT_S`.
-
-        Cheap enough to be called after every step.
-        """
+        """Send a beat unless the last one was recent. This is cheap enough for every step."""
         if time.monotonic() - self._last < BEAT_S:
             return
         self.wait_for_device()
         now = time.monotonic()
         seconds = now - self._last
         self._last = now
-        self._tell(seconds)
+        self._send(seconds)
 
 
 @dataclass(slots=True)
 class HangDetector:
-    """Detector of hangs in the parent: how long each kind of work may be silent.
+    """Learns how long each kind of request may be silent. It outlives the child process."""
 
-    Kept when a child is replaced.
-    """
+    # The longest silences before a child's first beat of each kind, and before its later beats.
+    _first: dict[RequestType, float] = field(default_factory=dict)
+    _later: dict[RequestType, float] = field(default_factory=dict)
 
-    # Longest silence before a child's first beat of a kind.
-    _first: dict[Kind, float] = field(default_factory=dict)
-    _later: dict[Kind, float] = field(default_factory=dict)  # and before any other
+    def timeout_s(self, kind: RequestType, *, first: bool) -> float:
+        """Return how many seconds of silence count as a hang.
 
-    def seconds(self, kind: Kind, *, first: bool) -> float:
-        """Return the most seconds of silence for a request of this `kind`.
-
-        `first`: this child has sent no such beat yet.
+        Args:
+            kind: The type of the pending request.
+            first: Whether the current child has yet to send a beat for this type.
         """
-        longest = max(
-            self._later.get(kind, 0.0),
-            self._first.get(kind, 0.0) if first or kind not in STEPWISE else 0.0,
-        )
+        is_warm = kind in STEPWISE and not first  # The cost of the first step is behind it.
+        longest = self._later.get(kind, 0.0)
+        if not is_warm:
+            longest = max(longest, self._first.get(kind, 0.0))
         if kind is Start:
-            return max(START_S_MIN, PATIENCE_FACTOR * longest) if longest else float("inf")
-        known = kind in COMPUTING and (
-            kind in self._first if first or kind not in STEPWISE else True
-        )
-        return max(PATIENCE_S_MIN if known else FIRST_S, PATIENCE_FACTOR * longest)
+            return max(MIN_START_TIMEOUT_S, TIMEOUT_FACTOR * longest) if longest else float("inf")
+        is_measured = kind in COMPUTING and (is_warm or kind in self._first)
+        return max(MIN_TIMEOUT_S if is_measured else UNMEASURED_TIMEOUT_S, TIMEOUT_FACTOR * longest)
 
-    def note(self, kind: Kind, seconds: float, *, first: bool) -> None:
-        """Note the seconds of silence before a beat, or before the answer."""
+    def record(self, kind: RequestType, seconds: float, *, first: bool) -> None:
+        """Record the silence before a beat or an answer."""
         longest = self._first if first else self._later
         longest[kind] = max(longest.get(kind, 0.0), seconds)

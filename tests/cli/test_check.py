@@ -39,7 +39,7 @@ def test_what_a_task_prints_is_no_part_of_the_answer(tmp_path: Path) -> None:
     said = command("check", f"{tmp_path}/task.py:make_task", "--json")
     assert said.returncode == 0, said.stderr
     found = json.loads(said.stdout)
-    assert (found["travels"], found["at_home"]) == (["words.weight 9x4"], []), (
+    assert (found["travels"], found["local_tensors"]) == (["words.weight 9x4"], []), (
         "the output layer is the embedding"
     )
     assert "loading my data" in said.stderr

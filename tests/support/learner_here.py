@@ -1,9 +1,8 @@
-"""A node's trainer without a process: our own learner, in a thread beside the event loop.
+"""A `Trainer` that runs a `TrainingSession` in a thread instead of a process.
 
-Owns the order of requests, as a process would have it: one after the other, each carried out to its
-end. For tests of the node around the learning. A process imports torch again, which takes longer
-than all that such a test does; what a process promises (it dies, hangs, is replaced) is asked of
-processes, in `tests/p2pnode/training/` and wherever a test says `process=True`.
+A new process imports torch again, which takes longer than most tests of the node. Requests still
+run one at a time and to their end. Crashes, hangs and restarts are tested with real processes, in
+`tests/p2pnode/training/` and wherever a test passes `process=True`.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError, DiskError
+from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.training.entry_ranges import range_ends
 from p2pnode.training.errors import TrainerError
@@ -38,7 +37,7 @@ _LOADING = threading.Lock()
 
 
 class LearnerHere:
-    """See `p2pnode.training.messages.Trainer`."""
+    """See `p2pnode.training.trainer.Trainer`."""
 
     restarts = 0
     pid = None
@@ -49,24 +48,22 @@ class LearnerHere:
         self._blobs = blobs
         self._interrupt = threading.Event()
         self._thread = ThreadPoolExecutor(1, "learner")
-        self._learner: TrainingSession | None = None
+        self._session: TrainingSession | None = None
         self._stopped = False
 
     async def start(self) -> Ready:
         self._blobs.mkdir(parents=True, exist_ok=True)
-        self._learner = await self._do(self._load)
+        self._session = await self._do(self._load)
         return await self.ask(Start(self._settings, self._blobs))
 
     def _load(self) -> TrainingSession:
-        """One at a time: a task draws its initial weights from torch's generator, of which a
-        process has one.
-        """
+        """Load one task at a time, because initial weights come from torch's global generator."""
         with _LOADING:
             return TrainingSession(self._settings, self._blobs, interrupt=self._interrupt)
 
     async def ask(self, request: Request[Result]) -> Result:
-        assert self._learner is not None, "it was started"
-        answer: Result = await self._do(partial(self._learner.answer, request))
+        assert self._session is not None, "it was started"
+        answer: Result = await self._do(partial(self._session.answer, request))
         return answer
 
     async def restore(self, history: LedgerContents) -> RestoreResult:
@@ -91,7 +88,7 @@ class LearnerHere:
 
     async def _do(self, work: Callable[[], Any]) -> Any:
         if self._stopped:
-            raise TrainerError("the trainer was stopped")
+            raise TrainerError("the trainer was stopped", code=ErrorCode.TRAINER_STOPPED)
         try:
             return await asyncio.shield(asyncio.wrap_future(self._thread.submit(work)))
         except (ConfigError, DiskError):

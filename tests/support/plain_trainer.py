@@ -1,10 +1,8 @@
-"""A training process that needs no torch and learns nothing: for tests of everything around such a
-process.
+"""A training process that needs no torch and learns nothing, for tests of the code around it.
 
-Owns a model of one tensor that differs after each step and merge. A node starts it as it starts our
-own, and the conversation is the same code (`p2pnode.training.service`), but it is there in a tenth
-of the time. `TrainerSettings.task` may name a file with functions `begin()` and `step()`, called
-when it starts and at each step, and the model's `SCHEMA`; any other is never loaded.
+Its model is one tensor that changes with each step and merge. It uses the real `service` module,
+but starts in a tenth of the time. `TrainerSettings.task` may name a file that defines `SCHEMA` and
+the functions `begin()` and `step()`, which are called at the start and at each step.
 """
 
 from __future__ import annotations
@@ -104,7 +102,18 @@ def begin(start: Start, connection: Connection) -> Answer:
         match request:
             case Start():
                 digest, size, leaves = hand_over()
-                return Ready(schema, size, size, SIZE, 1, 1, "none", digest, leaves, steps)
+                return Ready(
+                    schema_digest=schema,
+                    size=size,
+                    size_max=size,
+                    parameters=SIZE,
+                    samples=1,
+                    batch_size=1,
+                    device="none",
+                    digest=digest,
+                    leaves=leaves,
+                    steps=steps,
+                )
             case Train(count):
                 done = _steps(step, count, connection)
                 (digest, size, leaves), problem = change_to(

@@ -1,11 +1,12 @@
-"""Local steps of DP-SGD: samples drawn independently, each one's gradient clipped, and Gaussian
-noise added to their sum.
+"""DP-SGD: draw samples independently, clip each one's gradient, and add Gaussian noise to the sum.
 
-Owns the guarantee that one sample moves a step's gradient by at most `clip`. So the loss is
-computed for each sample alone, and a sample at fault counts as zero. Opacus' ghost clipping handles
-whole batches if a first test finds its gradients right; else samples go through the model one by
-one. Must never draw samples or noise from a seed: peers know the swarm's seeds, and torch's have 32
-bits.
+One sample moves a step's gradient by at most `clip`. To guarantee that, the loss is computed for
+each sample separately, and a faulty sample contributes zero. Opacus' ghost clipping handles whole
+batches if an initial test shows that it gets the gradients right. Otherwise samples pass through
+the model one at a time.
+
+Samples and noise never come from a seeded generator: peers know the swarm's seeds, and torch's
+seeds have only 32 bits.
 
 Sources: Abadi et al. 2016, arXiv 1607.00133; ghost clipping, Li et al. 2021, arXiv 2110.05679.
 """
@@ -30,7 +31,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.dropout import _DropoutNd
 
 from p2pnode.config.privacy import coarse
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, AccountPrivacy, PrivacySpent
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import autocast
@@ -40,34 +41,31 @@ from p2pnode.tasks.task import Task
 from p2pnode.tasks.user_errors import failure_location
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.privacy.budget import Budget
-from p2pnode.training.validation import STATELESS
+from p2pnode.training.validation import is_stateless, per_sample_losses
 from p2pnode.training.watchdog import Heartbeat
 
-# Standard deviation that the noise of all steps adds to a weight (measured:
-# docs/figures/privacy.md).
+# Standard deviation that the noise of all steps adds to a weight. See docs/figures/privacy.md.
 DRIFT = 0.1
-# of the first test; the last is the relative error of norms and sum
+
+# The initial test of Opacus.
 TESTED_SAMPLES = 8
-DISTURBANCE = 0.02
-TOLERANCE = 0.001
+PERTURBATION = 0.02  # Standard deviation of the perturbation of the weights.
+TOLERANCE = 0.001  # Relative error of the norms and of the sum.
 
 
 def uniform(count: int) -> Tensor:
-    """Return `count` float64 between 0 and 1, both excluded, from the system's secure generator."""
+    """Return `count` float64 values in (0, 1) from the operating system's secure generator."""
     return torch.from_numpy(
         ((np.frombuffer(os.urandom(8 * count), np.uint64) >> 12) + 0.5) * 2.0**-52
     )
 
 
-def _trained(model: nn.Module) -> list[nn.Parameter]:
+def _trained_parameters(model: nn.Module) -> list[nn.Parameter]:
     return [value for value in model.parameters() if value.requires_grad]
 
 
 def _uses_each_once(loss: Tensor) -> bool:
-    """Return True if no parameter enters `loss` twice.
-
-    Opacus sees only its use in its own layer.
-    """
+    """Return True if no parameter enters `loss` twice. Opacus would miss the second use."""
     seen = set[Any]()
     waiting = [loss.grad_fn]
     while waiting:
@@ -80,42 +78,47 @@ def _uses_each_once(loss: Tensor) -> bool:
     return True
 
 
-def _buffers_of(model: nn.Module) -> Callable[[], list[str]]:
-    """Copy all buffers. Return a function that restores them, and names those that had changed."""
-    kept = [
-        (layer, f"{path}.{name}".lstrip("."), name, value.clone())
-        for path, layer in model.named_modules()
+def _snapshot_buffers(model: nn.Module) -> Callable[[], list[str]]:
+    """Copy all buffers. Return a function that restores them and lists those that had changed."""
+    copies = [
+        (layer, layer_path, name, value.clone())
+        for layer_path, layer in model.named_modules()
         for name, value in layer.named_buffers(recurse=False)
     ]
 
     def restore() -> list[str]:
-        changed = [one for one in kept if not torch.equal(getattr(one[0], one[2]), one[3])]
+        changed = [
+            (layer, layer_path, name, value)
+            for layer, layer_path, name, value in copies
+            if not torch.equal(getattr(layer, name), value)
+        ]
         for layer, _, name, value in changed:
             setattr(layer, name, value.clone())
-        return [path for _, path, _, _ in changed]
+        return [f"{layer_path}.{name}".lstrip(".") for _, layer_path, name, _ in changed]
 
     return restore
 
 
 def check_private(task: Task, *, uses_gradients: bool = True) -> None:
-    """Raise ConfigError for scalars, and for layers that mix samples or keep their statistics.
-
-    It names the replacement.
-    """
+    """Raise ConfigError if DP-SGD cannot protect the samples of `task`."""
     if task.reward or not uses_gradients:
         raise ConfigError(
             "scalars can't be private, since no sample's gradient is computed; take a loss and "
-            "sparse updates."
+            "sparse updates.",
+            code=ErrorCode.PRIVACY_UNSUPPORTED,
+            subject="mode",
         )
     model = task.model.train()
-    trained = _trained(task.model)
+    trained = _trained_parameters(task.model)
     # Trials and `export --for-me` make steps without noise.
     if task.optimizer(trained) is task.optimizer(trained):
         raise ConfigError(
             "a private task needs a new optimizer at each call; give a function that makes it of "
-            "the parameters."
+            "the parameters.",
+            code=ErrorCode.PRIVACY_UNSUPPORTED,
+            subject="optimizer",
         )
-    wrong = [
+    mixing_layers = [
         f"'{name}' ({type(layer).__name__})"
         for name, layer in model.named_modules()
         if layer.training
@@ -126,21 +129,30 @@ def check_private(task: Task, *, uses_gradients: bool = True) -> None:
     ):
         raise ConfigError(
             f"'{name}' can't be private, since samples change its weights directly; leave its "
-            "max_norm out."
+            "max_norm out.",
+            code=ErrorCode.PRIVACY_UNSUPPORTED,
+            subject="model",
         )
-    if wrong:
-        more = f" and {len(wrong) - 3} more" if len(wrong) > 3 else ""
+    if mixing_layers:
+        more = f" and {len(mixing_layers) - 3} more" if len(mixing_layers) > 3 else ""
         raise ConfigError(
-            f"{', '.join(wrong[:3])}{more} can't be private, since they use statistics of several "
-            "samples; take GroupNorm in their place, as "
-            "opacus.validators.ModuleValidator.fix(model) does."
+            f"{', '.join(mixing_layers[:3])}{more} can't be private, since they use statistics of "
+            "several samples; take GroupNorm in their place, as "
+            "opacus.validators.ModuleValidator.fix(model) does.",
+            code=ErrorCode.PRIVACY_UNSUPPORTED,
+            subject="model",
         )
 
 
 class PrivateSteps(LocalSteps):
-    """Local steps within `budget`. `in_batches`: Opacus clips whole batches.
+    """Makes DP-SGD steps within a privacy budget. The task must have passed `check_private`.
 
-    Call `check_private` first. Raises ConfigError for a task that can't be private.
+    Attributes:
+        in_batches: Whether Opacus clips whole batches.
+        last_loss: The mean loss of the last round that had one. It is not covered by the budget.
+
+    Raises:
+        ConfigError: The task cannot be trained privately.
     """
 
     def __init__(
@@ -151,27 +163,32 @@ class PrivateSteps(LocalSteps):
         interrupt: threading.Event,
         heartbeat: Heartbeat,
     ) -> None:
-        # By the shares of classes one sample changes the gradients of all.
+        # Through the class frequencies, one sample would change the gradients of all others.
         if isinstance(task.loss, BalancedCrossEntropy):
             task = replace(task, loss=nn.functional.cross_entropy)
         super().__init__(task, task.model, samples, np.random.default_rng(0), interrupt, heartbeat)
         self.budget = budget
         self.last_loss = 0.0
-        self._trained = _trained(self.model)
+        self._trained_parameters = _trained_parameters(self.model)
         self._hooks: Any = None
-        self._written = set[str]()  # buffers that samples have changed, which was undone
+        # Buffers that a sample changed. They have been restored.
+        self._written_buffers = set[str]()
         if self.optimizer and self._wants_closure:
             raise ConfigError(
                 f"{type(self.optimizer).__name__} can't be private, since it needs a batch twice; "
-                "take SGD or Adam."
+                "take SGD or Adam.",
+                code=ErrorCode.PRIVACY_UNSUPPORTED,
+                subject="optimizer",
             )
         if not (budget.history or budget.noise_for(self.rate)):
             private = budget.private
             raise ConfigError(
                 f"no noise keeps {private.steps} steps within epsilon {private.epsilon:g}; give "
-                "fewer steps."
+                "fewer steps.",
+                code=ErrorCode.CONFLICTING_SETTINGS,
+                subject="private.steps",
             )
-        self.in_batches = self._test_batches()
+        self.in_batches = self._test_batch_clipping()
 
     @property
     def rate(self) -> int:
@@ -180,62 +197,55 @@ class PrivateSteps(LocalSteps):
         return min(RATE_UNIT, -(-RATE_UNIT * size // coarse(len(self.samples))))
 
     def spent(self, asked: AccountPrivacy | None = None) -> PrivacySpent:
-        """Return the state of the budget, which is durable then. Raises DiskError."""
+        """Save the budget and return its state. Raises DiskError."""
         return self.budget.spent(asked, self.rate)
 
     def lr_factor(self) -> float:
-        """Return the factor for the learning rates by which the noise of all steps adds up to
-        `DRIFT`; 1 at most.
-        """
+        """Return the learning-rate factor, at most 1, that makes all noise add up to `DRIFT`."""
         private = self.budget.private
         rate = self.rate
         group = self.optimizer.param_groups[0]
         if private.lr_factor:
             return private.lr_factor
-        noise = (
-            self.budget.noise_for(rate)
-            / NOISE_UNIT
-            * private.clip
-            / (rate / RATE_UNIT * coarse(len(self.samples)))
-        )
-        # Adam normalises.
-        moved = (
-            float(self._base_rates[0])
-            * (1 if "eps" in group else noise)
-            / (1 - group.get("momentum", 0))
-        )
+        batch_size = rate / RATE_UNIT * coarse(len(self.samples))
+        noise_std = self.budget.noise_for(rate) / NOISE_UNIT * private.clip / batch_size
+        if "eps" in group:
+            noise_std = 1.0  # Adam normalizes the gradient, including its noise.
+        moved = float(self._base_rates[0]) * noise_std / (1 - group.get("momentum", 0))
         schedule = self.task.schedule or (lambda age: 1.0)
         squares = np.mean([schedule(int(age)) ** 2 for age in np.linspace(0, private.steps, 100)])
         return min(1.0, DRIFT / max(1e-12, float(moved) * math.sqrt(private.steps * squares)))
 
     def learn(self, steps: int, age: int) -> float:
-        """Make `steps` steps, or as many as the budget has left.
+        """Make `steps` steps, or as many as the budget has left, and return `last_loss`.
 
-        Return their mean loss. Raises DiskError.
+        Raises:
+            DiskError: The budget could not be saved.
         """
-        self.budget.save()  # with a full disk no further step is spent
+        self.budget.save()  # With a full disk, fail before another step is spent.
         rate = self.rate
         losses = list[float]()
         factor = self.lr_factor()
         self.model.train()
-        # Of dropout and augmentation: draws shift with each sample.
+        # Reseed dropout and augmentation, whose draws would otherwise shift with each sample.
         for reseed in (torch.seed, np.random.seed, random.seed):
             reseed()
-        with self._hooked(self.in_batches):
-            while (
-                len(losses) < steps
-                and (noise := self.budget.noise_for(rate))
-                and not (losses and self.interrupt.is_set())
-            ):
+        with self._opacus_hooks(self.in_batches):
+            while len(losses) < steps:
+                noise = self.budget.noise_for(rate)
+                if not noise or (losses and self.interrupt.is_set()):
+                    break
                 self.budget.spend(rate, noise)
                 self.set_rates(age + len(losses), factor)
                 losses.append(self._noisy_step(rate / RATE_UNIT, noise / NOISE_UNIT))
                 self.steps += 1
         self.budget.save()
         self.optimizer.zero_grad()
-        # A NaN would take the round back, and so tell of the data.
-        known = list(filter(math.isfinite, losses))
-        self.last_loss = sum(known) / len(known) if known else self.last_loss
+        # A NaN would roll the round back, which would reveal something about the data.
+        finite_losses = list(filter(math.isfinite, losses))
+        self.last_loss = (
+            sum(finite_losses) / len(finite_losses) if finite_losses else self.last_loss
+        )
         return self.last_loss
 
     def _noisy_step(self, rate: float, noise: float) -> float:
@@ -243,11 +253,11 @@ class PrivateSteps(LocalSteps):
         count = len(self.samples)
         size = 2 * self.task.batch_size
         drawn = (uniform(count) < rate).nonzero().flatten().tolist()
-        total = [torch.zeros_like(value, dtype=torch.float32) for value in self._trained]
+        total = [torch.zeros_like(value, dtype=torch.float32) for value in self._trained_parameters]
         losses = list[float]()
         for first in range(0, len(drawn), size):
             losses += self._add(drawn[first : first + size], total)
-        for value, summed in zip(self._trained, total, strict=True):
+        for value, summed in zip(self._trained_parameters, total, strict=True):
             gaussian = (
                 torch.special.ndtri(uniform(value.numel()))
                 .view(value.shape)
@@ -255,33 +265,27 @@ class PrivateSteps(LocalSteps):
             )
             value.grad = gaussian.add_(summed.cpu()).div_(rate * coarse(count)).to(value)
         if self.task.clip_norm is not None:
-            nn.utils.clip_grad_norm_(self._trained, self.task.clip_norm)
+            nn.utils.clip_grad_norm_(self._trained_parameters, self.task.clip_norm)
         self.optimizer.step()
         self._heartbeat.beat()
         return sum(losses) / len(losses) if losses else math.nan
 
     def _add(self, indices: Sequence[int], total: list[Tensor]) -> list[float]:
-        """Add the samples' clipped gradients to `total`, as one batch if possible.
-
-        Return their losses.
-        """
+        """Add the samples' clipped gradients to `total`, and return their losses."""
         if self.in_batches:
             try:
                 return self._add_batch(indices, total)[0]
-            except Exception:  # a sample at fault, or too little memory
-                self._forget_batch()
+            except Exception:  # A sample is faulty, or memory ran out.
+                self._clear_opacus_state()
         return self._add_each(indices, total)[0]
 
     def _add_each(
         self, indices: Sequence[int], total: list[Tensor]
     ) -> tuple[list[float], list[float]]:
-        """Add each sample's clipped gradient to `total`, one by one.
-
-        Return the losses and the norms before clipping.
-        """
+        """Like `_add`, one sample at a time. Also returns the norms before clipping."""
         losses = []
         norms = []
-        restore = _buffers_of(self.model)
+        restore = _snapshot_buffers(self.model)
         for index in indices:
             try:
                 inputs, targets, _ = self.samples.take([index])
@@ -289,32 +293,29 @@ class PrivateSteps(LocalSteps):
                     loss = self.task.loss(call_model(self.model, inputs), targets)
                 gradients = self._gradients(loss)
                 norm = float(nn.utils.get_total_norm(gradients))
-                why = (
-                    ""
-                    if math.isfinite(norm + loss.item())
-                    else "has a loss or a gradient that isn't finite"
-                )
+                is_finite = math.isfinite(norm + loss.item())
+                fault = "" if is_finite else "has a loss or a gradient that isn't finite"
             except Exception as error:
-                why = f"failed {failure_location(error)}"
-            self._written.update(restore())
-            if not why:
+                fault = f"failed {failure_location(error)}"
+            self._written_buffers.update(restore())
+            if not fault:
                 torch._foreach_add_(
                     total, gradients, alpha=min(1.0, self.budget.private.clip / (norm + 1e-6))
                 )
                 losses.append(loss.item())
                 norms.append(norm)
             elif len(self.samples.unreadable) < FAULTS_MAX:
-                self.samples.unreadable.setdefault(index, why)
+                self.samples.unreadable.setdefault(index, fault)
             self._heartbeat.beat()
         return losses, norms
 
     def _add_batch(
         self, indices: Sequence[int], total: list[Tensor]
     ) -> tuple[list[float], list[float]]:
-        """Do as `_add_each` in two backward passes. Raises any error, with `total` unchanged."""
+        """Like `_add_each`, in two backward passes. If this raises, `total` is unchanged."""
         inputs, targets, size = self.samples.take(indices)
         self._hooks.enable_hooks()
-        restore = _buffers_of(self.model)
+        restore = _snapshot_buffers(self.model)
         try:
             losses = self._losses(call_model(self.model, inputs), targets, size)
         finally:
@@ -334,16 +335,11 @@ class PrivateSteps(LocalSteps):
         return losses.tolist(), norms.tolist()
 
     def _losses(self, outputs: Any, targets: Any, size: int) -> Tensor:
-        """Return the loss of each sample alone, (size,): the mean of a batch may weigh one sample
-        by the others.
-        """
+        """Return each sample's own loss. A batch's mean could weight one sample by the others."""
         loss = self.task.loss
-        if (getattr(loss, "__module__", None) or "").startswith(STATELESS):
+        if is_stateless(loss):
             with suppress(RuntimeError, TypeError, ValueError):
-                each: Tensor = torch.func.vmap(lambda one, target: loss(one[None], target[None]))(
-                    outputs, targets
-                )
-                return each.reshape(size)
+                return per_sample_losses(loss, outputs, targets).reshape(size)
         parts = (
             map_tensors((outputs, targets), lambda value, at=at: value[at : at + 1])  # type: ignore[misc]
             for at in range(size)
@@ -351,20 +347,18 @@ class PrivateSteps(LocalSteps):
         return torch.stack([loss(*part).reshape(()) for part in parts])
 
     def _gradients(self, loss: Tensor) -> list[Tensor]:
-        found = torch.autograd.grad(loss, self._trained, materialize_grads=True)
-        return [one.to_dense().float() for one in found]
+        found = torch.autograd.grad(loss, self._trained_parameters, materialize_grads=True)
+        return [gradient.to_dense().float() for gradient in found]
 
     @contextmanager
-    def _hooked(self, wanted: bool) -> Iterator[None]:
-        """Have Opacus' hooks on the model in this context, switched off.
-
-        Copies and other steps must not meet them.
-        """
-        if not wanted:
+    def _opacus_hooks(self, enabled: bool) -> Iterator[None]:
+        """Attach Opacus' hooks, disabled, for the duration. No other code may encounter them."""
+        if not enabled:
             yield
             return
-        # Else importing Opacus sets up this program's logging.
-        logging.root.addHandler(quiet := logging.NullHandler())
+        # Without a handler, importing Opacus would configure this program's logging.
+        quiet = logging.NullHandler()
+        logging.root.addHandler(quiet)
         from opacus.grad_sample import GradSampleHooksFastGradientClipping as Hooks
 
         logging.root.removeHandler(quiet)
@@ -374,48 +368,50 @@ class PrivateSteps(LocalSteps):
         try:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "Full backward hook is firing")
-                self._forget_batch()
+                self._clear_opacus_state()
                 yield
         finally:
-            self._forget_batch()
+            self._clear_opacus_state()
             self._hooks.cleanup()
             self._hooks = None
 
-    def _forget_batch(self) -> None:
+    def _clear_opacus_state(self) -> None:
         """Remove what Opacus has kept of a batch that failed half-way."""
         if self._hooks is not None:
             self._hooks.disable_hooks()
             for layer in self.model.modules():
                 for name in ("activations", "max_batch_len"):
                     vars(layer).pop(name, None)
-            for value in self._trained:
+            for value in self._trained_parameters:
                 vars(value).pop("_current_grad_sample", None)
                 vars(value).update(_forward_counter=0, grad_sample=None, _norm_sample=None)
 
-    def _test_batches(self) -> bool:
-        """Return True if Opacus finds the gradients that samples have alone.
+    def _test_batch_clipping(self) -> bool:
+        """Return True if Opacus finds the same gradients as single samples give.
 
-        Raises ConfigError if they change the model.
+        The weights are perturbed during the test, because a layer that starts at zero hides faults.
 
-        The weights are disturbed meanwhile, since a layer that begins at zero hides faults.
+        Raises:
+            ConfigError: No sample has a loss of its own, or the forward pass changes the model.
         """
         indices = np.unique(
             np.linspace(0, len(self.samples) - 1, TESTED_SAMPLES, dtype=int)
         ).tolist()
         alone, together = (
-            [torch.zeros_like(one, dtype=torch.float32) for one in self._trained] for _ in range(2)
+            [torch.zeros_like(value, dtype=torch.float32) for value in self._trained_parameters]
+            for _ in range(2)
         )
         with ExitStack() as undo, torch.random.fork_rng([]):
-            for last in (
+            for cleanup in (
                 self.model.train,
                 self.optimizer.zero_grad,
-                remember(one.data for one in self._trained),
+                remember(value.data for value in self._trained_parameters),
             ):
-                undo.callback(last)
+                undo.callback(cleanup)
             for layer in self.model.modules():
                 layer.training &= not isinstance(layer, _DropoutNd)
-            for one in self._trained:
-                one.data.add_(torch.randn_like(one), alpha=DISTURBANCE)
+            for value in self._trained_parameters:
+                value.data.add_(torch.randn_like(value), alpha=PERTURBATION)
             sums = {
                 name: float(value.detach().double().sum())
                 for name, value in self.model.named_parameters()
@@ -424,28 +420,33 @@ class PrivateSteps(LocalSteps):
             if not norms:
                 raise ConfigError(
                     "private training needs the loss of each sample alone, but "
-                    f"{self.samples.trouble}; correct it."
+                    f"{self.samples.trouble}; correct it.",
+                    code=ErrorCode.PRIVACY_UNSUPPORTED,
+                    subject="loss",
                 )
             moved = [
                 name
                 for name, value in self.model.named_parameters()
                 if float(value.detach().double().sum()) != sums[name]
             ]
-            if written := [*self._written, *moved]:
+            if written := [*self._written_buffers, *moved]:
                 raise ConfigError(
                     f"'{min(written)}' can't be private, since the forward pass changes it; learn "
-                    "it by gradients."
+                    "it by gradients.",
+                    code=ErrorCode.PRIVACY_UNSUPPORTED,
+                    subject="model",
                 )
             if (
                 self.task.collate
                 or self.task.precision
-                or any(one.dtype != torch.float32 for one in self._trained)
+                or any(value.dtype != torch.float32 for value in self._trained_parameters)
             ):
-                # Padding follows the other samples; norms in half precision are too rough.
+                # Padding depends on the other samples, and half-precision norms are too coarse.
                 return False
-            with suppress(Exception), self._hooked(True):  # Opacus can't do every model
+            # Opacus does not support every model.
+            with suppress(Exception), self._opacus_hooks(True):
                 found = self._add_batch(
-                    [at for at in indices if at not in self.samples.unreadable], together
+                    [index for index in indices if index not in self.samples.unreadable], together
                 )[1]
                 error = nn.utils.get_total_norm(
                     torch._foreach_sub(alone, together)

@@ -1,8 +1,7 @@
-"""Privacy budget of a training loop that Opacus has made private: counts the steps of its
-optimizer.
+"""The privacy budget of a custom training loop that Opacus has new_steps private.
 
-Owns the search for Opacus' optimizer and accountant. Must never call a loop private whose steps it
-can't count.
+The loop does not pass its optimizer to `join`, so the optimizer and its accountant are found
+through the garbage collector. A loop whose steps cannot be counted is refused.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from p2pnode.config.privacy import EPSILON_MAX, Private
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.jobs import (
     NOISE_UNIT,
     RATE_UNIT,
@@ -35,8 +34,9 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.privacy.budget import CHECKPOINT_KEY, Budget, open_budget
+from p2pnode.training.privacy.disclosure import Disclosure, FullDisclosure
 
-# a record holds 256 noises: after the first 16 they are rounded down to powers of 1.03
+# A record holds 256 noise levels, so after the first 16 they are rounded down to a grid.
 EXACT_MAX = 16
 NOISE_GRID = 1.03
 UNCOUNTED = "this loop's epsilon can't be counted"
@@ -47,9 +47,15 @@ NO_OPACUS = (
 
 
 class StepCounter:
-    """Step hook of an Opacus optimizer, around `hook`, which tells `accountant`.
+    """Wraps the step hook of an Opacus optimizer, and counts the steps.
 
-    `history`: all steps of the optimizer.
+    Args:
+        hook: The original hook, which reports each step to `accountant`.
+        accountant: Opacus' accountant.
+
+    Attributes:
+        history: All steps of the optimizer.
+        is_due: Whether a noisy gradient is waiting for its optimizer step.
     """
 
     def __init__(self, hook: Any, accountant: Any) -> None:
@@ -57,7 +63,7 @@ class StepCounter:
         self._accountant = accountant
         self._start = 0
         self.history: StepHistory = ()
-        self.is_due = False  # a noisy gradient waits for its step
+        self.is_due = False
         for noise, rate, steps in accountant.history:
             self.count(noise, rate, steps)
 
@@ -71,20 +77,20 @@ class StepCounter:
         """Count steps, with the rate rounded up and the noise down."""
         if len(self.history) >= EXACT_MAX and noise > 0:
             noise = NOISE_GRID ** math.floor(math.log(noise, NOISE_GRID))
-        made = NoisySteps(
+        new_steps = NoisySteps(
             min(RATE_UNIT, math.ceil(rate * RATE_UNIT)),
             math.floor(noise * NOISE_UNIT + 1e-6),
             steps,
             self._start,
         )
-        self.history = compact_history((*self.history, made), 0)
+        self.history = compact_history((*self.history, new_steps), 0)
 
     def begin(self, budget: Budget, notify: Callable[[str], None]) -> None:
-        """Name the steps after the start of `budget`, unless an earlier `join` has named them."""
+        """Assign the steps to the current run of `budget`, unless an earlier `join` did so."""
         self.is_due = False
         if not self._start:
             self._start = budget.start
-            self.history = tuple(replace(one, start=budget.start) for one in self.history)
+            self.history = tuple(replace(part, start=budget.start) for part in self.history)
             if self.history and budget.history:
                 notify(
                     f"Opacus' accountant has {count_steps(self.history):,} steps from before join, "
@@ -93,18 +99,21 @@ class StepCounter:
                 )
 
 
-def _living(*kinds: type) -> list[Any]:
-    """Return all objects of these classes and their subclasses."""
-    every = list(kinds)
-    for kind in every:
-        every += kind.__subclasses__()
-    return [one for one in gc.get_referrers(*every) if type(one) in every]
+def _instances(*kinds: type) -> list[Any]:
+    """Return all instances of these classes and their subclasses."""
+    classes = list(kinds)
+    for kind in classes:
+        classes += kind.__subclasses__()
+    return [item for item in gc.get_referrers(*classes) if type(item) in classes]
 
 
 def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCounter | None:
-    """Return the counter of the Opacus optimizer that trains all of `model`; None without one.
+    """Return the counter of the Opacus optimizer that trains all of `model`, if there is one.
 
-    Raises ConfigError.
+    Unless Opacus is in secure mode, this also gives its generators random seeds.
+
+    Raises:
+        ConfigError: There is such an optimizer, but its steps cannot be counted.
     """
     if "opacus" not in sys.modules:
         return None
@@ -114,42 +123,48 @@ def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCo
         UniformWithReplacementSampler,
     )
 
-    gc.collect()  # optimizers of a notebook's earlier cells
+    gc.collect()  # Drop the optimizers of a notebook's earlier cells.
     trained = {id(value) for value in model.parameters() if value.requires_grad}
-    if not (found := [one for one in _living(DPOptimizer) if trained <= set(map(id, one.params))]):
+    optimizers = [item for item in _instances(DPOptimizer) if trained <= set(map(id, item.params))]
+    if not optimizers:
         return None
-    samplers = _living(UniformWithReplacementSampler, DistributedUniformWithReplacementSampler)
+    samplers = _instances(UniformWithReplacementSampler, DistributedUniformWithReplacementSampler)
     hooks = (
         getattr(hook, "__self__", None)
         for layer in model.modules()
         for hook in layer._forward_hooks.values()
     )
     if (
-        len(found) > 1
+        len(optimizers) > 1
         or not samplers
-        or any(getattr(one, "grad_accumulation_allowed", False) for one in hooks)
+        or any(getattr(hook, "grad_accumulation_allowed", False) for hook in hooks)
     ):
         raise ConfigError(
             f"{UNCOUNTED}; call make_private once, leave its poisson_sampling on, and train with "
-            "its loader."
+            "its loader.",
+            code=ErrorCode.OPACUS_MISUSED,
+            subject="poisson_sampling",
         )
-    [optimizer] = found
-    if not isinstance(hook := optimizer.step_hook, StepCounter):
+    [optimizer] = optimizers
+    hook = optimizer.step_hook
+    if not isinstance(hook, StepCounter):
         accountant = (
             inspect.getclosurevars(hook).nonlocals.get("self") if inspect.isfunction(hook) else None
         )
         if not hasattr(accountant, "history"):
             raise ConfigError(
-                f"{UNCOUNTED}; take the optimizer of PrivacyEngine.make_private as it is."
+                f"{UNCOUNTED}; take the optimizer of PrivacyEngine.make_private as it is.",
+                code=ErrorCode.OPACUS_MISUSED,
+                subject="optimizer",
             )
         optimizer.step_hook = hook = StepCounter(hook, accountant)
     if not optimizer.secure_mode:
         torch.seed()
         for owner, device in (
             (optimizer, optimizer.params[0].device),
-            *((one, "cpu") for one in samplers),
+            *((sampler, "cpu") for sampler in samplers),
         ):
-            # Of their own, which a later `manual_seed` doesn't reach.
+            # Give each its own generator, which a later `manual_seed` does not affect.
             owner.generator = torch.Generator(device)
             owner.generator.seed()
         notify(
@@ -160,9 +175,21 @@ def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCo
 
 
 class LoopBudget:
-    """Budget of a loop whose steps `counter` counts, if any.
+    """The privacy budget of a training loop. Without a `counter`, it imposes no limit.
 
-    `budget`: None unless it is private. Raises ConfigError.
+    Args:
+        counter: The result of `find_step_counter`.
+        model: The loop's model.
+        settings: The node's settings, with the limits.
+        directory: The node's data directory.
+        notify: Shows a message to the loop's user.
+        was_private: Whether the node's earlier loops were private, or None if there were none.
+
+    Attributes:
+        disclosure: Filters the values that depend on the loop's data.
+
+    Raises:
+        ConfigError: The loop's privacy does not match the settings or the node's history.
     """
 
     def __init__(
@@ -177,14 +204,17 @@ class LoopBudget:
     ) -> None:
         if was_private not in (None, counter is not None):
             raise ConfigError(
-                "one loop of this node is private, and another isn't; take a new data directory."
+                "one loop of this node is private, and another isn't; take a new data directory.",
+                code=ErrorCode.PRIVACY_CHANGED,
+                subject="private",
             )
         if counter is None and settings.private is not None:
-            raise ConfigError(NO_OPACUS)
+            raise ConfigError(NO_OPACUS, code=ErrorCode.OPACUS_MISUSED, subject="private")
         self._counter = counter
         self._model = model
         self._notify = notify
         self._is_over = False
+        self.disclosure = FullDisclosure() if counter is None else Disclosure()
         self.budget = open_budget(
             (settings.private or Private(EPSILON_MAX)) if counter else None, directory, settings
         )
@@ -194,25 +224,24 @@ class LoopBudget:
 
     def _check_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Count a step of the model that Opacus didn't make as a step without noise."""
-        ours = {id(value) for value in self._model.parameters()}
+        parameter_ids = {id(value) for value in self._model.parameters()}
         counter = self._counter
         if counter and any(
-            id(value) in ours for group in optimizer.param_groups for value in group["params"]
+            id(value) in parameter_ids
+            for group in optimizer.param_groups
+            for value in group["params"]
         ):
             if not counter.is_due:
-                if all(one.noise for one in counter.history):
+                if all(part.noise for part in counter.history):
                     self._notify(
-                        "an optimizer has made a step without Opacus, so the model isn't private; "
-                        "use that of make_private"
+                        "an optimizer has new_steps a step without Opacus, so the model isn't "
+                        "private; use that of make_private"
                     )
                 counter.count(0, 1)
             counter.is_due = False
 
     def checkpoint(self) -> dict[str, Any]:
-        """Save all steps so far, and return them as a part of a checkpoint's state.
-
-        Raises DiskError.
-        """
+        """Save all steps so far, and return them as state for a checkpoint. Raises DiskError."""
         self.spent()
         return {} if self.budget is None else {CHECKPOINT_KEY: self.budget.rows}
 
@@ -221,15 +250,15 @@ class LoopBudget:
         if self._hook is not None:
             self._hook.remove()
 
-    def spent(self, asked: AccountPrivacy | None = None) -> PrivacySpent | None:
-        """Save all steps so far, and return the state of the budget.
+    def spent(self, request: AccountPrivacy | None = None) -> PrivacySpent | None:
+        """Save all steps so far, and return the state of the budget. Raises DiskError.
 
-        Call it after the model was copied. Raises DiskError.
+        Call this after copying the model, so that the copy has seen no uncounted step.
         """
         if self.budget is None or self._counter is None:
             return None
         self.budget.history = merge_histories(self.budget.history, self._counter.history)
-        spent = self.budget.spent(asked)
+        spent = self.budget.spent(request)
         if spent.is_over and not self._is_over:
             self._notify(
                 f"the privacy budget of epsilon {spent.epsilon_max:g} is spent; peers get no "

@@ -108,17 +108,17 @@ def test_peers_get_the_steps_within_the_budget_and_no_later_one(
         later[2].original_optimizer.step()
         wait_for(lambda: again.status().privacy.epsilon == 1000, "the end of all promises")
     assert "without Opacus" in capsys.readouterr().err
-    with pytest.raises(p2pnode.ConfigError, match="was private"):
+    with raises(ErrorCode.PRIVACY_CHANGED):
         p2pnode.join(later[1], data_dir=tmp_path / "clinic", config=ALONE)
 
 
 def test_a_loop_whose_steps_cannot_be_counted_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(p2pnode.ConfigError, match="make_private before join"):
+    with raises(ErrorCode.OPACUS_MISUSED, "private"):
         p2pnode.join(
             nn.Linear(8, 2), data_dir=tmp_path, config={**ALONE, "private": {"epsilon": 3}}
         )
     loop = private_loop(poisson_sampling=False)
-    with pytest.raises(p2pnode.ConfigError, match="poisson_sampling"):
+    with raises(ErrorCode.OPACUS_MISUSED, "poisson_sampling"):
         p2pnode.join(loop[1], data_dir=tmp_path, config=ALONE)
 
 

@@ -19,6 +19,7 @@ from p2pnode.cli.node_options import assignments
 from p2pnode.cli.status_view import status_lines
 from p2pnode.config.loading import CONFIG_FILE, load
 from p2pnode.config.template import render_config_file
+from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.client import fetch_status
 from p2pnode.monitoring.dashboard.frames import build_frame
@@ -252,5 +253,7 @@ def test_file_variable_and_flags_give_the_same_budget(tmp_path: Path) -> None:
     ],
 )
 def test_a_wrong_budget_is_refused(given: Any) -> None:
-    with pytest.raises(ConfigError, match="private"):
+    with pytest.raises(ConfigError) as caught:
         Config(private=given)
+    assert caught.value.code in (ErrorCode.INVALID_VALUE, ErrorCode.UNKNOWN_NAME)
+    assert (caught.value.subject or "").partition(".")[0] == "private"

@@ -122,8 +122,8 @@ def test_checkpoints_take_no_more_than_a_tenth_of_the_time(monkeypatch: pytest.M
 async def test_a_training_process_that_hangs_costs_seconds_and_no_peer(
     make: Callable[..., Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(p2pnode.training.watchdog, "PATIENCE_S_MIN", 1.0)
-    monkeypatch.setattr(p2pnode.training.watchdog, "PATIENCE_FACTOR", 2.0)
+    monkeypatch.setattr(p2pnode.training.watchdog, "MIN_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(p2pnode.training.watchdog, "TIMEOUT_FACTOR", 2.0)
     monkeypatch.setitem(PROGRAMS, "plain", PLAIN)  # type: ignore[arg-type]
     (tmp_path / "hangs.py").write_text(HANGS)
     a = make("a", str(tmp_path / "hangs.py"), process=True, trainer="plain")

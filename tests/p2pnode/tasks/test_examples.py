@@ -62,7 +62,9 @@ def test_every_example_is_tried_here() -> None:
     ],
 )
 def test_it_learns(name: str, steps: int, share: float, tmp_path: Path) -> None:
-    node = TrainingSession(TrainerSettings(spec(name), 0, 2, init_seed=7), tmp_path)
+    node = TrainingSession(
+        TrainerSettings(spec(name), shard_index=0, shard_count=2, init_seed=7), tmp_path
+    )
     before = node.evaluate().test_loss
     node.train(steps)
     assert node.evaluate().test_loss < share * before
@@ -110,7 +112,9 @@ def test_of_lora_the_adapters_travel_and_learn(
     seen = found("lora")
     assert seen.size < 200_000
     assert seen.frozen > 20_000_000
-    node = TrainingSession(TrainerSettings(spec("lora"), 0, 1, init_seed=7), tmp_path)
+    node = TrainingSession(
+        TrainerSettings(spec("lora"), shard_index=0, shard_count=1, init_seed=7), tmp_path
+    )
     node.train(20)
     assert (node.evaluate().test_metric or 0) > 0.9
 
@@ -132,7 +136,9 @@ def test_a_speaker_is_on_one_node_and_all_are_tested(
     assert len({bytes(task.test_data[0].byte().numpy()) for task in tasks}) == 1
     assert {*"".join(words.values())} <= {*map(chr, tasks[0].test_data[1])}
 
-    node = TrainingSession(TrainerSettings(spec("shakespeare"), 0, 1, init_seed=7), tmp_path)
+    node = TrainingSession(
+        TrainerSettings(spec("shakespeare"), shard_index=0, shard_count=1, init_seed=7), tmp_path
+    )
     node.train(60)
     accuracy = node.evaluate().test_metric
     assert accuracy is not None
@@ -142,7 +148,10 @@ def test_a_speaker_is_on_one_node_and_all_are_tested(
 def test_new_files_are_learned_and_a_broken_one_is_named(
     measurements: Path, tmp_path: Path
 ) -> None:
-    node = TrainingSession(TrainerSettings(spec("growing_directory"), 0, 1, init_seed=7), tmp_path)
+    node = TrainingSession(
+        TrainerSettings(spec("growing_directory"), shard_index=0, shard_count=1, init_seed=7),
+        tmp_path,
+    )
     first = node.train(5).samples
     write(measurements, range(40, 80))
     (measurements / "0081.txt").write_text("1 2")

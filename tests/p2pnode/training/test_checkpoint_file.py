@@ -1,6 +1,4 @@
-"""Whole checkpoints: who goes on from one does what he would have done anyway, to the bit; a bad
-one loads nothing.
-"""
+"""Checkpoints: training resumes bit for bit, and a damaged file loads nothing."""
 
 from __future__ import annotations
 
@@ -19,7 +17,7 @@ from hypothesis import strategies as st
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
@@ -29,6 +27,7 @@ from p2pnode.training.messages import TrainerSettings, TrainLocally
 from p2pnode.training.packing import UnwritableError, pack_value, unpack_value
 from p2pnode.training.session import TrainingSession
 from tests.project.tally import tally
+from tests.support.errors import raises
 from tests.support.schemas import plain_bytes
 
 TASKS = (
@@ -253,13 +252,11 @@ def test_a_bad_checkpoint_is_one_sentence(tmp_path: Path) -> None:
         with_state({"generators": {**state["generators"], "numpy": ["PCG", 0, 0, 0.0]}}),
     ):
         path.write_bytes(damaged)
-        with pytest.raises(
-            ConfigError, match=r"c\.safetensors can't be read: .*; move it away"
-        ) as caught:
+        with raises(ErrorCode.UNREADABLE_CHECKPOINT, str(path)) as caught:
             learner(tmp_path / "again", "tests.support.tasks:adam", path)
         assert "\n" not in str(caught.value)
     path.write_bytes(good)
-    with pytest.raises(ConfigError, match="task 'digits' has other layers than"):
+    with raises(ErrorCode.CHECKPOINT_MISMATCH, str(path)):
         learner(tmp_path / "again", "digits", path)
     assert learner(tmp_path / "again", "tests.support.tasks:adam", path).local.steps == 3
 
@@ -325,13 +322,13 @@ def test_values_survive_as_json() -> None:
 @given(size=st.integers(1, 9), total=st.integers(1, 20), taken=st.integers(0, 30))
 @settings(max_examples=50, deadline=None, database=None)
 def test_an_order_of_samples_goes_on_where_it_was(size: int, total: int, taken: int) -> None:
-    one = Shuffled(total, size, np.random.default_rng(4))
+    order = Shuffled(total, size, np.random.default_rng(4))
     for _ in range(taken):
-        next(one)
-    position = json.loads(json.dumps(one.position()))
+        next(order)
+    position = json.loads(json.dumps(order.position()))
     other = Shuffled(total, size, np.random.default_rng(99))
     assert other.go_to(position)
-    assert [next(one).tolist() for _ in range(9)] == [next(other).tolist() for _ in range(9)]
+    assert [next(order).tolist() for _ in range(9)] == [next(other).tolist() for _ in range(9)]
     assert total == 1 or not Shuffled(total - 1, size, np.random.default_rng(4)).go_to(position), (
         "some of it is gone"
     )

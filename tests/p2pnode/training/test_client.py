@@ -19,7 +19,7 @@ from safetensors import safe_open
 from safetensors.torch import load_file
 
 import p2pnode.training.supervisor
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.tasks.loading import make
@@ -28,6 +28,7 @@ from p2pnode.training.child import python_executable
 from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import EvaluateModel, SaveModel, Train, TrainerSettings
 from p2pnode.training.supervisor import TrainingProcess
+from tests.support.errors import raises
 from tests.support.learner_here import LearnerHere
 from tests.support.processes import PLAIN
 from tests.support.schemas import plain_bytes
@@ -133,7 +134,7 @@ async def test_a_saved_model_is_a_file_for_any_tool(tmp_path: Path) -> None:
     await trainer.ask(Train(25))
     trained = await trainer.ask(Train(5))
     await trainer.ask(SaveModel(saved, {"age": "25"}))
-    with pytest.raises(ConfigError, match="give a path that can be written"):
+    with raises(ErrorCode.UNWRITABLE_FILE):
         await trainer.ask(SaveModel(tmp_path / "nowhere" / "model.safetensors", {}))
     await trainer.stop()
     with safe_open(saved, framework="pt") as stored:
@@ -205,8 +206,10 @@ async def test_crash_after_crash_is_an_error_with_the_reason(
     monkeypatch.setattr(p2pnode.training.supervisor, "CRASHES_MAX", 2)
     trainer = new_trainer(task)
     ready = await trainer.start()
-    with pytest.raises(TrainerError, match=f"crashed 2 times in a row(?s:.*){says}"):
+    with raises(ErrorCode.TRAINER_FAILED) as caught:
         await trainer.ask(Train(1))
+    caught.match(says)
+    assert trainer.restarts == 1, "it gave up at the second crash"
     if task == "always_raises":
         assert (await trainer.start()).digest == ready.digest  # still of use
         assert (await trainer.ask(EvaluateModel())).samples == 1
@@ -239,6 +242,7 @@ async def test_a_bad_task_is_one_sentence(tmp_path: Path) -> None:
     ) as error:
         await trainer.start()
     assert "\n" not in str(error.value)
+    assert error.value.code is not ErrorCode.TRAINER_FAILED, "the code survives the socket"
     assert trainer.pid is None
 
 
@@ -277,9 +281,9 @@ async def test_stop_interrupts_a_long_step(new_trainer: NewTrainer, tmp_path: Pa
     async with asyncio.timeout(COME_S):  # the step takes ten minutes
         await trainer.stop()
     assert not exists(pid)
-    with pytest.raises(TrainerError, match="stopped"):
+    with raises(ErrorCode.TRAINER_STOPPED):
         await training
-    with pytest.raises(TrainerError, match="stopped"):
+    with raises(ErrorCode.TRAINER_STOPPED):
         await trainer.ask(EvaluateModel())
     await trainer.stop()
 
@@ -289,7 +293,7 @@ async def test_stop_while_starting(new_trainer: NewTrainer) -> None:
     starting = asyncio.create_task(trainer.start())
     await asyncio.sleep(0)
     await trainer.stop()
-    with pytest.raises(TrainerError, match="stopped"):
+    with raises(ErrorCode.TRAINER_STOPPED):
         await starting
     assert trainer.pid is None
 
@@ -368,13 +372,10 @@ def test_a_program_that_contains_python_is_not_started_as_its_own_child(
     program: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "executable", program)
-    with pytest.raises(
-        ConfigError,
-        match=r"contains its own Python, so it can't start the node; set sys.executable",
-    ):
+    with raises(ErrorCode.CANNOT_START_TRAINER, "sys.executable"):
         python_executable()
     monkeypatch.setattr(sys, "executable", "/opt/app/bin/python3.12")
     assert python_executable() == "/opt/app/bin/python3.12"
     monkeypatch.setattr(sys, "frozen", True, raising=False)
-    with pytest.raises(ConfigError, match="contains its own Python"):
+    with raises(ErrorCode.CANNOT_START_TRAINER, "sys.executable"):
         python_executable()

@@ -1,4 +1,4 @@
-"""Every message comes out of its frame as it went in, and nothing else comes out of one."""
+"""Encoding and decoding of the messages between a node and its trainer."""
 
 from __future__ import annotations
 
@@ -8,19 +8,25 @@ from typing import Any
 import pytest
 
 from p2pnode.config.privacy import Private
+from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
 from p2pnode.protocols.api.jobs import NoisySteps
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training import messages as m
+from p2pnode.training.child import CrashError
 from p2pnode.training.codec import (
     LENGTH_BYTES,
+    decode_answer,
     decode_frame,
     decode_request,
     decode_result,
+    describe_failure,
     encode_frame,
     encode_request,
 )
+from p2pnode.training.errors import TrainerError
+from tests.support.errors import raises
 
 ONE = Digest(b"1" * 32)
 ME = log_id(PeerId(b"m" * 32), 0)
@@ -36,16 +42,51 @@ EXCHANGES: list[tuple[m.Request[Any], Any]] = [
             ("/x",),
             (Path("/b/1"), 7),
         ),
-        m.Ready(b"s", 4, 4, 1, 10, 2, "cpu", ONE, (b"l" * 32,), 0, "log", ("a", "b")),
+        m.Ready(
+            schema_digest=b"s",
+            size=4,
+            size_max=4,
+            parameters=1,
+            samples=10,
+            batch_size=2,
+            device="cpu",
+            digest=ONE,
+            leaves=(b"l" * 32,),
+            steps=0,
+            code="log",
+            warnings=("a", "b"),
+        ),
     ),
     (
         m.Start(m.TrainerSettings("digits"), Path("/b")),
-        m.Ready(b"s", 4, 4, 1, 10, 2, "cpu", ONE, (), 0),
+        m.Ready(
+            schema_digest=b"s",
+            size=4,
+            size_max=4,
+            parameters=1,
+            samples=10,
+            batch_size=2,
+            device="cpu",
+            digest=ONE,
+            leaves=(),
+            steps=0,
+        ),
     ),
     (m.Interrupt(), None),
     (
         m.Start(m.TrainerSettings("digits", private=Private(8, 5)), Path("/b")),
-        m.Ready(b"s", 4, 4, 1, 10, 2, "cpu", ONE, (), 0),
+        m.Ready(
+            schema_digest=b"s",
+            size=4,
+            size_max=4,
+            parameters=1,
+            samples=10,
+            batch_size=2,
+            device="cpu",
+            digest=ONE,
+            leaves=(),
+            steps=0,
+        ),
     ),
     (
         m.AccountPrivacy((NoisySteps(1, 2, 3),)),
@@ -78,14 +119,39 @@ def test_every_request_is_among_them() -> None:
 
 
 @pytest.mark.parametrize(
-    "words", [["Trane", 3], ["Train"], ["Train", "3"], ["Train", 3, 4, 5], ["SaveModel", 3, {}]]
+    "items", [["Trane", 3], ["Train"], ["Train", "3"], ["Train", 3, 4, 5], ["SaveModel", 3, {}]]
 )
-def test_another_request_is_refused(words: list[Any]) -> None:
-    with pytest.raises(ValueError, match=r"unknown request|in the place of"):
-        decode_request(encode_frame(words)[LENGTH_BYTES:])
+def test_another_request_is_refused(items: list[Any]) -> None:
+    with pytest.raises(ValueError, match=r"unknown request|instead of"):
+        decode_request(encode_frame(items)[LENGTH_BYTES:])
 
 
 def test_another_result_is_refused() -> None:
     for data in (None, 3, (b"d", 4), (b"d", 4, 1, "x", 0, (), 0.0, 0.0, "", "")):
-        with pytest.raises(ValueError, match=r"unknown request|in the place of"):
+        with pytest.raises(ValueError, match=r"unknown request|instead of"):
             decode_result(m.Train(1), data)
+
+
+def received(error: BaseException) -> list[Any]:
+    return decode_frame(encode_frame(describe_failure(error))[LENGTH_BYTES:])
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ConfigError("text", code=ErrorCode.UNSUITABLE_MODE, subject="share"),
+        DiskError("text", subject="/data"),
+        TrainerError("text", code=ErrorCode.TRAINER_STOPPED),
+    ],
+)
+def test_failure_keeps_its_type_code_and_subject(error: P2PNodeError) -> None:
+    with raises(error.code) as caught:
+        decode_answer(m.Train(1), received(error), CrashError)
+    assert type(caught.value) is type(error)
+    assert caught.value.subject == error.subject
+    assert str(caught.value) == "text"
+
+
+def test_unexpected_exception_is_a_crash() -> None:
+    with pytest.raises(CrashError, match="KeyError: 42"):
+        decode_answer(m.Train(1), received(KeyError(42)), CrashError)

@@ -18,11 +18,10 @@ import pytest
 import pytest_asyncio
 
 import p2pnode.training.watchdog
-from p2pnode.errors import ConfigError, DiskError
+from p2pnode.errors import DiskError, ErrorCode
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.training.child import ChildProcess, CrashError
-from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import (
     Adopt,
     Apply,
@@ -40,14 +39,15 @@ from p2pnode.training.messages import (
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.supervisor import TrainingProcess
 from p2pnode.training.watchdog import (
-    FIRST_S,
-    PATIENCE_FACTOR,
-    PATIENCE_S_MIN,
-    START_S_MIN,
+    MIN_START_TIMEOUT_S,
+    MIN_TIMEOUT_S,
+    TIMEOUT_FACTOR,
+    UNMEASURED_TIMEOUT_S,
     HangDetector,
     Heartbeat,
 )
 from tests.project.tally import tally
+from tests.support.errors import raises
 from tests.support.waiting import COME_S
 
 LARGE = "tests.support.tasks:make_large_task"  # 400 kB
@@ -110,8 +110,8 @@ async def make(tmp_path: Path) -> AsyncIterator[Make]:
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who waits for seconds in a test waits for too long."""
-    monkeypatch.setattr(p2pnode.training.watchdog, "PATIENCE_S_MIN", 1.0)
-    monkeypatch.setattr(p2pnode.training.watchdog, "PATIENCE_FACTOR", 2.0)
+    monkeypatch.setattr(p2pnode.training.watchdog, "MIN_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(p2pnode.training.watchdog, "TIMEOUT_FACTOR", 2.0)
 
 
 def pid_of(trainer: TrainingProcess) -> int:
@@ -170,7 +170,7 @@ async def test_a_child_that_reads_nothing_is_ended_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It was frozen, say, and the request is larger than what a socket holds."""
-    monkeypatch.setattr(p2pnode.training.watchdog, "FIRST_S", 0.1)
+    monkeypatch.setattr(p2pnode.training.watchdog, "UNMEASURED_TIMEOUT_S", 0.1)
     ours, theirs = socket.socketpair()
     process = await asyncio.create_subprocess_exec("sleep", "60", start_new_session=True)
     with theirs, (tmp_path / "trace").open("w+b") as trace:
@@ -185,27 +185,27 @@ async def test_a_child_that_reads_nothing_is_ended_too(
 
 def test_patience_follows_what_was_measured() -> None:
     detector = HangDetector()
-    assert detector.seconds(Start, first=True) == float("inf"), "data may be downloaded for hours"
-    detector.note(Start, 2.0, first=True)
-    assert detector.seconds(Start, first=True) == START_S_MIN
-    detector.note(Start, 60.0, first=True)
-    assert detector.seconds(Start, first=True) == 60 * PATIENCE_FACTOR
-    assert detector.seconds(Train, first=True) == FIRST_S
-    detector.note(Train, 3.0, first=True)
-    detector.note(Train, 0.5, first=False)
-    assert detector.seconds(Train, first=False) == PATIENCE_S_MIN, (
+    assert detector.timeout_s(Start, first=True) == float("inf"), "data may be downloaded for hours"
+    detector.record(Start, 2.0, first=True)
+    assert detector.timeout_s(Start, first=True) == MIN_START_TIMEOUT_S
+    detector.record(Start, 60.0, first=True)
+    assert detector.timeout_s(Start, first=True) == 60 * TIMEOUT_FACTOR
+    assert detector.timeout_s(Train, first=True) == UNMEASURED_TIMEOUT_S
+    detector.record(Train, 3.0, first=True)
+    detector.record(Train, 0.5, first=False)
+    assert detector.timeout_s(Train, first=False) == MIN_TIMEOUT_S, (
         "the first step's slowness says nothing of the others"
     )
-    assert detector.seconds(Train, first=True) == 3 * PATIENCE_FACTOR, (
+    assert detector.timeout_s(Train, first=True) == 3 * TIMEOUT_FACTOR, (
         "but of the next process's first"
     )
-    detector.note(Train, 4.0, first=False)
-    detector.note(Train, 1.0, first=False)
-    assert detector.seconds(Train, first=False) == 4 * PATIENCE_FACTOR
+    detector.record(Train, 4.0, first=False)
+    detector.record(Train, 1.0, first=False)
+    assert detector.timeout_s(Train, first=False) == 4 * TIMEOUT_FACTOR
     for first in (True, False):
-        assert detector.seconds(Merge, first=first) == FIRST_S
-    detector.note(Merge, 50.0, first=True)
-    assert detector.seconds(Merge, first=False) == 50 * PATIENCE_FACTOR
+        assert detector.timeout_s(Merge, first=first) == UNMEASURED_TIMEOUT_S
+    detector.record(Merge, 50.0, first=True)
+    assert detector.timeout_s(Merge, first=False) == 50 * TIMEOUT_FACTOR
 
 
 def test_words_are_few_and_tell_of_work_that_was_done(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -248,7 +248,9 @@ async def test_killed_anywhere_and_resumed_anywhere_digits_come_out_the_same(
     ready = await other.start()
     assert (ready.steps, ready.warnings) == (30, ())
     found.append(await other.ask(Train(15)))
-    failed = sum(one.digest != two.digest for one, two in zip(found, expected[1:], strict=True))
+    failed = sum(
+        actual.digest != wanted.digest for actual, wanted in zip(found, expected[1:], strict=True)
+    )
     tally("a training process killed and started again: the same bits", failed, len(found))
     assert not failed
     assert (await other.ask(EvaluateModel())).alone_metric == straight.evaluate().alone_metric
@@ -288,9 +290,9 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
         (),
     )
     assert "can't be written to" in merged.write_error
-    with pytest.raises(DiskError, match=r"checkpoint can't be written to .* make room there"):
+    with raises(ErrorCode.DISK_FAILURE, str(path.parent)):
         await trainer.ask(WriteCheckpoint(path, {}))
-    with pytest.raises(ConfigError, match="give a path that can be written"):
+    with raises(ErrorCode.UNWRITABLE_FILE, str(tmp_path / "out.safetensors")):
         await trainer.ask(SaveModel(tmp_path / "out.safetensors", {}))
     assert path.read_bytes() == good
     assert names_in(blobs) == {ready.digest.hex(), before.digest.hex(), theirs.digest.hex()}, (
@@ -309,7 +311,7 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
     await asyncio.sleep(0)
     await asyncio.to_thread((tmp_path / ".d.safetensors.tmp").write_bytes, b"half of it")
     await trainer.stop()
-    with pytest.raises(TrainerError, match="stopped"):
+    with raises(ErrorCode.TRAINER_STOPPED):
         await asked
     assert names_in(tmp_path) == {"one", "peer", "c.safetensors", "user_task.py"}, (
         "it was killed while it wrote"
@@ -332,9 +334,9 @@ async def test_a_sum_that_finds_no_room_changes_nothing(make: Make, tmp_path: Pa
     shutil.copy(giver.context.offered.directory / made.digest.hex(), tmp_path / "one" / "blobs")
     room(trainer, made.size // 2)
     for _ in range(2):
-        with pytest.raises(DiskError, match="the sum can't be kept in"):
+        with raises(ErrorCode.DISK_FAILURE, str(tmp_path / "one")):
             await trainer.ask(Compact(vector, tail))
-        with pytest.raises(DiskError, match="the sum can't be kept in"):
+        with raises(ErrorCode.DISK_FAILURE, str(tmp_path / "one")):
             await trainer.ask(Adopt(made.digest))
         with pytest.raises(DiskError):
             await trainer.ask(WriteCheckpoint(tmp_path / "c.safetensors", {}))
@@ -350,9 +352,7 @@ async def test_a_sum_that_finds_no_room_changes_nothing(make: Make, tmp_path: Pa
 def test_a_start_without_room_is_one_sentence(tmp_path: Path) -> None:
     with (
         little_room(10),
-        pytest.raises(
-            DiskError, match=r"the model can't be written to .*; make room there\."
-        ) as caught,
+        raises(ErrorCode.DISK_FAILURE, str(tmp_path / "blobs")) as caught,
     ):
         learner(tmp_path, "tests.support.tasks:make_task")
     assert "\n" not in str(caught.value)

@@ -1,6 +1,4 @@
-"""Training processes that agreed on an encoding: peers get its bytes, and nobody's own model
-changes by being sent.
-"""
+"""Training sessions that send their models in a lossy encoding."""
 
 from __future__ import annotations
 
@@ -11,7 +9,6 @@ import torch
 
 from p2pnode.protocols.encoding import AUTO, ENCODINGS, PLAIN, encoding_named, settled
 from p2pnode.protocols.encoding.tensors import state_of
-from p2pnode.protocols.merging.mean import FedAvg
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.session import TrainingSession
 
@@ -31,7 +28,14 @@ def learner(
 ) -> TrainingSession:
     directory.mkdir(exist_ok=True)
     return TrainingSession(
-        TrainerSettings("digits", shard_index, 2, init_seed=7, encoding=encoding),
+        TrainerSettings(
+            "digits",
+            shard_index=shard_index,
+            shard_count=2,
+            init_seed=7,
+            merge="FedAvg",
+            encoding=encoding,
+        ),
         directory,
         last=at,
     )
@@ -39,31 +43,32 @@ def learner(
 
 @pytest.mark.parametrize("encoding", [name for name in ENCODINGS if name != PLAIN])
 def test_two_merge_what_travelled_in_another_encoding(tmp_path: Path, encoding: str) -> None:
-    one, other = (learner(tmp_path / str(index), encoding, index) for index in (0, 1))
+    first, second = (learner(tmp_path / str(index), encoding, index) for index in (0, 1))
     plain = learner(tmp_path / "plain", PLAIN)
-    assert one.ready().schema_digest == other.ready().schema_digest != plain.ready().schema_digest
-    for node in (one, other, plain):
+    assert (
+        first.ready().schema_digest == second.ready().schema_digest != plain.ready().schema_digest
+    )
+    for node in (first, second, plain):
         trained = node.train(20)
         blob = node.context.offered.directory / trained.digest.hex()
         assert blob.stat().st_size == trained.size <= node.ready().size_max
-    own = state_of(one.local.model)
+    own = state_of(first.local.model)
     exact = state_of(plain.local.model)
     assert all(torch.equal(own[name], exact[name]) for name in exact), (
         "sending a model doesn't change it"
     )
 
     sent = encoding_named(encoding).decode(
-        other.context.schema,
-        (other.context.offered.directory / other.context.offered.tree.digest.hex()).read_bytes(),
+        second.context.schema,
+        (second.context.offered.directory / second.context.offered.tree.digest.hex()).read_bytes(),
     )
     expected = {name: (value + sent[name]) / 2 for name, value in own.items()}
-    one.merger.rule = FedAvg()
-    merged = one.learner.merge(
+    merged = first.learner.merge(
         1.0,
         [
             (
-                other.context.offered.tree.digest,
-                other.context.offered.directory / other.context.offered.tree.digest.hex(),
+                second.context.offered.tree.digest,
+                second.context.offered.directory / second.context.offered.tree.digest.hex(),
                 1.0,
             )
         ],
@@ -72,14 +77,14 @@ def test_two_merge_what_travelled_in_another_encoding(tmp_path: Path, encoding: 
     assert merged.faults == ()
     assert all(
         torch.allclose(value, expected[name], atol=1e-6)
-        for name, value in state_of(one.local.model).items()
+        for name, value in state_of(first.local.model).items()
     )
 
     again = learner(
         tmp_path / "0",
         encoding,
-        at=(one.context.offered.directory / one.context.offered.tree.digest.hex(), 20),
+        at=(first.context.offered.directory / first.context.offered.tree.digest.hex(), 20),
     )
-    assert again.context.offered.tree.digest == one.context.offered.tree.digest, (
+    assert again.context.offered.tree.digest == first.context.offered.tree.digest, (
         "a process that takes over goes on from the bytes that peers know"
     )

@@ -1,6 +1,4 @@
-"""Learning without the process around it: exchange beats staying alone, and no bad model gets
-in.
-"""
+"""A training session that exchanges whole models: merges, validation, export and resuming."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import TensorDataset
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.storage.safetensors import extract
@@ -23,6 +21,7 @@ from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.watchdog import Heartbeat
+from tests.support.errors import raises
 from tests.support.schemas import plain_bytes
 
 
@@ -97,7 +96,7 @@ def spectral(shard: Shard) -> Task:
     )
 
 
-def learner(
+def make_session(
     directory: Path, task: str = "digits", at: tuple[Path, int] | None = None, **settings: object
 ) -> TrainingSession:
     directory.mkdir(exist_ok=True)
@@ -106,7 +105,7 @@ def learner(
     )  # type: ignore[arg-type]
 
 
-def here(function: object) -> str:
+def task_name(function: object) -> str:
     return f"{__name__}:{function.__name__}"  # type: ignore[attr-defined]
 
 
@@ -117,7 +116,7 @@ def blob(node: TrainingSession) -> tuple[Digest, Path]:
     )
 
 
-def stranger(directory: Path, content: bytes) -> tuple[Digest, Path]:
+def write_peer_blob(directory: Path, content: bytes) -> tuple[Digest, Path]:
     digest = Tree.of(content).digest
     path = directory / digest.hex()
     path.write_bytes(content)
@@ -156,7 +155,7 @@ def test_four_nodes_learn_together_what_none_learns_alone(tmp_path: Path) -> Non
         "merge": "FedAvg",
         "evaluate_alone": True,
     }
-    nodes = [learner(tmp_path / str(index), shard_index=index, **shards) for index in range(4)]
+    nodes = [make_session(tmp_path / str(index), shard_index=index, **shards) for index in range(4)]
     rng = np.random.default_rng(0)
     weights = [node.ready().samples for node in nodes]
     assert len({node.context.offered.tree.digest for node in nodes}) == 1
@@ -178,16 +177,17 @@ def test_four_nodes_learn_together_what_none_learns_alone(tmp_path: Path) -> Non
 
 
 def test_a_merge_is_the_weighted_mean(tmp_path: Path) -> None:
-    one, two = (
-        learner(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg") for i in range(2)
+    first, second = (
+        make_session(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg")
+        for i in range(2)
     )
-    one.train(10), two.train(10)
-    before = state(one)
-    other = state(two)
-    result = one.learner.merge(3.0, [(*blob(two), 1.0)])
+    first.train(10), second.train(10)
+    before = state(first)
+    other = state(second)
+    result = first.learner.merge(3.0, [(*blob(second), 1.0)])
     assert result.kept
-    assert result.digest == Tree.of(blob(one)[1].read_bytes()).digest
-    for name, value in state(one).items():
+    assert result.digest == Tree.of(blob(first)[1].read_bytes()).digest
+    for name, value in state(first).items():
         assert torch.allclose(value, 0.75 * before[name] + 0.25 * other[name], atol=1e-6)
 
 
@@ -197,43 +197,46 @@ def test_a_merge_gives_signs_of_life(tmp_path: Path, monkeypatch: pytest.MonkeyP
     """
     beats: list[int] = []
     monkeypatch.setattr(Heartbeat, "beat", lambda heartbeat: beats.append(1))
-    one, two = (learner(tmp_path / str(i), init_seed=i, merge="Adaptive") for i in range(2))
+    first, second = (
+        make_session(tmp_path / str(i), init_seed=i, merge="Adaptive") for i in range(2)
+    )
     beats.clear()
-    one.learner.merge(1.0, [(*blob(two), 1.0)])
-    assert len(beats) > 2 * len(one.context.schema.tensors)
+    first.learner.merge(1.0, [(*blob(second), 1.0)])
+    assert len(beats) > 2 * len(first.context.schema.tensors)
 
 
 def test_faulty_models_are_named_and_the_others_merged(tmp_path: Path) -> None:
-    one, two = (
-        learner(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg") for i in range(2)
+    first, second = (
+        make_session(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg")
+        for i in range(2)
     )
-    one.train(5), two.train(5)
-    before = state(one)
-    other = state(two)
-    good = blob(two)
+    first.train(5), second.train(5)
+    before = state(first)
+    other = state(second)
+    good = blob(second)
     whole = good[1].read_bytes()
     bad = [
-        stranger(tmp_path, whole[:-1]),
-        stranger(tmp_path, whole + b"\0"),
-        stranger(tmp_path, b""),
-        stranger(tmp_path, altered(two, lambda v: v * math.nan)),
-        stranger(tmp_path, altered(two, lambda v: v + math.inf)),
+        write_peer_blob(tmp_path, whole[:-1]),
+        write_peer_blob(tmp_path, whole + b"\0"),
+        write_peer_blob(tmp_path, b""),
+        write_peer_blob(tmp_path, altered(second, lambda v: v * math.nan)),
+        write_peer_blob(tmp_path, altered(second, lambda v: v + math.inf)),
     ]
     missing = (Digest(bytes(32)), tmp_path / "missing")
-    result = one.learner.merge(1.0, [(*m, 1.0) for m in (*bad[:3], missing, good, *bad[3:])])
+    result = first.learner.merge(1.0, [(*m, 1.0) for m in (*bad[:3], missing, good, *bad[3:])])
     assert {digest for digest, _ in result.faults} == {digest for digest, _ in bad}
     assert all(reason for _, reason in result.faults)
     assert result.kept
     assert result.used == (good[0],)
-    for name, value in state(one).items():
+    for name, value in state(first).items():
         assert torch.allclose(value, (before[name] + other[name]) / 2, atol=1e-6)
 
 
 def test_a_merge_worse_than_knowing_nothing_changes_no_bit(tmp_path: Path) -> None:
-    node = learner(tmp_path, merge="FedAvg", init_seed=1)
+    node = make_session(tmp_path, merge="FedAvg", init_seed=1)
     node.train(50)
     before = state(node)
-    poison = stranger(tmp_path, altered(node, lambda v: v * -30))
+    poison = write_peer_blob(tmp_path, altered(node, lambda v: v * -30))
     result = node.learner.merge(1.0, [(*poison, 1.0)])
     assert not result.kept
     assert result.loss > node.learner.merger.validation.limit(0.0)
@@ -243,7 +246,7 @@ def test_a_merge_worse_than_knowing_nothing_changes_no_bit(tmp_path: Path) -> No
         == Tree.of(plain_bytes(node.context.schema, before)).digest
     )
     assert same(state(node), before)
-    nothing = node.learner.merge(1.0, [(*stranger(tmp_path, b"junk"), 1.0)])
+    nothing = node.learner.merge(1.0, [(*write_peer_blob(tmp_path, b"junk"), 1.0)])
     assert (nothing.kept, nothing.used, len(nothing.faults)) == (False, (), 1)
     assert math.isnan(nothing.loss)
     assert same(state(node), before)
@@ -254,23 +257,26 @@ def test_a_model_whose_loss_is_an_error_is_refused_like_any_that_does_harm(tmp_p
 
     The training process crashed five times, and no honest model was merged.
     """
-    one, two = (
-        learner(tmp_path / str(i), here(with_chances), shard_index=i, shard_count=2, merge="FedAvg")
+    first, second = (
+        make_session(
+            tmp_path / str(i), task_name(with_chances), shard_index=i, shard_count=2, merge="FedAvg"
+        )
         for i in range(2)
     )
-    one.train(50), two.train(50)
-    before = state(one)
-    poison = stranger(
+    first.train(50), second.train(50)
+    before = state(first)
+    poison = write_peer_blob(
         tmp_path,
         altered(
-            one, lambda v: torch.where(torch.arange(v.numel()).view(v.shape) % 2 == 0, 1e30, -1e30)
+            first,
+            lambda v: torch.where(torch.arange(v.numel()).view(v.shape) % 2 == 0, 1e30, -1e30),
         ),
     )
-    assert not one.learner.merge(1.0, [(*poison, 1.0)]).kept
-    assert same(state(one), before)
-    result = one.learner.merge(1.0, [(*blob(two), 1.0), (*poison, 1.0)])
+    assert not first.learner.merge(1.0, [(*poison, 1.0)]).kept
+    assert same(state(first), before)
+    result = first.learner.merge(1.0, [(*blob(second), 1.0), (*poison, 1.0)])
     assert result.kept
-    assert result.used == (two.context.offered.tree.digest,)
+    assert result.used == (second.context.offered.tree.digest,)
     assert result.harmful == (poison[0],)
 
 
@@ -278,47 +284,53 @@ def test_who_learned_the_opposite_hardly_moves_a_model(tmp_path: Path) -> None:
     """Models with their outputs the other way round are no farther away than honest ones, and a
     merge with them would be kept.
     """
-    one, two, three = (
-        learner(tmp_path / str(i), shard_index=i, shard_count=3, merge="FedAvg") for i in range(3)
+    first, second, third = (
+        make_session(tmp_path / str(i), shard_index=i, shard_count=3, merge="FedAvg")
+        for i in range(3)
     )
-    for node in (one, two, three):
+    for node in (first, second, third):
         node.train(60)
-    honest = (state(one)["2.weight"] + state(two)["2.weight"]) / 2
+    honest = (state(first)["2.weight"] + state(second)["2.weight"]) / 2
     turned = [
-        stranger(tmp_path, altered(node, lambda v: v.flip(0) if len(v) == 10 else v))
-        for node in (two, three)
+        write_peer_blob(tmp_path, altered(node, lambda v: v.flip(0) if len(v) == 10 else v))
+        for node in (second, third)
     ]
-    result = one.learner.merge(1.0, [(*blob(two), 1.0), *((*attacker, 1.0) for attacker in turned)])
+    result = first.learner.merge(
+        1.0, [(*blob(second), 1.0), *((*attacker, 1.0) for attacker in turned)]
+    )
     assert result.kept
-    assert result.used[0] == two.context.offered.tree.digest
-    away = (state(two)["2.weight"].flip(0) + state(three)["2.weight"].flip(0)) / 2 - honest
-    assert (state(one)["2.weight"] - honest).norm() < 0.1 * away.norm(), (
+    assert result.used[0] == second.context.offered.tree.digest
+    away = (state(second)["2.weight"].flip(0) + state(third)["2.weight"].flip(0)) / 2 - honest
+    assert (state(first)["2.weight"] - honest).norm() < 0.1 * away.norm(), (
         "half of the way, if they counted like the others"
     )
 
 
 def test_buffers_and_tied_weights_survive_everything(tmp_path: Path) -> None:
-    one, two = (
-        learner(tmp_path / str(i), here(with_buffers), shard_index=i, shard_count=2)
+    first, second = (
+        make_session(tmp_path / str(i), task_name(with_buffers), shard_index=i, shard_count=2)
         for i in range(2)
     )
-    assert one.evaluate().test_metric is None
-    one.train(30), two.train(10)
-    before = state(one)
+    assert first.evaluate().test_metric is None
+    first.train(30), second.train(10)
+    before = state(first)
     assert before["1.num_batches_tracked"] == 30
-    assert not one.learner.merge(
-        1.0, [(*stranger(tmp_path, altered(one, lambda v: v * 1e6)), 1.0)]
+    assert not first.learner.merge(
+        1.0, [(*write_peer_blob(tmp_path, altered(first, lambda v: v * 1e6)), 1.0)]
     ).kept
-    assert same(state(one), before)
-    assert one.learner.merge(1.0, [(*blob(two), 1.0)]).kept
-    assert one.local.model[3].weight is one.local.model[0].weight  # type: ignore[index]
-    assert not same(state(one), before)
-    one.checkpoint(tmp_path / "saved.safetensors", {})
-    again = learner(
-        tmp_path / "again", here(with_buffers), resume=tmp_path / "saved.safetensors", init_seed=99
+    assert same(state(first), before)
+    assert first.learner.merge(1.0, [(*blob(second), 1.0)]).kept
+    assert first.local.model[3].weight is first.local.model[0].weight  # type: ignore[index]
+    assert not same(state(first), before)
+    first.checkpoint(tmp_path / "saved.safetensors", {})
+    again = make_session(
+        tmp_path / "again",
+        task_name(with_buffers),
+        resume=tmp_path / "saved.safetensors",
+        init_seed=99,
     )
-    assert same(state(again), state(one))
-    assert again.context.offered.tree.digest == one.context.offered.tree.digest
+    assert same(state(again), state(first))
+    assert again.context.offered.tree.digest == first.context.offered.tree.digest
 
 
 def test_people_get_the_model_as_last_merged_not_what_the_next_steps_make_of_it(
@@ -327,52 +339,52 @@ def test_people_get_the_model_as_last_merged_not_what_the_next_steps_make_of_it(
     """On skewed data a round of local steps costs points that the next merge brings back."""
     out = tmp_path / "out.safetensors"
     kept = tmp_path / "kept.safetensors"
-    one, two = (
-        learner(tmp_path / str(i), here(with_buffers), shard_index=i, shard_count=2)
+    first, second = (
+        make_session(tmp_path / str(i), task_name(with_buffers), shard_index=i, shard_count=2)
         for i in range(2)
     )
-    one.train(5), two.train(5)
-    assert one.learner.merge(1.0, [(*blob(two), 1.0)]).kept
-    merged = state(one)
-    tested = one.evaluate().test_loss
-    published_reader = blob(one)[1]
-    one.train(5)
+    first.train(5), second.train(5)
+    assert first.learner.merge(1.0, [(*blob(second), 1.0)]).kept
+    merged = state(first)
+    tested = first.evaluate().test_loss
+    published_reader = blob(first)[1]
+    first.train(5)
     published_reader.unlink()  # as the node does, once nobody needs it
-    local = state(one)
-    one.save(out, {})
+    local = state(first)
+    first.save(out, {})
     assert same(load_file(out), merged)
-    assert one.evaluate().test_loss == tested
-    assert same(state(one), local), "and learning goes on from where it was"
-    one.checkpoint(kept, {})
+    assert first.evaluate().test_loss == tested
+    assert same(state(first), local), "and learning goes on from where it was"
+    first.checkpoint(kept, {})
     extract(kept, ("merged.", "model."), out, {})
     assert same(load_file(out), {name: merged[name] for name in load_file(out)})
-    again = learner(tmp_path / "again", here(with_buffers), resume=kept)
+    again = make_session(tmp_path / "again", task_name(with_buffers), resume=kept)
     assert same(state(again), local)
-    one.train(5)  # nobody to merge with for a whole round: what was learned alone is all there is
-    one.save(out, {})
-    assert same(load_file(out), state(one))
+    first.train(5)  # nobody to merge with for a whole round: what was learned alone is all there is
+    first.save(out, {})
+    assert same(load_file(out), state(first))
 
 
 def test_a_merged_model_has_statistics_of_its_own(tmp_path: Path) -> None:
     """Those of before the merge belong to other weights."""
-    one, two = (
-        learner(tmp_path / str(i), here(with_buffers), shard_index=i, shard_count=2)
+    first, second = (
+        make_session(tmp_path / str(i), task_name(with_buffers), shard_index=i, shard_count=2)
         for i in range(2)
     )
-    one.train(30), two.train(10)
-    assert one.learner.merge(1.0, [(*blob(two), 1.0)]).kept
+    first.train(30), second.train(10)
+    assert first.learner.merge(1.0, [(*blob(second), 1.0)]).kept
     seen = torch.stack(
         [
-            one.local.model[0](batch.inputs).mean(0)
-            for batch in one.context.signals.batches
+            first.local.model[0](batch.inputs).mean(0)
+            for batch in first.context.signals.batches
             if batch.size > 1
         ]
     )  # type: ignore[index]
-    torch.testing.assert_close(state(one)["1.running_mean"], seen.mean(0).detach())
+    torch.testing.assert_close(state(first)["1.running_mean"], seen.mean(0).detach())
 
 
 def test_training_that_diverges_leaves_the_model_as_it_was(tmp_path: Path) -> None:
-    node = learner(tmp_path, here(explosive))
+    node = make_session(tmp_path, task_name(explosive))
     before = state(node)
     for _ in range(2):
         result = node.train(20)
@@ -385,7 +397,7 @@ def test_training_that_diverges_leaves_the_model_as_it_was(tmp_path: Path) -> No
 def test_an_optimizer_may_ask_for_the_loss_again_and_a_metric_may_be_anything(
     tmp_path: Path,
 ) -> None:
-    node = learner(tmp_path, here(with_lbfgs))
+    node = make_session(tmp_path, task_name(with_lbfgs))
     node.train(5)
     accuracy = node.evaluate().test_metric
     assert accuracy is not None
@@ -413,56 +425,53 @@ def with_recall(shard: Shard) -> Task:
 
 
 def test_a_metric_that_a_batch_does_not_have_is_no_figure_and_is_named(tmp_path: Path) -> None:
-    found = learner(tmp_path, here(with_recall)).evaluate()
+    found = make_session(tmp_path, task_name(with_recall)).evaluate()
     assert found.test_metric is None
     assert found.trouble == "the metric of a batch is not a number (NaN)"
 
 
 def test_a_restarted_process_goes_on_and_the_lonely_copy_catches_up(tmp_path: Path) -> None:
-    first = learner(tmp_path, evaluate_alone=True, shard_count=4, alpha=0.3)
-    first.train(60)
-    alone = first.evaluate().alone_metric
-    second = learner(
-        tmp_path, at=(blob(first)[1], 60), evaluate_alone=True, shard_count=4, alpha=0.3
+    original = make_session(tmp_path, evaluate_alone=True, shard_count=4, alpha=0.3)
+    original.train(60)
+    alone = original.evaluate().alone_metric
+    restarted = make_session(
+        tmp_path, at=(blob(original)[1], 60), evaluate_alone=True, shard_count=4, alpha=0.3
     )
-    assert second.context.offered.tree.digest == first.context.offered.tree.digest
-    assert second.ready().steps == 60
-    assert second.evaluate().alone_metric == alone
-    damaged = blob(first)[1]
+    assert restarted.context.offered.tree.digest == original.context.offered.tree.digest
+    assert restarted.ready().steps == 60
+    assert restarted.evaluate().alone_metric == alone
+    damaged = blob(original)[1]
     damaged.write_bytes(bytes(len(damaged.read_bytes())))
-    third = learner(tmp_path, at=(damaged, 60))
+    third = make_session(tmp_path, at=(damaged, 60))
     assert third.ready().steps == 0
-    assert third.context.offered.tree.digest == learner(tmp_path).context.offered.tree.digest
+    assert third.context.offered.tree.digest == make_session(tmp_path).context.offered.tree.digest
 
 
 @pytest.mark.parametrize(
-    ("settings", "says"),
+    ("settings", "value"),
     [
         ({"merge": "FedAverage"}, "FedAverage"),
-        ({"device": "gpu"}, "device is 'gpu'"),
-        ({"resume": Path("nowhere.safetensors")}, "nowhere.safetensors can't be read"),
-        ({"shard_index": 4, "shard_count": 4}, "shard 4 of 4 doesn't exist"),
+        ({"device": "gpu"}, "'gpu'"),
+        ({"resume": Path("nowhere.safetensors")}, "nowhere.safetensors"),
+        ({"shard_index": 4, "shard_count": 4}, "4 of 4"),
     ],
 )
 def test_bad_settings_get_one_sentence(
-    tmp_path: Path, settings: dict[str, object], says: str
+    tmp_path: Path, settings: dict[str, object], value: str
 ) -> None:
-    with pytest.raises(ConfigError, match=says) as error:
-        learner(tmp_path, **settings)
+    with pytest.raises(ConfigError, match=value) as error:
+        make_session(tmp_path, **settings)
     assert "\n" not in str(error.value)
 
 
 def test_a_saved_model_of_another_task_is_refused(tmp_path: Path) -> None:
     saved = tmp_path / "model.safetensors"
-    learner(tmp_path, here(with_buffers)).checkpoint(saved, {"age": "3"})
-    with pytest.raises(
-        ConfigError,
-        match=rf"task 'digits' has other layers than .*, or move the directory {tmp_path} away",
-    ):
-        learner(tmp_path, resume=saved)
+    make_session(tmp_path, task_name(with_buffers)).checkpoint(saved, {"age": "3"})
+    with raises(ErrorCode.CHECKPOINT_MISMATCH, str(saved)):
+        make_session(tmp_path, resume=saved)
     saved.write_bytes(b"junk")
-    with pytest.raises(ConfigError, match="can't be read"):
-        learner(tmp_path, resume=saved)
+    with raises(ErrorCode.UNREADABLE_CHECKPOINT, str(saved)):
+        make_session(tmp_path, resume=saved)
 
 
 class Followed(nn.Module):
@@ -497,17 +506,20 @@ def with_teacher(shard: Shard) -> Task:
 
 
 def test_a_teacher_that_follows_the_model_makes_no_other_schema_and_is_kept(tmp_path: Path) -> None:
-    one, two = (
-        learner(tmp_path / str(i), here(with_teacher), shard_index=i, shard_count=2)
+    first, second = (
+        make_session(tmp_path / str(i), task_name(with_teacher), shard_index=i, shard_count=2)
         for i in range(2)
     )
-    assert one.context.schema.digest == two.context.schema.digest
-    one.train(30)
-    one.checkpoint(tmp_path / "c.safetensors", {})
-    again = learner(
-        tmp_path / "again", here(with_teacher), resume=tmp_path / "c.safetensors", shard_count=2
+    assert first.context.schema.digest == second.context.schema.digest
+    first.train(30)
+    first.checkpoint(tmp_path / "c.safetensors", {})
+    again = make_session(
+        tmp_path / "again",
+        task_name(with_teacher),
+        resume=tmp_path / "c.safetensors",
+        shard_count=2,
     )
-    assert same(state(again), state(one))
+    assert same(state(again), state(first))
 
 
 class Broken(TensorDataset):
@@ -527,7 +539,7 @@ def with_broken_data(shard: Shard) -> Task:
 
 
 def test_bad_samples_end_neither_a_start_nor_a_test(tmp_path: Path) -> None:
-    node = learner(tmp_path, here(with_broken_data))
+    node = make_session(tmp_path, task_name(with_broken_data))
     node.train(20)
     result = node.evaluate()
     assert math.isfinite(result.test_loss)
@@ -535,22 +547,24 @@ def test_bad_samples_end_neither_a_start_nor_a_test(tmp_path: Path) -> None:
 
 
 def test_complex_parameters_are_learned_merged_kept_and_exported(tmp_path: Path) -> None:
-    one, other = (
-        learner(tmp_path / str(index), here(spectral), shard_index=index, shard_count=2)
+    first, other = (
+        make_session(tmp_path / str(index), task_name(spectral), shard_index=index, shard_count=2)
         for index in range(2)
     )
-    before = one.evaluate().test_loss
-    one.train(30)
+    before = first.evaluate().test_loss
+    first.train(30)
     other.train(30)
-    assert one.learner.merge(1.0, [(*blob(other), 1.0)]).kept
-    assert one.evaluate().test_loss < before
-    weight = one.local.model.weight.detach().clone()
-    one.checkpoint(tmp_path / "kept.safetensors", {})
-    again = learner(tmp_path / "again", here(spectral), resume=tmp_path / "kept.safetensors")
+    assert first.learner.merge(1.0, [(*blob(other), 1.0)]).kept
+    assert first.evaluate().test_loss < before
+    weight = first.local.model.weight.detach().clone()
+    first.checkpoint(tmp_path / "kept.safetensors", {})
+    again = make_session(
+        tmp_path / "again", task_name(spectral), resume=tmp_path / "kept.safetensors"
+    )
     assert torch.equal(again.local.model.weight, weight)
     assert not again.warnings
     for write in (
-        lambda out: one.save(out, {}),
+        lambda out: first.save(out, {}),
         lambda out: extract(tmp_path / "kept.safetensors", ("merged.", "model."), out, {}),
     ):
         write(tmp_path / "model.safetensors")
@@ -564,23 +578,25 @@ def test_local_steps_begin_beyond_a_merge_that_followed_a_merge(
 
     People get, and peers hear of, the merged model itself.
     """
-    one, two = (
-        learner(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg", merge_momentum=0.5)
+    first, second = (
+        make_session(
+            tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg", merge_momentum=0.5
+        )
         for i in range(2)
     )
     begun = list[dict[str, Tensor]]()
     merged = list[dict[str, Tensor]]()
     own = list[dict[str, Tensor]]()
-    learn = one.local.learn
+    learn = first.local.learn
     monkeypatch.setattr(
-        one.local, "learn", lambda *given: begun.append(state(one)) or learn(*given)
+        first.local, "learn", lambda *given: begun.append(state(first)) or learn(*given)
     )
     for _ in range(3):
-        one.train(3), two.train(3)
-        own.append(state(one))
-        assert one.learner.merge(1.0, [(*blob(two), 1.0)]).kept
-        merged.append(state(one))
-    one.train(3)
+        first.train(3), second.train(3)
+        own.append(state(first))
+        assert first.learner.merge(1.0, [(*blob(second), 1.0)]).kept
+        merged.append(state(first))
+    first.train(3)
     assert same(begun[1], merged[0])
     for start, last, this, before in zip(begun[2:], merged, merged[1:], own[1:], strict=False):
         for name, value in start.items():
@@ -588,5 +604,5 @@ def test_local_steps_begin_beyond_a_merge_that_followed_a_merge(
                 value,
                 this[name] + 0.5 * (this[name] - last[name]) + 0.25 * (before[name] - last[name]),
             )
-    one.save(tmp_path / "shown", {})
+    first.save(tmp_path / "shown", {})
     assert same(load_file(tmp_path / "shown"), merged[-1])

@@ -94,8 +94,8 @@ def test_several_batches_in_a_step_are_one_large_batch() -> None:
     many = steps_of(task(batch_size=8, accumulate=4))
     few.learn(3, 0)
     many.learn(3, 0)
-    for one, other in zip(few.model.parameters(), many.model.parameters(), strict=True):
-        torch.testing.assert_close(one, other)
+    for parameter, other in zip(few.model.parameters(), many.model.parameters(), strict=True):
+        torch.testing.assert_close(parameter, other)
 
 
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
@@ -272,8 +272,8 @@ def test_workers_change_nothing_but_speed() -> None:
     for local in (alone, helped):
         local.learn(11, 0)  # an epoch has nine
     assert alone.feed.position() == helped.feed.position(), "what was only read ahead doesn't count"
-    for one, other in zip(alone.model.parameters(), helped.model.parameters(), strict=True):
-        assert torch.equal(one, other)
+    for parameter, other in zip(alone.model.parameters(), helped.model.parameters(), strict=True):
+        assert torch.equal(parameter, other)
     let_workers_go(helped)
 
 

@@ -1,6 +1,4 @@
-"""Members who learn something else than the others: they are told, ignored, and come back once that
-is fixed.
-"""
+"""Members with conflicting data are ignored, and rejoin once their data is fixed."""
 
 from __future__ import annotations
 
@@ -25,6 +23,8 @@ from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.validation import ValidationSet
 from p2pnode.training.watchdog import Heartbeat
 
+# One run on 360 test samples has a standard error of 1.5 points. This allows for two.
+MAX_SHORTFALL = 0.03
 CPU = torch.device("cpu")
 
 
@@ -45,16 +45,16 @@ def task_of(index: int, members: int, shift: int = 0, alpha: float | None = None
 class Member:
     """One node's trained model with what decides whom it hears.
 
-    `lies`: it sends the opposite of what it learned.
+    An attacker sends the opposite of what it learned.
     """
 
-    def __init__(self, index: int, task: Task, *, lies: bool = False) -> None:
+    def __init__(self, index: int, task: Task, *, is_attacker: bool = False) -> None:
         torch.manual_seed(0)
         for layer in task.model:  # type: ignore[union-attr]
             if hasattr(layer, "reset_parameters"):
                 layer.reset_parameters()  # type: ignore[operator]
         self.index = index
-        self.lies = lies
+        self.is_attacker = is_attacker
         self.entries = 0
         self.sparse = SparseModel(task.model, log_id(PeerId(bytes([index]) * 32), 0))
         self.outliers = OutlierFilter(self.sparse, lambda values: self.compare(values))
@@ -82,7 +82,7 @@ class Member:
         """Train, decide, and make an update, if any is to be sent."""
         authors = members - len(self.sparse.ignored)
         self.local.learn(steps_of(self.sparse.code, authors, self.entries), self.local.steps)
-        if self.lies:
+        if self.is_attacker:
             learned = self.sparse.local - self.sparse.shared_parameters()
             self.sparse.local.sub_(2 * learned)
             return self._published(authors)
@@ -109,17 +109,26 @@ class Member:
 def learn(members: Sequence[Member], rounds: int) -> None:
     """Have all learn together; updates arrive between two rounds."""
     for _ in range(rounds):
-        for entry in [one.round(len(members)) for one in members]:
+        for entry in [member.round(len(members)) for member in members]:
             for other in members if entry else ():
                 if author_of(entry.log) != author_of(other.sparse.log):  # type: ignore[union-attr]
                     other.sparse.add(entry)  # type: ignore[arg-type]
-    assert len({one.sparse.digest for one in members}) == 1, (
+    assert len({member.sparse.digest for member in members}) == 1, (
         "the sum doesn't depend on who ignores whom"
     )
 
 
+def assert_as_good_as_alone(members: Sequence[Member], shifts: Sequence[int]) -> None:
+    """Compare each member with a copy that makes as many steps and never exchanges anything."""
+    for member, shift in zip(members, shifts, strict=True):
+        alone = Member(member.index, task_of(member.index, len(members), shift=shift))
+        alone.local.learn(member.local.steps, 0)
+        inputs, targets = alone.local.task.test_data  # type: ignore[misc]
+        accuracy = float((alone.local.model(inputs).argmax(1) == targets).float().mean())
+        assert member.accuracy > accuracy - MAX_SHORTFALL, member.index
+
+
 def test_who_numbers_classes_differently_learns_alone_until_that_is_fixed() -> None:
-    """Alone, the others have about 0.92, and today's shared model without this rule 0.89. 4 s."""
     odd, *others = members = [
         Member(index, task_of(index, 3, shift=not index)) for index in range(3)
     ]
@@ -130,44 +139,42 @@ def test_who_numbers_classes_differently_learns_alone_until_that_is_fixed() -> N
     assert found is not None
     assert found.is_isolated
     assert found.shared_accuracy < 0.5 < found.local_accuracy
-    assert min(one.accuracy for one in members) > 0.9
-    assert all(one.ignores <= {0} for one in others)
+    assert odd.accuracy > found.shared_accuracy + 0.3
+    assert_as_good_as_alone(members, shifts=(1, 0, 0))
+    assert all(member.ignores <= {0} for member in others)
     odd.learns(task_of(0, 3))
     learn(members, 100)
-    assert not any(one.ignores for one in members)
-    assert min(one.accuracy for one in members) > 0.95
+    assert not any(member.ignores for member in members)
+    assert min(member.accuracy for member in members) > 0.95
 
 
 def test_two_who_ignore_each_other_meet_again() -> None:
-    """Nobody sends anything then, so one of them has to begin. 4 s."""
-    one, other = members = [Member(index, task_of(index, 2, shift=index)) for index in range(2)]
+    """Nobody sends anything then, so one of them has to begin."""
+    first, second = members = [Member(index, task_of(index, 2, shift=index)) for index in range(2)]
     learn(members, 30)
-    assert (one.ignores, other.ignores) == ({1}, {0})
-    assert min(one.accuracy, other.accuracy) > 0.9
-    other.learns(task_of(1, 2))
+    assert (first.ignores, second.ignores) == ({1}, {0})
+    assert_as_good_as_alone(members, shifts=(0, 1))
+    second.learns(task_of(1, 2))
     learn(members, 250)
-    assert not one.ignores | other.ignores
-    assert min(one.accuracy, other.accuracy) > 0.95
+    assert not first.ignores | second.ignores
+    assert min(first.accuracy, second.accuracy) > 0.95
 
 
 def test_an_attacker_costs_the_others_nothing() -> None:
-    """1.5 s."""
-    members = [Member(index, task_of(index, 4), lies=not index) for index in range(4)]
+    members = [Member(index, task_of(index, 4), is_attacker=not index) for index in range(4)]
     learn(members, 40)
-    assert all(one.ignores == {0} for one in members[1:])
-    assert min(one.accuracy for one in members[1:]) > 0.93
+    assert all(member.ignores == {0} for member in members[1:])
+    assert min(member.accuracy for member in members[1:]) > 0.93
 
 
 @pytest.mark.parametrize("alpha", [0.1, 0.3])
 def test_honest_members_with_skewed_data_ignore_nobody(alpha: float) -> None:
-    """1 s."""
     members = [Member(index, task_of(index, 4, alpha=alpha)) for index in range(4)]
     learn(members, 40)
-    assert not any(one.ignores for one in members)
+    assert not any(member.ignores for member in members)
 
 
 def test_a_restart_and_a_snapshot_leave_the_own_model_to_who_is_alone() -> None:
-    """0.5 s."""
     members = [Member(index, task_of(index, 3, shift=not index)) for index in range(3)]
     learn(members, 30)
     odd = members[0]
@@ -177,7 +184,7 @@ def test_a_restart_and_a_snapshot_leave_the_own_model_to_who_is_alone() -> None:
     again.sparse.counts = dict(odd.sparse.counts)
     again.outliers.load_state_dict(odd.outliers.state_dict(), local)
     assert again.outliers.ignored == odd.outliers.ignored
-    assert again.accuracy == odd.accuracy > 0.9
+    assert again.accuracy == odd.accuracy > odd.outliers.ignored.shared_accuracy + 0.3
     with again.sparse.replacing_sum():
         again.sparse.sums.load(None)
         again.sparse.counts = {}

@@ -1,6 +1,4 @@
-"""Private local steps: what one sample can change, the noise that is really added, and the budget
-by dp-accounting.
-"""
+"""DP-SGD: the influence of one sample, the noise that is added, and the privacy budget."""
 
 from __future__ import annotations
 
@@ -16,9 +14,9 @@ import pytest
 import torch
 from torch import nn
 
-from p2pnode import BalancedCrossEntropy, ConfigError, Private, Shard, Task
+from p2pnode import BalancedCrossEntropy, Private, Shard, Task
 from p2pnode.config.privacy import coarse
-from p2pnode.errors import DiskError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.jobs import (
     NOISE_UNIT,
     RATE_UNIT,
@@ -35,6 +33,7 @@ from p2pnode.training.privacy.budget import Budget, open_budget
 from p2pnode.training.privacy.dp_sgd import PrivateSteps, check_private
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.watchdog import Heartbeat
+from tests.support.errors import raises
 
 CLIP = 0.1
 
@@ -236,7 +235,9 @@ def test_the_budget_holds_over_restarts_and_growing_data(tmp_path: Path) -> None
         local.learn(asked, 0)
         assert local.steps == made
     spent = local.spent()
-    history = [(one.rate / RATE_UNIT, one.noise / NOISE_UNIT, one.steps) for one in spent.history]
+    history = [
+        (part.rate / RATE_UNIT, part.noise / NOISE_UNIT, part.steps) for part in spent.history
+    ]
     assert spent.is_over
     assert {rate for rate, _, _ in history} == {16 / 128, 16 / 1024}
     assert 2.9 < spent.epsilon <= 3
@@ -252,7 +253,7 @@ def test_missed_steps_count_once_also_in_a_new_training_process(tmp_path: Path) 
     for _ in range(2):
         assert Budget(Private(8), tmp_path / "budget").spent(missed).history == missed.reported
     (tmp_path / "budget").write_bytes((tmp_path / "budget").read_bytes().replace(b" 50,", b" 10,"))
-    with pytest.raises(ConfigError, match="peers will tell"):
+    with raises(ErrorCode.UNREADABLE_PRIVACY_BUDGET, str(tmp_path / "budget")):
         Budget(Private(8), tmp_path / "budget")
 
 
@@ -265,30 +266,35 @@ def test_a_full_disk_hands_nothing_over_and_spends_no_more(
     local = steps_of(task_of(mlp()), Budget(Private(8, 100), tmp_path / "budget"))
     monkeypatch.setattr(durable, "put", full)
     for _ in range(3):
-        with pytest.raises(DiskError, match="make room"):
+        with raises(ErrorCode.DISK_FAILURE, str(tmp_path / "budget")):
             local.learn(5, 0)
     assert local.steps == 5
 
 
 @pytest.mark.parametrize(
-    ("task", "said"),
+    ("task", "subject", "named"),
     [
         (
             lambda: task_of(mlp(nn.BatchNorm1d(8, affine=False))),
-            r"'1' \(BatchNorm1d\) can't be private.* GroupNorm",
+            "model",
+            r"'1' \(BatchNorm1d\).* GroupNorm",
         ),
-        (lambda: task_of(Remembering()), "'last' can't be private"),
-        (lambda: task_of(mlp(), optimizer=torch.optim.LBFGS), "LBFGS can't be private"),
-        (lambda: task_of(mlp(), optimizer=lambda _: made_once()), "a new optimizer"),
+        (lambda: task_of(Remembering()), "model", "'last'"),
+        (lambda: task_of(mlp(), optimizer=torch.optim.LBFGS), "optimizer", "LBFGS"),
+        (lambda: task_of(mlp(), optimizer=lambda _: made_once()), "optimizer", "new optimizer"),
         (
             lambda: task_of(mlp(), loss=lambda out, targets: out[1].sum()),
-            "loss of each sample alone",
+            "loss",
+            "IndexError",
         ),
     ],
 )
-def test_what_cannot_be_private_is_named(task: Callable[[], Task], said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_what_cannot_be_private_is_named(
+    task: Callable[[], Task], subject: str, named: str
+) -> None:
+    with raises(ErrorCode.PRIVACY_UNSUPPORTED, subject) as caught:
         steps_of(task())
+    caught.match(named)
 
 
 def test_a_directory_is_private_for_ever_or_never(tmp_path: Path) -> None:
@@ -304,18 +310,18 @@ def test_a_directory_is_private_for_ever_or_never(tmp_path: Path) -> None:
         return learner
 
     start("plain", None)
-    with pytest.raises(ConfigError, match="trained without privacy"):
+    with raises(ErrorCode.PRIVACY_CHANGED):
         start("plain", Private(8))
-    with pytest.raises(ConfigError, match="trained without privacy"):
+    with raises(ErrorCode.PRIVACY_CHANGED):
         open_budget(Private(8), tmp_path / "killed", TrainerSettings("digits", has_run=True))
     start("private", Private(8))
     (tmp_path / "private/privacy.txt").unlink()
-    with pytest.raises(ConfigError, match="was private, and now isn't"):
+    with raises(ErrorCode.PRIVACY_CHANGED):
         start("private", None)
     assert count_steps(start("private", Private(8)).ready().spent.history) == 4, (
         "the checkpoint has the steps too"
     )
-    with pytest.raises(ConfigError, match="scalars can't be private"):
+    with raises(ErrorCode.PRIVACY_UNSUPPORTED, "mode"):
         start("scalars", Private(8), "scalars")
 
 

@@ -15,6 +15,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from p2pnode import ConfigError, Recipe, Shard, Task
+from p2pnode.errors import ErrorCode
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
@@ -25,6 +26,7 @@ from p2pnode.training.watchdog import Heartbeat
 from p2pnode.training.zeroth_order import ZerothOrderRounds, spsa_model
 from tests.support.commands import command
 from tests.support.daemons import Daemon, close_all
+from tests.support.errors import raises
 from tests.support.rewards import linear, plus_50, right, times_1000
 
 LINEAR = "tests.support.rewards:linear"
@@ -87,7 +89,7 @@ def test_a_wrong_reward_is_refused_in_a_sentence(fields: dict[str, Any], sentenc
 def test_protocols_with_optimizer_steps_are_refused() -> None:
     task = changed()
     samples = Samples.of(task, "train_data", CPU)
-    with pytest.raises(ConfigError, match="set mode to scalars"):
+    with raises(ErrorCode.UNSUITABLE_MODE, "reward"):
         try_task("task", task, Shard(), samples, samples, Heartbeat())
 
 
@@ -156,8 +158,8 @@ def test_two_daemons_with_different_data_learn_from_a_reward(tmp_path: Path) -> 
             Daemon(tmp_path / "friend", join=[both[0].wait_ready()], shard_index=1, **settings)
         )
         both[1].wait_ready()
-        for one in both:
-            status = one.until(
+        for daemon in both:
+            status = daemon.until(
                 lambda now: now["ledger"]["authors"] == 2 and (now["test_metric"] or 0) > 0.5, 90
             )
             assert (status["mode"], status["metric"]) == ("scalars", "reward")

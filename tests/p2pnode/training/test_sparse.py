@@ -1,6 +1,4 @@
-"""A training process that learns by local steps and publishes sparse updates: what it shows, keeps
-and goes on from.
-"""
+"""A training session in sparse mode: publishing, evaluation and resuming."""
 
 from __future__ import annotations
 
@@ -13,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.sparse.pace import steps_of
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
@@ -21,12 +19,13 @@ from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.messages import TrainerSettings, TrainLocally
 from p2pnode.training.session import TrainingSession
-from p2pnode.training.sparse_rounds import EXCESS_ROUND
+from p2pnode.training.sparse_rounds import EXCESS_ROUND, NOT_NORMALIZED
 from p2pnode.training.sum_store import CACHE_FILE
+from tests.support.errors import raises
 from tests.support.tasks import make_task
 
-ADAM, NORMALISED = (
-    f"tests.p2pnode.training.test_sparse:{name}_task" for name in ("adam", "normalised")
+ADAM, BATCH_NORM = (
+    f"tests.p2pnode.training.test_sparse:{name}_task" for name in ("adam", "batch_norm")
 )
 
 
@@ -37,7 +36,7 @@ def adam_task(shard: Shard) -> Task:
     )
 
 
-def normalised_task(shard: Shard) -> Task:
+def batch_norm_task(shard: Shard) -> Task:
     """Digits by a net with BatchNorm."""
     layers = (
         nn.Linear(64, 96),
@@ -75,11 +74,11 @@ def learner(
     return TrainingSession(settings, directory / name / "blobs")
 
 
-def made(one: TrainingSession, first: int, count: int) -> EntryRange:
+def made(session: TrainingSession, first: int, count: int) -> EntryRange:
     return EntryRange(
-        log_id(PeerId(one.context.settings.author), 0),
+        log_id(PeerId(session.context.settings.author), 0),
         first,
-        one.train_locally(TrainLocally(first, count)).codes,
+        session.train_locally(TrainLocally(first, count)).codes,
     )
 
 
@@ -112,11 +111,11 @@ def test_two_learn_and_show_the_same_model(tmp_path: Path, task: str) -> None:
 @pytest.mark.long
 def test_with_batch_norm_the_shared_model_knows_as_much_as_a_node_alone(tmp_path: Path) -> None:
     """With 30 steps for each entry from the start on it stayed two points behind."""
-    a = learner(tmp_path, "a", NORMALISED)
-    b = learner(tmp_path, "b", NORMALISED)
+    a = learner(tmp_path, "a", BATCH_NORM)
+    b = learner(tmp_path, "b", BATCH_NORM)
     (tmp_path / "alone").mkdir()
     alone = TrainingSession(
-        TrainerSettings(NORMALISED, shard_count=2, init_seed=7), tmp_path / "alone"
+        TrainerSettings(BATCH_NORM, shard_count=2, init_seed=7), tmp_path / "alone"
     )
     entry = 0
     for steps in (60, 150):
@@ -186,11 +185,11 @@ def test_a_model_that_diverges_goes_back_to_the_common_one(tmp_path: Path) -> No
     assert made(a, 0, 1).codes, "it goes on from the shared model"
 
 
-def largest(one: TrainingSession, author: bytes, count: int) -> EntryRange:
+def largest(session: TrainingSession, author: bytes, count: int) -> EntryRange:
     """The first `count` entries of an author who moves the same parameters each time, as far as an
     entry may.
     """
-    code = one.learner.model.code
+    code = session.learner.model.code
     places = np.tile(np.arange(code.kept), (code.blocks, 1))
     levels = np.full(code.blocks, code.levels - 1)
     nothing = np.zeros_like(places)
@@ -217,14 +216,14 @@ def test_who_learns_more_than_entries_carry_is_told_to_normalise(tmp_path: Path)
     a = learner(tmp_path, "a")
     for step in range(EXCESS_ROUND + 2):
         a.learner.model.local[0] += 20.0
-        assert (
-            "normalise inputs and targets" in a.train_locally(TrainLocally(step, 1)).trouble
-        ) == (step == EXCESS_ROUND)
+        trouble = a.train_locally(TrainLocally(step, 1)).trouble
+        assert trouble == (NOT_NORMALIZED if step == EXCESS_ROUND else "")
 
 
 def test_a_model_that_cannot_is_refused_in_a_sentence(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"can't learn by sparse updates: .* is torch\.float64"):
+    with raises(ErrorCode.UNSUITABLE_MODE, "model") as caught:
         learner(tmp_path, "a", "tests.p2pnode.training.test_sparse:double_task")
+    caught.match("torch.float64")
 
 
 def double_task(shard: Shard) -> Task:

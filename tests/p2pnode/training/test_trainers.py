@@ -19,7 +19,7 @@ import pytest
 import pytest_asyncio
 from safetensors import safe_open
 
-from p2pnode.errors import ConfigError, DiskError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.training import PROGRAMS
 from p2pnode.training.messages import (
@@ -35,6 +35,7 @@ from p2pnode.training.messages import (
     WriteCheckpoint,
 )
 from p2pnode.training.supervisor import TrainingProcess
+from tests.support.errors import raises
 from tests.support.waiting import COME_S
 
 ALL = {**PROGRAMS, "custom_loop": "tests.support.custom_loop"}
@@ -71,9 +72,9 @@ def blob(directory: Path, model: Ready | Trained | Merged) -> Path:
 async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(
     new_trainer: Start, tmp_path: Path
 ) -> None:
-    one = new_trainer("one")
-    two = new_trainer("two")
-    first, other = await asyncio.gather(one.start(), two.start())
+    first = new_trainer("one")
+    second = new_trainer("two")
+    first, other = await asyncio.gather(first.start(), second.start())
     assert (first.schema_digest, first.digest, first.steps) == (
         other.schema_digest,
         other.digest,
@@ -81,12 +82,12 @@ async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(
     )
     assert min(first.samples, first.batch_size, first.parameters) > 0
     assert blob(tmp_path / "one", first).stat().st_size <= first.size_max
-    before = await one.ask(EvaluateModel())
-    trained = await one.ask(Train(200))
+    before = await first.ask(EvaluateModel())
+    trained = await first.ask(Train(200))
     assert trained.steps >= 200
     assert trained.digest != first.digest
     assert math.isfinite(trained.loss)
-    assert (await one.ask(EvaluateModel())).test_loss < before.test_loss
+    assert (await first.ask(EvaluateModel())).test_loss < before.test_loss
 
     here = tmp_path / "two" / "blobs"
     # A loop of somebody's own goes on meanwhile: on a busy machine a model may be too old to be
@@ -100,21 +101,21 @@ async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(
             MergeInput(Digest(b"m" * 32), 1.0),
             MergeInput(trained.digest, 3.0),
         )
-        await two.ask(Train(50))
-        merged = await two.ask(Merge(1.0, inputs))
+        await second.ask(Train(50))
+        merged = await second.ask(Merge(1.0, inputs))
         if merged.kept:
             break
-        trained = await one.ask(Train(50))
+        trained = await first.ask(Train(50))
     assert (merged.kept, merged.used) == (True, (trained.digest,))
     assert [digest for digest, reason in merged.faults if reason] == [b"s" * 32], (
         "what is missing is nobody's fault"
     )
     blob(tmp_path / "two", merged)
-    assert (await two.ask(EvaluateModel())).test_loss < before.test_loss
+    assert (await second.ask(EvaluateModel())).test_loss < before.test_loss
 
-    two.interrupt()
+    second.interrupt()
     async with asyncio.timeout(COME_S):
-        assert 0 < (await two.ask(Train(10**9))).steps < 10**9, "somebody waits for the model"
+        assert 0 < (await second.ask(Train(10**9))).steps < 10**9, "somebody waits for the model"
 
 
 @pytest.mark.long
@@ -139,8 +140,9 @@ async def test_what_was_learned_outlives_the_process(new_trainer: Start, tmp_pat
     with safe_open(saved, framework="np") as file:
         assert file.metadata()["age"] == "30"
         assert file.metadata()["steps"] == str(trained.steps)
-    for request, failure in ((WriteCheckpoint, DiskError), (SaveModel, ConfigError)):
-        with pytest.raises(failure, match="can't be written"):
+    failures = {WriteCheckpoint: ErrorCode.DISK_FAILURE, SaveModel: ErrorCode.UNWRITABLE_FILE}
+    for request, code in failures.items():
+        with raises(code):
             await trainer.ask(request(tmp_path / "nowhere" / "file", {}))
     assert trainer.restarts == 1, "that is no crash"
 

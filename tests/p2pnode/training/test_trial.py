@@ -14,13 +14,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Shard, Task
 from p2pnode.training.trial import Trial, try_task
 from p2pnode.training.watchdog import Heartbeat
 from tests.soak.task import Momentum
+from tests.support.errors import raises
 
 CPU = torch.device("cpu")
 
@@ -91,13 +92,16 @@ def test_buffers_that_training_changes_are_learned() -> None:
 
 def test_the_perplexity_of_a_model_that_diverged_is_infinite() -> None:
     """`math.exp` of such a loss raises an OverflowError."""
-    one = task(
+    odd_task = task(
         metric=Metric(
             lambda outputs, targets: 1000.0, "perplexity", lower_is_better=True, of_mean=math.exp
         )
     )
-    assert tried(one).metric == math.inf
-    assert evaluate_module(one, one.model, Samples.of(one, "test_data", CPU))[1] == math.inf
+    assert tried(odd_task).metric == math.inf
+    assert (
+        evaluate_module(odd_task, odd_task.model, Samples.of(odd_task, "test_data", CPU))[1]
+        == math.inf
+    )
 
 
 def test_an_optimizer_that_leaves_out_torchs_init_is_taken() -> None:
@@ -144,11 +148,11 @@ def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
     [
         (
             {"optimizer": broken},
-            r"'mine' can't be trained: its first step failed in .*test_trial.py, line \d+: RuntimeError: my own bug",
+            r"'mine'.*first step.*test_trial.py, line \d+: RuntimeError: my own bug",
         ),
         (
             {"metric": metric},
-            r"'mine' can't be tested: its metric failed in .*test_trial.py, line \d+: RuntimeError: my own bug",
+            r"'mine'.*metric.*test_trial.py, line \d+: RuntimeError: my own bug",
         ),
         (
             {"metric": lambda outputs, targets: targets},
@@ -158,12 +162,12 @@ def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
             {"metric": lambda outputs, targets: {"f1": 0.5}},
             "metric returns dict; return one number",
         ),
-        ({"model": Force()}, "say torch.enable_grad"),
+        ({"model": Force()}, "torch.enable_grad"),
         (
             {"optimizer": forgotten},
-            r"nothing steps the scheduler that its optimizer gets; add optimizer.register_step_post_hook\(",
+            r"optimizer.register_step_post_hook\(",
         ),
-        ({"optimizer": one_cycle}, "OneCycleLR fails once its total_steps are over"),
+        ({"optimizer": one_cycle}, "OneCycleLR"),
         (
             {"train_data": (torch.full((9, 8), torch.nan), torch.ones(9, dtype=torch.int64))},
             "inputs have values that aren't finite",
@@ -183,5 +187,6 @@ def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
     ],
 )
 def test_what_fails_is_told_with_the_user_s_line(changes: dict[str, Any], says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+    with raises(ErrorCode.TRIAL_FAILED) as caught:
         tried(task(**changes))
+    caught.match(says)

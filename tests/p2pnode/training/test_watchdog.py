@@ -1,6 +1,4 @@
-"""How long a parent waits for a sign of life: what was measured decides, and computing that stands
-still is a hang.
-"""
+"""Timeouts for a silent training process follow from measured silences."""
 
 from __future__ import annotations
 
@@ -19,7 +17,12 @@ from p2pnode.training.messages import (
     Train,
     WriteCheckpoint,
 )
-from p2pnode.training.watchdog import FIRST_S, PATIENCE_FACTOR, PATIENCE_S_MIN, HangDetector
+from p2pnode.training.watchdog import (
+    MIN_TIMEOUT_S,
+    TIMEOUT_FACTOR,
+    UNMEASURED_TIMEOUT_S,
+    HangDetector,
+)
 
 
 @pytest.mark.parametrize("kind", [Train, EvaluateModel, Merge, Apply])
@@ -27,16 +30,16 @@ def test_computing_that_is_known_is_waited_for_as_long_as_it_ever_took_times_a_f
     kind: type[Request[Any]],
 ) -> None:
     detector = HangDetector()
-    assert detector.seconds(kind, first=True) == FIRST_S
-    detector.note(kind, 0.1, first=True)
-    assert detector.seconds(kind, first=True) == PATIENCE_S_MIN
-    assert detector.seconds(kind, first=False) == PATIENCE_S_MIN
-    detector.note(kind, 3.0, first=False)
-    assert detector.seconds(kind, first=False) == 3.0 * PATIENCE_FACTOR
+    assert detector.timeout_s(kind, first=True) == UNMEASURED_TIMEOUT_S
+    detector.record(kind, 0.1, first=True)
+    assert detector.timeout_s(kind, first=True) == MIN_TIMEOUT_S
+    assert detector.timeout_s(kind, first=False) == MIN_TIMEOUT_S
+    detector.record(kind, 3.0, first=False)
+    assert detector.timeout_s(kind, first=False) == 3.0 * TIMEOUT_FACTOR
 
 
 @pytest.mark.parametrize("kind", [WriteCheckpoint, SaveModel, RestoreSum, Compact])
 def test_a_disk_may_be_slow_for_long(kind: type[Request[Any]]) -> None:
     detector = HangDetector()
-    detector.note(kind, 0.1, first=True)
-    assert detector.seconds(kind, first=False) == FIRST_S
+    detector.record(kind, 0.1, first=True)
+    assert detector.timeout_s(kind, first=False) == UNMEASURED_TIMEOUT_S

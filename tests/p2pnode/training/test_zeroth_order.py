@@ -1,6 +1,4 @@
-"""Ledger mode inside the training process: the same entries, the same bits, whatever happened on
-the way.
-"""
+"""A training session in scalars mode: the same entries always give the same bits."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import p2pnode.training.watchdog
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.spsa.sums import GROUP
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id, past_id
@@ -25,6 +23,7 @@ from p2pnode.training.session import TrainingSession
 from p2pnode.training.sum_store import CACHE_FILE
 from p2pnode.training.watchdog import Heartbeat
 from tests.project.tally import tally
+from tests.support.errors import raises
 from tests.support.ledger_nodes import AUTHORS, LEDGER, ME, TAIL, VECTOR, full, learner, of, state
 
 FLIPS = int(os.environ.get("P2PNODE_BIT_FLIPS", "20"))
@@ -99,9 +98,7 @@ def test_nodes_that_would_drift_apart_tell_each_other_at_hello(tmp_path: Path) -
 
 
 def test_a_task_without_a_recipe_is_told_what_to_write(tmp_path: Path) -> None:
-    with pytest.raises(
-        ConfigError, match="has no recipe for ledger mode; give it one, such as Task"
-    ) as caught:
+    with raises(ErrorCode.UNSUITABLE_MODE, "scalars") as caught:
         learner(tmp_path, "tests.support.ledger_nodes:without_recipe")
     assert "\n" not in str(caught.value)
     session = learner(tmp_path, "tests.support.ledger_nodes:without_recipe", mode="models")
@@ -147,11 +144,11 @@ def test_a_night_of_entries_gives_signs_of_life(
 
 
 def test_a_snapshot_and_its_tail_are_all_entries(tmp_path: Path) -> None:
-    one = full(tmp_path / "one")
-    before = state(one)
-    made = of(one).compact(VECTOR, TAIL)
-    assert state(one) == before
-    assert of(one).model.digest == of(full(tmp_path / "direct")).model.digest
+    session = full(tmp_path / "one")
+    before = state(session)
+    made = of(session).compact(VECTOR, TAIL)
+    assert state(session) == before
+    assert of(session).model.digest == of(full(tmp_path / "direct")).model.digest
     blob = tmp_path / "one" / "blobs" / made.digest.hex()
     data = blob.read_bytes()
     assert Tree.of(data).digest == made.digest
@@ -161,7 +158,7 @@ def test_a_snapshot_and_its_tail_are_all_entries(tmp_path: Path) -> None:
     of(newcomer).restore(None, {})
     assert of(newcomer).adopt(made.digest, blob).vector == VECTOR
     of(newcomer).apply(TAIL, [])
-    assert of(newcomer).model.digest == of(one).model.digest
+    assert of(newcomer).model.digest == of(session).model.digest
     assert state(newcomer) == before
     again = learner(tmp_path / "new", author=AUTHORS[2][:32])  # after a restart
     assert of(again).restore(made.digest, {}).ledger_checkpoint == made
@@ -174,14 +171,14 @@ def test_a_snapshot_and_its_tail_are_all_entries(tmp_path: Path) -> None:
 
 def test_a_snapshot_joins_the_old_logs_of_an_author(tmp_path: Path) -> None:
     logs = [log_id(PeerId(b"b" * 32), start) for start in range(4)]
-    one = learner(tmp_path / "one")
-    of(one).apply([EntryRange(log, 0, b"\x40" * 5) for log in logs], ())
-    before = state(one)
+    session = learner(tmp_path / "one")
+    of(session).apply([EntryRange(log, 0, b"\x40" * 5) for log in logs], ())
+    before = state(session)
     tail = [EntryRange(logs[3], 2, b"\x40" * 3)]
     vector = (PrefixHash(past_id(logs[2]), 15, b"p" * 32), PrefixHash(logs[3], 2, b"c" * 32))
-    made = of(one).compact(vector, tail)
-    of(one).apply([EntryRange(logs[3], 5, b"\x40")], ())
-    assert of(one).compact(vector, [EntryRange(logs[3], 2, b"\x40" * 4)]) == made, (
+    made = of(session).compact(vector, tail)
+    of(session).apply([EntryRange(logs[3], 5, b"\x40")], ())
+    assert of(session).compact(vector, [EntryRange(logs[3], 2, b"\x40" * 4)]) == made, (
         "and they stay joined"
     )
     newcomer = learner(tmp_path / "new", author=AUTHORS[2][:32])
@@ -199,12 +196,10 @@ def test_a_damaged_snapshot_of_our_own_is_said(tmp_path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[-200] ^= 1  # one number of the sum
     path.write_bytes(data)
-    with pytest.raises(
-        ConfigError, match=r"can't be used \(it is damaged\); put a copy of it back"
-    ):
+    with raises(ErrorCode.UNUSABLE_LEDGER_CHECKPOINT, str(path)):
         of(learner(tmp_path)).restore(made.digest, {})
     path.unlink()
-    with pytest.raises(ConfigError, match="can't be used"):
+    with raises(ErrorCode.UNUSABLE_LEDGER_CHECKPOINT, str(path)):
         of(learner(tmp_path)).restore(made.digest, {})
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
@@ -39,6 +39,7 @@ from p2pnode.training.messages import (
 )
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.supervisor import TrainingProcess
+from tests.support.errors import raises
 from tests.support.waiting import COME_S
 
 SWARM = bytes(16)
@@ -89,9 +90,9 @@ def make_settings(task: str, mode: str = "scalars") -> TrainerSettings:
 async def trainer(tmp_path: Path) -> AsyncIterator[TrainingProcess]:
     (tmp_path / "task.py").write_text(TASK)
     os.mkfifo(tmp_path / "fifo")
-    one = TrainingProcess(make_settings(f"{tmp_path}/task.py:make_task"), tmp_path / "blobs")
-    yield one
-    await one.stop()
+    process = TrainingProcess(make_settings(f"{tmp_path}/task.py:make_task"), tmp_path / "blobs")
+    yield process
+    await process.stop()
 
 
 def kill(trainer: TrainingProcess) -> None:
@@ -112,7 +113,6 @@ def expected(directory: Path, *spans: EntryRange) -> Fingerprinted:
 async def test_entries_of_others_are_answered_with_the_event_that_the_core_waits_for(
     tmp_path: Path,
 ) -> None:
-    """2 s."""
     trainer = TrainingProcess(make_settings("tests.support.tasks:make_task"), tmp_path / "blobs")
     try:
         await trainer.start()
@@ -202,7 +202,7 @@ async def test_a_snapshot_is_adopted_or_refused(trainer: TrainingProcess, tmp_pa
     ledger.ledger_checkpoint = Digest(bytes(32))
     ledger.spans = []
     kill(trainer)
-    with pytest.raises(ConfigError, match="put a copy of it back"):
+    with raises(ErrorCode.UNUSABLE_LEDGER_CHECKPOINT):
         await trainer.ask(Fingerprint())
     # fixed
     ledger.ledger_checkpoint = made.digest
