@@ -25,7 +25,7 @@ from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.training.initial_weights import read_initial_weights
 from p2pnode.training.messages import CheckpointResult, Ready, Request, Start
-from p2pnode.training.privacy.loop_budget import LoopBudget, StepCounter
+from p2pnode.training.privacy.loop_budget import LoopBudget
 
 MAX_ROUNDS_ALONE = 10  # The user is warned after this many rounds without an update from a peer.
 
@@ -148,8 +148,6 @@ class LoopContext:
     Attributes:
         samples: Number of local training samples.
         resume: Whether to continue from the model in the data directory.
-        counter: The step counter of a private loop, or None. In a private loop, no decision that
-            peers can observe may depend on its losses or inputs.
         beat: Signals to the node that long work is still making progress.
     """
 
@@ -157,7 +155,6 @@ class LoopContext:
     schema: Schema
     samples: int
     resume: bool
-    counter: StepCounter | None
     latest: LatestCopy
     events: LoopEvents
     beat: Callable[[], None]
@@ -243,7 +240,7 @@ class LoopLearner(ABC):
             code=code,
             outline=(*schema.outline, f"{ENTRIES} {code}") if code else schema.outline,
             mode=self._settings.mode,
-            classes=() if self._context.counter else names_in_config(self._loop.model),
+            classes=self._budget.disclosure.signal(names_in_config(self._loop.model)) or (),
             spent=self._budget.spent(),
         )
 

@@ -220,10 +220,11 @@ class ModelsLoopLearner(LoopLearner):
     def _choose_rule(self) -> MergeRule:
         """Return the merge rule. It aligns hidden units only if a copy of the model can be run."""
         rule = rule_named(self._settings.merge)
-        if self._context.counter:
+        copy_forward = self._budget.disclosure.signal(self._loop.copy_forward)
+        if copy_forward is None:
             return without_alignment(rule)
         try:
-            forward = self._loop.between_steps(self._loop.copy_forward)
+            forward = self._loop.between_steps(copy_forward)
             if forward is not None:
                 return adapt_rule(rule, self._schema, self._latest.weights, forward)
         except Exception:  # A copy of a user's model may not work by itself.
@@ -275,9 +276,10 @@ class ModelsLoopLearner(LoopLearner):
         if loop.ended:
             return math.nan, math.nan
         self._is_candidate_applied = True
-        if math.isnan(loss_before) or self._context.counter:
+        losses = self._budget.disclosure.signal((loss_after, loss_before))
+        if losses is None or math.isnan(loss_before):
             return 0.0, 0.0
-        return loss_after, loss_before
+        return losses
 
     def roll_back(self) -> None:
         if self._is_candidate_applied:

@@ -78,7 +78,7 @@ class SparseLoopLearner(LoopLearner):
             self._model,
             mean_loss=self._losses.mean,
             lock=self._lock,
-            allows=budget.allows if context.counter else None,
+            budget=budget,
         )
         self._rounds = SparseRounds(self._model, self._steps, compare=self._steps.compare)
         scope = ledger_scope(settings.swarm, self._digest)

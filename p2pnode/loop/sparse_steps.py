@@ -24,6 +24,7 @@ from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.model import SECOND_MOMENTS, OptimizerState, SparseModel
 from p2pnode.protocols.sparse.outliers import ModelComparison
+from p2pnode.training.privacy.loop_budget import LoopBudget
 
 # Converts squared distances between outputs into the regression that losses would show: 0.75 by
 # outputs corresponds to 0.5 by losses (measured).
@@ -80,7 +81,7 @@ class LoopSteps:
         model: The model that holds the sum of all entries.
         mean_loss: Returns the loop's recent mean loss. It is called inside a job.
         lock: Guards `model`. The caller holds it, except when calling `is_stale`.
-        allows: For a private loop, returns whether the latest copy is within the privacy budget.
+        budget: Decides whether a copy may be published, and what may depend on local data.
 
     Attributes:
         steps: The loop's step count at the latest copy.
@@ -94,7 +95,7 @@ class LoopSteps:
         *,
         mean_loss: Callable[[], float],
         lock: threading.Lock,
-        allows: Callable[[], bool] | None,
+        budget: LoopBudget,
     ) -> None:
         self.steps = loop.steps
         self.buffers = loop.copy_buffers()
@@ -104,8 +105,10 @@ class LoopSteps:
         self._sparse = model
         self._mean_loss = mean_loss
         self._lock = lock
-        self._allows = allows
-        if allows is not None:  # The moments may include steps beyond the privacy budget.
+        self._budget = budget
+        self._copy_forward = budget.disclosure.signal(loop.copy_forward)
+        # The optimizer's moments may include steps beyond the privacy budget.
+        if budget.disclosure.signal(self.optimizer) is None:
             self.optimizer.close()
         self._synchronized = model.local.clone()  # The local model as the loop last had it.
         self._round_steps = 0  # Steps between the last two copies.
@@ -136,7 +139,7 @@ class LoopSteps:
         with self._unlocked():
             weights, buffers, total_steps, loss = loop.between_steps(copy_model, at_step=at_step)
         self.buffers = buffers
-        if self._allows is None or self._allows():
+        if self._budget.allows():
             self._store_copy(weights, total_steps)
         return loss if math.isfinite(loss) else 0.0  # Divergence is detected in the weights.
 
@@ -146,13 +149,13 @@ class LoopSteps:
 
     def compare(self, shared: Tensor) -> ModelComparison:
         """Compare `shared` with the local model by their outputs; the loss function is unknown."""
-        if self._allows is not None:  # Peers would observe a decision that depends on the inputs.
+        if self._copy_forward is None:
             return ModelComparison(0.0)
         vectors = (self._sparse.base, self._sparse.local, shared)
         states = [unflatten(self._sparse, vector) for vector in vectors]
         try:
             with self._unlocked():
-                forward = self._loop.between_steps(self._loop.copy_forward)
+                forward = self._loop.between_steps(self._copy_forward)
                 if forward is None:
                     return ModelComparison(0.0)
                 outputs = [_flatten_outputs(forward(state)) for state in states]

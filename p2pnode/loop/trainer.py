@@ -91,11 +91,11 @@ class LoopTrainer:
             schema=schema,
             samples=samples,
             resume=resume,
-            counter=counter,
             latest=self.latest,
             events=self.events,
             beat=connection.heartbeat.beat,
         )
+        self._counter = counter
         self._budget: LoopBudget | None = None  # None until the node sends `Start`.
         self._learner: LoopLearner | None = None
         loop.interrupt = connection.interrupt
@@ -188,7 +188,7 @@ class LoopTrainer:
         mode = resolve_mode(request.settings.mode, context.loop.model, dtypes=dtypes)
         settings = replace(request.settings, mode=mode)
         self._budget = LoopBudget(
-            context.counter,
+            self._counter,
             context.loop.model,
             settings,
             request.blobs.parent,

@@ -73,6 +73,7 @@ from p2pnode.storage.store import Store
 from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import Ready, TrainerSettings
+from p2pnode.training.privacy.disclosure import disclosure_for
 from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
@@ -399,6 +400,7 @@ class _NodeBuilder:
         ledger_jobs = LedgerJobs(
             services.trainer,
             self._blobs,
+            disclosure=disclosure_for(ready.spent),
             post_event=self._driver.post_event,
             ledger_checkpoint=services.ledger.ledger_checkpoint if services.ledger else None,
             entries=ledger_mode.entries if ledger_mode else tuple,

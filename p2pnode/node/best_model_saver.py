@@ -33,7 +33,7 @@ class BestModelSaver:
         if score is None or not score.beats(self._best.score):
             self._best.failure = None  # A better model that couldn't be saved is gone by now.
             return
-        if progress.is_private:
+        if progress.disclosure.signal(score) is None:
             self._best.score = score  # Shown locally. No file may depend on it.
             return
         started = time.monotonic()

@@ -7,7 +7,6 @@ import time
 from dataclasses import fields
 
 from p2pnode.config.config import Config
-from p2pnode.config.privacy import coarse
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.sinks.recorder import NodeInfo
 from p2pnode.network.transport import Transport
@@ -27,6 +26,7 @@ from p2pnode.protocols.wire.identity import Identity
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.store import Store
 from p2pnode.training.messages import Ready
+from p2pnode.training.privacy.disclosure import disclosure_for
 
 # In a row, where the config has no number; then `TrainingQueue` may make more of them.
 LOCAL_STEPS = 20
@@ -71,7 +71,7 @@ def build_core(
     settings = CoreSettings(
         swarm=config.swarm,
         schema=schema,
-        samples=coarse(ready.samples) if ready.spent else ready.samples,
+        samples=disclosure_for(ready.spent).sample_count(ready.samples),
         limits=config.bounds,
         modes=tuple(modes),
         model_bytes_max=ready.size_max,

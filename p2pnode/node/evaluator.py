@@ -85,10 +85,7 @@ class Evaluator:
         self._due_at = time.monotonic()
         self._due_if_idle_at = self._due_at  # An idle trainer is exempt from the time share.
         sets_pace = (
-            config.mode == "sparse"
-            and config.cycle_s == CYCLE_S
-            and config.task != CUSTOM_LOOP
-            and not progress.is_private
+            config.mode == "sparse" and config.cycle_s == CYCLE_S and config.task != CUSTOM_LOOP
         )
         self._plateau = PlateauDetector(progress.initial_steps) if sets_pace else None
 
@@ -142,8 +139,9 @@ class Evaluator:
         if result.trouble:
             self._progress.record_data_problem(f"test data: {result.trouble}")
         self.on_evaluated()
-        if self._plateau is not None:
+        loss = self._progress.disclosure.signal(result.test_loss)
+        if self._plateau is not None and loss is not None:
             steps = self._ledger_jobs.last_round.steps
-            is_improving = self._plateau.update(loss=result.test_loss, steps=steps)
+            is_improving = self._plateau.update(loss=loss, steps=steps)
             self._post_event(ModelImproving(is_improving))
         return result.seconds

@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 from p2pnode.config.config import Config
-from p2pnode.config.privacy import coarse
 from p2pnode.node.ledger_jobs import LedgerJob, LedgerJobs, describe_failed_rounds
 from p2pnode.node.privacy_log import describe_privacy_spent
 from p2pnode.node.progress import FailureKind, TrainingProgress, finite_or_none
@@ -74,8 +73,11 @@ class JobRunner:
         self._progress = progress
         self._post_event = post_event
         self._batch_size = ready.batch_size
-        self._adapts_round_length = not (config.local_steps or progress.is_private)
         self._round_length = RoundLength()
+        # The choice of a round's length depends on the losses.
+        self._choose_steps = (
+            None if config.local_steps else progress.disclosure.signal(self._round_length.choose)
+        )
         self._ledger_step_s = 0.0  # Duration of one step in the last `TrainLocally` job.
         self._consecutive_divergences = 0
         if ready.spent is not None:
@@ -130,8 +132,8 @@ class JobRunner:
         progress = self._progress
         started = time.monotonic()
         steps = job.steps
-        if self._adapts_round_length:
-            steps = self._round_length.choose(steps, model_size=progress.model_size)
+        if self._choose_steps is not None:
+            steps = self._choose_steps(steps, model_size=progress.model_size)
         result = await self._trainer.ask(Train(steps, job.age))
 
         learning_s = result.learning_s or result.seconds
@@ -147,8 +149,7 @@ class JobRunner:
         diverged = await self._handle_divergence(result, back_off)
         self._record_round(result)
 
-        if progress.is_private and result.samples:
-            result = replace(result, samples=coarse(result.samples))
+        result = progress.disclosure.round(result)
         self._post_event(replace(result, steps=0) if diverged else result)
 
     async def _handle_divergence(self, result: Trained, back_off: BackOff) -> bool:

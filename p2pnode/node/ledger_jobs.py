@@ -27,6 +27,7 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.ledger_store import LedgerCheckpointFile, ledger_checkpoint_path
+from p2pnode.training.privacy.disclosure import Disclosure
 from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
@@ -49,6 +50,7 @@ class LedgerJobs:
         blobs: Blobs,
         *,
         post_event: Callable[[Event], None],
+        disclosure: Disclosure,
         ledger_checkpoint: LedgerCheckpointFile | None,
         entries: Callable[[], tuple[EntryRange, ...]],
         steps: int = 0,
@@ -56,6 +58,7 @@ class LedgerJobs:
         self._trainer = trainer
         self._blobs = blobs
         self._post_event = post_event
+        self._disclosure = disclosure
         self._entries = entries
         self.ledger_checkpoint = self._newest = ledger_checkpoint
         self._in_vain = 0  # probes in a row that made no entry
@@ -107,7 +110,7 @@ class LedgerJobs:
                 self._newest = digest, size
             case Adopted(reason="") if isinstance(job, Adopt):
                 self._newest = job.digest, self._blobs.size(job.digest)
-        self._post_event(done)
+        self._post_event(self._disclosure.round(done) if isinstance(done, TrainedLocally) else done)
         if isinstance(done, Compacted | Adopted):
             self._remove_refused_checkpoint()
         diverges = isinstance(job, TrainLocally) and self._in_vain >= PROBES_IN_VAIN

@@ -295,7 +295,9 @@ class Node:
         parts.history.tested(figures, parts.jobs.progress.spent_s, score, best.score)
         if parts.config.share_status:
             self._driver.post_event(
-                ModelEvaluated(figures["age"], None if parts.ready.spent else report.test_metric)
+                ModelEvaluated(
+                    figures["age"], parts.jobs.progress.disclosure.signal(report.test_metric)
+                )
             )
 
     @property

@@ -9,6 +9,7 @@ from enum import Enum, auto
 
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.training.messages import Ready
+from p2pnode.training.privacy.disclosure import disclosure_for
 
 
 class FailureKind(Enum):
@@ -53,8 +54,8 @@ class TrainingProgress:
     """What a node knows about its model and its training.
 
     Attributes:
-        is_private: True if the node has a privacy budget. Losses must then influence neither the
-            pace of training nor which model is saved.
+        disclosure: Filters losses and other data-dependent values. Anything that peers can notice
+            must use only values that it lets through.
         is_stopping: True once the node has begun to stop.
         model_digest: Digest of the model that the trainer published last.
         model_size: Size of that model in bytes.
@@ -65,7 +66,7 @@ class TrainingProgress:
 
     def __init__(self, ready: Ready, core_status: Callable[[], CoreStatus]) -> None:
         self._core_status = core_status
-        self.is_private = ready.spent is not None
+        self.disclosure = disclosure_for(ready.spent)
         self.is_stopping = False
         self.initial_steps = ready.steps
         self.model_digest = ready.digest

@@ -26,6 +26,7 @@ from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import Request, Trained, TrainedLocally, TrainerSettings
+from p2pnode.training.privacy.disclosure import disclosure_for
 
 LOG = log_id(PeerId(bytes(32)), 0)
 # as measured with 25 million parameters on two busy cores
@@ -66,7 +67,12 @@ async def queue_of(
     snapshot: Any = lambda: SimpleNamespace(age=0, sequence=0)  # noqa: E731
     unused: Any = None
     ledger_jobs = LedgerJobs(
-        trainer, blobs, post_event=events.put_nowait, ledger_checkpoint=None, entries=tuple
+        trainer,
+        blobs,
+        disclosure=disclosure_for(None),
+        post_event=events.put_nowait,
+        ledger_checkpoint=None,
+        entries=tuple,
     )
     best: Any = SimpleNamespace(score_of=lambda metric, loss: None)
     config = Config(mode="models", evaluate_every_s=86_400, checkpoint_every_s=86_400)
