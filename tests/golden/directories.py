@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode import Config, Node
-from tests.support.learner_here import LearnerHere
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.tasks import make_task
+from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
 DIRECTORIES = Path(__file__).with_name("directories")  # in it a directory for each release
@@ -47,7 +47,7 @@ def make_node(directory: Path, mode: str, network: MemoryNetwork, **more: Any) -
         config,
         make_task,
         lambda seed, admission: MemoryTransport(network, seed, admission=admission),
-        LearnerHere,
+        ThreadedTrainer,
     )
 
 

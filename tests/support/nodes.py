@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from p2pnode import Config, Node
-from tests.support.learner_here import LearnerHere
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.tasks import make_task
+from tests.support.threaded_trainer import ThreadedTrainer
 
 QUICK: dict[str, Any] = {
     "evaluate_every_s": 0.2,
@@ -41,7 +41,7 @@ def make(tmp_path: Path, network: MemoryNetwork) -> Callable[..., Node]:
         config = Config(
             **{**QUICK, "name": name, "swarm": "test", "data_dir": tmp_path / name, **settings}
         )
-        trainer = None if process else LearnerHere
+        trainer = None if process else ThreadedTrainer
         return Node(
             config,
             task,

@@ -16,8 +16,8 @@ from p2pnode import Config, Node
 from p2pnode.config.config import DATA_CAP_MIN
 from p2pnode.monitoring.status import DataCapStatus
 from p2pnode.node.data_cap import BULK_SHARE, DAY_S
-from tests.support.learner_here import LearnerHere
 from tests.support.tasks import make_large_task
+from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
 SETTINGS: dict[str, Any] = {
@@ -45,8 +45,8 @@ async def test_a_day_s_budget_is_used_and_held(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
     metered = Config(**SETTINGS, data_dir=tmp_path / "a", data_cap="10 MB")
-    a = Node(metered, make_large_task, trainer=LearnerHere)
-    b = Node(Config(**SETTINGS, data_dir=tmp_path / "b"), make_large_task, trainer=LearnerHere)
+    a = Node(metered, make_large_task, trainer=ThreadedTrainer)
+    b = Node(Config(**SETTINGS, data_dir=tmp_path / "b"), make_large_task, trainer=ThreadedTrainer)
     async with b:
         async with a:
             await a.join(b.addresses[0])
@@ -65,7 +65,7 @@ async def test_a_day_s_budget_is_used_and_held(
             for node in (a, b):
                 assert node.status().errors == 0
                 assert node.status().faults == {}
-        a = Node(metered, make_large_task, trainer=LearnerHere)
+        a = Node(metered, make_large_task, trainer=ThreadedTrainer)
         async with a:
             assert data_cap(a).used >= used, "a restart resets nothing"
             parts = a._parts
@@ -88,9 +88,9 @@ async def test_nodes_learn_over_a_slow_line_and_nobody_is_blamed(tmp_path: Path,
     a = Node(
         Config(**SETTINGS, data_dir=tmp_path / "a", **{slow: "300 kB"}),
         make_large_task,
-        trainer=LearnerHere,
+        trainer=ThreadedTrainer,
     )
-    b = Node(Config(**SETTINGS, data_dir=tmp_path / "b"), make_large_task, trainer=LearnerHere)
+    b = Node(Config(**SETTINGS, data_dir=tmp_path / "b"), make_large_task, trainer=ThreadedTrainer)
     async with a, b:
         assert getattr(a.status().rates, slow.removeprefix("max_")) == 300_000
         await a.join(b.addresses[0])

@@ -28,9 +28,9 @@ from p2pnode.storage.database import STATE_FILE
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.messages import EvaluateModel
 from p2pnode.training.sparse_rounds import NOT_NORMALIZED
-from tests.support.learner_here import LearnerHere
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.tasks import make_task, make_wide_task
+from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
 QUICK: dict[str, Any] = {
@@ -58,7 +58,7 @@ def make(tmp_path: Path) -> Callable[..., Node]:
         config = Config(
             **{**QUICK, "name": name, "swarm": "test", "data_dir": tmp_path / name, **settings}
         )
-        trainer = None if process else LearnerHere
+        trainer = None if process else ThreadedTrainer
         return Node(
             config,
             task,
@@ -185,13 +185,13 @@ async def test_who_learns_no_more_tests_the_model_at_once_however_long_that_take
     make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While a node learns, tests may take a tenth of its time. 3 s."""
-    ask = LearnerHere.ask
+    ask = ThreadedTrainer.ask
 
-    async def slow(self: LearnerHere, request: Any) -> Any:
+    async def slow(self: ThreadedTrainer, request: Any) -> Any:
         answer = await ask(self, request)
         return replace(answer, seconds=1000.0) if isinstance(request, EvaluateModel) else answer
 
-    monkeypatch.setattr(LearnerHere, "ask", slow)
+    monkeypatch.setattr(ThreadedTrainer, "ask", slow)
     async with make("a") as a:
         await until(lambda: a.status().ledger.own_steps > 20)
         assert not a.status().ledger.evaluated

@@ -18,10 +18,10 @@ from p2pnode import Config, Node
 from p2pnode.monitoring.status import StoragePart, TrainerStatus
 from p2pnode.node.scheduling import SAVE_TIME_SHARE_MAX, next_due_time
 from p2pnode.training import PROGRAMS
-from tests.support.learner_here import LearnerHere
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.processes import PLAIN
 from tests.support.tasks import make_large_task, make_task
+from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
 HANGS = """
@@ -53,7 +53,7 @@ def make(tmp_path: Path) -> Callable[..., Node]:
         config = Config(
             swarm="test", mdns=False, upnp=False, data_dir=tmp_path / name, **{**quick, **settings}
         )
-        trainer = None if process else LearnerHere
+        trainer = None if process else ThreadedTrainer
         return Node(
             config,
             task,

@@ -12,7 +12,7 @@ from p2pnode.training.attached import AttachedLoop
 from p2pnode.training.messages import TrainerSettings
 
 
-def test_a_loop_that_ends_while_nobody_waits_for_its_answer_leaves_no_traceback(
+def test_loop_ending_during_a_cancelled_request_logs_no_traceback(
     tmp_path: Path,
 ) -> None:
     """As when a node stops while the loop's answer would take long."""

@@ -102,7 +102,7 @@ numbers = count()
     max_examples=CUTS, deadline=None, database=None, derandomize=True, phases=(Phase.generate,)
 )
 @given(task=st.sampled_from(TASKS), before=plans, after=plans, alone=st.booleans())
-def test_going_on_from_a_checkpoint_is_not_having_stopped(
+def test_resumed_training_equals_uninterrupted_training(
     tmp_path_factory: pytest.TempPathFactory,
     task: str,
     before: list[int],
@@ -144,7 +144,7 @@ def test_going_on_from_a_checkpoint_is_not_having_stopped(
     assert again.warnings == []
 
 
-def test_so_it_is_with_scalars(tmp_path: Path) -> None:
+def test_resumed_scalars_training_equals_uninterrupted_training(tmp_path: Path) -> None:
     """The order of mini-batches included."""
     foreign = EntryRange(OTHER, 0, bytes(i % 127 + 1 for i in range(90)))
 
@@ -172,7 +172,7 @@ def test_so_it_is_with_scalars(tmp_path: Path) -> None:
     assert [key for key in expected if expected[key] != found.get(key)] == []
 
 
-def test_what_is_in_the_file_and_what_it_says_of_itself(tmp_path: Path) -> None:
+def test_checkpoint_holds_model_optimizer_rng_and_metadata(tmp_path: Path) -> None:
     node = learner(tmp_path, "tests.support.tasks:adam", evaluate_alone=True)
     node.train(7)
     node.evaluate()
@@ -203,7 +203,7 @@ def test_what_is_in_the_file_and_what_it_says_of_itself(tmp_path: Path) -> None:
     )
 
 
-def test_a_model_is_taken_out_of_a_checkpoint(tmp_path: Path) -> None:
+def test_model_can_be_extracted_from_checkpoint(tmp_path: Path) -> None:
     node = learner(tmp_path, "tests.support.tasks:bfloat")
     node.train(3)
     node.checkpoint(tmp_path / "c.safetensors", {})
@@ -219,7 +219,7 @@ def test_a_model_is_taken_out_of_a_checkpoint(tmp_path: Path) -> None:
         extract(tmp_path / "c.safetensors", ["nothing."], tmp_path / "n.safetensors", {})
 
 
-def test_a_bad_checkpoint_is_one_sentence(tmp_path: Path) -> None:
+def test_damaged_or_foreign_checkpoint_is_refused(tmp_path: Path) -> None:
     node = learner(tmp_path, "tests.support.tasks:adam")
     node.train(3)
     path = tmp_path / "c.safetensors"
@@ -261,7 +261,7 @@ def test_a_bad_checkpoint_is_one_sentence(tmp_path: Path) -> None:
     assert learner(tmp_path / "again", "tests.support.tasks:adam", path).local.steps == 3
 
 
-def test_an_optimizer_that_can_t_be_written_begins_again_and_says_so(tmp_path: Path) -> None:
+def test_unserializable_optimizer_is_reset_with_a_warning(tmp_path: Path) -> None:
     node = learner(tmp_path, "tests.support.tasks:secretive")
     node.train(3)
     result = node.checkpoint(tmp_path / "c.safetensors", {})
@@ -274,7 +274,7 @@ def test_an_optimizer_that_can_t_be_written_begins_again_and_says_so(tmp_path: P
     assert not again.local.optimizer.state
 
 
-def test_a_changed_task_counts_for_more_than_the_checkpoint(tmp_path: Path) -> None:
+def test_edited_optimizer_settings_override_checkpoint(tmp_path: Path) -> None:
     """A learning rate that a person has edited is used; an optimizer of another kind begins
     again.
     """
@@ -321,7 +321,7 @@ def test_values_survive_as_json() -> None:
 
 @given(size=st.integers(1, 9), total=st.integers(1, 20), taken=st.integers(0, 30))
 @settings(max_examples=50, deadline=None, database=None)
-def test_an_order_of_samples_goes_on_where_it_was(size: int, total: int, taken: int) -> None:
+def test_sample_order_resumes_at_saved_position(size: int, total: int, taken: int) -> None:
     order = Shuffled(total, size, np.random.default_rng(4))
     for _ in range(taken):
         next(order)
@@ -336,7 +336,7 @@ def test_an_order_of_samples_goes_on_where_it_was(size: int, total: int, taken: 
     assert more.go_to(position), "there are more samples now: the epoch goes on as it began"
 
 
-def test_a_restarted_process_takes_the_newest_model_and_the_checkpoint_s_optimizer(
+def test_restart_uses_latest_model_and_checkpointed_optimizer(
     tmp_path: Path,
 ) -> None:
     node = learner(tmp_path, "tests.support.tasks:adam")
@@ -378,7 +378,7 @@ def test_a_restarted_process_takes_the_newest_model_and_the_checkpoint_s_optimiz
     assert "can't be read" in third.warnings[0]
 
 
-def test_a_checkpoint_of_before_there_were_schedulers_in_it_is_read(tmp_path: Path) -> None:
+def test_checkpoint_without_scheduler_state_loads(tmp_path: Path) -> None:
     """Nobody loses a model by an upgrade."""
     node = learner(tmp_path, "tests.support.tasks:adam")
     node.train(3)

@@ -108,25 +108,25 @@ EXCHANGES: list[tuple[m.Request[Any], Any]] = [
 
 
 @pytest.mark.parametrize(("request_", "result"), EXCHANGES, ids=lambda value: type(value).__name__)
-def test_what_goes_in_comes_out(request_: m.Request[Any], result: Any) -> None:
+def test_requests_and_results_round_trip(request_: m.Request[Any], result: Any) -> None:
     assert decode_request(encode_request(request_)[LENGTH_BYTES:]) == request_
     [_, data] = decode_frame(encode_frame(["done", result])[LENGTH_BYTES:])
     assert decode_result(request_, data) == result
 
 
-def test_every_request_is_among_them() -> None:
+def test_round_trips_cover_every_request() -> None:
     assert {type(request) for request, _ in EXCHANGES} == set(m.REQUESTS)
 
 
 @pytest.mark.parametrize(
     "items", [["Trane", 3], ["Train"], ["Train", "3"], ["Train", 3, 4, 5], ["SaveModel", 3, {}]]
 )
-def test_another_request_is_refused(items: list[Any]) -> None:
+def test_malformed_request_is_refused(items: list[Any]) -> None:
     with pytest.raises(ValueError, match=r"unknown request|instead of"):
         decode_request(encode_frame(items)[LENGTH_BYTES:])
 
 
-def test_another_result_is_refused() -> None:
+def test_malformed_result_is_refused() -> None:
     for data in (None, 3, (b"d", 4), (b"d", 4, 1, "x", 0, (), 0.0, 0.0, "", "")):
         with pytest.raises(ValueError, match=r"unknown request|instead of"):
             decode_result(m.Train(1), data)

@@ -139,7 +139,7 @@ def names_in(directory: Path) -> set[str]:
 
 
 @pytest.mark.long
-async def test_whatever_becomes_of_a_step_training_goes_on_and_the_log_says_where_it_was(
+async def test_training_survives_a_hang_or_crash_and_logs_the_stack(
     make: Make, impatient: None, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     """It crashes in native code, takes long, which is nobody's fault, and hangs in native code; and
@@ -166,7 +166,7 @@ async def test_whatever_becomes_of_a_step_training_goes_on_and_the_log_says_wher
     assert "in told" in line
 
 
-async def test_a_child_that_reads_nothing_is_ended_too(
+async def test_child_that_stops_reading_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It was frozen, say, and the request is larger than what a socket holds."""
@@ -183,7 +183,7 @@ async def test_a_child_that_reads_nothing_is_ended_too(
             await child.close()
 
 
-def test_patience_follows_what_was_measured() -> None:
+def test_timeout_follows_measured_silences() -> None:
     detector = HangDetector()
     assert detector.timeout_s(Start, first=True) == float("inf"), "data may be downloaded for hours"
     detector.record(Start, 2.0, first=True)
@@ -208,7 +208,9 @@ def test_patience_follows_what_was_measured() -> None:
     assert detector.timeout_s(Merge, first=False) == 50 * TIMEOUT_FACTOR
 
 
-def test_words_are_few_and_tell_of_work_that_was_done(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeats_are_rate_limited_and_wait_for_the_device(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     now = 0.0
     told = []
     settled = []
@@ -229,9 +231,7 @@ def test_words_are_few_and_tell_of_work_that_was_done(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.long
-async def test_killed_anywhere_and_resumed_anywhere_digits_come_out_the_same(
-    make: Make, tmp_path: Path
-) -> None:
+async def test_kills_and_resumes_do_not_change_the_model(make: Make, tmp_path: Path) -> None:
     straight = learner(tmp_path / "straight", "digits", evaluate_alone=True)
     killed = make("digits", evaluate_alone=True)
     expected = [straight.train(15) for _ in range(3)]
@@ -319,7 +319,7 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
 
 
 @pytest.mark.long
-async def test_a_sum_that_finds_no_room_changes_nothing(make: Make, tmp_path: Path) -> None:
+async def test_full_disk_leaves_the_sum_unchanged(make: Make, tmp_path: Path) -> None:
     trainer = make(LARGE, mode="scalars")
     giver = learner(tmp_path / "two", LARGE, mode="scalars")
     span = EntryRange(OTHER, 0, bytes(i % 127 + 1 for i in range(300)))
@@ -349,7 +349,7 @@ async def test_a_sum_that_finds_no_room_changes_nothing(make: Make, tmp_path: Pa
     await trainer.ask(WriteCheckpoint(tmp_path / "c.safetensors", {}))
 
 
-def test_a_start_without_room_is_one_sentence(tmp_path: Path) -> None:
+def test_start_with_full_disk_raises_disk_error(tmp_path: Path) -> None:
     with (
         little_room(10),
         raises(ErrorCode.DISK_FAILURE, str(tmp_path / "blobs")) as caught,

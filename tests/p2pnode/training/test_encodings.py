@@ -16,9 +16,7 @@ from p2pnode.training.session import TrainingSession
 @pytest.mark.parametrize(
     ("mode", "name"), [("models", "int8"), ("both", PLAIN), ("sparse", PLAIN), ("scalars", PLAIN)]
 )
-def test_models_alone_travel_in_fewer_bytes_unless_somebody_wants_them_whole(
-    mode: str, name: str
-) -> None:
+def test_auto_encoding_compresses_only_in_models_mode(mode: str, name: str) -> None:
     assert settled(AUTO, mode) == name
     assert settled(PLAIN, mode) == PLAIN
 
@@ -42,7 +40,7 @@ def learner(
 
 
 @pytest.mark.parametrize("encoding", [name for name in ENCODINGS if name != PLAIN])
-def test_two_merge_what_travelled_in_another_encoding(tmp_path: Path, encoding: str) -> None:
+def test_encoded_models_merge_without_changing_the_sender(tmp_path: Path, encoding: str) -> None:
     first, second = (learner(tmp_path / str(index), encoding, index) for index in (0, 1))
     plain = learner(tmp_path / "plain", PLAIN)
     assert (

@@ -110,7 +110,7 @@ def test_half_precision_learns(precision: str) -> None:
 # --- schedules ------------------------------------------------------------------------------------
 
 
-def test_a_schedule_goes_by_the_model_s_age() -> None:
+def test_schedule_follows_model_age() -> None:
     """So who joins an old swarm begins at its rate, not at the full one."""
     local = steps_of(task(schedule=lambda age: 0.5 ** (age // 100)))
     local.learn(1, 0)
@@ -127,7 +127,7 @@ def scheduled(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
     return made
 
 
-def test_a_scheduler_goes_on_after_a_restart(tmp_path: Path) -> None:
+def test_scheduler_resumes_after_restart(tmp_path: Path) -> None:
     local = steps_of(task(optimizer=scheduled))
     tensors = dict[str, Tensor]()
     local.learn(9, 0)
@@ -144,7 +144,7 @@ def test_a_scheduler_goes_on_after_a_restart(tmp_path: Path) -> None:
     assert not warnings
 
 
-def test_a_scheduler_goes_on_after_training_diverged() -> None:
+def test_scheduler_resumes_after_divergence() -> None:
     local = steps_of(task(optimizer=scheduled))
     local.learn(9, 0)
     local.give_up_round()
@@ -173,7 +173,7 @@ def test_one_bad_sample_is_left_out_and_named() -> None:
     assert all(bool(torch.isfinite(value).all()) for value in model.state_dict().values())
 
 
-def test_values_that_are_missing_everywhere_cost_no_rounds() -> None:
+def test_widespread_missing_values_fail_no_round() -> None:
     """One row of seven has none, so hardly a batch is without."""
     wanted = inputs().sum(1, keepdim=True)
     wanted[::7] = math.nan
@@ -189,7 +189,7 @@ def test_values_that_are_missing_everywhere_cost_no_rounds() -> None:
     assert local.steps == 20
 
 
-def test_data_that_come_out_of_another_model_bring_no_graph() -> None:
+def test_inputs_are_detached_from_their_graph() -> None:
     """A second step would go through it again, and fail."""
     made = nn.Linear(8, 8)(inputs())
     for data in ((made, inputs()[:, :3].argmax(1)), [(row, 0) for row in made]):
@@ -277,7 +277,7 @@ def test_workers_change_nothing_but_speed() -> None:
     let_workers_go(helped)
 
 
-def test_data_that_can_t_be_read_at_all_is_a_round_that_failed() -> None:
+def test_unreadable_data_fails_the_round() -> None:
     local = steps_of(task(train_data=Rows(lambda index: True)))
     before = copy_state(local.model)
     assert math.isnan(local.learn(5, 0))
@@ -341,7 +341,7 @@ def test_a_collate_function_pads() -> None:
     assert math.isfinite(local.learn(10, 0))
 
 
-def test_without_one_the_sentence_says_what_to_do() -> None:
+def test_missing_collate_function_is_reported() -> None:
     local = steps_of(task(model=nn.EmbeddingBag(3, 8), train_data=Sentences()))
     assert math.isnan(local.learn(2, 0))
     assert "which fit no batch; pad them to one length" in local.trouble
@@ -350,7 +350,7 @@ def test_without_one_the_sentence_says_what_to_do() -> None:
 # --- what people write ----------------------------------------------------------------------------
 
 
-def test_an_optimizer_of_some_parameters_is_clipped_by_theirs() -> None:
+def test_clipping_covers_only_the_optimizers_parameters() -> None:
     """Nobody zeroes the gradients of the others: they grow for ever, and would leave nothing of
     these.
     """
@@ -367,7 +367,7 @@ def test_an_optimizer_of_some_parameters_is_clipped_by_theirs() -> None:
     assert [local.learn(50, 0) for _ in range(3)][-1] < 0.8 * first
 
 
-def test_sparse_gradients_are_looked_at_too() -> None:
+def test_sparse_gradients_are_checked() -> None:
     words = torch.randint(0, 50, (300, 6), generator=torch.Generator().manual_seed(0))
     model = nn.Sequential(nn.EmbeddingBag(50, 8, sparse=True), nn.Linear(8, 3))
     local = steps_of(task(model=model, train_data=(words, inputs()[:, :3].argmax(1))))
@@ -375,7 +375,7 @@ def test_sparse_gradients_are_looked_at_too() -> None:
     assert math.isfinite(local.learn(3, 0))
 
 
-def test_a_schedule_may_move_a_rate_that_is_a_tensor_and_groups_that_come_later() -> None:
+def test_schedule_handles_tensor_rates_and_added_groups() -> None:
     rate = torch.tensor(0.1)
     local = steps_of(
         task(

@@ -128,7 +128,7 @@ def assert_as_good_as_alone(members: Sequence[Member], shifts: Sequence[int]) ->
         assert member.accuracy > accuracy - MAX_SHORTFALL, member.index
 
 
-def test_who_numbers_classes_differently_learns_alone_until_that_is_fixed() -> None:
+def test_member_with_shifted_labels_is_isolated_until_fixed() -> None:
     odd, *others = members = [
         Member(index, task_of(index, 3, shift=not index)) for index in range(3)
     ]
@@ -148,7 +148,7 @@ def test_who_numbers_classes_differently_learns_alone_until_that_is_fixed() -> N
     assert min(member.accuracy for member in members) > 0.95
 
 
-def test_two_who_ignore_each_other_meet_again() -> None:
+def test_members_that_ignore_each_other_reconcile() -> None:
     """Nobody sends anything then, so one of them has to begin."""
     first, second = members = [Member(index, task_of(index, 2, shift=index)) for index in range(2)]
     learn(members, 30)
@@ -174,7 +174,7 @@ def test_honest_members_with_skewed_data_ignore_nobody(alpha: float) -> None:
     assert not any(member.ignores for member in members)
 
 
-def test_a_restart_and_a_snapshot_leave_the_own_model_to_who_is_alone() -> None:
+def test_isolated_member_keeps_its_model_over_restart_and_compaction() -> None:
     members = [Member(index, task_of(index, 3, shift=not index)) for index in range(3)]
     learn(members, 30)
     odd = members[0]
@@ -192,7 +192,7 @@ def test_a_restart_and_a_snapshot_leave_the_own_model_to_who_is_alone() -> None:
     assert again.accuracy == odd.accuracy
 
 
-def test_what_cannot_be_compared_is_no_reason_to_ignore_anybody() -> None:
+def test_nobody_is_ignored_without_a_comparison() -> None:
     model = Member(0, task_of(0, 2)).sparse
     outliers = OutlierFilter(model, lambda values: ModelComparison(0.0))
     outliers.check(1000)

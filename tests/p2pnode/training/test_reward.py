@@ -81,12 +81,12 @@ def test_check_takes_a_reward() -> None:
         ({"reward": lambda *_: math.nan}, "reward is nan; return one finite number"),
     ],
 )
-def test_a_wrong_reward_is_refused_in_a_sentence(fields: dict[str, Any], sentence: str) -> None:
+def test_invalid_reward_is_refused(fields: dict[str, Any], sentence: str) -> None:
     with pytest.raises(ConfigError, match=f"^task '[^']*': {sentence}"):
         changed(**fields)
 
 
-def test_protocols_with_optimizer_steps_are_refused() -> None:
+def test_reward_is_refused_in_gradient_modes() -> None:
     task = changed()
     samples = Samples.of(task, "train_data", CPU)
     with raises(ErrorCode.UNSUITABLE_MODE, "reward"):

@@ -89,7 +89,7 @@ def take(nodes: Sequence[TrainingSession], entries: Sequence[EntryRange]) -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize("task", ["tests.support.tasks:make_task", ADAM])
-def test_two_learn_and_show_the_same_model(tmp_path: Path, task: str) -> None:
+def test_two_nodes_learn_the_same_shared_model(tmp_path: Path, task: str) -> None:
     a = learner(tmp_path, "a", task)
     b = learner(tmp_path, "b", task)
     assert a.ready().schema_digest == b.ready().schema_digest
@@ -109,7 +109,7 @@ def test_two_learn_and_show_the_same_model(tmp_path: Path, task: str) -> None:
 
 
 @pytest.mark.long
-def test_with_batch_norm_the_shared_model_knows_as_much_as_a_node_alone(tmp_path: Path) -> None:
+def test_shared_model_with_batch_norm_matches_training_alone(tmp_path: Path) -> None:
     """With 30 steps for each entry from the start on it stayed two points behind."""
     a = learner(tmp_path, "a", BATCH_NORM)
     b = learner(tmp_path, "b", BATCH_NORM)
@@ -126,7 +126,7 @@ def test_with_batch_norm_the_shared_model_knows_as_much_as_a_node_alone(tmp_path
         assert a.evaluate().test_metric > alone.evaluate().test_metric - 0.01
 
 
-def test_a_restart_goes_on_with_what_wasnt_published_unless_it_is_of_another_sum(
+def test_restart_keeps_unpublished_progress_only_for_the_same_sum(
     tmp_path: Path,
 ) -> None:
     a = learner(tmp_path, "a")
@@ -166,7 +166,7 @@ def test_what_was_published_since_the_checkpoint_isnt_published_again(tmp_path: 
     )
 
 
-def test_a_sum_that_doesnt_fit_the_ledger_is_never_looked_at_again(tmp_path: Path) -> None:
+def test_cache_ahead_of_the_ledger_is_deleted(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
     made(a, 0, 4)
     a.checkpoint(tmp_path / "checkpoint", {})
@@ -178,7 +178,7 @@ def test_a_sum_that_doesnt_fit_the_ledger_is_never_looked_at_again(tmp_path: Pat
     assert not (tmp_path / "a" / CACHE_FILE).exists()
 
 
-def test_a_model_that_diverges_goes_back_to_the_common_one(tmp_path: Path) -> None:
+def test_diverged_model_returns_to_the_shared_model(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
     a.learner.model.local += torch.nan
     assert a.train_locally(TrainLocally(0, 1)).codes == b""
@@ -200,7 +200,7 @@ def largest(session: TrainingSession, author: bytes, count: int) -> EntryRange:
     )
 
 
-def test_nothing_that_others_publish_ends_training(tmp_path: Path) -> None:
+def test_extreme_entries_from_peers_do_not_stop_training(tmp_path: Path) -> None:
     """A parameter at 614 once stopped each node for good, and told it to lower its learning
     rate.
     """
@@ -212,7 +212,7 @@ def test_nothing_that_others_publish_ends_training(tmp_path: Path) -> None:
     assert not result.trouble
 
 
-def test_who_learns_more_than_entries_carry_is_told_to_normalise(tmp_path: Path) -> None:
+def test_changes_too_large_for_entries_are_reported(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
     for step in range(EXCESS_ROUND + 2):
         a.learner.model.local[0] += 20.0
@@ -220,7 +220,7 @@ def test_who_learns_more_than_entries_carry_is_told_to_normalise(tmp_path: Path)
         assert trouble == (NOT_NORMALIZED if step == EXCESS_ROUND else "")
 
 
-def test_a_model_that_cannot_is_refused_in_a_sentence(tmp_path: Path) -> None:
+def test_float64_model_is_refused(tmp_path: Path) -> None:
     with raises(ErrorCode.UNSUITABLE_MODE, "model") as caught:
         learner(tmp_path, "a", "tests.p2pnode.training.test_sparse:double_task")
     caught.match("torch.float64")

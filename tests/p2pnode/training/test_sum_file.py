@@ -19,7 +19,7 @@ from p2pnode.training.sum_file import MARK_BYTES, SumFileError, SumLayout, read_
 from tests.support.ledger_nodes import BELOW, LEDGER, TAIL, VECTOR, full, learner, of
 
 
-def test_a_snapshot_is_safetensors(tmp_path: Path) -> None:
+def test_ledger_checkpoint_is_safetensors(tmp_path: Path) -> None:
     node = learner(tmp_path)
     of(node).apply(BELOW, [])
     made = of(node).compact(VECTOR, [])
@@ -61,7 +61,7 @@ def adopting(tmp_path_factory: pytest.TempPathFactory) -> tuple[TrainingSession,
 @settings(
     max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None
 )
-def test_no_malformed_snapshot_gets_in(
+def test_malformed_ledger_checkpoint_is_refused(
     adopting: tuple[TrainingSession, bytes, Path],
     at: float,
     new: bytes,
@@ -100,7 +100,9 @@ def test_no_malformed_snapshot_gets_in(
 @settings(
     max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None
 )
-def test_noise_is_no_snapshot(adopting: tuple[TrainingSession, bytes, Path], data: bytes) -> None:
+def test_random_bytes_are_refused(
+    adopting: tuple[TrainingSession, bytes, Path], data: bytes
+) -> None:
     node, good, path = adopting
     for some in (data, good[:8] + data, len(data).to_bytes(8, "little") + data, b"\xff" * 8 + data):
         path.write_bytes(some)
@@ -109,7 +111,7 @@ def test_noise_is_no_snapshot(adopting: tuple[TrainingSession, bytes, Path], dat
         assert result.reason
 
 
-def test_what_is_not_of_our_ledger_is_refused(tmp_path: Path) -> None:
+def test_checkpoint_of_another_ledger_is_refused(tmp_path: Path) -> None:
     made = of(full(tmp_path / "giver")).compact(VECTOR, TAIL)
     blob = tmp_path / "giver" / "blobs" / made.digest.hex()
     for name, more in (
@@ -126,7 +128,7 @@ def test_what_is_not_of_our_ledger_is_refused(tmp_path: Path) -> None:
     assert of(learner(tmp_path / "gone")).adopt(made.digest, tmp_path / "nothing").reason
 
 
-def test_a_sum_that_an_int32_cannot_hold_has_one_form_too(tmp_path: Path) -> None:
+def test_int64_sum_has_one_canonical_form(tmp_path: Path) -> None:
     layout = SumLayout({"w": (2, 3)}, bytes(16))
     for values, reason in (
         (torch.tensor([1 << 40, -5, 0, 1, 2, 3]), ""),

@@ -67,7 +67,7 @@ def tried(given: Task) -> Trial:
     return try_task("mine", given, Shard(), train, test, Heartbeat())
 
 
-def test_it_leaves_no_trace() -> None:
+def test_trial_leaves_model_and_generators_unchanged() -> None:
     given = task()
     before = {
         name: (value, value.clone())
@@ -186,7 +186,7 @@ def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         ),
     ],
 )
-def test_what_fails_is_told_with_the_user_s_line(changes: dict[str, Any], says: str) -> None:
+def test_failed_trial_names_the_cause(changes: dict[str, Any], says: str) -> None:
     with raises(ErrorCode.TRIAL_FAILED) as caught:
         tried(task(**changes))
     caught.match(says)

@@ -26,7 +26,7 @@ from p2pnode.training.watchdog import (
 
 
 @pytest.mark.parametrize("kind", [Train, EvaluateModel, Merge, Apply])
-def test_computing_that_is_known_is_waited_for_as_long_as_it_ever_took_times_a_factor(
+def test_timeout_is_a_multiple_of_the_longest_silence(
     kind: type[Request[Any]],
 ) -> None:
     detector = HangDetector()
@@ -39,7 +39,7 @@ def test_computing_that_is_known_is_waited_for_as_long_as_it_ever_took_times_a_f
 
 
 @pytest.mark.parametrize("kind", [WriteCheckpoint, SaveModel, RestoreSum, Compact])
-def test_a_disk_may_be_slow_for_long(kind: type[Request[Any]]) -> None:
+def test_disk_requests_keep_a_long_timeout(kind: type[Request[Any]]) -> None:
     detector = HangDetector()
     detector.record(kind, 0.1, first=True)
     assert detector.timeout_s(kind, first=False) == UNMEASURED_TIMEOUT_S

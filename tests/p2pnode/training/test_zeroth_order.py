@@ -29,7 +29,7 @@ from tests.support.ledger_nodes import AUTHORS, LEDGER, ME, TAIL, VECTOR, full, 
 FLIPS = int(os.environ.get("P2PNODE_BIT_FLIPS", "20"))
 
 
-def test_two_nodes_that_heard_the_same_in_other_orders_are_the_same_to_the_bit(
+def test_entry_order_does_not_change_the_model(
     tmp_path: Path,
 ) -> None:
     """Each probes while it hears the other's entries late and in pieces."""
@@ -55,7 +55,7 @@ def test_two_nodes_that_heard_the_same_in_other_orders_are_the_same_to_the_bit(
 
 
 @pytest.mark.long
-def test_four_nodes_learn_together_what_none_knows_alone(tmp_path: Path) -> None:
+def test_four_nodes_with_one_class_each_learn_all_classes(tmp_path: Path) -> None:
     """Every shard has one class only, and still all get it right, by a byte a gradient."""
     nodes = [
         learner(tmp_path / str(i), author=AUTHORS[i][:32], shard_index=i, shard_count=4)
@@ -76,7 +76,7 @@ def test_four_nodes_learn_together_what_none_knows_alone(tmp_path: Path) -> None
     assert results[0].alone_metric is None
 
 
-def test_nodes_that_would_drift_apart_tell_each_other_at_hello(tmp_path: Path) -> None:
+def test_incompatible_nodes_have_different_digests(tmp_path: Path) -> None:
     plain = learner(tmp_path / "a").ready()
     digests = [plain.schema_digest]
     digests.append(
@@ -97,7 +97,7 @@ def test_nodes_that_would_drift_apart_tell_each_other_at_hello(tmp_path: Path) -
     )
 
 
-def test_a_task_without_a_recipe_is_told_what_to_write(tmp_path: Path) -> None:
+def test_task_without_a_recipe_is_refused(tmp_path: Path) -> None:
     with raises(ErrorCode.UNSUITABLE_MODE, "scalars") as caught:
         learner(tmp_path, "tests.support.ledger_nodes:without_recipe")
     assert "\n" not in str(caught.value)
@@ -120,7 +120,7 @@ def test_a_batch_ends_at_a_gradient_that_is_not_finite(tmp_path: Path) -> None:
     assert state(node) == kept  # the probe that failed left nothing behind
 
 
-def test_a_hurry_ends_a_batch_of_probes(tmp_path: Path) -> None:
+def test_interrupt_ends_a_round(tmp_path: Path) -> None:
     interrupt = threading.Event()
     node = learner(tmp_path, interrupt=interrupt)
     assert len(node.train_locally(TrainLocally(0, 4)).codes) == 4
@@ -128,7 +128,7 @@ def test_a_hurry_ends_a_batch_of_probes(tmp_path: Path) -> None:
     assert len(node.train_locally(TrainLocally(4, 1000)).codes) == 1
 
 
-def test_a_night_of_entries_gives_signs_of_life(
+def test_applying_many_entries_sends_heartbeats(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With a large model they take minutes, and a process that is silent for longer than a few
@@ -143,7 +143,7 @@ def test_a_night_of_entries_gives_signs_of_life(
     assert len(words) >= 3
 
 
-def test_a_snapshot_and_its_tail_are_all_entries(tmp_path: Path) -> None:
+def test_ledger_checkpoint_plus_tail_equals_all_entries(tmp_path: Path) -> None:
     session = full(tmp_path / "one")
     before = state(session)
     made = of(session).compact(VECTOR, TAIL)
@@ -169,7 +169,7 @@ def test_a_snapshot_and_its_tail_are_all_entries(tmp_path: Path) -> None:
     assert of(other).compact(VECTOR[::-1], TAIL[::-1]) == made
 
 
-def test_a_snapshot_joins_the_old_logs_of_an_author(tmp_path: Path) -> None:
+def test_compaction_joins_an_authors_old_logs(tmp_path: Path) -> None:
     logs = [log_id(PeerId(b"b" * 32), start) for start in range(4)]
     session = learner(tmp_path / "one")
     of(session).apply([EntryRange(log, 0, b"\x40" * 5) for log in logs], ())
@@ -190,7 +190,7 @@ def test_a_snapshot_joins_the_old_logs_of_an_author(tmp_path: Path) -> None:
     assert state(newcomer) == before
 
 
-def test_a_damaged_snapshot_of_our_own_is_said(tmp_path: Path) -> None:
+def test_damaged_local_ledger_checkpoint_is_reported(tmp_path: Path) -> None:
     made = of(full(tmp_path)).compact(VECTOR, TAIL)
     path = ledger_checkpoint_path(tmp_path, made.digest)
     data = bytearray(path.read_bytes())
@@ -225,7 +225,7 @@ def test_a_flipped_bit_in_a_checkpoint_is_noticed_or_has_no_effect(tmp_path: Pat
 
 
 @pytest.mark.parametrize("ledger_checkpoint", [False, True])
-def test_a_checkpoint_spares_work_and_decides_nothing(
+def test_cache_saves_work_and_never_changes_the_sum(
     tmp_path: Path, ledger_checkpoint: bool
 ) -> None:
     node = full(tmp_path)
@@ -260,7 +260,7 @@ def test_a_checkpoint_spares_work_and_decides_nothing(
     assert of(again).restore(made, ends).warnings == ()
 
 
-def test_adopting_leaves_no_checkpoint_behind(tmp_path: Path) -> None:
+def test_adopting_deletes_the_cache(tmp_path: Path) -> None:
     """It may hold entries that the ledger checkpoint's author never had."""
     giver = full(tmp_path / "giver")
     taker = full(tmp_path / "taker")
@@ -275,7 +275,7 @@ def test_adopting_leaves_no_checkpoint_behind(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_learning_takes_a_sum_of_memory_and_no_more() -> None:
+def test_learning_needs_memory_for_one_sum() -> None:
     """In sizes of the model, beyond the model: one for the sum (1.17 measured).
 
     Directions in float, the control, take two.

@@ -27,9 +27,9 @@ from p2pnode.network.status import AccessState
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.directory import peer_id, prepare_directory
 from p2pnode.storage.store import Store
-from tests.support.learner_here import LearnerHere
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import QUICK
+from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
 Make = Callable[..., Node]
@@ -159,7 +159,7 @@ async def test_a_start_that_fails_costs_nobody_his_swarm(make: Make, tmp_path: P
         make("bob", join=[invitation]).config,
         "nowhere.py:make_task",
         lambda seed, admission: MemoryTransport(MemoryNetwork(), seed),
-        LearnerHere,
+        ThreadedTrainer,
     )
     with pytest.raises(ConfigError, match="nowhere"):
         await lost.start()

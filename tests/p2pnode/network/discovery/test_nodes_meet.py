@@ -16,7 +16,6 @@ from p2pnode.network.discovery import runner
 from p2pnode.network.libp2p.services import autonat
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 from p2pnode.network.status import DiscoveryStatus
-from tests.support.learner_here import LearnerHere
 from tests.support.namespaces import (
     namespace as namespace,  # a fixture
 )
@@ -24,6 +23,7 @@ from tests.support.namespaces import (
     shell,
 )
 from tests.support.tasks import make_task
+from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
 QUICK: dict[str, Any] = {
@@ -42,7 +42,7 @@ QUICK: dict[str, Any] = {
 
 def make(directory: Path, **settings: Any) -> Node:
     return Node(
-        Config(**{**QUICK, "data_dir": directory, **settings}), make_task, trainer=LearnerHere
+        Config(**{**QUICK, "data_dir": directory, **settings}), make_task, trainer=ThreadedTrainer
     )
 
 

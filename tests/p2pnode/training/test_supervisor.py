@@ -29,9 +29,9 @@ from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import EvaluateModel, SaveModel, Train, TrainerSettings
 from p2pnode.training.supervisor import TrainingProcess
 from tests.support.errors import raises
-from tests.support.learner_here import LearnerHere
 from tests.support.processes import PLAIN
 from tests.support.schemas import plain_bytes
+from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import COME_S
 
 TELL = """
@@ -127,8 +127,8 @@ def pid_of(trainer: TrainingProcess) -> int:
     return trainer.pid
 
 
-async def test_a_saved_model_is_a_file_for_any_tool(tmp_path: Path) -> None:
-    trainer = LearnerHere(TrainerSettings("digits", init_seed=7), tmp_path / "blobs")
+async def test_saved_model_is_plain_safetensors(tmp_path: Path) -> None:
+    trainer = ThreadedTrainer(TrainerSettings("digits", init_seed=7), tmp_path / "blobs")
     saved = tmp_path / "model.safetensors"
     await trainer.start()
     await trainer.ask(Train(25))
@@ -168,7 +168,7 @@ async def test_a_killed_child_is_replaced_and_nothing_is_lost(
         assert stored.metadata()["steps"] == "20"
 
 
-async def test_a_task_may_print_though_nobody_reads_it(new_trainer: NewTrainer) -> None:
+async def test_task_can_print_to_a_closed_pipe(new_trainer: NewTrainer) -> None:
     """As after `p2pnode run 2>&1 | head`, in a terminal that was closed, or into a log on a full
     disk.
     """
@@ -186,7 +186,9 @@ async def test_a_task_may_print_though_nobody_reads_it(new_trainer: NewTrainer) 
 
 
 @pytest.mark.long
-async def test_a_crash_now_and_then_is_not_seen(new_trainer: NewTrainer, tmp_path: Path) -> None:
+async def test_occasional_crash_is_retried_transparently(
+    new_trainer: NewTrainer, tmp_path: Path
+) -> None:
     trainer = new_trainer("dies_once")
     result = await trainer.ask(Train(3))  # starts by itself
     assert result.steps == 3
@@ -200,7 +202,7 @@ async def test_a_crash_now_and_then_is_not_seen(new_trainer: NewTrainer, tmp_pat
         ("always_raises", r"user_task.py(?s:.*)RuntimeError: no luck today"),
     ],
 )
-async def test_crash_after_crash_is_an_error_with_the_reason(
+async def test_consecutive_crashes_raise_with_the_cause(
     new_trainer: NewTrainer, monkeypatch: pytest.MonkeyPatch, task: str, says: str
 ) -> None:
     monkeypatch.setattr(p2pnode.training.supervisor, "CRASHES_MAX", 2)
@@ -215,7 +217,7 @@ async def test_crash_after_crash_is_an_error_with_the_reason(
         assert (await trainer.ask(EvaluateModel())).samples == 1
 
 
-async def test_crashes_between_successes_are_told_too(
+async def test_frequent_nonconsecutive_crashes_are_reported(
     new_trainer: NewTrainer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(p2pnode.training.supervisor, "CRASHES_MAX", 2)
@@ -231,7 +233,7 @@ async def test_crashes_between_successes_are_told_too(
 
 
 @pytest.mark.long
-async def test_a_bad_task_is_one_sentence(tmp_path: Path) -> None:
+async def test_invalid_task_raises_a_one_line_error(tmp_path: Path) -> None:
     """Of our own trainer, which loads it; which sentence is for what:
     tests/p2pnode/tasks/test_loading.py.
     """
@@ -246,7 +248,7 @@ async def test_a_bad_task_is_one_sentence(tmp_path: Path) -> None:
     assert trainer.pid is None
 
 
-async def test_ctrl_c_is_the_parents_business(new_trainer: NewTrainer) -> None:
+async def test_child_ignores_sigint(new_trainer: NewTrainer) -> None:
     trainer = new_trainer("quick")
     await trainer.start()
     pid = pid_of(trainer)
@@ -356,7 +358,7 @@ def test_the_child_dies_with_its_parent(tmp_path: Path) -> None:
     assert ended
 
 
-def test_a_program_that_starts_itself_again_is_told(tmp_path: Path) -> None:
+def test_task_file_that_starts_a_node_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "program.py"
     file.write_text(PROGRAM + "asyncio.run(main())\n")
     command = [sys.executable, file, file, tmp_path / "blobs"]

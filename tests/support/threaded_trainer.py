@@ -36,7 +36,7 @@ from p2pnode.training.trainer import LedgerContents
 _LOADING = threading.Lock()
 
 
-class LearnerHere:
+class ThreadedTrainer:
     """See `p2pnode.training.trainer.Trainer`."""
 
     restarts = 0

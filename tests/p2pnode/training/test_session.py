@@ -146,7 +146,7 @@ def same(a: dict[str, torch.Tensor], b: dict[str, torch.Tensor]) -> bool:
 
 
 @pytest.mark.long
-def test_four_nodes_learn_together_what_none_learns_alone(tmp_path: Path) -> None:
+def test_four_nodes_beat_training_alone(tmp_path: Path) -> None:
     """The demo's promise, without a network: pairwise merges every 20 steps."""
     shards = {
         "shard_count": 4,
@@ -191,7 +191,7 @@ def test_a_merge_is_the_weighted_mean(tmp_path: Path) -> None:
         assert torch.allclose(value, 0.75 * before[name] + 0.25 * other[name], atol=1e-6)
 
 
-def test_a_merge_gives_signs_of_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_merge_sends_heartbeats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else matching the units of strangers is taken for a hang, and ends the process at each
     merge.
     """
@@ -232,7 +232,7 @@ def test_faulty_models_are_named_and_the_others_merged(tmp_path: Path) -> None:
         assert torch.allclose(value, (before[name] + other[name]) / 2, atol=1e-6)
 
 
-def test_a_merge_worse_than_knowing_nothing_changes_no_bit(tmp_path: Path) -> None:
+def test_merge_worse_than_untrained_is_rolled_back_exactly(tmp_path: Path) -> None:
     node = make_session(tmp_path, merge="FedAvg", init_seed=1)
     node.train(50)
     before = state(node)
@@ -252,7 +252,7 @@ def test_a_merge_worse_than_knowing_nothing_changes_no_bit(tmp_path: Path) -> No
     assert same(state(node), before)
 
 
-def test_a_model_whose_loss_is_an_error_is_refused_like_any_that_does_harm(tmp_path: Path) -> None:
+def test_model_that_makes_the_loss_raise_is_refused(tmp_path: Path) -> None:
     """Finite numbers, but outputs that aren't.
 
     The training process crashed five times, and no honest model was merged.
@@ -280,7 +280,7 @@ def test_a_model_whose_loss_is_an_error_is_refused_like_any_that_does_harm(tmp_p
     assert result.harmful == (poison[0],)
 
 
-def test_who_learned_the_opposite_hardly_moves_a_model(tmp_path: Path) -> None:
+def test_models_with_flipped_outputs_get_little_weight(tmp_path: Path) -> None:
     """Models with their outputs the other way round are no farther away than honest ones, and a
     merge with them would be kept.
     """
@@ -306,7 +306,7 @@ def test_who_learned_the_opposite_hardly_moves_a_model(tmp_path: Path) -> None:
     )
 
 
-def test_buffers_and_tied_weights_survive_everything(tmp_path: Path) -> None:
+def test_buffers_and_tied_weights_survive_merge_and_resume(tmp_path: Path) -> None:
     first, second = (
         make_session(tmp_path / str(i), task_name(with_buffers), shard_index=i, shard_count=2)
         for i in range(2)
@@ -333,7 +333,7 @@ def test_buffers_and_tied_weights_survive_everything(tmp_path: Path) -> None:
     assert again.context.offered.tree.digest == first.context.offered.tree.digest
 
 
-def test_people_get_the_model_as_last_merged_not_what_the_next_steps_make_of_it(
+def test_evaluation_and_export_use_the_last_merged_model(
     tmp_path: Path,
 ) -> None:
     """On skewed data a round of local steps costs points that the next merge brings back."""
@@ -365,7 +365,7 @@ def test_people_get_the_model_as_last_merged_not_what_the_next_steps_make_of_it(
     assert same(load_file(out), state(first))
 
 
-def test_a_merged_model_has_statistics_of_its_own(tmp_path: Path) -> None:
+def test_merge_recomputes_running_statistics(tmp_path: Path) -> None:
     """Those of before the merge belong to other weights."""
     first, second = (
         make_session(tmp_path / str(i), task_name(with_buffers), shard_index=i, shard_count=2)
@@ -394,7 +394,7 @@ def test_training_that_diverges_leaves_the_model_as_it_was(tmp_path: Path) -> No
     assert math.isfinite(node.evaluate().test_loss)
 
 
-def test_an_optimizer_may_ask_for_the_loss_again_and_a_metric_may_be_anything(
+def test_lbfgs_trains_with_a_custom_metric(
     tmp_path: Path,
 ) -> None:
     node = make_session(tmp_path, task_name(with_lbfgs))
@@ -424,13 +424,13 @@ def with_recall(shard: Shard) -> Task:
     )
 
 
-def test_a_metric_that_a_batch_does_not_have_is_no_figure_and_is_named(tmp_path: Path) -> None:
+def test_nan_metric_is_omitted_and_reported(tmp_path: Path) -> None:
     found = make_session(tmp_path, task_name(with_recall)).evaluate()
     assert found.test_metric is None
     assert found.trouble == "the metric of a batch is not a number (NaN)"
 
 
-def test_a_restarted_process_goes_on_and_the_lonely_copy_catches_up(tmp_path: Path) -> None:
+def test_baseline_catches_up_after_restart(tmp_path: Path) -> None:
     original = make_session(tmp_path, evaluate_alone=True, shard_count=4, alpha=0.3)
     original.train(60)
     alone = original.evaluate().alone_metric
@@ -456,7 +456,7 @@ def test_a_restarted_process_goes_on_and_the_lonely_copy_catches_up(tmp_path: Pa
         ({"shard_index": 4, "shard_count": 4}, "4 of 4"),
     ],
 )
-def test_bad_settings_get_one_sentence(
+def test_invalid_setting_raises_a_one_line_error(
     tmp_path: Path, settings: dict[str, object], value: str
 ) -> None:
     with pytest.raises(ConfigError, match=value) as error:
@@ -505,7 +505,7 @@ def with_teacher(shard: Shard) -> Task:
     return Task(model, data, data, cross_entropy, optimizer)
 
 
-def test_a_teacher_that_follows_the_model_makes_no_other_schema_and_is_kept(tmp_path: Path) -> None:
+def test_mean_teacher_keeps_the_schema_and_is_checkpointed(tmp_path: Path) -> None:
     first, second = (
         make_session(tmp_path / str(i), task_name(with_teacher), shard_index=i, shard_count=2)
         for i in range(2)
@@ -538,7 +538,7 @@ def with_broken_data(shard: Shard) -> Task:
     return Task(nn.Linear(4, 2), data, data, cross_entropy, lambda p: torch.optim.SGD(p, 0.1))
 
 
-def test_bad_samples_end_neither_a_start_nor_a_test(tmp_path: Path) -> None:
+def test_faulty_samples_do_not_stop_startup_or_evaluation(tmp_path: Path) -> None:
     node = make_session(tmp_path, task_name(with_broken_data))
     node.train(20)
     result = node.evaluate()
@@ -571,7 +571,7 @@ def test_complex_parameters_are_learned_merged_kept_and_exported(tmp_path: Path)
         Spectral().load_state_dict(load_file(tmp_path / "model.safetensors"))
 
 
-def test_local_steps_begin_beyond_a_merge_that_followed_a_merge(
+def test_merge_momentum_extrapolates_before_local_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And a little towards the node's own model.

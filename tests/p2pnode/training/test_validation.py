@@ -69,7 +69,7 @@ def trained(**changes: Any) -> tuple[Task, Samples]:
 
 
 @pytest.mark.parametrize("loss", [Scaled(), penalised])
-def test_a_loss_of_ones_own_is_called_as_in_tests(loss: Any) -> None:
+def test_custom_loss_is_called_as_in_evaluation(loss: Any) -> None:
     task, test = trained(loss=loss)
     held_out = ValidationSet(task, task.model, test, np.random.default_rng(0))
     found = held_out.compare(being(task.model, 50.0))
@@ -81,7 +81,7 @@ def test_a_loss_of_ones_own_is_called_as_in_tests(loss: Any) -> None:
 @pytest.mark.parametrize(
     "metric", [None, Metric(wrong, "errors", lower_is_better=True, percent=True)]
 )
-def test_a_model_that_undoes_everything_is_noticed_whatever_the_metric(
+def test_full_regression_is_detected_with_any_metric(
     metric: Metric | None,
 ) -> None:
     task, test = trained(**({} if metric is None else {"metric": metric}))
@@ -95,7 +95,7 @@ def test_a_model_that_undoes_everything_is_noticed_whatever_the_metric(
     assert held_out.compare(being(task.model, 50.0)).regression > 0.5
 
 
-def test_the_model_for_a_node_is_the_one_that_is_right_most_often() -> None:
+def test_personalize_chooses_the_most_accurate_model() -> None:
     """The own model is right, but so sure of itself that its few errors cost more than all those of
     a careful one.
     """

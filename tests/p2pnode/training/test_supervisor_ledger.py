@@ -110,7 +110,7 @@ def expected(directory: Path, *spans: EntryRange) -> Fingerprinted:
     return Fingerprinted(node.learner.model.digest)
 
 
-async def test_entries_of_others_are_answered_with_the_event_that_the_core_waits_for(
+async def test_apply_is_answered_with_applied(
     tmp_path: Path,
 ) -> None:
     trainer = TrainingProcess(make_settings("tests.support.tasks:make_task"), tmp_path / "blobs")
@@ -124,7 +124,7 @@ async def test_entries_of_others_are_answered_with_the_event_that_the_core_waits
 
 
 @pytest.mark.long
-async def test_killed_in_the_middle_of_a_probe_it_goes_on_with_the_same_sum(
+async def test_kill_during_a_round_preserves_the_sum(
     trainer: TrainingProcess, tmp_path: Path
 ) -> None:
     ledger = Ledger()
@@ -151,7 +151,7 @@ async def test_killed_in_the_middle_of_a_probe_it_goes_on_with_the_same_sum(
 
 
 @pytest.mark.long
-async def test_a_killed_process_still_makes_the_snapshot_it_was_asked_for(
+async def test_compaction_is_repeated_after_a_kill(
     trainer: TrainingProcess, tmp_path: Path
 ) -> None:
     """By then the parent knows of entries that the ledger checkpoint mustn't hold; and one that it
@@ -182,7 +182,9 @@ async def test_a_killed_process_still_makes_the_snapshot_it_was_asked_for(
 
 
 @pytest.mark.long
-async def test_a_snapshot_is_adopted_or_refused(trainer: TrainingProcess, tmp_path: Path) -> None:
+async def test_ledger_checkpoint_is_adopted_or_refused(
+    trainer: TrainingProcess, tmp_path: Path
+) -> None:
     ledger = Ledger(None, [entries(OTHER, 0, 256)])
     await trainer.start()
     await trainer.restore(ledger.history)
@@ -216,7 +218,7 @@ async def test_a_snapshot_is_adopted_or_refused(trainer: TrainingProcess, tmp_pa
 
 
 @pytest.mark.long
-async def test_what_was_not_said_yet_gives_way_to_what_peers_know(
+async def test_unsent_entries_give_way_to_those_that_peers_hold(
     trainer: TrainingProcess, tmp_path: Path
 ) -> None:
     """An old copy of a disk is put back: peers know steps of ours that were measured again
@@ -245,7 +247,7 @@ async def test_what_was_not_said_yet_gives_way_to_what_peers_know(
 
 
 @pytest.mark.parametrize("size", [1, 4])
-def test_parts_are_small_and_all_there_is(size: int) -> None:
+def test_split_ranges_are_bounded_and_complete(size: int) -> None:
     spans = [
         EntryRange(OTHER, 7, bytes(range(256)) * 300 * size),
         *(EntryRange(ME, i, bytes(size)) for i in range(5000)),

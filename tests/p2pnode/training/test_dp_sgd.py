@@ -200,7 +200,7 @@ def test_one_sample_moves_a_step_by_the_clipping_norm_at_most(
     )
 
 
-def test_the_noise_is_as_large_as_the_budget_says_and_follows_no_seed() -> None:
+def test_noise_matches_the_budget_and_ignores_seeds() -> None:
     moves = []
     for _ in range(2):
         torch.manual_seed(0)
@@ -257,9 +257,7 @@ def test_missed_steps_count_once_also_in_a_new_training_process(tmp_path: Path) 
         Budget(Private(8), tmp_path / "budget")
 
 
-def test_a_full_disk_hands_nothing_over_and_spends_no_more(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_stops_private_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> None:
         raise OSError("no space left")
 
@@ -289,7 +287,7 @@ def test_a_full_disk_hands_nothing_over_and_spends_no_more(
         ),
     ],
 )
-def test_what_cannot_be_private_is_named(
+def test_unsupported_task_is_refused_by_name(
     task: Callable[[], Task], subject: str, named: str
 ) -> None:
     with raises(ErrorCode.PRIVACY_UNSUPPORTED, subject) as caught:
@@ -297,7 +295,7 @@ def test_what_cannot_be_private_is_named(
     caught.match(named)
 
 
-def test_a_directory_is_private_for_ever_or_never(tmp_path: Path) -> None:
+def test_directory_cannot_switch_privacy(tmp_path: Path) -> None:
     def start(directory: str, private: Private | None, mode: str = "models") -> TrainingSession:
         saved = tmp_path / directory / "checkpoint"
         (tmp_path / directory / "blobs").mkdir(parents=True, exist_ok=True)
