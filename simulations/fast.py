@@ -355,5 +355,5 @@ class FastSimulation:
             merges_refused=self._refused,
             violations=violations,
             series=self._series,
-            **self.learners.measure,
+            **self.learners.metric_fields,
         )

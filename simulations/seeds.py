@@ -18,7 +18,9 @@ from dataclasses import asdict
 from p2pnode.errors import P2PNodeError
 from p2pnode.simulations.cluster import RayWorker, ray_connection
 from p2pnode.simulations.result import Document, Result
-from p2pnode.simulations.scenarios.scenario import Scenario, drawn, load
+from p2pnode.simulations.scenarios.loading import load
+from p2pnode.simulations.scenarios.random_faults import draw_faults
+from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.worker import ProcessWorker
 
 SEED_S_MAX = 600.0  # Wall-clock time. A longer run counts as hung.
@@ -48,7 +50,7 @@ def seed_document(result: Result) -> Document:
     document["end"] = asdict(result.series[-1]) if result.series else None
     # In the form that `--set` takes. regressions.toml stores these, in case the draw changes.
     if scenario.draw and not result.ok:
-        keys = drawn(scenario.seed, scenario.seconds, scenario.heal_s)
+        keys = draw_faults(scenario.seed, scenario.seconds, scenario.heal_s)
         document["drawn"] = [
             'draw=""',
             *(f"{key}={json.dumps(getattr(scenario, key))}" for key in keys),

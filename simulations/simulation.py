@@ -195,11 +195,13 @@ class Simulation:
         """Add a point to the series, unless there is one for this moment."""
         swarm = self.swarm
         now = self.world.now
-        honest = [node for node in swarm.alive if self.learners.lie_of(node.index) is None]
+        honest = [
+            node for node in swarm.alive if self.learners.malicious_update(node.index) is None
+        ]
         if not honest or (self.series and self.series[-1].t == now):
             return
         if swarm.ledgers is None:
-            scores = self.environment.trainers.test(
+            scores = self.environment.trainers.evaluate(
                 [(node.index, node.model_bytes) for node in honest]
             )
         else:
@@ -270,7 +272,7 @@ class Simulation:
             violations=list(self.checks.violations),
             violations_omitted=self.checks.violations_omitted,
             series=self.series,
-            **self.learners.measure,
+            **self.learners.metric_fields,
             ledger=ledger_result,
             members=self.learners.members(models) if scenario.compare_members else [],
         )

@@ -24,7 +24,8 @@ from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.scenarios.scenario import Scenario, load
+from p2pnode.simulations.scenarios.loading import load
+from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.learners import Learners
 
 HERE = Path(__file__).parent

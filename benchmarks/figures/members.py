@@ -44,7 +44,7 @@ from p2pnode.protocols.wire.identity import Identity, LogId, log_id, verify
 from p2pnode.simulations.environment.blobs import BlobCache
 from p2pnode.simulations.environment.network import SimulatedNetwork
 from p2pnode.simulations.environment.signatures import Signatures, SimulatedIdentity
-from p2pnode.simulations.scenarios.scenario import load
+from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.simulation import Simulation
 from p2pnode.simulations.swarm.ledger_checks import LedgerChecks
 from p2pnode.simulations.training.learners import Learners

@@ -28,7 +28,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode.simulations.fast import FastSimulation
-from p2pnode.simulations.scenarios.scenario import build
+from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import Simulation
 from p2pnode.tasks.task import Shard, Task
 
@@ -134,7 +134,7 @@ def ours(kind: str, nodes: int, rounds: int, fidelity: str) -> dict[str, Any]:
 
     ready = time.perf_counter()
     result = simulation.run(watch=look) if isinstance(simulation, Simulation) else simulation.run()
-    run_s = time.perf_counter() - ready - simulation.learners.testing_s
+    run_s = time.perf_counter() - ready - simulation.learners.evaluation_s
     last = result.series[-1]
     later = {}
     if settled:

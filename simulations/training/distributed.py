@@ -63,9 +63,9 @@ class TrainerShard:
             for row, loss in losses.items()
         ]
 
-    def give_up(self, row: int, before: bytes) -> bytes:
+    def roll_back(self, row: int, before: bytes) -> bytes:
         """Roll a diverged row back to `before`, and return its model."""
-        self._learners.give_up(row, self._learners.decode(before))
+        self._learners.roll_back(row, self._learners.decode(before))
         return self._learners.blob(row)
 
     def merge(
@@ -83,9 +83,9 @@ class TrainerShard:
         """Call a method of `LocalTrainers` for a row."""
         return getattr(self._trainers, method)(row, *arguments)
 
-    def test(self, models: list[tuple[int, bytes]]) -> list[Score]:
-        """See `LocalTrainers.test`."""
-        return self._trainers.test([(row, partial(bytes, data)) for row, data in models])
+    def evaluate(self, models: list[tuple[int, bytes]]) -> list[Score]:
+        """See `LocalTrainers.evaluate`."""
+        return self._trainers.evaluate([(row, partial(bytes, data)) for row, data in models])
 
 
 class DistributedTrainers:
@@ -168,7 +168,7 @@ class DistributedTrainers:
             self._waiting.clear()
         pending_result, position = self._training.pop(node)
         loss, model = pending_result()[position]
-        return loss, model if math.isfinite(loss) else self._start("give_up", node, before())()
+        return loss, model if math.isfinite(loss) else self._start("roll_back", node, before())()
 
     def merge(
         self, node: int, own_weight: float, received: ReceivedSource, *, judged: bool = True
@@ -191,9 +191,9 @@ class DistributedTrainers:
         result: State = self._start("call", node, "whole", model)()
         return result
 
-    def test(self, models: Sequence[tuple[int, ModelSource]]) -> list[Score]:
+    def evaluate(self, models: Sequence[tuple[int, ModelSource]]) -> list[Score]:
         """See `LocalTrainers`. All processes at once."""
-        result = self._start_batched("test", [(node, data()) for node, data in models])
+        result = self._start_batched("evaluate", [(node, data()) for node, data in models])
         return [
             pending_result()[position]
             for pending_result, position in (result[node] for node, _ in models)

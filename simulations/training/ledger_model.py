@@ -23,55 +23,57 @@ from p2pnode.simulations.training.state import cloned
 
 
 class LedgerModel(ABC):
-    """Model of a node in ledger mode. `sum`: the model and its sum of entries."""
+    """A node's model in a ledger mode.
+
+    Attributes:
+        sum: The model, together with the sum of the entries that it has applied.
+    """
 
     sum: SpsaModel | SparseModel
 
     @abstractmethod
     def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
-        """Make entries; return them with the mean loss.
+        """Train, and return the new entries with the mean loss.
 
-        Each is in the sum before the next is made; fewer after divergence.
+        Each entry is applied before the next is created. If training diverges, there are fewer.
         """
 
     def steps(self, effect: TrainLocally) -> int:
-        """Return the number of steps of training, or probes, that a call of `probe` takes."""
+        """Return the number of training steps that this job takes."""
         return max(1, effect.count)
 
     @abstractmethod
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
-        """Return what `sum.digest` would be if these were all the entries, added from nothing."""
+        """Return the digest of a sum of exactly these entries, computed from scratch."""
 
     def state(self) -> State:
-        """Return the model's tensors as they are now, copied."""
+        """Return a copy of the model's tensors."""
         return cloned(state_of(self.sum.model))
 
     def change(self, add: Sequence[EntryRange], retract: Sequence[EntryRange]) -> None:
-        """Take entries out of the sum, and bring others in.
+        """Retract some entries from the sum, and add others.
 
-        Raises ValueError if that would leave steps out.
+        Raises:
+            ValueError: A log would have a gap.
         """
         self.sum.retract(*retract)
         self.sum.add(*add)
 
     def without(self, tail: Sequence[EntryRange]) -> tuple[dict[LogId, int], bytes]:
-        """Return the number of entries by log and the sum as bytes, both as they would be without
-        `tail`.
-
-        Changes nothing.
-        """
+        """Return the entry counts and the encoded sum as they would be without `tail`."""
         values = self.sum.sums.values.clone()
         counts = dict(self.sum.counts)
         self.sum.retract(*tail)
-        found = dict(self.sum.counts), self.sum.sums.narrow().numpy().tobytes()
+        result = dict(self.sum.counts), self.sum.sums.narrow().numpy().tobytes()
         self.sum.sums.load(values)
         self.sum.counts = counts
-        return found
+        return result
 
     def adopt(self, counts: dict[LogId, int], values: bytes) -> None:
-        """Replace the sum by a ledger checkpoint's.
+        """Replace the sum with a ledger checkpoint's.
 
-        Raises ValueError when it isn't one of this model.
+        Raises:
+            ValueError: The checkpoint belongs to another model.
         """
         parameters = self.sum.sums.values.numel()
         dtype = {4 * parameters: torch.int32, 8 * parameters: torch.int64}.get(len(values))

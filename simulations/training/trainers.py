@@ -47,9 +47,9 @@ class LocalTrainers:
     def restore(self, node: int, model: bytes) -> None:
         """Restart the node with this model, and with a fresh optimizer."""
         learners = self._learners
-        learners.give_up(node, learners.measured(node, learners.decode(model)))
+        learners.roll_back(node, learners.measured(node, learners.decode(model)))
         learners.mergers[node] = learners.new_merger(node)
-        learners.hosts[node].known = model
+        learners.hosts[node].published = model
 
     def train(self, node: int, steps: int, age: int) -> None:
         """Start `steps` local steps. `age` is the model's age, for the learning rate schedule."""
@@ -110,7 +110,7 @@ class LocalTrainers:
         """Decode `model`, and add the node's tensors that are not shared."""
         return self._learners.fleet.row(node) | self._learners.decode(model)
 
-    def test(self, models: Sequence[tuple[int, ModelSource]]) -> list[Score]:
+    def evaluate(self, models: Sequence[tuple[int, ModelSource]]) -> list[Score]:
         """Score models for these nodes on the test data."""
         scores: list[Score] = []
         for chunk in chunked(models, TESTED_BYTES // self._learners.model_bytes_max):
@@ -119,5 +119,7 @@ class LocalTrainers:
         return scores
 
     def _scores(self, states: Sequence[State]) -> Iterator[Score]:
-        marked: Sequence[float | None] = self._learners.backdoored(states) or [None] * len(states)
+        marked: Sequence[float | None] = self._learners.backdoor_rates(states) or [None] * len(
+            states
+        )
         return zip(self._learners.accuracies(states), marked, strict=True)

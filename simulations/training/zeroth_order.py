@@ -14,39 +14,42 @@ from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.tasks.samples import Indices, Samples, call_model
 from p2pnode.tasks.task import Task
 
-# Peers take up to 50 times as many entries from one author as a node makes at 0.05 s each.
+# Peers accept up to 50 times the rate of a node that takes 0.05 s per entry.
 POISONER_SPEEDUP = 10
 
 
 class ZerothOrderModel(LedgerModel):
-    """Learns from measured gradients. Batches of `samples` come in `order`; `task` has their loss.
+    """Learns from scalar gradients, measured on batches of `samples` in the given `order`.
 
-    A member that `lies` publishes the opposite of each gradient: as large as possible, or in its
-    own size where sizes are checked. It makes entries `POISONER_SPEEDUP` times as fast as others: a
-    node that knows one whole gradient knows how the loss changes in any direction.
+    A poisoner negates each gradient, and maximizes its size unless peers check sizes. It also
+    creates entries `POISONER_SPEEDUP` times as fast, because one backward pass gives it the
+    derivative in every direction.
     """
 
     sum: SpsaModel
 
     def __init__(
-        self, spsa: SpsaModel, samples: Samples, order: Iterator[Indices], task: Task, *, lies: bool
+        self,
+        spsa: SpsaModel,
+        samples: Samples,
+        order: Iterator[Indices],
+        task: Task,
+        *,
+        is_poisoner: bool,
     ) -> None:
         self.sum = spsa
         self._samples = samples
         self._order = order
         self._task = task
-        self._lies = lies
+        self._is_poisoner = is_poisoner
 
     def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
-        """Measure entries; return them with the mean loss.
-
-        Each is in the sum before the next; fewer after divergence.
-        """
+        """See `LedgerModel`."""
         codes = b""
         losses = list[float]()
         recipe = self.sum.recipe
 
-        def loss() -> float:  # of the present batch
+        def loss() -> float:  # On the current batch.
             losses.append(float(self._task.loss(call_model(self.sum.model, inputs), targets)))
             return losses[-1]
 
@@ -57,12 +60,10 @@ class ZerothOrderModel(LedgerModel):
             )
             if not math.isfinite(gradient):
                 break
-            if self._lies:
-                gradient = (
-                    -gradient
-                    if recipe.rule.byzantine_max
-                    else math.copysign(recipe.scale, -gradient)
-                )
+            if self._is_poisoner and recipe.rule.byzantine_max:
+                gradient = -gradient
+            elif self._is_poisoner:
+                gradient = math.copysign(recipe.scale, -gradient)
             code = recipe.encode(gradient)
             self.sum.add(EntryRange(self.sum.log, step, code))
             codes += code
@@ -75,7 +76,7 @@ class ZerothOrderModel(LedgerModel):
         self.sum.materialize()
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
-        """Return what `spsa.digest` would be if these were all the entries, added from nothing."""
+        """See `LedgerModel`."""
         fresh = SpsaModel(self.sum.model, self.sum.recipe, self.sum.swarm, self.sum.log)
         fresh.add(*spans)
         return fresh.digest

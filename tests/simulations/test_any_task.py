@@ -19,7 +19,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.scenarios.scenario import build
+from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.tasks.task import Metric, Shard, Task

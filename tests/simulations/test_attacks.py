@@ -25,7 +25,7 @@ from p2pnode.simulations.attacks.claims import INFLATED_VALUE, SYBIL_IDENTITIES
 from p2pnode.simulations.attacks.data import backdoor, labelflip, with_trigger
 from p2pnode.simulations.attacks.models import AttackerView, adaptive, alie, mimic
 from p2pnode.simulations.environment.rules import DROP
-from p2pnode.simulations.scenarios.scenario import load
+from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.simulation import Simulation
 
 SMALL = (
@@ -285,7 +285,7 @@ def test_a_backdoor_works_on_who_learned_it() -> None:
     simulation = Simulation(load("attacks", [*SMALL, "attack=backdoor", "seconds=4"], 1))
     simulation.rules.add(lambda packet: DROP)
     result = simulation.run()
-    learned = simulation.learners.backdoored([simulation.nodes[ATTACKER].model()])
+    learned = simulation.learners.backdoor_rates([simulation.nodes[ATTACKER].model()])
     assert learned is not None
     assert learned[0] > 0.8
     assert result.series[-1].trigger is not None

@@ -12,7 +12,7 @@ import pytest
 from p2pnode.cli import main
 from p2pnode.simulations.baselines import ALONE, POOLED, SERVER, at_steps, baselines
 from p2pnode.simulations.result import Point
-from p2pnode.simulations.scenarios.scenario import build
+from p2pnode.simulations.scenarios.loading import build
 
 SMALL = {
     "name": "small",

@@ -10,7 +10,7 @@ import torch
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.scenarios.scenario import build
+from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.trainers import LocalTrainers
@@ -42,7 +42,7 @@ def learned(device: str, **changes: object) -> list[object]:
     return [
         losses,
         merged,
-        trainers.test([(node, lambda node=node: models[node]) for node in range(3)]),
+        trainers.evaluate([(node, lambda node=node: models[node]) for node in range(3)]),
     ]  # type: ignore[misc]
 
 

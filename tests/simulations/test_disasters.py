@@ -13,7 +13,7 @@ import os
 import pytest
 
 from p2pnode.simulations.environment.topology import neighbors
-from p2pnode.simulations.scenarios.scenario import load
+from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.simulation import run
 from tests.project.tally import tally
 from tests.support.overlay import Overlay

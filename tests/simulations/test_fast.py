@@ -14,7 +14,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.result import Result
-from p2pnode.simulations.scenarios.scenario import build
+from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.batched_merges import MergePlan, merge_together
 from p2pnode.simulations.training.learners import Learners

@@ -38,7 +38,8 @@ from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.contacts import only_contacts, read_contacts
 from p2pnode.simulations.faults.partitions import bridged, one_way, partition_of_shape
 from p2pnode.simulations.faults.schedule import nights, random_times
-from p2pnode.simulations.scenarios.scenario import Scenario, build, load
+from p2pnode.simulations.scenarios.loading import build, load
+from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation, run
 from p2pnode.simulations.swarm.checks import Checks
 from p2pnode.simulations.violations import ViolationKind

@@ -54,7 +54,8 @@ from p2pnode.simulations.environment.disk import (
 from p2pnode.simulations.environment.rules import DROP, PASS, Packet, PacketKind, partition
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
-from p2pnode.simulations.scenarios.scenario import Scenario, build
+from p2pnode.simulations.scenarios.loading import build
+from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.checks import Checks
 from p2pnode.simulations.swarm.ledger_checks import LedgerChecks
 from p2pnode.simulations.swarm.tampering import equivocation, garbage

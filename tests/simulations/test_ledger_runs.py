@@ -14,7 +14,8 @@ import pytest
 
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.simulations.result import Result
-from p2pnode.simulations.scenarios.scenario import Scenario, build, load
+from p2pnode.simulations.scenarios.loading import build, load
+from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation, run
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -15,7 +15,7 @@ from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.modest.mode import ModestMode
 from p2pnode.protocols.modest.round_state import RoundState
 from p2pnode.simulations.result import Result
-from p2pnode.simulations.scenarios.scenario import load
+from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.simulation import Simulation, run
 
 BEHIND = 3  # rounds: who trains ends that first, and then follows

@@ -13,7 +13,8 @@ from p2pnode.errors import ConfigError
 from p2pnode.simulations.cluster import trainers_on
 from p2pnode.simulations.errors import ProcessLost
 from p2pnode.simulations.result import Result
-from p2pnode.simulations.scenarios.scenario import Scenario, build
+from p2pnode.simulations.scenarios.loading import build
+from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training import distributed
 from p2pnode.simulations.training.distributed import (

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from p2pnode.simulations.recording import describe_run, frame
-from p2pnode.simulations.scenarios.scenario import build
+from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import SLICES, run
 
 LITTLE = {

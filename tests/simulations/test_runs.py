@@ -19,7 +19,8 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.rules import DROP
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
 from p2pnode.simulations.result import Result, steps_to
-from p2pnode.simulations.scenarios.scenario import Scenario, build, load
+from p2pnode.simulations.scenarios.loading import build, load
+from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation, run
 from p2pnode.simulations.swarm.checks import VIOLATIONS_MAX
 from p2pnode.simulations.training.learners import MergeOutcome

@@ -20,7 +20,7 @@ from p2pnode.cli.plot import check_file
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.simulations import cluster
 from p2pnode.simulations.errors import ProcessLost
-from p2pnode.simulations.scenarios.scenario import build, load, shipped, sweep_of
+from p2pnode.simulations.scenarios.loading import build, load, read_sweep, shipped
 from p2pnode.simulations.simulation import Simulation, run
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -218,14 +218,14 @@ def test_a_sweep_is_lists_of_values(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_text("nodes = 3\n" + SWEEP)
     assert load(str(path)).nodes == 3
-    assert sweep_of(str(path)) == {
+    assert read_sweep(str(path)) == {
         "merge": ["FedAvg", "DecDiff"],
         "alpha": ["0.0", "0.5"],
         "seed": ["1", "2"],
     }
     path.write_text("[sweep]\nseed = 3\n")
     with pytest.raises(ConfigError, match="give a list"):
-        sweep_of(str(path))
+        read_sweep(str(path))
 
 
 @pytest.mark.long

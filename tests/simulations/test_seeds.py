@@ -18,7 +18,9 @@ import pytest
 
 from p2pnode.errors import ConfigError
 from p2pnode.simulations import seeds as seeds_module
-from p2pnode.simulations.scenarios.scenario import REGRESSIONS, Faults, drawn, load
+from p2pnode.simulations.scenarios.loading import REGRESSIONS, load
+from p2pnode.simulations.scenarios.random_faults import draw_faults
+from p2pnode.simulations.scenarios.scenario import Faults
 from p2pnode.simulations.seeds import run_all, run_seeds, seed_document
 from p2pnode.simulations.simulation import run_with_control
 from tests.project.tally import tally
@@ -179,7 +181,7 @@ def test_every_seed_draws_a_scenario_of_its_own_and_every_fault_is_drawn() -> No
         "gone",
         "gone_s",
         "gone_per_minute",
-        "odd",
+        "outlier_kind",
         "outliers",
         "compare_members",
     }
@@ -200,7 +202,11 @@ def test_what_is_set_holds_against_what_is_drawn() -> None:
     assert load("swarm", [f"seed={seed}"]) == load("swarm", seed=seed)
     undrawn = load("swarm", ['draw=""'], seed)
     assert (undrawn.loss, undrawn.mode) == (0, "models")
-    assert drawn(seed, 60.0, 30.0) == drawn(seed, 60.0, 30.0) != drawn(seed + 1, 60.0, 30.0)
+    assert (
+        draw_faults(seed, 60.0, 30.0)
+        == draw_faults(seed, 60.0, 30.0)
+        != draw_faults(seed + 1, 60.0, 30.0)
+    )
 
 
 def test_islands_have_longer_to_heal_unless_told_otherwise() -> None:

@@ -31,7 +31,7 @@ from p2pnode.protocols.wire.messages import (
 )
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from p2pnode.simulations.environment.rules import DROP, PASS
-from p2pnode.simulations.scenarios.scenario import build
+from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import Simulation
 from tests.support.core import (
     SWARM_ID,

@@ -31,7 +31,7 @@ from p2pnode.protocols.wire.messages import (
 )
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
 from p2pnode.simulations.environment.rules import DROP, PASS
-from p2pnode.simulations.scenarios.scenario import build
+from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import Simulation
 from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core, roster_of
 from tests.support.core_tables import check_tables

@@ -14,7 +14,7 @@ import pytest
 from p2pnode.monitoring.dashboard.daemons import Daemons
 from p2pnode.monitoring.dashboard.server import Address, Dashboard, Film
 from p2pnode.simulations.recording import describe_run, frame
-from p2pnode.simulations.scenarios.scenario import build
+from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
 from tests.support.browser import CHROMIUM, Page, browser
 from tests.support.processes import running

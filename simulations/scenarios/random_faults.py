@@ -1,0 +1,87 @@
+"""Draw the faults of a scenario with `draw = "swarm"` from its seed.
+
+Each seed enables a random subset of faults, with random severity. Tests that omit features find
+more bugs than tests that enable everything (Groce et al. 2012, *Swarm Testing*; TigerBeetle's
+VOPR). Every drawn fault is recoverable. In particular, bootstrap nodes always return, because a
+node that has lost its state knows no other address.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+
+from p2pnode.simulations.environment.world import World
+from p2pnode.simulations.scenarios.keys import SHAPES, Values
+
+# Each group of keys has a probability and a function that draws its values. The ranges are from
+# the test catalog (M4, M7, M11), scaled down to runs of a minute.
+Draw = Callable[[Random, float], Values]
+FAULT_GROUPS: tuple[tuple[float, Draw], ...] = (
+    (0.5, lambda r, end: {"loss": r.uniform(0, 0.3)}),
+    (0.4, lambda r, end: {"duplicate": r.uniform(0, 0.5), "reorder_s": r.uniform(0, 5)}),
+    (0.3, lambda r, end: {"reorder": r.uniform(0, 0.3), "reorder_s": r.uniform(0, 5)}),
+    (0.3, lambda r, end: {"spike_per_minute": r.uniform(0, 4), "spike_s": r.uniform(0.1, 3)}),
+    (0.3, lambda r, end: {"clog_per_minute": r.uniform(1, 6), "clog_s": r.uniform(1, 8)}),
+    (0.2, lambda r, end: {"bandwidth_low": 10 ** r.uniform(-3, 0)}),
+    (0.3, lambda r, end: {"link_breaks_per_minute": r.uniform(0, 6)}),
+    (
+        0.4,
+        lambda r, end: {
+            "crash_per_minute": r.uniform(0.2, 3),
+            "crash_s": r.uniform(0.5, 15),
+            "torn_share": r.random(),
+        },
+    ),
+    (0.3, lambda r, end: {"pause_per_minute": r.uniform(0.2, 2), "pause_s": r.uniform(1, 15)}),
+    (
+        0.3,
+        lambda r, end: {"disk_full_per_minute": r.uniform(0.2, 2), "disk_full_s": r.uniform(1, 15)},
+    ),
+    (
+        0.2,
+        lambda r, end: {
+            "slow_share": r.uniform(0.1, 0.4),
+            "slow_factor": r.uniform(2, 20),
+            "slow_ms": r.uniform(0, 500),
+        },
+    ),
+    (0.3, lambda r, end: {"leave_per_minute": r.uniform(0, 0.8), "return_s": r.choice([0, 5, 15])}),
+    (0.2, lambda r, end: {"join_per_minute": r.uniform(0, 0.5)}),
+    (0.1, lambda r, end: {"flash_crowd": r.randrange(2, 6), "flash_s": r.uniform(0, end)}),
+    (0.2, lambda r, end: {"on_share": r.uniform(0.4, 0.9), "on_s": r.uniform(5, 20)}),
+    (0.1, lambda r, end: {"battery_steps": r.randrange(20, 80), "charge_s": r.uniform(5, 20)}),
+    (0.1, lambda r, end: {"islands": 2, "islands_until_s": r.uniform(5, end)}),
+    (
+        0.4,
+        lambda r, end: {
+            "partition_shape": r.choice(SHAPES),
+            "partition_s": (start := r.uniform(0, end / 2)),
+            "partition_for_s": r.uniform(1, end - start),
+            "flap_s": r.uniform(1, 10),
+        },
+    ),
+)
+
+
+def draw_faults(seed: int, seconds: float, heal_s: float) -> Values:
+    """Return the keys that `seed` draws, for a run whose faults end `heal_s` before `seconds`.
+
+    Odd and even seeds use different modes. Islands get twice as long to heal, because separately
+    trained models approach each other in bounded steps, over ten or more rounds.
+    """
+    randomness = World(seed).randomness("swarm")
+    values: Values = {
+        "nodes": randomness.randrange(4, 9),
+        "mode": "scalars" if seed % 2 else "models",
+    }
+    values["bootstraps"] = randomness.choice([1, 1, 2])
+    values["checkpoint_every_s"] = randomness.choice([2.0, 5.0, 10.0])
+    for probability, draw in FAULT_GROUPS:
+        if randomness.random() < probability:
+            values |= draw(randomness, seconds - heal_s)
+    if values["mode"] == "scalars" and randomness.random() < 0.2:
+        values[randomness.choice(["equivocators", "garblers"])] = 1
+    if "islands" in values:
+        values |= {"seconds": seconds + heal_s, "heal_s": 2 * heal_s}
+    return values

@@ -1,0 +1,252 @@
+"""Create the tasks of simulated nodes, adapted to a scenario."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.encoding import tensors
+from p2pnode.protocols.encoding.tensors import State
+from p2pnode.simulations.attacks import Attack
+from p2pnode.simulations.attacks.data import BACKDOOR_CLASS, is_square_image, with_trigger
+from p2pnode.simulations.environment.world import World
+from p2pnode.simulations.scenarios.scenario import Scenario
+from p2pnode.simulations.training.data import (
+    Pairs,
+    is_plain,
+    require_tensors,
+    select_samples,
+)
+from p2pnode.simulations.training.members import (
+    DATA_OUTLIERS,
+    draw_matching_samples,
+)
+from p2pnode.simulations.training.networks import (
+    Shift,
+    convolutional,
+    multilayer_perceptron,
+    shift_named,
+)
+from p2pnode.simulations.training.pretraining import pretrain
+from p2pnode.simulations.training.state import cloned, copy_into
+from p2pnode.tasks.balanced import BalancedCrossEntropy
+from p2pnode.tasks.loading import make
+from p2pnode.tasks.partition import SPLITS
+from p2pnode.tasks.samples import Samples
+from p2pnode.tasks.task import Shard, Task
+
+if TYPE_CHECKING:
+    from p2pnode.tasks.task import Data
+# Used if the task sets none. The fleet bounds the memory itself.
+EVALUATION_BATCH = 1000
+
+
+class TaskBuilder:
+    """Creates each node's task, with the data, model and optimizer that the scenario asks for.
+
+    Attributes:
+        backdoor_samples: Test images with a backdoor's trigger. Set by `poison_data` if the
+            scenario has an attack and the task has suitable images.
+    """
+
+    def __init__(
+        self, scenario: Scenario, world: World, device: torch.device, lr_factor: float
+    ) -> None:
+        self._scenario = scenario
+        self._world = world
+        self._device = device
+        self._lr_factor = lr_factor
+        self._shift: Shift | None = None
+        self._pretrained: State | None = None
+        self.backdoor_samples: Samples | None = None
+
+    def build(self, row: int, shards: dict[int, Data]) -> Task:
+        """Create a node's task.
+
+        Its training data is added to `shards` unless it is already there.
+        """
+        scenario = self._scenario
+        index = row % scenario.nodes  # A node that joins later reuses an earlier node's data.
+        island = ["island", scenario.island(row)] if scenario.islands > 1 else []
+        init = self._world.seed("init", *(island if scenario.same_init else [row]))
+        shard = node_shard(scenario, row)
+        task = make(scenario.task, shard, init, is_known=bool(shards))
+        if task.private:
+            raise ConfigError(
+                f"task '{scenario.task}' is private, and simulations add no noise; leave that "
+                "out, or run `p2pnode demo`.",
+                code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+                subject="private",
+            )
+        if scenario.split != SPLITS[0] and not shard.splits:
+            raise ConfigError(
+                f"task '{scenario.task}' divides its data itself, without shard.split; leave "
+                "split out.",
+                code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+                subject="split",
+            )
+        is_new = index not in shards
+        if is_new:
+            shards[index] = select_samples(task, "train_data", partial(self._choose_samples, index))
+            if scenario.disjoint_classes:
+                pairs = require_tensors(shards[index], "disjoint_classes")
+                shards[index] = _island_samples(pairs, scenario.island(row), scenario.islands)
+        # Copy it, because the user's function may return one task for several nodes.
+        task = dataclasses.replace(task, eval_batch_size=task.eval_batch_size or EVALUATION_BATCH)
+        task.batch_size = scenario.batch_size or task.batch_size
+        self._set_optimizer(task)
+        if scenario.hidden or scenario.convolutional:
+            data = require_tensors(shards[index], "hidden")
+            if data[1].is_floating_point():
+                raise ConfigError(
+                    "hidden and convolutional build classifiers, but this task has no classes.",
+                    code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+                    subject="hidden" if scenario.hidden else "convolutional",
+                )
+            task.model = self._network(task, *data, init)
+        if is_new and scenario.outlier_kind in DATA_OUTLIERS:
+            shards[index] = self._as_prepared_by(
+                index, require_tensors(shards[index], "outlier_kind")
+            )
+        if scenario.shift:
+            if self._shift is None:
+                images, labels = _test_tensors(task, "shift")
+                self._shift = shift_named(scenario.shift, images)
+                self._shifted_test = (self._shift(images), labels)
+            task.test_data = self._shifted_test
+            if is_new:
+                images, labels = require_tensors(shards[index], "shift")
+                shards[index] = (self._shift(images), labels)
+        if scenario.pretrain_steps:
+            self._pretrain(task.model)
+        # Balance the loss by the samples that the node actually has.
+        if isinstance(task.loss, BalancedCrossEntropy) and is_plain(shards[index]):
+            task.loss = BalancedCrossEntropy(require_tensors(shards[index], "task")[1])
+        return task
+
+    def _set_optimizer(self, task: Task) -> None:
+        scenario = self._scenario
+        if scenario.lr:
+            task.optimizer = partial(
+                torch.optim.SGD,
+                lr=scenario.lr,
+                momentum=scenario.momentum,
+                weight_decay=scenario.weight_decay,
+            )
+            task.schedule = None
+        if self._lr_factor != 1:
+            schedule = task.schedule or (lambda _: 1.0)
+            task.schedule = lambda age: self._lr_factor * schedule(age)
+
+    def local_test_data(self, task: Task, node: int) -> Pairs:
+        """Return test data like the node's own, and give its task matching validation data."""
+        labels = require_tensors(task.train_data, "compare_members")[1]
+        test = _test_tensors(task, "compare_members")
+        rng = np.random.default_rng(self._world.seed("own test", node))
+        task.test_data, tested = draw_matching_samples(
+            labels, self._as_prepared_by(node, test), rng
+        )
+        return tested
+
+    def _as_prepared_by(self, node: int, data: Pairs) -> Pairs:
+        """Return `data` as this node would prepare it, which differs only for an outlier."""
+        change = (
+            DATA_OUTLIERS.get(self._scenario.outlier_kind)
+            if self._scenario.is_outlier(node)
+            else None
+        )
+        return data if change is None else change(*data, int(data[1].max()) + 1)
+
+    def poison_data(self, shards: dict[int, Data], task: Task) -> None:
+        """Poison the attackers' shards, and prepare the test images of a backdoor."""
+        scenario = self._scenario
+        if not scenario.attack:
+            return
+        attack = Attack(scenario.attack)
+        inputs, labels = (
+            tensor[: scenario.test_samples] for tensor in _test_tensors(task, "attack")
+        )
+        if labels.is_floating_point() and attack.data:
+            raise ConfigError(
+                "an attack by labels needs a task with classes; choose another task or attack.",
+                code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+                subject="attack",
+            )
+        for attacker in range(scenario.honest_nodes, scenario.nodes):
+            for change in attack.data:
+                shards[attacker] = change(
+                    *require_tensors(shards[attacker], "attack"), int(labels.max()) + 1
+                )
+        if is_square_image(inputs) and labels.dim() == 1 and not labels.is_floating_point():
+            others = labels != BACKDOOR_CLASS
+            self.backdoor_samples = Samples(
+                (with_trigger(inputs)[others], torch.full_like(labels[others], BACKDOOR_CLASS)),
+                self._device,
+            )
+
+    def _choose_samples(self, index: int, count: int) -> Sequence[int]:
+        """Choose the samples that a node learns from."""
+        limit = self._scenario.node_samples
+        if not 0 < limit < count:
+            return range(count)
+        return sorted(self._world.randomness("samples", index).sample(range(count), limit))
+
+    def _network(self, task: Task, inputs: Tensor, targets: Tensor, init: int) -> nn.Module:
+        """Make the scenario's model for this data, its weights drawn from seed `init`."""
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(init)
+            highest = int(_test_tensors(task, "hidden")[1].max())
+            outputs = max(highest, int(targets.max())) + 1
+            if self._scenario.convolutional:
+                return convolutional(inputs[0].numel(), outputs)
+            return multilayer_perceptron(inputs[0].numel(), self._scenario.hidden, outputs)
+
+    def _pretrain(self, model: nn.Module) -> None:
+        """Load the pretrained weights into `model`, training them on first use."""
+        scenario = self._scenario
+        if self._pretrained is None:
+            pretrain(
+                make(scenario.task, Shard(0, 1, scenario.seed), 0),
+                model,
+                scenario.pretrain_steps,
+                scenario.seed,
+            )
+            self._pretrained = cloned(tensors.state_of(model))
+        copy_into(model, self._pretrained)
+
+
+def node_shard(scenario: Scenario, row: int) -> Shard:
+    """Return the shard that a node's task is asked for."""
+    return Shard(
+        *scenario.part(row),
+        scenario.seed,
+        scenario.alpha or None,
+        scenario.split,
+        scenario.node_classes,
+    )
+
+
+def _island_samples(pairs: Pairs, island: int, islands: int) -> Pairs:
+    """Return only the samples of an island's classes."""
+    inputs, targets = pairs
+    is_local = targets % islands == island
+    if targets.is_floating_point() or not is_local.any():
+        raise ConfigError(
+            f"a node of island {island} has no samples of its classes; lower islands, or raise "
+            "alpha.",
+            code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+            subject="disjoint_classes",
+        )
+    return inputs[is_local], targets[is_local]
+
+
+def _test_tensors(task: Task, key: str) -> Pairs:
+    """Return all test data as tensors, for the scenario key `key`."""
+    return require_tensors(select_samples(task, "test_data"), key)
