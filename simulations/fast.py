@@ -260,7 +260,7 @@ class FastSimulation:
         local_weight, weights = merge_weights(
             node.age,
             ages,
-            node.ages.usual(node.age),
+            node.ages.median(node.age),
             node.steps,
             ratio_max=self._limits.newcomer_ratio_max,
             own_share_min=self._limits.own_share_min,
@@ -278,7 +278,7 @@ class FastSimulation:
                 node = self._nodes[plan.row]
                 ages = [self._nodes[author].age for author in plan.authors]
                 node.has_merged = (True, node.has_merged[1])
-                node.age = node.ages.merged(node.age, ages, node.learned, node.steps)
+                node.age = node.ages.merged_age(node.age, ages, node.learned, node.steps)
                 node.learned = 0
 
     def _offer(self, author: int, to: int) -> None:
@@ -290,7 +290,7 @@ class FastSimulation:
             receiver.merged.get(author, 0), receiver.ready.get(author, 0)
         ):
             return
-        receiver.ages.hear(self._names[author], self._nodes[author].age)
+        receiver.ages.record(self._names[author], self._nodes[author].age)
         receiver.ready[author] = version
         receiver.old.discard(author)
 

@@ -89,7 +89,7 @@ class RandomWalk(LearningMode, Requester):
                 model.sequence += 1
                 self._send_model(turn)
                 if self._visitor is not None and self._visitor_is_fetched:
-                    self._merged.merged(self._visitor)
+                    self._merged.mark_merged(self._visitor)
                     turn.add(Merge(1.0, (MergeInput(self._visitor.offer.digest, 1.0),)))
                 else:
                     self.deadline = turn.now + self._context.limits.round_s_min
@@ -149,7 +149,15 @@ class RandomWalk(LearningMode, Requester):
         ):
             self._visitor = message
             stale = turn.now + context.limits.offer_age_s_max
-            context.transfers.fetch(offer.digest, offer.size, self, [link.peer], stale, 0, turn)
+            context.transfers.fetch(
+                offer.digest,
+                offer.size,
+                self,
+                [link.peer],
+                stale_at=stale,
+                complete_bytes=0,
+                turn=turn,
+            )
 
     def on_fetched(self, turn: Turn) -> None:
         self._visitor_is_fetched = True

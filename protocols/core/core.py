@@ -546,7 +546,7 @@ class Core:
             fetching=tuple(map(fetch_status, transfers.unfinished)),
             blobs_held=len(self._refs),
             chunks_late=transfers.late,
-            chunks_asked_again=transfers.again,
+            chunks_asked_again=transfers.duplicates,
             bulk=self._server.bulk,
             modes=tuple(mode.status() for mode in self._modes),
         )

@@ -113,7 +113,7 @@ def fetch_status(fetch: Fetch) -> FetchStatus:
     return FetchStatus(
         digest=fetch.digest,
         size=fetch.size,
-        chunks=fetch.here,
+        chunks=fetch.stored,
         chunks_total=fetch.chunks,
         sources=tuple(fetch.sources),
         parked=not fetch.sources,

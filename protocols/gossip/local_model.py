@@ -7,7 +7,7 @@ Every offer gets a new sequence number, so a node never signs two models under o
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import Merged, Trained
@@ -20,52 +20,96 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
 from p2pnode.protocols.wire.signatures import sign_offer
 
-PENALTY_BAD_MODEL = 60.0  # signed and fetched, but not a model of the schema, or not finite
-
-# Merges that an author's models spoiled, less those they served, before it is reported (guess).
-TOLD = 3
+PENALTY_BAD_MODEL = 60.0  # The model is signed, but does not match the schema or is not finite.
+HARM_THRESHOLD = 3  # An author is reported at this count. Not tuned.
 
 
 class HarmCounts(dict[PeerId, int]):
-    """Counts, above zero, of merges that an author's models spoiled.
+    """For each author, the merges that its models spoiled minus those that they took part in.
 
-    A merge counts if it was kept only without the author's model, or refused with it alone. Each
-    kept merge with its model takes one off. With skewed data an honest model spoils a merge now and
-    then, and serves many; an attacker's count grows. Users are told, and decide.
+    A merge is spoiled if it was kept only without the author's model, or was rejected with that
+    model alone. On skewed data an honest author spoils an occasional merge but contributes to many,
+    whereas an attacker's count grows. The count only leads to a report; the user decides.
     """
 
     def __init__(self, limits: Limits) -> None:
         super().__init__()
         self._limits = limits
 
-    def spoiled(self, author: PeerId) -> bool:
-        """Count a merge that the author's model spoiled. Return True when to report the author."""
-        remember(self, author, self.get(author, 0) + 1, self._limits.scores_max)
-        return self[author] == TOLD
-
-    def served(self, authors: Iterable[PeerId]) -> None:
-        """Lower the counts of authors after a kept merge."""
-        for author in authors:
-            if self.get(author, 0) > 1:
-                self[author] -= 1
-            else:
-                self.pop(author, None)
-
     @property
     def harmful(self) -> tuple[PeerId, ...]:
-        """Return the authors to report."""
-        return tuple(author for author, count in self.items() if count >= TOLD)
+        """The authors at or above the threshold."""
+        return tuple(author for author, count in self.items() if count >= HARM_THRESHOLD)
+
+    def increase(self, author: PeerId) -> bool:
+        """Count a spoiled merge. Return True if the author has just reached the threshold."""
+        remember(self, author, self.get(author, 0) + 1, self._limits.scores_max)
+        return self[author] == HARM_THRESHOLD
+
+    def decrease(self, author: PeerId) -> None:
+        """Count a kept merge that included the author's model."""
+        if self.get(author, 0) > 1:
+            self[author] -= 1
+        else:
+            self.pop(author, None)
 
 
 class LearnedModel:
-    """Model of one node. `merges`: those that were kept."""
+    """Applies the results of training and merging to the core's `ModelState`.
+
+    Attributes:
+        merges: Number of merges that were kept.
+        merges_refused: Number of merges that were rolled back.
+        harm: Tracks authors whose models spoil merges.
+    """
 
     def __init__(self, context: ModeContext) -> None:
         self._context = context
         self._model = context.model
-        self._samples = context.samples  # may grow
-        self.merges = self.merges_refused = 0
+        self._samples = context.samples  # Grows if the data set does.
+        self.merges = 0
+        self.merges_refused = 0
         self.harm = HarmCounts(context.limits)
+
+    def take_steps(self, event: Trained, turn: Turn) -> None:
+        """Apply the result of local training."""
+        model = self._model
+        age_max = self._context.limits.age_max
+        self._replace(event.digest, event.size, turn)
+        model.steps += event.steps
+        model.age = min(model.age + event.steps, age_max)
+        if event.samples:
+            self._samples = min(event.samples, age_max)
+
+    def take_merge(self, event: Merged, inputs: Sequence[Offer], turn: Turn) -> list[Offer]:
+        """Apply the result of a merge, and return the offers among `inputs` that it used."""
+        used = [offer for offer in inputs if offer.digest in event.used]
+        if event.kept:
+            self._record_kept(event, used, turn)
+        else:
+            self._record_refused(event, inputs, turn)
+        self._blame_authors(event, inputs, turn)
+        self._replace(event.digest, event.size, turn)
+        return used
+
+    def sign_offer(self, *, pull: bool) -> SignedOffer:
+        """Sign an offer of the current model under a new sequence number.
+
+        Args:
+            pull: Request the receiver's next model in return.
+        """
+        model = self._model
+        identity = self._context.identity
+        model.sequence += 1
+        offer = Offer(
+            author=identity.peer,
+            sequence=model.sequence,
+            age=model.age,
+            samples=self._samples,
+            digest=model.digest,
+            size=model.size,
+        )
+        return sign_offer(identity, self._context.scope, offer, pull=pull)
 
     def _replace(self, digest: Digest, size: int, turn: Turn) -> None:
         self._context.refs.keep(digest)
@@ -73,79 +117,38 @@ class LearnedModel:
         self._model.digest = digest
         self._model.size = size
 
-    def take_steps(self, event: Trained, turn: Turn) -> None:
-        """Take over the result of local steps."""
-        model = self._model
-        age_max = self._context.limits.age_max
-        self._replace(event.digest, event.size, turn)
-        model.steps += event.steps
-        model.age = min(model.age + event.steps, age_max)
-        self._samples = min(event.samples, age_max) or self._samples
+    def _record_kept(self, event: Merged, used: Sequence[Offer], turn: Turn) -> None:
+        self.merges += 1
+        distances = dict(event.distances)
+        for offer in used:
+            self.harm.decrease(offer.author)
+            if link := self._context.active.get(offer.author):
+                link.models.merges += 1
+                link.models.merged_at = turn.now
+                link.models.distance = distances.get(offer.digest)
+        authors = tuple(offer.author for offer in used)
+        turn.report(ReportKind.MERGED, None, f"{len(used)} models", authors=authors)
 
-    def sign_offer(self, *, pull: bool) -> SignedOffer:
-        """Return an offer of the model under a new sequence number.
-
-        `pull`: ask for the receiver's next model in return.
-        """
-        model = self._model
-        here = self._context
-        model.sequence += 1
-        offer = Offer(
-            here.identity.peer, model.sequence, model.age, self._samples, model.digest, model.size
-        )
-        return sign_offer(here.identity, here.scope, offer, pull)
-
-    def take_merge(self, event: Merged, inputs: Sequence[Offer], turn: Turn) -> list[Offer]:
-        """Take over the result of a merge, and count which authors' models did good or harm.
-
-        Return the offers that were used.
-        """
-        used = [offer for offer in inputs if offer.digest in event.used]
-        if event.kept:
-            self.merges += 1
-            self.harm.served(offer.author for offer in used)
-            distances = dict(event.distances)
-            for offer in used:
-                if link := self._context.active.get(offer.author):
-                    link.models.merges = link.models.merges + 1
-                    link.models.merged_at = turn.now
-                    link.models.distance = distances.get(offer.digest)
-            turn.report(
-                ReportKind.MERGED,
-                None,
-                f"{len(used)} models",
-                authors=tuple(offer.author for offer in used),
-            )
+    def _record_refused(self, event: Merged, inputs: Sequence[Offer], turn: Turn) -> None:
+        self.merges_refused += 1
+        if math.isfinite(event.loss):
+            cause = "made ours worse than tolerated"
         else:
-            self.merges_refused += 1
-            why = "made ours worse than tolerated"
-            if not math.isfinite(event.loss):
-                why = (
-                    "weren't merged: they don't fit, can't be written, or the training loop has "
-                    "ended"
-                )
-            turn.report(
-                ReportKind.MERGE_REFUSED,
-                None,
-                f"{len(inputs)} models {why}",
-                authors=tuple(offer.author for offer in inputs),
+            cause = (
+                "weren't merged: they don't fit, can't be written, or the training loop has ended"
             )
+        authors = tuple(offer.author for offer in inputs)
+        turn.report(
+            ReportKind.MERGE_REFUSED, None, f"{len(inputs)} models {cause}", authors=authors
+        )
+
+    def _blame_authors(self, event: Merged, inputs: Sequence[Offer], turn: Turn) -> None:
         faults = dict(event.faults)
         for offer in inputs:
             if offer.digest in faults:
-                turn.faults.append(
-                    (
-                        offer.author,
-                        RemoteError(
-                            f"model refused: {faults[offer.digest]}",
-                            PENALTY_BAD_MODEL,
-                            code=Violation.BAD_MODEL,
-                        ),
-                    )
-                )
-            if offer.digest in event.harmful and self.harm.spoiled(offer.author):
-                turn.report(
-                    ReportKind.HARMFUL, offer.author, "merges are refused because of its models"
-                )
-        self._replace(event.digest, event.size, turn)
-        return used
+                reason = f"model refused: {faults[offer.digest]}"
+                error = RemoteError(reason, PENALTY_BAD_MODEL, code=Violation.BAD_MODEL)
+                turn.faults.append((offer.author, error))
+            if offer.digest in event.harmful and self.harm.increase(offer.author):
+                text = "merges are refused because of its models"
+                turn.report(ReportKind.HARMFUL, offer.author, text)

@@ -1,4 +1,4 @@
-"""Settings of gossip learning. Defaults name their source."""
+"""Settings of gossip learning."""
 
 from __future__ import annotations
 
@@ -6,31 +6,35 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class GossipSettings:
-    """Length of a round's training, number of offers, and size of a merge."""
+    """Settings of `GossipMode`.
+
+    Attributes:
+        local_steps: Optimizer steps per round; fewer while the model is young. Not tuned. MoDeST
+            uses 5, and the variance correction paper 1.
+        fan_out: Active peers that receive an offer after each round. Gossip learning uses 1, and
+            epidemic learning log2(n).
+        merge_inputs_max: Received models per merge. The default is one less than the active view.
+        cycle_s: Minimum time between the starts of two rounds, at least `Limits.round_s_min`.
+        trains_continuously: Training continues between rounds, as in a custom loop. A merge then
+            follows directly after each copy of the model is taken.
+        self_weight: Fixed share of the local model in a merge, in (0, 1). None weighs it by age.
+    """
 
     mode: ClassVar[str] = "models"
 
-    # optimizer steps between two exchanges, fewer while the model is young (MoDeST uses 5, the
-    # variance paper 1; guess)
     local_steps: int = 20
-    # Active peers that get an offer after each round (gossip learning: 1; epidemic learning: log2
-    # n).
     fan_out: int = 2
-    merge_inputs_max: int = 4  # received models in one merge: a full active view but one
-    # Minimum time between the starts of two rounds; 0: `Limits.round_s_min` applies.
+    merge_inputs_max: int = 4
     cycle_s: float = 0.0
-    # Training goes on between two rounds, as in a user's own loop: a merge directly follows each
-    # copy.
     trains_continuously: bool = False
-    # Own share of a merge in (0, 1); None: by age, like the others.
     self_weight: float | None = None
 
     def __post_init__(self) -> None:
-        if min(self.local_steps, self.fan_out, self.merge_inputs_max) < 1 or self.cycle_s < 0:
-            raise ValueError(
-                "local_steps, fan_out and merge_inputs_max must be at least 1, cycle_s not negative"
-            )
+        if min(self.local_steps, self.fan_out, self.merge_inputs_max) < 1:
+            raise ValueError("local_steps, fan_out and merge_inputs_max must be at least 1")
+        if self.cycle_s < 0:
+            raise ValueError("cycle_s must not be negative")
         if self.self_weight is not None and not 0 < self.self_weight < 1:
             raise ValueError("self_weight must be between 0 and 1")

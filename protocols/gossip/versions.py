@@ -31,119 +31,109 @@ from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.merkle import DIGEST_BYTES, Digest
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
 
-PENALTY_EQUIVOCATED = 200.0  # no honest node signs twice: each of its starts has numbers of its own
+# No honest node signs twice under one number, because each start has its own range of numbers.
+PENALTY_EQUIVOCATED = 200.0
 
-EQUIVOCATED = "signed two models under one number"
-
-START_ROOM = 1 << 20  # numbers skipped above a returned one: more than that start has used since
-
-# Per start. Two machines with one identity would outbid each other for ever; a clock needs one or
-# two.
+START_ROOM = 1 << 20  # Numbers to skip above a returned offer: more than that run can have used.
+# Per run. A wrong clock needs one or two raises; two copies of a node would raise forever.
 RAISES_MAX = 3
 
-NUMBER = struct.Struct(">Q")
+# A packed row is a sequence number followed by the digest that was signed under it.
+_SEQUENCE = struct.Struct(">Q")
+_ROW_BYTES = _SEQUENCE.size + DIGEST_BYTES
+_CONFLICT = Digest(bytes(DIGEST_BYTES))  # Replaces the digest once two have been seen.
 
-TWO = Digest(bytes(DIGEST_BYTES))  # stands for a digest where two were signed
 
-SIGNED_BYTES = NUMBER.size + DIGEST_BYTES
+def _find_row(rows: bytes, sequence: int) -> int:
+    """Return the offset of the row for `sequence`, or -1 if there is none."""
+    key = _SEQUENCE.pack(sequence)
+    offset = rows.find(key)
+    while offset > 0 and offset % _ROW_BYTES:  # This match lies inside a digest.
+        offset = rows.find(key, offset + 1)
+    return offset
 
 
 class MergedVersions:
-    """Newest versions given to a merge, and signed digests, by author."""
+    """For each author, the newest merged version and the recently signed digests."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._merged: dict[PeerId, SignedOffer] = {}
-        # Numbers and signed digests of each author, the one heard last at the end.
-        self._signed: dict[PeerId, bytes] = {}
-        self.numbers_signed = 0  # of all authors
-
-    def newest(self, author: PeerId) -> int:
-        """Return the author's newest sequence number that was given to a merge, or is refused. -1:
-        none.
-        """
-        known = self._merged.get(author)
-        return -1 if known is None else known.offer.sequence
-
-    def merged(self, signed: SignedOffer) -> None:
-        """Refuse this version and all older ones of its author from now on."""
-        author = signed.offer.author
-        newest = max(signed, self._merged.get(author, signed), key=lambda one: one.offer.sequence)
-        remember(self._merged, author, newest, self._limits.authors_max)
-
-    def equivocates(self, offer: Offer) -> bool:
-        """Return True if `offer`, if its signature is valid, contradicts an earlier one of its
-        author.
-        """
-        told = self._signed.get(offer.author, b"")
-        at = self._find(told, offer.sequence)
-        return at >= 0 and told[at + NUMBER.size : at + SIGNED_BYTES] not in (TWO, offer.digest)
-
-    def signed(self, offer: Offer) -> None:
-        """Record an `offer` with a valid signature that contradicts no earlier one."""
-        self._note(offer, offer.digest)
-
-    def record_equivocation(self, signed: SignedOffer) -> None:
-        """Refuse both models that an author signed under this number, and report no further
-        contradiction for it.
-        """
-        self.merged(signed)
-        self._note(signed.offer, TWO)
-
-    def notify_if_outdated(self, link: Link, offer: Offer, turn: Turn) -> None:
-        """Send the author, once, its newest merged offer, if its present `offer` is older."""
-        newest = self.newest(offer.author)
-        if (
-            link.peer == offer.author
-            and offer.sequence < newest
-            and link.models.last_returned < newest
-        ):
-            link.models.last_returned = newest
-            turn.send(link.peer, self._merged[offer.author])
-
-    def _note(self, offer: Offer, digest: Digest) -> None:
-        told = self._signed.pop(offer.author, b"")
-        if (at := self._find(told, offer.sequence)) >= 0:
-            told = told[:at] + told[at + SIGNED_BYTES :]
-        else:
-            self.numbers_signed += 1
-        self._signed[offer.author] = told + NUMBER.pack(offer.sequence) + digest
-        if self.numbers_signed > self._limits.authors_max:
-            silent = next(iter(self._signed))
-            if rest := self._signed[silent][SIGNED_BYTES:]:
-                self._signed[silent] = rest
-            else:
-                del self._signed[silent]
-            self.numbers_signed -= 1
-
-    @staticmethod
-    def _find(told: bytes, sequence: int) -> int:
-        """Return the offset of a sequence number in the packed entries of an author; -1 if it is
-        missing.
-        """
-        number = NUMBER.pack(sequence)
-        at = told.find(number)
-        while at > 0 and at % SIGNED_BYTES:  # this match lies inside a digest
-            at = told.find(number, at + 1)
-        return at
+        self._rows: dict[PeerId, bytes] = {}  # The most recently seen author comes last.
+        self.num_rows = 0  # Across all authors.
 
     @property
     def saved(self) -> tuple[SignedOffer, ...]:
-        """Return the newest offer of each author that was given to a merge, the one heard longest
-        ago first.
-        """
+        """The newest merged offer of each author, least recently merged first."""
         return tuple(self._merged.values())
 
-    def restore(self, heard: Iterable[SignedOffer]) -> None:
-        """Refuse the versions that were merged before a restart."""
-        for signed in heard:
-            self.merged(signed)
+    def restore(self, saved: Iterable[SignedOffer]) -> None:
+        """Reject the versions that were merged before a restart."""
+        for signed in saved:
+            self.mark_merged(signed)
+
+    def newest(self, author: PeerId) -> int:
+        """Return the author's highest sequence number that is merged or rejected, or -1."""
+        known = self._merged.get(author)
+        return -1 if known is None else known.offer.sequence
+
+    def mark_merged(self, signed: SignedOffer) -> None:
+        """Reject this version and all of its author's older versions from now on."""
+        author = signed.offer.author
+        newest = signed if signed.offer.sequence >= self.newest(author) else self._merged[author]
+        remember(self._merged, author, newest, self._limits.authors_max)
+
+    def equivocates(self, offer: Offer) -> bool:
+        """Return True if `offer` contradicts an earlier one. The signature is not checked."""
+        rows = self._rows.get(offer.author, b"")
+        offset = _find_row(rows, offer.sequence)
+        if offset < 0:
+            return False
+        digest = rows[offset + _SEQUENCE.size : offset + _ROW_BYTES]
+        return digest not in (_CONFLICT, offer.digest)
+
+    def record_signed(self, offer: Offer) -> None:
+        """Record a correctly signed offer that contradicts no earlier one."""
+        self._put_row(offer, offer.digest)
+
+    def record_equivocation(self, signed: SignedOffer) -> None:
+        """Reject both models under this number, and don't report the conflict again."""
+        self.mark_merged(signed)
+        self._put_row(signed.offer, _CONFLICT)
+
+    def notify_if_outdated(self, link: Link, offer: Offer, turn: Turn) -> None:
+        """If an author offers an old version, send it the newest one that we know, once."""
+        newest = self.newest(offer.author)
+        is_outdated = link.peer == offer.author and offer.sequence < newest
+        if is_outdated and link.models.last_returned < newest:
+            link.models.last_returned = newest
+            turn.send(link.peer, self._merged[offer.author])
+
+    def _put_row(self, offer: Offer, digest: Digest) -> None:
+        rows = self._rows.pop(offer.author, b"")
+        offset = _find_row(rows, offer.sequence)
+        if offset >= 0:
+            rows = rows[:offset] + rows[offset + _ROW_BYTES :]
+        else:
+            self.num_rows += 1
+        self._rows[offer.author] = rows + _SEQUENCE.pack(offer.sequence) + digest
+        if self.num_rows > self._limits.authors_max:
+            self._evict_oldest_row()
+
+    def _evict_oldest_row(self) -> None:
+        author = next(iter(self._rows))
+        if remaining := self._rows[author][_ROW_BYTES:]:
+            self._rows[author] = remaining
+        else:
+            del self._rows[author]
+        self.num_rows -= 1
 
 
 def raise_sequence(context: ModeContext, link: Link, signed: SignedOffer, turn: Turn) -> None:
-    """Number this node's next models above its own offer that a peer returned.
+    """Continue this node's sequence numbers above one of its own offers that a peer returned.
 
-    Raise RemoteError for a forged one.
+    Raises:
+        RemoteError: The offer is forged.
     """
     model = context.model
     sequence = signed.offer.sequence
@@ -153,6 +143,6 @@ def raise_sequence(context: ModeContext, link: Link, signed: SignedOffer, turn: 
     if model.raises == RAISES_MAX:
         turn.report(ReportKind.COPIED, link.peer, "another running node has this node's identity")
         return
-    model.raises = model.raises + 1
+    model.raises += 1
     model.sequence = min(sequence + START_ROOM, UINT_MAX - START_ROOM)
     turn.report(ReportKind.OUTDATED, link.peer, "it knows newer models of this node")

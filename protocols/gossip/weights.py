@@ -1,26 +1,24 @@
-"""Weights of models in a merge, and the age of the merged model.
+"""Weigh the models in a merge by age, and compute the age of the result.
 
-Owns both. The age that an author claims (local updates that the model has seen) can't be checked.
-So a claim can only lower a model's weight below the own one's, never raise it above. Claims that
-would lower the own model's weight count only as far as most peers agree (`ClaimedAges`).
+A model's age is the number of optimizer steps that it has seen. An author's claim about it cannot
+be verified, so a claim can lower that model's weight below the local model's but not raise it.
+Claims reduce the local model's share only as far as most peers agree (`ClaimedAges`).
 
-- A model with fewer updates than the own one weighs less, in proportion. A model that was under way
-  for hours has the age of then, while the own one has grown. So staleness needs no clock, and a
-  swarm that slept isn't stale.
-- The own age is hearsay too, beyond the node's own steps. A model that has seen as many updates as
-  these isn't stale. Else a node whose peers mostly claim very old models would believe them, and
-  then ignore every honest one.
-- A newcomer has little to lose. While most peers report much older models, these weigh up to
-  `ratio_max` times as much as its own: it adopts the swarm's progress in one merge.
-- A node that was off for long also meets much older models, but may know something that no other
-  does. The others together leave it a share of at least `own_share_min`.
+* A model younger than the local model weighs proportionally less. A delayed model keeps its age
+  while the local model's grows, so staleness needs no clock, and an idle swarm is not stale.
+* Beyond this node's own steps, the local model's age also rests on unverified claims. A model that
+  is as old as those steps therefore gets full weight. Otherwise a node whose peers mostly claim
+  huge ages would believe them and then ignore every honest model.
+* A newcomer has little to lose. While most peers report much older models, each of those weighs up
+  to `ratio_max` times the local model, so the newcomer catches up in one merge.
+* A node that was offline for long also meets much older models, but it may know something that no
+  other node does. It keeps a share of at least `own_share_min`.
 
-Samples don't count. All nodes make steps of the same size, and with weights by samples the nodes
-that have many learn less from others: they end 0.1 points lower
+Sample counts are ignored. All nodes take steps of the same size, and weighting by samples makes
+nodes with much data learn less from others: they end 0.1 points lower
 (docs/decisions/age-decides-a-models-weight.md).
 
-Source: Ormándi, Hegedűs, Jelasity 2013 (age-weighted merges; the merged model's age is the
-maximum). The bounds are ours.
+Age-weighted merging is from Ormándi, Hegedűs and Jelasity (2013). The bounds are ours.
 """
 
 from __future__ import annotations
@@ -31,81 +29,95 @@ from collections.abc import Sequence
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
 
-# Local updates; a younger model is little more than its initialisation, and may be replaced
-# (guess).
-NEWCOMER_AGE = 100
-# Times the own age: only a new node, or one that was off, meets that, since merges even out ages.
-OLDER = 2.0
-# A node that has heard a single peer approaches that peer's age at most this many times as fast as
-# it trains (guess). At once would let any attacker make all nodes as old as it likes, and end
-# everything that depends on age, such as a learning rate.
-CATCH_UP = 8
-# Peers whose claims are remembered, the latest: three times as many as a node has active peers.
-PEERS_HEARD = 16
+NEWCOMER_AGE = 100  # A younger model is little more than its initial weights. Not tuned.
+# Merges even out ages, so only a new or returning node meets models this many times older.
+MUCH_OLDER = 2.0
+# With a single peer, a node approaches that peer's age at most this many times as fast as it
+# trains. Otherwise one attacker could age all nodes and end their learning rate schedules.
+CATCH_UP = 8  # Not tuned.
+CLAIMS_MAX = 16  # About three times the size of the active view.
 
 
 class ClaimedAges:
-    """Ages that peers claim for their own models, the latest of each.
-
-    Fewer than half of the peers can't move the median.
-    """
+    """The latest age that each peer claimed for its model. A minority cannot move the median."""
 
     def __init__(self) -> None:
-        self._claims: dict[PeerId, int] = {}  # the oldest claim first
+        self._claims: dict[PeerId, int] = {}  # Oldest claim first.
 
-    def hear(self, peer: PeerId, age: int) -> None:
-        """Record the age that `peer` claims for its own model."""
-        remember(self._claims, peer, age, PEERS_HEARD)
+    def record(self, peer: PeerId, age: int) -> None:
+        remember(self._claims, peer, age, CLAIMS_MAX)
 
     def exclude(self, peer: PeerId) -> None:
-        """Forget the claim of a peer that was shut out."""
+        """Forget the claim of a banned peer."""
         self._claims.pop(peer, None)
 
-    def usual(self, own: int) -> int:
-        """Return the median of the claimed ages and the `own` age; the lower one of two."""
-        return sorted([own, *self._claims.values()])[len(self._claims) // 2]
+    def median(self, local_age: int) -> int:
+        """Return the lower median of the claims and `local_age`."""
+        ages = sorted([local_age, *self._claims.values()])
+        return ages[len(self._claims) // 2]
 
-    def merged(self, own: int, received: Sequence[int], learned: int, done: int) -> int:
-        """Return the age of a merged model: the highest input, up to the usual age, or what
-        `learned` own steps make likely.
+    def merged_age(
+        self, local_age: int, received: Sequence[int], recent_steps: int, total_steps: int
+    ) -> int:
+        """Return the age of a merged model: that of its oldest input, as far as it is plausible.
 
-        `done`: all local steps of this node. Beyond these its own age is hearsay too, and falls to
-        what most peers confirm, since the first peers heard may have lied.
+        Args:
+            local_age: Age of the local model before the merge.
+            received: Claimed ages of the other inputs.
+            recent_steps: Local steps since the last merge.
+            total_steps: All local steps. An age above this falls back to what most peers confirm,
+                because the first peers that this node met may have lied.
         """
-        usual = self.usual(own)
-        several = len(self._claims) > 1
-        likely = own + (1 if several else CATCH_UP) * learned
-        age = max(own, min(max(received, default=0), max(usual, likely)))
-        return min(age, max(done, int(OLDER * usual))) if several else age
+        median = self.median(local_age)
+        has_several_peers = len(self._claims) > 1
+        speedup = 1 if has_several_peers else CATCH_UP
+        plausible = max(median, local_age + speedup * recent_steps)
+        oldest = max(received, default=0)
+        age = max(local_age, min(oldest, plausible))
+        if has_several_peers:
+            confirmed = max(total_steps, int(MUCH_OLDER * median))
+            return min(age, confirmed)
+        return age
 
 
 def merge_weights(
-    own: int,
+    local_age: int,
     received: Sequence[int],
-    usual: int,
-    done: int,
+    median_age: int,
+    total_steps: int,
     *,
     ratio_max: float,
     own_share_min: float,
     self_weight: float | None = None,
 ) -> tuple[float, list[float]]:
-    """Return the weight of the own model and those of the `received` ones, by their ages: positive
-    and finite.
+    """Compute the weights of a merge.
 
-    `usual`: as of `ClaimedAges`. `done`: all local steps of this node. `self_weight`: the own
-    share, whatever the ages.
+    Args:
+        local_age: Age of the local model.
+        received: Claimed ages of the received models.
+        median_age: The result of `ClaimedAges.median`.
+        total_steps: All local steps of this node.
+        ratio_max: Limit on a received model's weight, relative to a newcomer's local model.
+        own_share_min: Minimum share of the local model on a node that has fallen far behind.
+        self_weight: A fixed share for the local model, regardless of ages.
+
+    Returns:
+        The local model's weight, and those of the received models. All are positive and finite.
     """
-    older = usual / max(1, own)
-    newcomer = own < NEWCOMER_AGE
-    most = min(ratio_max, older) if older > OLDER and newcomer and len(received) > 1 else 1.0
-    known = max(1, min(own, max(done, NEWCOMER_AGE)))
-    weights = [min(most, max(1, age) / known) for age in received]
+    ratio = median_age / max(1, local_age)
+    is_behind = ratio > MUCH_OLDER
+    is_newcomer = local_age < NEWCOMER_AGE
+
+    weight_max = 1.0
+    if is_behind and is_newcomer and len(received) > 1:
+        weight_max = min(ratio_max, ratio)
+    verified_age = max(1, min(local_age, max(total_steps, NEWCOMER_AGE)))
+    weights = [min(weight_max, max(1, age) / verified_age) for age in received]
+    total = math.fsum(weights)
+
     share = self_weight
-    if (
-        share is None
-        and older > OLDER
-        and not newcomer
-        and own_share_min * (1 + math.fsum(weights)) > 1
-    ):
+    if share is None and is_behind and not is_newcomer and own_share_min * (1 + total) > 1:
         share = own_share_min
-    return (1.0 if share is None else share * math.fsum(weights) / (1 - share)), weights
+    if share is None:
+        return 1.0, weights
+    return share * total / (1 - share), weights

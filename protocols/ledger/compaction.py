@@ -558,7 +558,13 @@ class CheckpointSync(Requester):
             self._size = size
             self._sources = sources
             self._transfers.fetch(
-                digest, size, self, sources, turn.now + self._limits.checkpoint_fetch_s_max, 0, turn
+                digest,
+                size,
+                self,
+                sources,
+                stale_at=turn.now + self._limits.checkpoint_fetch_s_max,
+                complete_bytes=0,
+                turn=turn,
             )
 
     def on_fetched(self, turn: Turn) -> None:
@@ -594,7 +600,7 @@ class CheckpointSync(Requester):
 
     def greet(self, peer_state: PeerLedgerState, turn: Turn) -> None:
         """Resume the fetch from a peer that is active again."""
-        if self._fetching is not None and self._fetching in self._transfers.came_back(
+        if self._fetching is not None and self._fetching in self._transfers.resumable_from(
             peer_state.link.peer
         ):
             self._join(self._fetching, peer_state.link.peer, turn)

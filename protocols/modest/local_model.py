@@ -150,7 +150,7 @@ class RoundModel(LearnedModel):
         self.job = Phase.MERGING
         self.merging = inputs
         for model in inputs:
-            self.merged.merged(model.signed)
+            self.merged.mark_merged(model.signed)
         weighted = tuple(
             MergeInput(model.offer.digest, weight)
             for model, weight in zip(inputs, weights, strict=True)

@@ -368,9 +368,9 @@ class ModestMode(LearningMode):
             aggregated=self._aggregator.rounds_aggregated,
         )
         return GossipStatus(
-            phase,
-            local.merges,
-            local.merges_refused,
+            phase=phase,
+            merges=local.merges,
+            merges_refused=local.merges_refused,
             harmful=local.harm.harmful,
             paused=self._paused,
             participation=participation,

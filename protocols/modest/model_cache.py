@@ -170,7 +170,15 @@ class ModelCache:
                 transfers.resume(digest, sources, turn)
             elif digest not in transfers and transfers.room_for(size, self._complete_bytes):
                 deadline = turn.now + self._limits.offer_age_s_max
-                transfers.fetch(digest, size, model, sources, deadline, self._complete_bytes, turn)
+                transfers.fetch(
+                    digest,
+                    size,
+                    model,
+                    sources,
+                    stale_at=deadline,
+                    complete_bytes=self._complete_bytes,
+                    turn=turn,
+                )
 
     @property
     def _complete_bytes(self) -> int:

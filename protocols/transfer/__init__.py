@@ -1,5 +1,4 @@
-"""Moves blobs between peers in verified chunks, from several sources at once, over broken links;
-and serves our own.
+"""Move blobs between peers in verified chunks, from several sources and across broken links.
 
-Owns the fetches, and the list of blobs that peers may fetch. Knows blobs by digest, not by content.
+Blobs are known only by their digest; their bytes stay with the driver.
 """

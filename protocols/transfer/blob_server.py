@@ -35,9 +35,7 @@ PENALTY_BAD_WANT = 20.0
 def blob_frames(
     digest: Digest, data: Buffer, tree: Tree, first: int, count: int
 ) -> Iterator[bytes]:
-    """Yield the chunk frames that answer `SendBlob(peer, digest, first, count)`; `tree` is the
-    Merkle tree over `data`.
-    """
+    """Yield the frames for a `SendBlob` effect. `tree` is the Merkle tree over `data`."""
     view = memoryview(data)
     for index in range(first, min(first + count, chunk_count(len(view)))):
         start = index * CHUNK_BYTES
@@ -45,97 +43,106 @@ def blob_frames(
 
 
 @dataclass(slots=True)
-class _Item:
+class _ServedBlob:
     size: int
-    wanted: float  # when a chunk was last requested, or the blob was published
-    # By reader: chunks requested lately, and when last.
-    asked: dict[PeerId, tuple[float, float]] = field(default_factory=dict)
-    reasons: int = 0  # number of references
+    requested_at: float  # Time of the last request, or of publication.
+    # For each reader, the chunks counted against its quota and the time of that count.
+    usage: dict[PeerId, tuple[float, float]] = field(default_factory=dict)
+    references: int = 0
 
 
 class BlobServer:
-    """Served blobs of one node, oldest first."""
+    """Answers peers' requests for chunks. The driver keeps a blob as long as it is served.
+
+    Attributes:
+        bulk: False while the data cap forbids serving and fetching models.
+    """
 
     def __init__(self, limits: Limits, refs: BlobRefs) -> None:
         self._limits = limits
         self._refs = refs
-        self._items: dict[Digest, _Item] = {}
-        # Others' models that wait for a merge.
-        self._shared: dict[Digest, _Item] = {}
-        # The own model that each reader requested last, and until when.
+        self._published: dict[Digest, _ServedBlob] = {}  # Local models, oldest first.
+        self._shared: dict[Digest, _ServedBlob] = {}  # Blobs passed to `serve`.
+        # For each reader, the local model that it requested last and when that request expires.
         self._reading: dict[PeerId, tuple[Digest, float]] = {}
-        self.bulk = True  # models may be served at present
+        self.bulk = True
 
     def publish(self, digest: Digest, size: int, turn: Turn) -> None:
-        """Serve `digest` from now on, and stop serving own models that no peer reads any more."""
-        item = self._items.pop(digest, None)
-        if item is None:
+        """Serve a new local model, and drop older ones that no peer is reading."""
+        blob = self._published.pop(digest, None)
+        if blob is None:
             self._refs.keep(digest)
-            item = _Item(size, turn.now)
-        self._items[digest] = item
-        older = list(self._items)[: -self._limits.own_models_kept]
-        read = {one for one, until in self._reading.values() if turn.now < until}
-        # Those idle for longest go first.
-        for old in sorted(older, key=lambda one: (one in read, self._items[one].wanted)):
-            idle = (
-                old not in read
-                and turn.now - self._items[old].wanted >= self._limits.serve_idle_s_max
-            )
-            if idle or len(self._items) > self._limits.serve_models_max:
-                del self._items[old]
-                self._refs.release(old, turn)
+            blob = _ServedBlob(size, requested_at=turn.now)
+        self._published[digest] = blob
+        self._drop_old_models(turn)
 
     def serve(self, digest: Digest, size: int, now: float) -> None:
-        """Keep and serve a fetched model, too, until `stop_serving` was called as often."""
+        """Keep and serve a blob until a matching call of `stop_serving`."""
         self._refs.keep(digest)
-        self._shared.setdefault(digest, _Item(size, now)).reasons += 1
+        blob = self._shared.setdefault(digest, _ServedBlob(size, requested_at=now))
+        blob.references += 1
 
     def stop_serving(self, digest: Digest, turn: Turn) -> None:
         """Undo one call of `serve`."""
-        self._shared[digest].reasons -= 1
-        if not self._shared[digest].reasons:
+        blob = self._shared[digest]
+        blob.references -= 1
+        if not blob.references:
             del self._shared[digest]
         self._refs.release(digest, turn)
 
     def on_want(self, link: Link, want: Want, turn: Turn) -> None:
-        """Answer a peer's request for chunks. Raise RemoteError when they don't exist.
+        """Answer a request for chunks.
 
-        A reader over its quota gets them again later: a board may begin again from an old disk at
-        each start.
-
-        On a fast link a large model takes hundreds of requests a second, so served ones count by
-        their chunks alone.
+        Raises:
+            RemoteError: The chunks don't exist or are too many, or the peer is flooding us.
         """
-        item = self._items.get(want.digest) or self._shared.get(want.digest)
-        peer = link.peer
-        if item is None or not self.bulk:
-            link.charge(turn.now, self._limits)
-            turn.send(peer, Gone(want.digest))
+        blob = self._published.get(want.digest) or self._shared.get(want.digest)
+        if blob is None or not self.bulk:
+            self._decline(link, want, turn)
             return
-        chunks = chunk_count(item.size)
-        if not 1 <= want.count <= self._limits.serve_chunks_max or want.first + want.count > chunks:
-            raise RemoteError(
-                "want for chunks that don't exist or are too many",
-                PENALTY_BAD_WANT,
-                code=Violation.BAD_REQUEST,
-            )
-        before, at = item.asked.get(peer, (0.0, turn.now))
-        asked = (
-            max(0.0, before - chunks * (turn.now - at) / self._limits.serve_again_s) + want.count
-        )
-        is_much = asked > chunks * self._limits.serve_factor_max
-        remember(
-            item.asked,
-            peer,
-            (before, at) if is_much else (asked, turn.now),
-            self._limits.serve_readers_max,
-        )
-        if is_much:
-            link.charge(turn.now, self._limits)
-            turn.send(peer, Gone(want.digest))
+        is_in_range = want.first + want.count <= chunk_count(blob.size)
+        if not (is_in_range and 1 <= want.count <= self._limits.serve_chunks_max):
+            reason = "want for chunks that don't exist or are too many"
+            raise RemoteError(reason, PENALTY_BAD_WANT, code=Violation.BAD_REQUEST)
+        if not self._take_quota(blob, link.peer, want.count, turn.now):
+            self._decline(link, want, turn)
             return
-        item.wanted = link.models.served_at = turn.now
-        if want.digest in self._items:
+
+        blob.requested_at = turn.now
+        link.models.served_at = turn.now
+        if want.digest in self._published:
             until = turn.now + want.count * self._limits.chunk_gap_s_max
-            remember(self._reading, peer, (want.digest, until), self._limits.serve_readers_max)
-        turn.add(SendBlob(peer, want.digest, want.first, want.count))
+            remember(self._reading, link.peer, (want.digest, until), self._limits.serve_readers_max)
+        turn.add(SendBlob(link.peer, want.digest, want.first, want.count))
+
+    def _decline(self, link: Link, want: Want, turn: Turn) -> None:
+        # Only declined requests count against the rate limit: on a fast link, a large model takes
+        # hundreds of requests per second.
+        link.charge(turn.now, self._limits)
+        turn.send(link.peer, Gone(want.digest))
+
+    def _take_quota(self, blob: _ServedBlob, peer: PeerId, count: int, now: float) -> bool:
+        """Count chunks against a reader's quota. Return False if that would exceed it.
+
+        The quota refills slowly, because a device may restart from an old disk image many times.
+        """
+        chunks = chunk_count(blob.size)
+        used_before, counted_at = blob.usage.get(peer, (0.0, now))
+        refilled = chunks * (now - counted_at) / self._limits.serve_again_s
+        used = max(0.0, used_before - refilled) + count
+        is_allowed = used <= chunks * self._limits.serve_factor_max
+        usage = (used, now) if is_allowed else (used_before, counted_at)
+        remember(blob.usage, peer, usage, self._limits.serve_readers_max)
+        return is_allowed
+
+    def _drop_old_models(self, turn: Turn) -> None:
+        published = self._published
+        being_read = {digest for digest, until in self._reading.values() if turn.now < until}
+        older = list(published)[: -self._limits.own_models_kept]
+        older.sort(key=lambda digest: (digest in being_read, published[digest].requested_at))
+        for digest in older:
+            idle_s = turn.now - published[digest].requested_at
+            is_idle = digest not in being_read and idle_s >= self._limits.serve_idle_s_max
+            if is_idle or len(published) > self._limits.serve_models_max:
+                del published[digest]
+                self._refs.release(digest, turn)

@@ -1,114 +1,113 @@
-"""Fetch of one blob: the source and the time of each chunk request.
+"""Schedule the chunk requests for one blob. `transfers` sends them and verifies the answers.
 
-Owns the state of a single fetch: chunks that are here, requested, or missing, and for each source
-its requests and its speed. Decides the next requests, and sends nothing itself (`transfers` sends,
-verifies and blames).
+Each source has its own window: the chunks that it delivers in `window_s` plus a round trip, up to
+`window_chunks`. A fast source therefore takes more of the work, and a slow one delays little. After
+a broken link, the window restarts at the number of chunks that the link delivered. Otherwise, on
+short-lived links, whole windows would be requested in vain and use up the peer's serving quota.
 
-Each source has a window of its own: the chunks it delivers in about `window_s` and a round trip,
-`window_chunks` at most. So a fast source takes more, and a slow one holds up little. After a broken
-link the window begins with as many chunks as the last link delivered. Where links are short-lived,
-whole windows would mostly be requested in vain, and no peer serves a model more than a few times
-over.
+Timeouts follow from each link's measured speed (`LinkSpeed`), so a dead source on a fast link is
+noticed within seconds while a slow link gets its time. If the only source falls silent, it is asked
+once more for a single chunk, since a busy peer may have dropped the request.
 
-The timeout of a source follows from measurements of its link (`LinkSpeed`). So a dead source on a
-fast link is noticed in seconds, and a slow link has its time. Without a measurement it follows from
-the size of a chunk. A silent source without any other beside it is asked once more, for little: a
-request may have been lost on a busy peer.
+When every chunk has been requested, an idle source is asked for half of those that the slowest
+source still has pending (the *endgame*). No chunk is requested from more than two sources at once.
 
-When every chunk is requested, an idle source is asked for half of the chunks that the slowest one
-still owes (*endgame*). A chunk is requested from two sources at most, and from a second one only
-when the first takes longer than `endgame_s`.
-
-Idea: BitTorrent (pipelined requests; endgame mode, here with a measure of lateness); Bitswap's want
-lists.
+Based on BitTorrent's pipelined requests and endgame mode, and on Bitswap's want lists.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Protocol
 
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.transfer.link_speed import PACE_WEIGHT, LinkSpeed
+from p2pnode.protocols.transfer.link_speed import LinkSpeed, smoothed_pace
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, chunk_count
 
-RUNS_MAX = 4  # requests sent to one source at a time: each gap costs one, and a server queues few
-WITHHELD = 4  # times its timeout that a source may deliver other blobs before this one
-_WANTED, _ASKED, _HERE = range(3)
+RANGES_MAX = 4  # Requests sent to one source at a time; a server queues only a few.
+WITHHOLD_TIMEOUTS = 4  # For this many timeouts, a source may deliver only other blobs.
+
+# States of a chunk.
+_MISSING = 0
+_REQUESTED = 1
+_STORED = 2
 
 
 @dataclass(slots=True)
 class FetchSource:
-    """Source of a blob.
+    """One peer's part in one fetch.
 
-    `heard`: when it last delivered, or was first asked (seconds). `pace_s`: seconds a chunk,
-    smoothed.
+    Attributes:
+        active_at: When it last delivered a chunk of this blob, or was first asked for one.
+        requested: Chunks that were requested from it and are not stored yet.
+        late: Requested chunks that another source has delivered since. They will still arrive.
+        total_requested: All chunks ever requested from it, for its serving quota.
+        queued_ahead: Chunks pending on its link at `active_at`. They may all arrive first.
+        pace_s: Smoothed seconds per chunk.
+        delivered: Chunks delivered since its link came up.
+        window_cap: Reduced window after a broken link or a timeout.
+        retried: True if it was asked again after a timeout, and has not delivered since.
     """
 
-    heard: float
-    line: LinkSpeed
-    asked: set[int] = field(default_factory=set)  # requested chunks that aren't here yet
-    # Requested chunks that another source has delivered since; they will come all the same.
+    active_at: float
+    speed: LinkSpeed
+    requested: set[int] = field(default_factory=set)
     late: int = 0
-    asked_ever: int = 0
-    ahead: int = 0  # chunks of other blobs that its line owed at `heard`: they may all come first
+    total_requested: int = 0
+    queued_ahead: int = 0
     pace_s: float | None = None
-    delivered: int = 0  # chunks since its link came up
-    # Window after a broken link or a timeout: the chunks delivered until then.
-    cap: int | None = None
-    reminded: bool = False  # asked once more since its last chunk
-
-    def delivers(self, now: float) -> None:
-        """Record the arrival of a chunk."""
-        self.reminded = False
-        self.line.delivers(now)
-        self.ahead = self.line.owes
-        self.delivered += 1
-        took_s = now - self.heard
-        self.pace_s = (
-            took_s if self.pace_s is None else self.pace_s + PACE_WEIGHT * (took_s - self.pace_s)
-        )
-        self.heard = now
+    delivered: int = 0
+    window_cap: int | None = None
+    retried: bool = False
 
     @property
-    def owes(self) -> int:
-        """Return the number of chunks on their way from it."""
-        return len(self.asked) + self.late
+    def pending(self) -> int:
+        """Number of chunks that are expected from this source."""
+        return len(self.requested) + self.late
+
+    def on_chunk(self, now: float) -> None:
+        self.retried = False
+        self.speed.on_chunk(now)
+        self.queued_ahead = self.speed.pending
+        self.delivered += 1
+        self.pace_s = smoothed_pace(self.pace_s, now - self.active_at)
+        self.active_at = now
 
 
 class Requester(Protocol):
-    """Base of requesters of blobs.
-
-    `Transfers` keeps each beside its fetch and reports the outcome: no other table is needed.
-    """
+    """Callbacks for whoever requested a blob. `Transfers` stores one with each fetch."""
 
     def on_fetched(self, turn: Turn) -> None:
-        """Take the complete, verified blob. It is kept until the requester releases it."""
+        """The blob is complete and verified. It is kept until the requester releases it."""
 
     def on_parked(self) -> None:
-        """Note that no source delivers at present; chunks are kept for `Transfers.resume`."""
+        """No source is delivering. The chunks are kept for `Transfers.resume`."""
         return
 
     def on_chunk_while_parked(self, peer: PeerId, turn: Turn) -> None:
-        """Note that `peer` has delivered a late chunk, and may go on."""
+        """`peer` has delivered a late chunk, so it may be able to continue."""
         return
 
     def on_given_up(self) -> None:
-        """Note that the fetch failed and its chunks are gone.
-
-        Not called after the requester's own `Transfers.forget`.
-        """
+        """The fetch failed and its chunks are gone. `Transfers.forget` does not call this."""
         return
 
 
 class Fetch:
-    """State of the fetch of one blob of `size` bytes.
+    """The state of one blob's download.
 
-    `stale`: when the blob becomes useless. `begun`: last start (seconds).
+    Attributes:
+        stale_at: When the blob becomes useless.
+        started_at: When the fetch was last started or resumed.
+        chunks: Number of chunks in the blob.
+        stored: Number of verified chunks.
+        duplicates: Number of chunks that were requested from a second source.
+        former: Sources that may return after a broken link, or whose quota is used up.
     """
 
     def __init__(
@@ -116,231 +115,232 @@ class Fetch:
         digest: Digest,
         size: int,
         requester: Requester,
-        stale: float,
-        begun: float,
+        *,
+        stale_at: float,
+        started_at: float,
         limits: Limits,
     ) -> None:
         self.digest = digest
         self.size = size
         self.requester = requester
-        self.stale = stale
-        self.begun = begun
-        self._limits = limits
+        self.stale_at = stale_at
+        self.started_at = started_at
         self.chunks = chunk_count(size)
-        self.here = self.again = 0  # chunks that are here; chunks requested from a second source
+        self.stored = 0
+        self.duplicates = 0
         self.sources: dict[PeerId, FetchSource] = {}
-        # Sources with broken links, which may return, and sources with a used-up quota.
         self.former: dict[PeerId, FetchSource] = {}
+        self._limits = limits
         self._states = bytearray(self.chunks)
-        self._quota = self.chunks * limits.serve_factor_max  # most chunks that a peer serves
+        self._quota = self.chunks * limits.serve_factor_max  # What one peer will serve.
 
     @property
-    def until(self) -> float:
-        """Return when to give up, if the fetch stays in progress (seconds)."""
-        return min(self.stale, self.begun + self._limits.fetch_s_max)
+    def expires_at(self) -> float:
+        """When to give up, if the fetch keeps running."""
+        return min(self.stale_at, self.started_at + self._limits.fetch_s_max)
+
+    @property
+    def deadline(self) -> float:
+        """When a source times out, an idle source should help another, or the fetch expires."""
+        deadline = self.expires_at
+        for source in self.sources.values():
+            due_at = self._timeout_at(source) if source.pending else self._plan_endgame(source)[0]
+            deadline = min(deadline, due_at)
+        return deadline
 
     @property
     def verified(self) -> tuple[int, ...]:
-        """Return the indices of all chunks here."""
-        return tuple(index for index, state in enumerate(self._states) if state == _HERE)
+        """Indices of the stored chunks."""
+        return tuple(index for index, state in enumerate(self._states) if state == _STORED)
 
     def restore(self, chunks: Iterable[int]) -> None:
-        """Mark saved chunks as here.
-
-        Of a complete blob one is fetched again, so that the fetch ends like any other.
-        """
+        """Mark saved chunks as stored. One is always left, so that the fetch ends as usual."""
         for index in list(chunks)[: self.chunks - 1]:
-            self._states[index] = _HERE
-        self.here = self._states.count(_HERE)
+            self._states[index] = _STORED
+        self.stored = self._states.count(_STORED)
 
-    # --- sources ----------------------------------------------------------------------------------
+    # Sources
 
-    def join(self, peer: PeerId, now: float, line: LinkSpeed) -> None:
-        """Add `peer` as a source, within its quota."""
-        if peer not in self.sources:
-            source = self.former.get(peer) or FetchSource(now, line)
-            source.line = line
-            if source.asked_ever < self._quota:
-                self.former.pop(peer, None)
-                self.sources[peer] = source
+    def add_source(self, peer: PeerId, now: float, speed: LinkSpeed) -> None:
+        """Add `peer` as a source, unless its quota is used up."""
+        if peer in self.sources:
+            return
+        source = self.former.get(peer) or FetchSource(now, speed)
+        source.speed = speed
+        if source.total_requested < self._quota:
+            self.former.pop(peer, None)
+            self.sources[peer] = source
 
-    def part(self, peer: PeerId, *, may_return: bool) -> int:
-        """Remove `peer` as a source. Return how many chunks it still owed."""
+    def remove_source(self, peer: PeerId, *, may_return: bool) -> int:
+        """Remove `peer` as a source, and return the number of chunks that it had pending."""
         source = self.sources.pop(peer, None)
         if source is None:
             if not may_return:
                 self.former.pop(peer, None)
             return 0
-        owes = source.owes
-        owed = source.asked
-        source.asked = set()
+        for index in source.requested:
+            if not self._num_requests(index):
+                self._states[index] = _MISSING
+        pending = source.pending
+        source.requested = set()
         source.late = 0
-        source.line.owes -= owes
-        for index in owed:
-            if not any(index in other.asked for other in self.sources.values()):
-                self._states[index] = _WANTED
+        source.speed.pending -= pending
         if may_return:
             remember(self.former, peer, source, self._limits.links_max)
-        return owes
+        return pending
 
-    def broken(self, peer: PeerId) -> None:
-        """Remove `peer` after its link broke: the chunks under way are lost."""
+    def on_link_lost(self, peer: PeerId) -> None:
+        """Remove a source whose link broke. Its pending chunks are lost."""
         source = self.sources[peer]
-        if source.asked:
-            source.cap = max(1, source.delivered)
+        if source.requested:
+            source.window_cap = max(1, source.delivered)
         source.delivered = 0
-        # A single chunk leaves no partial blob to continue: it is offered again.
-        self.part(peer, may_return=self.chunks > 1)
+        # A blob of one chunk leaves nothing to resume.
+        self.remove_source(peer, may_return=self.chunks > 1)
 
-    def remind(self, peer: PeerId, now: float) -> int | None:
-        """Ask a silent `peer` once more if there is no other source, beginning with one chunk.
+    def retry(self, peer: PeerId, now: float) -> int | None:
+        """Give a silent source a second chance with a window of one, if it is the only source.
 
-        Return how many chunks it owed, all of which may still come; None when it isn't asked again.
+        Returns:
+            The number of chunks that it had pending and may still send, or None for no retry.
         """
         source = self.sources[peer]
-        if len(self.sources) > 1 or source.reminded or source.asked_ever >= self._quota:
+        if len(self.sources) > 1 or source.retried or source.total_requested >= self._quota:
             return None
-        owed = self.part(peer, may_return=True)
-        self.join(peer, now, source.line)
-        source.reminded = True
+        pending = self.remove_source(peer, may_return=True)
+        self.add_source(peer, now, source.speed)
+        source.retried = True
         source.delivered = 0
-        source.cap = 1
-        return owed
+        source.window_cap = 1
+        return pending
 
-    def used_up(self) -> list[PeerId]:
-        """Return the sources whose quota is used up."""
+    def exhausted_sources(self) -> list[PeerId]:
+        """Return the sources that have delivered their whole quota."""
         return [
             peer
-            for peer, one in self.sources.items()
-            if not one.owes and one.asked_ever >= self._quota
+            for peer, source in self.sources.items()
+            if not source.pending and source.total_requested >= self._quota
         ]
 
-    def silent(self, now: float) -> list[PeerId]:
-        """Return the sources whose requested chunks are overdue."""
+    def overdue_sources(self, now: float) -> list[PeerId]:
         return [
             peer
-            for peer, one in self.sources.items()
-            if one.owes and now >= self._patience_ends(one)
+            for peer, source in self.sources.items()
+            if source.pending and now >= self._timeout_at(source)
         ]
 
-    def _patience_ends(self, source: FetchSource) -> float:
-        """Return when a source's chunks are overdue: its line is silent, or it delivers other blobs
-        for too long.
-        """
-        patience_s = source.line.patience_s(self._limits, min(self.size, CHUNK_BYTES))
-        queue_s = 2 * source.ahead * (source.line.chunk_s or 0.0)
-        here_s = WITHHELD * max(patience_s, self._limits.chunk_gap_s_max) + queue_s
-        return min(max(source.heard, source.line.heard) + patience_s, source.heard + here_s)
+    def _timeout_at(self, source: FetchSource) -> float:
+        """Return when the link has been silent, or has carried only other blobs, for too long."""
+        speed = source.speed
+        timeout_s = speed.timeout_s(self._limits, min(self.size, CHUNK_BYTES))
+        silent_at = max(source.active_at, speed.active_at) + timeout_s
+        queue_s = 2 * source.queued_ahead * (speed.chunk_s or 0.0)
+        withhold_s = WITHHOLD_TIMEOUTS * max(timeout_s, self._limits.chunk_gap_s_max) + queue_s
+        return min(silent_at, source.active_at + withhold_s)
 
-    # --- chunks -----------------------------------------------------------------------------------
+    # Chunks
 
-    def wants(self, index: int) -> bool:
-        """Return True if chunk `index` exists and isn't here."""
-        return index < self.chunks and self._states[index] != _HERE
+    def needs(self, index: int) -> bool:
+        """Return True if chunk `index` exists and is not stored yet."""
+        return index < self.chunks and self._states[index] != _STORED
 
-    def keep(self, index: int) -> None:
-        """Record chunk `index`, also from a peer that is no source any more.
-
-        Sources that still owe it will send it late.
-        """
-        self._states[index] = _HERE
-        self.here += 1
+    def mark_stored(self, index: int) -> None:
+        """Record a verified chunk. Other sources that were asked for it will send it late."""
+        self._states[index] = _STORED
+        self.stored += 1
         for source in self.sources.values():
-            if index in source.asked:
-                source.asked.remove(index)
+            if index in source.requested:
+                source.requested.remove(index)
                 source.late += 1
 
-    def take_late(self, peer: PeerId, now: float) -> bool:
-        """Record a late chunk from `peer`. Return False when none was due."""
+    def accept_late(self, peer: PeerId, now: float) -> bool:
+        """Record a late chunk from `peer`. Return False if none was expected."""
         source = self.sources.get(peer)
         if source is None or not source.late:
             return False
         source.late -= 1
-        source.delivers(now)
+        source.on_chunk(now)
         return True
 
-    def ask(self, peer: PeerId, now: float) -> list[tuple[int, int]]:
-        """Return the next requests to `peer`, as runs of chunks (first, count); they count as
-        sent.
-        """
+    def next_requests(self, peer: PeerId, now: float) -> list[tuple[int, int]]:
+        """Return the (first, count) ranges to request from `peer`, and record them as sent."""
         source = self.sources[peer]
         window = self._window(source)
-        if source.owes > window // 2:
+        if source.pending > window // 2:
             return []
-        room = min(window - source.owes, self._quota - source.asked_ever)
-        wanted = (index for index, state in enumerate(self._states) if state == _WANTED)
-        runs = _runs(islice(wanted, room))[:RUNS_MAX]
-        if not source.owes and not runs and room:
-            due, straggling = self._rescue(source)
-            runs = _runs(straggling[-room:])[-RUNS_MAX:] if now >= due else []
-            self.again += sum(count for _, count in runs)
-        for first, count in runs:
-            if not source.owes:
-                source.heard = now
-                source.ahead = source.line.owes
-            if not source.line.owes:
-                source.line.heard = now
-            source.line.owes += count
-            source.asked.update(range(first, first + count))
-            source.asked_ever += count
-            self._states[first : first + count] = [_ASKED] * count
-        return runs
+        room = min(window - source.pending, self._quota - source.total_requested)
+        missing = (index for index, state in enumerate(self._states) if state == _MISSING)
+        ranges = _to_ranges(islice(missing, room))[:RANGES_MAX]
+        if not source.pending and not ranges and room:
+            due_at, stragglers = self._plan_endgame(source)
+            if now >= due_at:
+                ranges = _to_ranges(stragglers[-room:])[-RANGES_MAX:]
+                self.duplicates += sum(count for _, count in ranges)
+        for first, count in ranges:
+            self._record_request(source, first, count, now)
+        return ranges
 
-    @property
-    def deadline(self) -> float:
-        """Return when a source is overdue, an idle one should take over chunks, or the fetch ends
-        (seconds).
-        """
-        times = [self._patience_ends(one) for one in self.sources.values() if one.owes]
-        times += [self._rescue(one)[0] for one in self.sources.values() if not one.owes]
-        return min([self.until, *times])
+    def _record_request(self, source: FetchSource, first: int, count: int, now: float) -> None:
+        if not source.pending:
+            source.active_at = now
+            source.queued_ahead = source.speed.pending
+        if not source.speed.pending:
+            source.speed.active_at = now
+        source.speed.pending += count
+        source.requested.update(range(first, first + count))
+        source.total_requested += count
+        self._states[first : first + count] = [_REQUESTED] * count
 
-    # --- inside -----------------------------------------------------------------------------------
+    def _num_requests(self, index: int) -> int:
+        return sum(index in source.requested for source in self.sources.values())
 
     def _window(self, source: FetchSource) -> int:
-        most = self._limits.window_chunks
-        if source.cap is not None:
-            most = min(most, max(source.cap, source.delivered))
-        alone = len(self.sources) == 1
+        largest = self._limits.window_chunks
+        if source.window_cap is not None:
+            largest = min(largest, max(source.window_cap, source.delivered))
+        is_only_source = len(self.sources) == 1
         if source.pace_s is None:
-            return most if alone else max(1, most // 4)
-        ahead_s = self._limits.window_s + source.line.round_trip_s
-        least = min(2, most) if alone else 1  # so that the next one is under way while one arrives
-        return most if source.pace_s * most <= ahead_s else max(least, int(ahead_s / source.pace_s))
+            return largest if is_only_source else max(1, largest // 4)
+        horizon_s = self._limits.window_s + source.speed.round_trip_s
+        if source.pace_s * largest <= horizon_s:
+            return largest
+        # With two chunks, the next one is already in flight while the first arrives.
+        smallest = min(2, largest) if is_only_source else 1
+        return max(smallest, int(horizon_s / source.pace_s))
 
-    def _rescue(self, idle: FetchSource) -> tuple[float, list[int]]:
-        """Return when `idle` should help the slowest source, and with which chunks: the last half
-        of those owed by that one only.
+    def _plan_endgame(self, idle: FetchSource) -> tuple[float, list[int]]:
+        """Return when `idle` should help the slowest source, and with which chunks.
 
-        At once when the slowest takes twice as long as `idle` for a chunk, else after a silence,
-        since helping means that chunks come twice.
+        It takes the second half of the chunks that only that source was asked for. Helping
+        transfers chunks twice, so it waits for a silence unless the source is less than half as
+        fast as `idle`.
         """
-        patience_s = max(self._limits.endgame_s, 2 * (idle.pace_s or 0.0))
-        best: tuple[float, list[int]] = (float("inf"), [])
+        wait_s = max(self._limits.endgame_s, 2 * (idle.pace_s or 0.0))
+        earliest = math.inf
+        stragglers: list[int] = []
         for source in self.sources.values():
-            owed = [
-                index
-                for index in sorted(source.asked)
-                if sum(index in other.asked for other in self.sources.values()) == 1
-            ]
+            chunks = [index for index in sorted(source.requested) if self._num_requests(index) == 1]
             pace_s = source.pace_s or 0.0
-            slow = (
+            is_slow = (
                 idle.pace_s is not None
                 and pace_s > 2 * idle.pace_s
-                and source.owes * pace_s > patience_s
+                and source.pending * pace_s > wait_s
             )
-            due = source.heard if slow else source.heard + patience_s
-            if owed and due < best[0]:
-                best = due, owed[len(owed) // 2 :]
-        return best
+            due_at = source.active_at if is_slow else source.active_at + wait_s
+            if chunks and due_at < earliest:
+                earliest = due_at
+                stragglers = chunks[len(chunks) // 2 :]
+        return earliest, stragglers
 
 
-def _runs(indices: Iterable[int]) -> list[tuple[int, int]]:
-    """Return sorted indices as runs (first, count)."""
-    runs: list[tuple[int, int]] = []
+def _to_ranges(indices: Iterable[int]) -> list[tuple[int, int]]:
+    """Group sorted indices into (first, count) ranges."""
+    ranges: list[tuple[int, int]] = []
     for index in indices:
-        if runs and sum(runs[-1]) == index:
-            runs[-1] = runs[-1][0], runs[-1][1] + 1
-        else:
-            runs.append((index, 1))
-    return runs
+        if ranges:
+            first, count = ranges[-1]
+            if index == first + count:
+                ranges[-1] = (first, count + 1)
+                continue
+        ranges.append((index, 1))
+    return ranges

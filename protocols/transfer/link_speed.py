@@ -7,49 +7,50 @@ from dataclasses import dataclass
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 
-# Weight of the newest chunk in a source's pace (guess: four chunks, 1 MiB, suffice).
-PACE_WEIGHT = 0.25
+PACE_WEIGHT = 0.25  # Weight of the newest chunk: about four chunks (1 MiB) count. Not tuned.
+WORST_GAP_DECAY = 0.98  # Per chunk, so the longest gap halves in 34 chunks. Not tuned.
 
-FORGET = 0.98  # factor on the longest silence with each chunk: halved in 34 (guess)
+
+def smoothed_pace(pace_s: float | None, sample_s: float) -> float:
+    """Update a moving average of the seconds per chunk."""
+    if pace_s is None:
+        return sample_s
+    return pace_s + PACE_WEIGHT * (sample_s - pace_s)
 
 
 @dataclass(slots=True)
 class LinkSpeed:
-    """Speed of one peer, over all fetches. Times are seconds.
+    """The delivery speed of one peer, across all fetches.
 
-    `heard`: when a chunk came last, or was requested while none was owed. `owes`: requested chunks
-    that may still come. `chunk_s`: time between two chunks while it owed some, smoothed. `worst_s`:
-    the longest such time, which fades slowly.
+    Attributes:
+        active_at: When the last chunk arrived, or when one was requested while none was pending.
+        pending: Requested chunks that may still arrive.
+        chunk_s: Smoothed time between two chunks, while some were pending.
+        worst_s: The longest such time. It decays slowly.
     """
 
-    heard: float
-    owes: int = 0
+    active_at: float
+    pending: int = 0
     chunk_s: float | None = None
     worst_s: float = 0.0
     round_trip_s: float = 0.0
 
-    def delivers(self, now: float) -> None:
+    def on_chunk(self, now: float) -> None:
         """Record the arrival of a requested chunk."""
-        took_s = now - self.heard
-        self.chunk_s = (
-            took_s if self.chunk_s is None else self.chunk_s + PACE_WEIGHT * (took_s - self.chunk_s)
-        )
-        self.worst_s = max(took_s, self.worst_s * FORGET)
-        self.heard = now
-        self.owes -= 1
+        gap_s = now - self.active_at
+        self.chunk_s = smoothed_pace(self.chunk_s, gap_s)
+        self.worst_s = max(gap_s, self.worst_s * WORST_GAP_DECAY)
+        self.active_at = now
+        self.pending -= 1
 
-    def patience_s(self, limits: Limits, chunk_bytes: int = CHUNK_BYTES) -> float:
-        """Return how long the peer may be silent while it owes chunks: a few times its usual pace,
-        within limits.
+    def timeout_s(self, limits: Limits, chunk_bytes: int = CHUNK_BYTES) -> float:
+        """Return how long the peer may be silent while chunks are pending.
 
-        `chunk_bytes`: size of a chunk. Without a measurement the result depends on it alone.
+        This is a few times its usual pace. Without a measurement, it depends on `chunk_bytes`.
         """
+        low_s = limits.chunk_gap_s_min
+        high_s = limits.chunk_gap_s_max
         if self.chunk_s is None:
-            return (
-                limits.chunk_gap_s_min
-                + (limits.chunk_gap_s_max - limits.chunk_gap_s_min) * chunk_bytes / CHUNK_BYTES
-            )
-        enough_s = max(
-            limits.chunk_gap_s_min, 4 * self.worst_s, 8 * self.chunk_s + 4 * self.round_trip_s
-        )
-        return min(enough_s, max(limits.chunk_gap_s_max, 4 * self.chunk_s))
+            return low_s + (high_s - low_s) * chunk_bytes / CHUNK_BYTES
+        estimate_s = max(low_s, 4 * self.worst_s, 8 * self.chunk_s + 4 * self.round_trip_s)
+        return min(estimate_s, max(high_s, 4 * self.chunk_s))

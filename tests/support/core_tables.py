@@ -48,13 +48,13 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "fetches": (len(fetches), limits.fetches_max),
         "parked": (len(parked), limits.parked_fetches_max),
         "expected": (len(transfers._expected), limits.late_fetches_max),
-        "served": (len(core._server._items), limits.serve_models_max),
+        "served": (len(core._server._published), limits.serve_models_max),
         "lent": (
             len(core._server._shared),
             max(2 * limits.models_ready_max, limits.cached_models_max),
         ),
-        "lines": (len(transfers._lines), limits.links_max),
-        "doubts": (len(transfers._doubts), limits.late_fetches_max),
+        "lines": (len(transfers._speeds), limits.links_max),
+        "doubts": (len(transfers._stalling), limits.late_fetches_max),
         "haves": (
             max((len(link.models.haves) for link in core._links.values()), default=0),
             limits.haves_max,
@@ -62,8 +62,8 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "readers": (
             max(
                 (
-                    len(i.asked)
-                    for i in (*core._server._items.values(), *core._server._shared.values())
+                    len(i.usage)
+                    for i in (*core._server._published.values(), *core._server._shared.values())
                 ),
                 default=0,
             ),
@@ -73,7 +73,7 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "holdings": (len(core._refs), held),
         "fetch bytes": (sum(one.size for one in (*fetches, *parked)), limits.fetch_bytes_max),
         "window": (
-            max((len(s.asked) for one in fetches for s in one.sources.values()), default=0),
+            max((len(s.requested) for one in fetches for s in one.sources.values()), default=0),
             limits.window_chunks,
         ),
         "owed by the parked": (sum(len(one.sources) for one in parked), 0),
@@ -106,10 +106,13 @@ def gossip_tables(core: Core) -> dict[str, tuple[int, int]]:
         "candidates": (len(fetcher.candidates), limits.offers_max),
         "candidate sources": (max(sources, default=0), limits.links_max + limits.fetches_max),
         "ready": (len(fetcher.ready), limits.models_ready_max),
-        "fetched and being fetched": (fetch_bytes + fetcher._whole_bytes, limits.fetch_bytes_max),
+        "fetched and being fetched": (
+            fetch_bytes + fetcher._complete_bytes,
+            limits.fetch_bytes_max,
+        ),
         "merged": (len(gossip._merged.saved), limits.authors_max),
-        "signed numbers": (gossip._merged.numbers_signed, limits.authors_max),
-        "harm": (len(gossip._rounds.own.harm), limits.scores_max),
+        "signed numbers": (gossip._merged.num_rows, limits.authors_max),
+        "harm": (len(gossip._rounds.local.harm), limits.scores_max),
     }
 
 

@@ -39,9 +39,9 @@ def test_two_models_under_one_number_are_noticed_as_long_as_the_first_is_remembe
         if versions.equivocates(offer):
             versions.record_equivocation(SignedOffer(offer, b"", b"", False))
             assert not versions.equivocates(offer), "that was said once and for all"
-        versions.signed(offer)
+        versions.record_signed(offer)
         said[who] = digest
-    assert versions.numbers_signed == len(said) == 25
+    assert versions.num_rows == len(said) == 25
 
 
 def test_who_was_heard_longest_ago_is_forgotten_first() -> None:
@@ -50,8 +50,8 @@ def test_who_was_heard_longest_ago_is_forgotten_first() -> None:
     second = Digest(b"b" * 32)
     for author in range(2):
         for sequence in range(NUMBERS // 2 + 10 * author):
-            versions.signed(Offer(identity(author).peer, sequence, 1, 1, first, 1))
-    assert versions.numbers_signed == NUMBERS
+            versions.record_signed(Offer(identity(author).peer, sequence, 1, 1, first, 1))
+    assert versions.num_rows == NUMBERS
     found = [
         versions.equivocates(Offer(identity(0).peer, sequence, 1, 1, second, 1))
         for sequence in range(NUMBERS // 2)

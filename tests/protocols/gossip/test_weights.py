@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from p2pnode.protocols.gossip.weights import (
     CATCH_UP,
+    CLAIMS_MAX,
+    MUCH_OLDER,
     NEWCOMER_AGE,
-    OLDER,
-    PEERS_HEARD,
     ClaimedAges,
     merge_weights,
 )
@@ -33,18 +33,18 @@ def share(
     """The share in a merge of an own model of this age, where peers say of theirs what `usual` is,
     or those received.
     """
-    said = heard(*received).usual(own) if usual is None else usual
+    said = claims_of(*received).median(own) if usual is None else usual
     mine, weights = merge_weights(
         own, received, said, own, ratio_max=RATIO, own_share_min=SHARE, self_weight=self_weight
     )
     return mine / (mine + math.fsum(weights))
 
 
-def heard(*ages: int) -> ClaimedAges:
+def claims_of(*ages: int) -> ClaimedAges:
     """Peers have said that their models are of these ages."""
     found = ClaimedAges()
     for number, age in enumerate(ages):
-        found.hear(PeerId(str(number).encode()), age)
+        found.record(PeerId(str(number).encode()), age)
     return found
 
 
@@ -60,7 +60,7 @@ def test_who_was_off_counts_little_and_keeps_what_it_knows() -> None:
     assert share(1000, 200) == pytest.approx(1 / 1.2), "by as much as was learned since"
     assert share(200, *[1000] * 4) == pytest.approx(SHARE)
     assert share(1000, *[1000] * 4) == pytest.approx(0.2)  # among equals there is nothing to keep
-    assert share(int(1000 / OLDER), *[1000] * 4) == pytest.approx(0.2)
+    assert share(int(1000 / MUCH_OLDER), *[1000] * 4) == pytest.approx(0.2)
 
 
 def test_a_newcomer_takes_over_what_most_others_know_and_never_what_one_claims() -> None:
@@ -73,9 +73,9 @@ def test_a_newcomer_takes_over_what_most_others_know_and_never_what_one_claims()
         newcomer, [LIE, old, old], old, newcomer, ratio_max=RATIO, own_share_min=SHARE
     )
     assert weights[0] == weights[1], "an attacker among them counts as one of them"
-    assert share(newcomer, LIE, LIE, usual=heard(LIE, LIE, 99, 99, 99).usual(99)) == pytest.approx(
-        1 / 3
-    )
+    assert share(
+        newcomer, LIE, LIE, usual=claims_of(LIE, LIE, 99, 99, 99).median(99)
+    ) == pytest.approx(1 / 3)
 
 
 def test_who_has_believed_a_lie_about_ages_still_hears_honest_models() -> None:
@@ -95,43 +95,45 @@ def test_a_fixed_share_is_kept_whatever_ages_are() -> None:
 
 
 def test_a_merged_model_is_as_old_as_most_peers_say() -> None:
-    assert heard(900, 1010, 1100).merged(1000, [900, 1010, 1100], 20, 0) == 1020
-    assert heard(1200, 1300, 1100).merged(1000, [1200, 1300], 20, 0) == 1100
-    assert heard(5000, LIE, 5010).merged(20, [5000, LIE], 20, 0) == 5000, "who is new, or was away"
-    assert heard(1010).merged(1000, [1010], 20, 0) == 1010
-    assert heard(LIE).merged(1000, [LIE], 20, 0) == 1000 + CATCH_UP * 20
-    assert heard().merged(1000, [], 20, 0) == 1000
+    assert claims_of(900, 1010, 1100).merged(1000, [900, 1010, 1100], 20, 0) == 1020
+    assert claims_of(1200, 1300, 1100).merged(1000, [1200, 1300], 20, 0) == 1100
+    assert claims_of(5000, LIE, 5010).merged(20, [5000, LIE], 20, 0) == 5000, (
+        "who is new, or was away"
+    )
+    assert claims_of(1010).merged(1000, [1010], 20, 0) == 1010
+    assert claims_of(LIE).merged(1000, [LIE], 20, 0) == 1000 + CATCH_UP * 20
+    assert claims_of().merged(1000, [], 20, 0) == 1000
 
 
 def test_two_attackers_among_five_peers_make_nobody_old() -> None:
     """They can only double the pace, and what goes by age, as learning rates do, comes twice as
     soon at most.
     """
-    ages = heard(LIE, LIE, 100, 100, 100)
+    ages = claims_of(LIE, LIE, 100, 100, 100)
     own = 100
     for _ in range(10):
-        own = ages.merged(own + 10, [LIE, LIE], 10, 0)
-    assert own == OLDER * 100, "and no more than that, while others are younger"
+        own = ages.merged_age(own + 10, [LIE, LIE], 10, 0)
+    assert own == MUCH_OLDER * 100, "and no more than that, while others are younger"
 
 
 def test_who_has_believed_a_lie_is_as_young_as_the_others_again_once_it_hears_them() -> None:
-    attackers = heard(LIE, LIE)
-    all_ = heard(LIE, LIE, 100, 100, 100)
+    attackers = claims_of(LIE, LIE)
+    all_ = claims_of(LIE, LIE, 100, 100, 100)
     deceived = attackers.merged(20, [LIE, LIE], 20, 20)
     assert deceived == LIE
-    assert all_.merged(deceived + 20, [100], 20, 40) == OLDER * 100
+    assert all_.merged(deceived + 20, [100], 20, 40) == MUCH_OLDER * 100
     assert all_.merged(5000, [100], 20, 4000) == 4000, "what it did itself it knows"
 
 
 def test_only_the_latest_word_of_the_latest_peers_counts() -> None:
-    ages = heard(*[5] * PEERS_HEARD)
+    ages = claims_of(*[5] * CLAIMS_MAX)
     for name in (b"%d", b"new %d"):
-        for number in range(PEERS_HEARD):
-            ages.hear(PeerId(name % number), 50 + len(name))
-        assert ages.usual(0) == 50 + len(name)
-    for number in range(PEERS_HEARD):
+        for number in range(CLAIMS_MAX):
+            ages.record(PeerId(name % number), 50 + len(name))
+        assert ages.median(0) == 50 + len(name)
+    for number in range(CLAIMS_MAX):
         ages.exclude(PeerId(b"new %d" % number))
-    assert ages.usual(0) == 0
+    assert ages.median(0) == 0
 
 
 @given(ages, st.lists(ages, min_size=1, max_size=8), ages, ages, st.none() | st.floats(0.01, 0.99))

@@ -120,10 +120,10 @@ def test_models_that_nobody_asks_for_make_room_at_last_and_the_server_is_bounded
     for number in range(3 * LAPTOP.serve_models_max):
         bench.round(number, BIG)
         bench.say(2, Want(digest_of(number, BIG), 0, 1))
-    assert len(bench.core._server._items) == LAPTOP.serve_models_max
+    assert len(bench.core._server._published) == LAPTOP.serve_models_max
     bench.tick(LAPTOP.serve_idle_s_max)
     bench.round("last", BIG)
-    assert len(bench.core._server._items) == LAPTOP.own_models_kept
+    assert len(bench.core._server._published) == LAPTOP.own_models_kept
 
 
 def test_a_full_server_drops_those_that_nobody_asks_for_first() -> None:

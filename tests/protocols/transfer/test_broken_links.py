@@ -81,7 +81,7 @@ def test_links_cut_at_any_chunk_cost_only_what_was_under_way(
     swarm.run(10)
     assert swarm.arrived
     # Asked of a second source, since the first was slow.
-    again = sum(core._transfers.again for core in swarm.cores.values())
+    again = sum(core._transfers.duplicates for core in swarm.cores.values())
     assert swarm.arrived.total() - len(swarm.arrived) <= again + len(cuts), (
         "and one for each break at most"
     )

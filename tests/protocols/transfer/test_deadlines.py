@@ -270,21 +270,21 @@ def test_who_passes_on_a_model_and_drips_does_not_keep_its_author_out() -> None:
 
 
 def test_patience_follows_the_line_within_bounds() -> None:
-    line = LinkSpeed(0.0)
-    assert line.patience_s(LAPTOP) == LAPTOP.chunk_gap_s_max, "nothing is known yet"
-    assert line.patience_s(LAPTOP, 1000) == pytest.approx(LAPTOP.chunk_gap_s_min, abs=0.3), (
+    speed = LinkSpeed(0.0)
+    assert speed.timeout_s(LAPTOP) == LAPTOP.chunk_gap_s_max, "nothing is known yet"
+    assert speed.timeout_s(LAPTOP, 1000) == pytest.approx(LAPTOP.chunk_gap_s_min, abs=0.3), (
         "but that it is little"
     )
-    line.delivers(0.1)
-    assert line.patience_s(LAPTOP) == LAPTOP.chunk_gap_s_min
-    line.delivers(3.1)
-    assert line.patience_s(LAPTOP) == pytest.approx(4 * 3.0), "it was silent for as long before"
-    line.round_trip_s = 10.0
-    assert line.patience_s(LAPTOP) > 40.0
+    speed.on_chunk(0.1)
+    assert speed.timeout_s(LAPTOP) == LAPTOP.chunk_gap_s_min
+    speed.on_chunk(3.1)
+    assert speed.timeout_s(LAPTOP) == pytest.approx(4 * 3.0), "it was silent for as long before"
+    speed.round_trip_s = 10.0
+    assert speed.timeout_s(LAPTOP) > 40.0
     for chunk in range(200):
-        line.delivers(100.0 + chunk)
-    line.round_trip_s = 0.0
-    assert line.patience_s(LAPTOP) < LAPTOP.chunk_gap_s_max
+        speed.on_chunk(100.0 + chunk)
+    speed.round_trip_s = 0.0
+    assert speed.timeout_s(LAPTOP) < LAPTOP.chunk_gap_s_max
     for chunk in range(50):
-        line.delivers(1000.0 + 100 * chunk)
-    assert line.patience_s(LAPTOP) == pytest.approx(400.0, rel=0.01)
+        speed.on_chunk(1000.0 + 100 * chunk)
+    assert speed.timeout_s(LAPTOP) == pytest.approx(400.0, rel=0.01)

@@ -312,7 +312,8 @@ class Sources:
                     self.written[offset // CHUNK_BYTES] += 1
         for fetch in self.transfers.fetching.values():
             assert all(
-                len(source.asked) <= self.limits.window_chunks for source in fetch.sources.values()
+                len(source.requested) <= self.limits.window_chunks
+                for source in fetch.sources.values()
             )
 
     def offer(self, peers: list[PeerId]) -> None:
@@ -325,7 +326,13 @@ class Sources:
             self.transfers.resume(digest, peers, turn)
         else:
             self.transfers.fetch(
-                digest, len(self.tree.levels[0]) * CHUNK_BYTES, self, peers, 1e9, 0, turn
+                digest,
+                len(self.tree.levels[0]) * CHUNK_BYTES,
+                self,
+                peers,
+                stale_at=1e9,
+                complete_bytes=0,
+                turn=turn,
             )
         self.take(turn)
 
@@ -355,7 +362,7 @@ class Sources:
         """Its link breaks, or it has the blob no more (and what it has sent still comes)."""
         turn = Turn(self.now)
         self.lost += sum(
-            len(fetch.sources[peer].asked)
+            len(fetch.sources[peer].requested)
             for fetch in self.transfers.fetching.values()
             if peer in fetch.sources
         )
@@ -373,7 +380,7 @@ class Sources:
             self.now = self.transfers.deadline
             turn = Turn(self.transfers.deadline)
             silent = [
-                (p, len(f.sources[p].asked))
+                (p, len(f.sources[p].requested))
                 for f in self.transfers.fetching.values()
                 for p in f.silent(self.now)
             ]
@@ -389,7 +396,7 @@ class Sources:
         """The meter has run out; everybody is asked again later."""
         turn = Turn(self.now)
         self.lost += sum(
-            len(source.asked)
+            len(source.requested)
             for fetch in self.transfers.fetching.values()
             for source in fetch.sources.values()
         )
@@ -427,8 +434,8 @@ def test_any_misfortune_costs_no_more_than_what_was_owed(
                 swarm.offer(swarm.peers)
                 assert swarm.transfers.fetching
     assert swarm.written == Counter(range(chunks)), "every chunk is written once"
-    assert sum(swarm.asked.values()) <= chunks + swarm.lost + swarm.transfers.again
-    assert swarm.transfers.late <= swarm.lost + swarm.transfers.again
+    assert sum(swarm.asked.values()) <= chunks + swarm.lost + swarm.transfers.duplicates
+    assert swarm.transfers.late <= swarm.lost + swarm.transfers.duplicates
 
 
 @pytest.mark.long
@@ -458,4 +465,4 @@ def test_fast_sources_take_more_and_nobody_waits_for_the_slow(
     assert swarm.now <= 1.2 * ideal + max(
         4 * min(paces), 3 * LAPTOP.endgame_s
     ) + LAPTOP.window_chunks * min(paces)
-    assert swarm.transfers.again <= LAPTOP.window_chunks * len(paces)
+    assert swarm.transfers.duplicates <= LAPTOP.window_chunks * len(paces)
