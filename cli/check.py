@@ -1,10 +1,8 @@
-"""`p2pnode check`: tries a task before any node runs it.
-
-Owns the flags and what is printed; `p2pnode.training.inspection` tries it.
-"""
+"""`p2pnode check`: try a task before a node runs it. `p2pnode.training.trial` does the work."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import redirect_stdout
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
@@ -18,9 +16,9 @@ from p2pnode.cli.status_view import score
 from p2pnode.config.privacy import SAMPLES_MIN, few_samples_warning, parse_private
 
 if TYPE_CHECKING:
-    from p2pnode.training.inspection import PrivateTrial
+    from p2pnode.training.inspection import Findings, PrivateTrial
 
-SHOWN_MAX = 8  # tensors that are listed
+SHOWN_MAX = 8  # Tensor names per list.
 
 
 def check(
@@ -30,10 +28,8 @@ def check(
             metavar="TASK", help="Yours, as path.py:function or module:function; or a built-in one."
         ),
     ],
-    shard_index: Annotated[int, typer.Option(min=0, help="Which part of the data, from 0.")] = 0,
-    shard_count: Annotated[
-        int, typer.Option(min=1, help="How many parts the data is cut into.")
-    ] = 1,
+    shard_index: Annotated[int, typer.Option(min=0, help="Index of the shard, from 0.")] = 0,
+    shard_count: Annotated[int, typer.Option(min=1, help="Number of shards of the data.")] = 1,
     encoding: Annotated[
         str, typer.Option(help="How models travel, as the config's key of that name.")
     ] = "auto",
@@ -46,9 +42,9 @@ def check(
     ] = "",
     as_json: AsJson = False,
 ) -> None:
-    """Try a task: one training step and one test, without a network.
+    """Try a task: one training step and one evaluation, without a network.
 
-    Tells what of the model would travel and its size, and how long a step takes. Exit status 2 when
+    Prints which tensors would be sent, their size, and how long a step takes. Exit status 2 when
     a node would refuse the task.
     """
     from p2pnode.tasks.task import Shard
@@ -56,63 +52,64 @@ def check(
 
     screen = Screen(as_json)
     budget = parse_private(assignments([f"private={private}"])["private"])
-    with redirect_stdout(screen.stderr):  # keeps what the task prints out of the answer
-        found = inspect_task(task, Shard(shard_index, shard_count), encoding, device, budget)
-    frozen = f", {count(found.frozen)} frozen" if found.frozen else ""
-    metric = f", {found.metric_name} {number(found.metric)}" if found.metric is not None else ""
-    lines = [
-        ("task", f"{task}: a node can train it"),
-        ("data", f"{count(found.samples)} samples to train on, {count(found.tests)} to test on"),
-        ("model", f"{count(found.parameters)} trained parameters{frozen}"),
-        ("travels", f"{size(found.size)} a model: {_some(found.travels)}"),
-        *([("local", _some(found.local_tensors))] if found.local_tensors else []),
-        (
-            "step",
-            f"{duration(found.step_s) if found.step_s >= 1 else f'{1000 * found.step_s:.1f} ms'} "
-            "for the first, which is slow",
-        ),
-        ("memory", f"{size(found.memory)} at most, torch included"),
-        ("untrained", f"loss {number(found.loss)}{metric}"),
-        *(_privacy(found.private) if found.private else []),
-        *(
-            [("DATA", few_samples_warning(found.samples, is_private=bool(found.private)))]
-            if found.samples < SAMPLES_MIN
-            else []
-        ),
-        *([("DATA", found.trouble)] if found.trouble else []),
-    ]
-    screen.answer(
-        {"task": task, **asdict(found)}, "\n".join(f"{label:<10} {text}" for label, text in lines)
+    with redirect_stdout(screen.stderr):  # Keep the task's own output out of the result.
+        report = inspect_task(task, Shard(shard_index, shard_count), encoding, device, budget)
+    text = "\n".join(f"{label:<10} {value}" for label, value in _rows(task, report))
+    screen.answer({"task": task, **asdict(report)}, text)
+
+
+def _rows(task: str, report: Findings) -> Iterator[tuple[str, str]]:
+    frozen = f", {count(report.frozen)} frozen" if report.frozen else ""
+    metric = f", {report.metric_name} {number(report.metric)}" if report.metric is not None else ""
+    step = duration(report.step_s) if report.step_s >= 1 else f"{1000 * report.step_s:.1f} ms"
+    yield "task", f"{task}: a node can train it"
+    yield "data", f"{count(report.samples)} samples to train on, {count(report.tests)} to test on"
+    yield "model", f"{count(report.parameters)} trained parameters{frozen}"
+    yield "travels", f"{size(report.size)} a model: {_abbreviate(report.travels)}"
+    if report.local_tensors:
+        yield "local", _abbreviate(report.local_tensors)
+    yield "step", f"{step} for the first, which is slow"
+    yield "memory", f"{size(report.memory)} at most, torch included"
+    yield "untrained", f"loss {number(report.loss)}{metric}"
+    if report.private:
+        yield from _privacy_rows(report.private)
+    if report.samples < SAMPLES_MIN:
+        yield "DATA", few_samples_warning(report.samples, is_private=bool(report.private))
+    if report.trouble:
+        yield "DATA", report.trouble
+
+
+def _privacy_rows(report: PrivateTrial) -> list[tuple[str, str]]:
+    settings = report.settings
+    reason = (
+        "" if report.in_batches else ", since samples go one by one (docs/privacy.md says when)"
     )
-
-
-def _privacy(found: PrivateTrial) -> list[tuple[str, str]]:
-    given = found.settings
-    how = "" if found.in_batches else ", since samples go one by one (docs/privacy.md says when)"
-    scores = (score(found.metric, value) for value in (found.with_privacy, found.without))
+    with_privacy = score(report.metric, report.with_privacy)
+    without = score(report.metric, report.without)
     return [
         (
             "private",
-            f"epsilon {given.epsilon:g} for each sample after {count(given.steps)} steps, delta "
-            f"{given.delta:g}",
+            f"epsilon {settings.epsilon:g} for each sample after {count(settings.steps)} steps, "
+            f"delta {settings.delta:g}",
         ),
         (
             "noise",
-            f"{found.noise:g} times the clipping norm of {given.clip:g}; sampling rate "
-            f"{found.rate:.3g}; learning rate times {found.lr_factor:.2g}",
+            f"{report.noise:g} times the clipping norm of {settings.clip:g}; sampling rate "
+            f"{report.rate:.3g}; learning rate times {report.lr_factor:.2g}",
         ),
         (
             "pace",
-            f"{1000 * found.step_s:.1f} ms a step, {found.slower:.1f} times as long as "
-            f"without{how}",
+            f"{1000 * report.step_s:.1f} ms a step, {report.slower:.1f} times as long as "
+            f"without{reason}",
         ),
         (
             "trial",
-            "after {} steps alone: {} with privacy, {} without".format(count(found.steps), *scores),
+            f"after {count(report.steps)} steps alone: {with_privacy} with privacy, {without} "
+            "without",
         ),
     ]
 
 
-def _some(names: tuple[str, ...]) -> str:
+def _abbreviate(names: tuple[str, ...]) -> str:
     more = f" and {len(names) - SHOWN_MAX} more" if len(names) > SHOWN_MAX else ""
     return ", ".join(names[:SHOWN_MAX]) + more

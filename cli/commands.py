@@ -1,8 +1,4 @@
-"""The commands of `p2pnode`, as one typer application.
-
-Owns the list and the options that all share. Does no work itself; `cli/main.py` decides how a
-command ends.
-"""
+"""The commands of `p2pnode`, as one typer application."""
 
 from __future__ import annotations
 
@@ -15,7 +11,7 @@ import typer
 from p2pnode.cli.options import AddressesOptional
 from p2pnode.cli.render import ExitStatus
 
-# Modules and their commands, in the order of the help
+# Modules and their commands, in the order of the help.
 COMMANDS = {
     "p2pnode.cli.demo": ("demo",),
     "p2pnode.cli.tune": ("tune",),
@@ -29,22 +25,21 @@ COMMANDS = {
     "p2pnode.cli.simulate": ("simulate",),
     "p2pnode.cli.service": ("service",),
 }
-GROUPS = ("peers", "service")  # have commands of their own, and are called `group` in their module
+GROUPS = ("peers", "service")  # These have subcommands, in their module's `group`.
 
 
-def application(wanted: str = "") -> typer.Typer:
-    """Return the application with the command `wanted` alone, which spares the imports of the
-    others; if unknown, with all.
-    """
+def application(requested: str = "") -> typer.Typer:
+    """Return the application. If `requested` is a command, load only that one, to start faster."""
+    statuses = ", ".join(
+        f"{status.value} {status.name.lower().replace('_', ' ')}" for status in ExitStatus
+    )
     app = typer.Typer(
         name="p2pnode",
         help=(
             "Peer-to-peer gossip learning: every node trains on its own data and learns from its "
             "peers. No server."
         ),
-        epilog="Exit statuses: "
-        + ", ".join(f"{one.value} {one.name.lower().replace('_', ' ')}" for one in ExitStatus)
-        + ".",
+        epilog=f"Exit statuses: {statuses}.",
         callback=_options,
         no_args_is_help=True,
         add_completion=False,
@@ -52,9 +47,9 @@ def application(wanted: str = "") -> typer.Typer:
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
     )
-    every = {name: module for module, names in COMMANDS.items() for name in names}
-    for name in [wanted] if wanted in every else every:
-        module = importlib.import_module(every[name])
+    modules = {name: module for module, names in COMMANDS.items() for name in names}
+    for name in [requested] if requested in modules else modules:
+        module = importlib.import_module(modules[name])
         if name in GROUPS:
             app.add_typer(module.group, name=name)
         else:
@@ -62,15 +57,16 @@ def application(wanted: str = "") -> typer.Typer:
     return app
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _version(requested: bool) -> None:
+    if requested:
         from p2pnode.network.libp2p.host import VERSION
         from p2pnode.node.status import installed_version
 
-        ours = installed_version() or "from its source"
+        version = installed_version() or "from its source"
         torch = installed_version("torch")
         print(
-            f"p2pnode {ours} (torch {torch}, libp2p {VERSION}, Python {platform.python_version()})"
+            f"p2pnode {version} (torch {torch}, libp2p {VERSION}, Python "
+            f"{platform.python_version()})"
         )
         raise typer.Exit
 

@@ -1,10 +1,8 @@
-"""`p2pnode demo`: real daemons on this machine learn together, and the demo says whether they
-reached a target.
+"""`p2pnode demo`: run real daemons on this machine until they reach a target together.
 
-Owns the start, the watching and the end of the nodes, and the document; `demo_nodes.py` defines
-what they must reach. The daemons are those of `p2pnode run`. The demo starts them (the first is the
-others' bootstrap), asks for their status and stops them. Never leaves a process behind, nor a file
-unless asked to.
+The demo starts `p2pnode run` processes, which all join the first one. It polls their status and
+stops them at the end. It leaves no process behind, and no file unless `--keep` is given.
+`demo_targets.py` defines the targets.
 """
 
 from __future__ import annotations
@@ -36,14 +34,14 @@ from p2pnode.cli.options import AsJson, Dashboard
 from p2pnode.cli.render import Document, ExitStatus, Screen
 from p2pnode.config.config import DEFAULT_MERGE, MERGE_RULES, Config
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.protocols.modes import LEARNING_MODES
 
-POLL_S = 0.5  # between two status requests; a person can't read faster
-NODES_MAX = 64  # processes that load torch each; more nodes are for `p2pnode simulate`
-CYCLE_S = 0.25  # twice the daemon's pace, since people are watching
-EVALUATE_EVERY_S = 1.0  # often, because the demo ends as soon as the target is reached
+POLL_S = 0.5
+NODES_MAX = 64  # Each node loads torch. For more, use `p2pnode simulate`.
+CYCLE_S = 0.25  # Twice the daemon's default pace, because someone is watching.
+EVALUATE_EVERY_S = 1.0  # The demo ends as soon as an evaluation reaches the target.
 INTERRUPTED = "interrupted"
 
 
@@ -60,7 +58,7 @@ class Plan:
     target: DemoTarget
 
     def config(self, index: int, directory: Path) -> Config:
-        """Return node `index`'s config, counted from 0. Raises ConfigError."""
+        """Return the config of node `index`, counted from 0."""
         from p2pnode.tasks.loading import to_task_spec
 
         return Config(
@@ -104,7 +102,7 @@ def demo(
         typer.Option(min=0, help="Dirichlet concentration of labels: 0.3 is far from IID, 0 IID."),
     ] = 0.3,
     seed: Annotated[
-        int, typer.Option(min=0, help="Of the split of the data and the common start.")
+        int, typer.Option(min=0, help="Seed of the data split and the initial weights.")
     ] = 0,
     mode: Annotated[
         str,
@@ -135,45 +133,57 @@ def demo(
     """
     if mode == AUTO:
         mode = DEFAULT_MODE if merge == DEFAULT_MERGE else MODELS_MODE.mode
+    target = _target(mode, task, merge, target_accuracy)
     plan = Plan(
-        nodes, seconds, task, alpha, seed, mode, _target(mode, task, merge, target_accuracy)
+        nodes=nodes, seconds=seconds, task=task, alpha=alpha, seed=seed, mode=mode, target=target
     )
     raise typer.Exit(asyncio.run(_run(plan, Screen(as_json), keep, dashboard)))
 
 
 def _target(mode: str, task: str, merge: str, target: float | None) -> DemoTarget:
-    """Return the target for these options. Raises ConfigError before any daemon is started."""
+    """Return the target for these options. Invalid ones fail here, before any daemon starts."""
     from p2pnode.tasks.loading import split_task_spec
 
     split_task_spec(task)
     if (spec := LEARNING_MODES.get(mode)) is None:
-        raise ConfigError(f"--mode is '{mode}'; choose from {', '.join(LEARNING_MODES)}")
+        raise ConfigError(
+            f"--mode is '{mode}'; choose from {', '.join(LEARNING_MODES)}",
+            code=ErrorCode.UNKNOWN_NAME,
+            subject="--mode",
+        )
     if not spec.uses_optimizer and target is not None:
         raise ConfigError(
-            f"with --mode {mode} the demo looks at the test loss; leave out --target-accuracy"
+            f"with --mode {mode} the demo looks at the test loss; leave out --target-accuracy",
+            code=ErrorCode.UNUSED_SETTING,
+            subject="--target-accuracy",
         )
     if not spec.exchanges_models:
-        accuracy = (
-            None if not spec.uses_optimizer else TARGETS.get(task) if target is None else target
-        )
+        accuracy = target
+        if accuracy is None and spec.uses_optimizer:
+            accuracy = TARGETS.get(task)
         return SharedModelTarget(task, LOSS_MARGINS.get(task, LOSS_MARGIN), mode, accuracy)
     if merge not in MERGE_RULES:
-        raise ConfigError(f"there is no merge rule '{merge}'; take one of {', '.join(MERGE_RULES)}")
+        raise ConfigError(
+            f"there is no merge rule '{merge}'; take one of {', '.join(MERGE_RULES)}",
+            code=ErrorCode.UNKNOWN_NAME,
+            subject="--merge",
+        )
     return AccuracyTarget(
         task, merge, TARGETS.get(task, TARGET_ACCURACY) if target is None else target, mode
     )
 
 
 async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | None) -> ExitStatus:
-    """Start the nodes, watch them until the end, stop them, and print the answer."""
-    began = time.monotonic()
-    failure = seconds = None
+    """Start the nodes, watch them, stop them, and print the result."""
+    started = time.monotonic()
+    failure = None
+    seconds = None
     with _directory(keep) as directory:
         team = [DemoNode(plan.config(index, Path(directory))) for index in range(plan.nodes)]
         learning = asyncio.create_task(
-            _learn(plan, screen, team, began)
+            _learn(plan, screen, team, started)
             if dashboard is None
-            else _learn_watched(plan, screen, team, began, dashboard)
+            else _learn_with_dashboard(plan, screen, team, started, dashboard)
         )
         _handle_signals(learning, team, screen)
         try:
@@ -185,13 +195,13 @@ async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | N
         finally:
             killed = await stop(team)
         document = _document(
-            plan, team, time.monotonic() - began if seconds is None else seconds, failure
+            plan, team, time.monotonic() - started if seconds is None else seconds, failure
         )
         if keep:
             document["data_dirs"] = [str(node.config.data_dir) for node in team]
     if killed:
         screen.message(f"had to kill {', '.join(killed)}, which did not stop in time")
-    if failure or dashboard is None:  # with a page, the verdict was printed before
+    if failure or dashboard is None:  # With a dashboard, the verdict is already printed.
         screen.message(failure or plan.target.verdict(team, document["seconds"], plan.seconds))
     screen.answer(document)
     if failure == INTERRUPTED:
@@ -200,9 +210,7 @@ async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | N
 
 
 def _handle_signals(learning: asyncio.Task[float], team: Team, screen: Screen) -> None:
-    """Stop the nodes cleanly on Ctrl-C, SIGTERM or a closed terminal, and kill them on a second
-    signal.
-    """
+    """Stop the nodes cleanly on the first signal, and kill them on the second."""
 
     def interrupt() -> None:
         if learning.done() or learning.cancelling():
@@ -215,13 +223,10 @@ def _handle_signals(learning: asyncio.Task[float], team: Team, screen: Screen) -
         asyncio.get_running_loop().add_signal_handler(number, interrupt)
 
 
-async def _learn_watched(
-    plan: Plan, screen: Screen, team: Team, began: float, address: str
+async def _learn_with_dashboard(
+    plan: Plan, screen: Screen, team: Team, started: float, address: str
 ) -> float:
-    """Do as `_learn`, with a page that shows all nodes.
-
-    Nodes and page stay until a signal comes.
-    """
+    """Like `_learn`, with a dashboard. The nodes and the dashboard run until a signal arrives."""
     from p2pnode.monitoring.dashboard.daemons import Daemons
     from p2pnode.monitoring.dashboard.server import Address
     from p2pnode.monitoring.dashboard.server import Dashboard as Page
@@ -230,35 +235,29 @@ async def _learn_watched(
         Daemons([node.config.data_dir for node in team]), Address.parse(address)
     ) as page:
         screen.message(f"watch them at {page.url}")
-        seconds = await _learn(plan, screen, team, began)
+        seconds = await _learn(plan, screen, team, started)
         screen.message(plan.target.verdict(team, seconds, plan.seconds))
         screen.message("the nodes and their page stay until Ctrl-C")
-        with contextlib.suppress(asyncio.CancelledError):  # Ctrl-C ends it this way
+        with contextlib.suppress(asyncio.CancelledError):  # Ctrl-C cancels this task.
             await asyncio.Event().wait()
         return seconds
 
 
-async def _learn(plan: Plan, screen: Screen, team: Team, began: float) -> float:
-    """Watch the nodes until the demo is finished or its time is over.
-
-    Returns the seconds since `began`.
-
-    Raises DaemonEnded or ConfigError.
-    """
+async def _learn(plan: Plan, screen: Screen, team: Team, started: float) -> float:
+    """Start and poll the nodes until they finish or time runs out. Return the elapsed seconds."""
     starting = asyncio.create_task(start(team))
     try:
         headline = f"{plan.nodes} nodes {plan.target.headline}"
         with status_display(screen, headline, plan.target.columns) as show:
             while True:
-                seconds = time.monotonic() - began
-                over = seconds >= plan.seconds or plan.target.finished(team)
-                show(team, seconds, over)
-                if over:
+                seconds = time.monotonic() - started
+                is_over = seconds >= plan.seconds or plan.target.finished(team)
+                show(team, seconds, is_over)
+                if is_over:
                     return seconds
-                awaited = [
-                    *([] if starting.done() else [starting]),
-                    *(node.ended for node in team if node.ended),
-                ]
+                awaited: list[asyncio.Task[Any]] = [node.ended for node in team if node.ended]
+                if not starting.done():
+                    awaited.append(starting)
                 await asyncio.wait(
                     awaited,
                     timeout=min(POLL_S, plan.seconds - seconds),
@@ -267,7 +266,7 @@ async def _learn(plan: Plan, screen: Screen, team: Team, began: float) -> float:
                 for node in team:
                     node.check()
                 if starting.done():
-                    starting.result()  # raises what the start has raised
+                    starting.result()  # Raises if the start failed.
                 await plan.target.steer(team, seconds, plan.seconds)
                 await refresh(team)
     finally:
@@ -276,14 +275,19 @@ async def _learn(plan: Plan, screen: Screen, team: Team, began: float) -> float:
 
 
 async def start(team: Team, at_once: int = NODES_MAX) -> None:
-    """Start all daemons, `at_once` at a time, because importing torch takes longest.
+    """Start all daemons, and have them join the first one.
 
-    All join the first daemon, with its invitation unless the swarm is open. Raises DaemonEnded or
-    ConfigError.
+    Args:
+        team: The nodes.
+        at_once: How many start concurrently. Most of the time goes into importing torch.
+
+    Raises:
+        DaemonEnded: A daemon failed.
+        ConfigError: A daemon rejected its settings.
     """
     first, *others = team
     config = first.config
-    turn = asyncio.Semaphore(at_once)
+    semaphore = asyncio.Semaphore(at_once)
     invitation = (
         ""
         if config.open
@@ -291,7 +295,7 @@ async def start(team: Team, at_once: int = NODES_MAX) -> None:
     )
 
     async def start_and_join(node: DemoNode) -> None:
-        async with turn:
+        async with semaphore:
             await node.start(invitation)
             await node.join(await bootstrap)
 
@@ -305,10 +309,7 @@ async def start(team: Team, at_once: int = NODES_MAX) -> None:
 
 
 def _directory(keep: Path | None) -> contextlib.AbstractContextManager[str | Path]:
-    """Return the directory for the nodes' data directories: temporary, or the user's.
-
-    Raises ConfigError when it can't be used.
-    """
+    """Return a context for the parent of the data directories: `keep`, or a temporary one."""
     try:
         if keep is None:
             return tempfile.TemporaryDirectory(prefix="p2pnode-demo-", ignore_cleanup_errors=True)
@@ -317,13 +318,15 @@ def _directory(keep: Path | None) -> contextlib.AbstractContextManager[str | Pat
     except OSError as error:
         raise ConfigError(
             f"can't write to {keep or tempfile.gettempdir()} ({error.strerror}); choose another "
-            "--keep"
+            "--keep",
+            code=ErrorCode.UNWRITABLE_FILE,
+            subject="--keep",
         ) from None
     return contextlib.nullcontext(keep.absolute())
 
 
 def _document(plan: Plan, team: Team, seconds: float, failure: str | None) -> Document:
-    """Return the demo's answer; figures that a node never reported are null."""
+    """Return the demo's JSON result. Values that a node never reported are null."""
     nodes = [
         {
             "name": node.config.name,

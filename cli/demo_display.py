@@ -10,9 +10,9 @@ from typing import Any
 from p2pnode.cli.demo_nodes import DemoNode, Team
 from p2pnode.cli.render import UNKNOWN, Screen, count, number, percent, size, table
 
-LINES_EVERY_S = 5.0  # often enough to see progress, rarely enough for a log
-DIGEST_SHOWN = 8  # hex digits of a state digest: enough to see that two are equal
-# By column: a key of the status, and how its value is written.
+LINES_EVERY_S = 5.0  # Often enough to show progress, and rarely enough for a log.
+DIGEST_SHOWN = 8  # Enough hex digits to see that two digests are equal.
+# For each column, a status field and its formatter.
 FIGURES: Mapping[str, tuple[str, Callable[[Any], str]]] = {
     "state": ("state", lambda state: state or "starting"),
     "peers": ("peers", count),
@@ -31,18 +31,19 @@ FIGURES: Mapping[str, tuple[str, Callable[[Any], str]]] = {
 
 
 def cells(columns: Sequence[str], node: DemoNode) -> tuple[str, ...]:
-    """Return the known figures of a node, one for each of `columns`."""
-    return tuple(write(node.figure(key)) for key, write in (FIGURES[column] for column in columns))
+    """Return a node's formatted value for each of `columns`."""
+    return tuple(
+        formatter(node.figure(key)) for key, formatter in (FIGURES[column] for column in columns)
+    )
 
 
 @contextlib.contextmanager
 def status_display(
     screen: Screen, headline: str, columns: Sequence[str]
 ) -> Iterator[Callable[[Team, float, bool], None]]:
-    """Yield a function that shows the nodes, given the seconds since the start and whether this is
-    the end.
+    """Yield a function that shows the nodes. It takes `(team, seconds, last)`.
 
-    It redraws a table on a terminal. Elsewhere it prints lines, every `LINES_EVERY_S` and at the
+    On a terminal it redraws a table. Elsewhere it prints lines, every `LINES_EVERY_S` and at the
     end.
     """
     due = LINES_EVERY_S
@@ -60,10 +61,10 @@ def status_display(
         for node in team:
             state, *figures = cells(columns, node)
             if node.status is not None:
-                said = ", ".join(
+                summary = ", ".join(
                     f"{column} {cell}" for column, cell in zip(columns[1:], figures, strict=True)
                 )
-                lines.append(f"{node.config.name}: {state}, {said}")
+                lines.append(f"{node.config.name}: {state}, {summary}")
         if waiting := len(team) - len(lines):
             lines.append(f"{waiting} nodes are starting")
         for text in lines:

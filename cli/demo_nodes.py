@@ -1,10 +1,8 @@
-"""The demo's nodes: real daemons as processes, their target, and their display.
+"""Start and stop the demo's daemons.
 
-Owns these processes, the condition that ends a demo, and its last sentence. Each process has a
-group of its own, so that the terminal's Ctrl-C reaches only the demo, which then stops them in
-order; each stops when its stdin closes, so that no daemon outlives a demo that was killed. Never
-ends a process that it did not start. A figure that a node hasn't reported yet counts as missing,
-and is never guessed.
+Each daemon gets its own process group, so that Ctrl-C reaches only the demo, which then stops them
+cleanly. Each also stops when its stdin closes, so that none outlives a demo that was killed. Only
+processes that the demo has started are ever signaled.
 """
 
 from __future__ import annotations
@@ -13,6 +11,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import signal
 import sys
 from collections.abc import Sequence
@@ -20,26 +19,25 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from p2pnode.cli.render import ExitStatus
 from p2pnode.config.config import Config
 from p2pnode.config.loading import child_environment
 from p2pnode.config.template import render_config_file
-from p2pnode.errors import ConfigError, ControlError, NotRunning
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask_async, fetch_status_async
 from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.storage.directory import prepare_directory
 
-# For a daemon to print its address: a language model on a busy machine; if it ends, that is noticed
-# at once.
-START_S_MAX = 300.0
-ENDING_S_MAX = 1.0  # between the end of a daemon's control socket and the end of its process
-# For a daemon to save and exit before it is killed; the whole stop stays under five seconds.
-STOP_S_MAX = 3.5
-STATUS_S_MAX = 2.0  # for a status; a daemon that is busy for longer is asked again at the next poll
-LOG_LINES_SHOWN = 12  # of a daemon that failed
+START_S_MAX = 300.0  # Enough for a language model on a busy machine. An exit is noticed at once.
+ENDING_S_MAX = 1.0  # A daemon closes its control socket shortly before it exits.
+STOP_S_MAX = 3.5  # Then a daemon is killed, so that stopping takes less than five seconds.
+STATUS_S_MAX = 2.0  # A busier daemon is asked again at the next poll.
+LOG_LINES_SHOWN = 12  # From the log of a daemon that failed.
+_ERROR_LINE = re.compile(r"p2pnode: (?P<message>.*) \[(?P<code>[a-z0-9-]+)\]")
 
 
 class DaemonEnded(Exception):
-    """A daemon of the demo has ended; the text names it and shows the end of its log."""
+    """A daemon has exited. The message names it and includes the end of its log."""
 
 
 @dataclass(slots=True)
@@ -60,10 +58,7 @@ class DemoNode:
         return self.config.data_dir / "daemon.log"
 
     async def start(self, invitation: str = "") -> str:
-        """Run the daemon, and give it `invitation` over its stdin. Returns one of its addresses.
-
-        Raises DaemonEnded or, on bad input, ConfigError.
-        """
+        """Start the daemon with `invitation` on its stdin, and return one of its addresses."""
         directory = self.config.data_dir
         prepare_directory(directory)
         (directory / "config.toml").write_text(render_config_file(self.config), "utf-8")
@@ -93,7 +88,7 @@ class DemoNode:
                 f"{self.config.name} did not start within {START_S_MAX:.0f} s{self._log_end()}"
             ) from None
         if not line:
-            await asyncio.wait([self.ended])  # not the task itself: cancelling us would cancel it
+            await asyncio.wait([self.ended])  # Unlike `await`, this never cancels the task.
             self.check()
         return str(json.loads(line)["addresses"][0])
 
@@ -102,25 +97,24 @@ class DemoNode:
         try:
             await ask_async(self.config.data_dir, {"do": "join", "address": address}, START_S_MAX)
         except (NotRunning, TimeoutError) as error:
-            if self.ended is not None:  # its socket closes before its process ends
+            if self.ended is not None:
                 await asyncio.wait([self.ended], timeout=ENDING_S_MAX)
             self.check()
             raise DaemonEnded(str(error)) from None
 
     def check(self) -> None:
-        """Raise if the daemon has ended: ConfigError with the daemon's own sentence after bad
-        input, else DaemonEnded.
+        """Check that the daemon is still running.
+
+        Raises:
+            ConfigError: The daemon rejected its input. The message and the code are the daemon's.
+            DaemonEnded: The daemon exited for another reason.
         """
         ended = self.process.returncode if self.process else None
         if ended is None:
             return
-        sentences = [
-            line.removeprefix("p2pnode: ")
-            for line in self._log_lines()
-            if line.startswith("p2pnode: ")
-        ]
-        if ended == 2 and sentences:
-            raise ConfigError(sentences[-1])
+        errors = [match for line in self._log_lines() if (match := _ERROR_LINE.fullmatch(line))]
+        if ended == ExitStatus.BAD_INPUT and errors:
+            raise ConfigError(errors[-1]["message"], code=ErrorCode(errors[-1]["code"]))
         how = f"by {signal.Signals(-ended).name}" if ended < 0 else f"with status {ended}"
         raise DaemonEnded(f"{self.config.name} ended {how}{self._log_end()}")
 
@@ -139,9 +133,9 @@ class DemoNode:
 
     def _log_end(self) -> str:
         lines = self._log_lines()[-LOG_LINES_SHOWN:]
-        return (
-            "; the end of its log:\n" + "\n".join(f"    {line}" for line in lines) if lines else ""
-        )
+        if not lines:
+            return ""
+        return "; the end of its log:\n" + "\n".join(f"    {line}" for line in lines)
 
 
 Team = Sequence[DemoNode]
@@ -153,14 +147,11 @@ async def refresh(team: Team) -> None:
 
 
 async def stop(nodes: Team) -> list[str]:
-    """Stop all started daemons and their processes.
-
-    Returns the names of those that had to be killed.
-    """
+    """Stop all daemons, and return the names of those that had to be killed."""
     names = {node.ended: node.config.name for node in nodes if node.ended}
     for node in nodes:
         if node.process:
-            with contextlib.suppress(ProcessLookupError):  # it has ended
+            with contextlib.suppress(ProcessLookupError):  # It has already exited.
                 node.process.terminate()
     if names:
         await asyncio.wait(names, timeout=STOP_S_MAX)
@@ -171,9 +162,9 @@ async def stop(nodes: Team) -> list[str]:
 
 
 def kill_now(nodes: Team) -> None:
-    """Kill the rest of each process group that we created: the daemon and its training process."""
+    """Kill each node's process group: the daemon and its training process."""
     for node in nodes:
         if node.process:
-            # macOS says EPERM for a group of zombies.
+            # macOS returns EPERM for a group of zombies.
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(node.process.pid, signal.SIGKILL)

@@ -19,16 +19,16 @@ from p2pnode.monitoring.client import ask_async
 from p2pnode.monitoring.status import LedgerSummary
 from p2pnode.protocols.modes import LEARNING_MODES
 
-TARGET_ACCURACY = 0.93  # every node reaches it by exchanging, none alone (`p2pnode demo`)
-# There alone 0.56 to 0.65.
+TARGET_ACCURACY = 0.93  # Every node reaches this with its peers, and none alone.
+# On fashion-mnist, nodes reach 0.56 to 0.65 alone.
 TARGETS = {"digits": TARGET_ACCURACY, "mnist": TARGET_ACCURACY, "fashion-mnist": 0.75}
-TRAINERS = 2  # wanted in a round of modest: now and then one of the usual four nodes rests
-# Nodes stop learning this far above the target, so that the last updates can't undo it (guess).
+TRAINERS = 2  # Per round of `modest`, so that one of the four default nodes is sometimes idle.
+# Nodes stop learning this far above the target, so that the last updates can't undo it. Not tuned.
 ACCURACY_MARGIN = 0.005
 
-LOSS_MARGIN = 0.05  # for unknown tasks
-LOSS_MARGINS = {"digits": 1.0}  # from 2.3, the loss of guessing
-# Nodes stop measuring at this multiple of the margin, so that the last entries can't undo it.
+LOSS_MARGIN = 0.05  # For unknown tasks.
+LOSS_MARGINS = {"digits": 1.0}  # Random guessing has a loss of 2.3.
+# Nodes stop training at this multiple of the margin, so that the last entries can't undo it.
 MARGIN_FACTOR = 1.2
 # From the last gradient until all nodes have it: a few exchanges between processes, on a loaded
 # machine.
@@ -99,8 +99,8 @@ class AccuracyTarget:
 
     @property
     def settings(self) -> Document:
-        few = {"trainers": TRAINERS} if "trainers" in LEARNING_MODES[self.mode].keys else {}
-        return {"mode": self.mode, "merge": self.merge, "evaluate_alone": True, **few}
+        trainers = {"trainers": TRAINERS} if "trainers" in LEARNING_MODES[self.mode].keys else {}
+        return {"mode": self.mode, "merge": self.merge, "evaluate_alone": True, **trainers}
 
     @property
     def headline(self) -> str:
@@ -111,7 +111,7 @@ class AccuracyTarget:
 
     def finished(self, team: Team) -> bool:
         """Return True if the target is reached, and the accuracy of each node alone is known."""
-        return self.reached(team) and None not in _each(team, "alone_accuracy")
+        return self.reached(team) and None not in _values(team, "alone_accuracy")
 
     def reached(self, team: Team) -> bool:
         return not self._missed_by(team)
@@ -135,7 +135,7 @@ class AccuracyTarget:
             )
         return (
             f"all {len(team)} nodes reached {percent(self.target)} in {seconds:.0f} s by "
-            f"exchanging{_alone(team)}"
+            f"exchanging{_describe_alone(team)}"
         )
 
 
@@ -174,20 +174,20 @@ class SharedModelTarget:
             "by sparse updates" if LEARNING_MODES[self.mode].uses_optimizer else "a byte a gradient"
         )
         fall = f"the test loss must fall by {number(self.margin, 2)}"
-        wanted = fall if self.accuracy is None else f"target {percent(self.accuracy)}"
-        return f"learn {self.task} together, {how}; {wanted}"
+        goal = fall if self.accuracy is None else f"target {percent(self.accuracy)}"
+        return f"learn {self.task} together, {how}; {goal}"
 
     async def steer(self, team: Team, seconds: float, seconds_max: float) -> None:
         """Stop learning once the model is good enough or time runs out, so that the entries under
         way arrive everywhere.
         """
-        enough = self._learned(team, more=True)
+        enough = self._learned(team, with_margin=True)
         if enough or seconds_max - seconds <= min(SETTLE_S_MAX, seconds_max / 2):
             await asyncio.gather(*(_pause(node) for node in team if not _ledger(node).paused))
 
     def finished(self, team: Team) -> bool:
-        """Return True if all nodes have stopped measuring, hold the same gradients, and have tested
-        the result.
+        """Return True if all nodes have stopped training, hold the same gradients, and have
+        evaluated the result.
         """
         ledgers = [_ledger(node) for node in team]
         quiet = all(ledger.paused and ledger.settled and ledger.evaluated for ledger in ledgers)
@@ -196,8 +196,8 @@ class SharedModelTarget:
     def reached(self, team: Team) -> bool:
         return self.finished(team) and self._learned(team)
 
-    def _learned(self, team: Team, *, more: bool = False) -> bool:
-        """Return True if the model is good enough; with `more`, whether it exceeds that by a
+    def _learned(self, team: Team, *, with_margin: bool = False) -> bool:
+        """Return True if the model is good enough; with `with_margin`, whether it exceeds that by a
         margin.
         """
         if self.accuracy is None:
@@ -205,15 +205,15 @@ class SharedModelTarget:
             return (
                 before is not None
                 and after is not None
-                and before - after >= self.margin * (MARGIN_FACTOR if more else 1)
+                and before - after >= self.margin * (MARGIN_FACTOR if with_margin else 1)
             )
-        wanted = min(1.0, self.accuracy + ACCURACY_MARGIN * more)
-        known = not more or None not in _each(team, "alone_accuracy")
-        return known and all(_accuracy(node) >= wanted for node in team)
+        goal = min(1.0, self.accuracy + ACCURACY_MARGIN) if with_margin else self.accuracy
+        known = not with_margin or None not in _values(team, "alone_accuracy")
+        return known and all(_accuracy(node) >= goal for node in team)
 
     def figures(self, team: Team) -> Document:
         before, after = _losses(team)
-        wanted = (
+        goal = (
             {"loss_margin": self.margin}
             if self.accuracy is None
             else {"target_accuracy": self.accuracy}
@@ -221,7 +221,7 @@ class SharedModelTarget:
         return {
             "start_loss": before,
             "end_loss": after,
-            **wanted,
+            **goal,
             "digests_equal": _digests_equal(team),
         }
 
@@ -234,7 +234,7 @@ class SharedModelTarget:
             )
         before, after = _losses(team)
         losses = f"the mean test loss went from {number(before)} to {number(after)}"
-        if known := _known(team, "test_accuracy"):
+        if known := _known_values(team, "test_accuracy"):
             losses += f", and the accuracy is {percent(fmean(known))}"
         if not self.finished(team):
             return (
@@ -249,14 +249,14 @@ class SharedModelTarget:
                 f"{entries} entries"
             )
         if self.accuracy is not None:
-            sent = max(_known(team, "bytes_sent"), default=0)
+            sent = max(_known_values(team, "bytes_sent"), default=0)
             reached = (
                 f"all {len(team)} nodes reached {percent(self.accuracy)} in {seconds:.0f} s by "
                 "exchanging"
             )
             return (
                 f"{reached}: one model, the same bits everywhere, for at most {size(sent)} sent "
-                f"by each{_alone(team)}"
+                f"by each{_describe_alone(team)}"
             )
         same = f"all {len(team)} nodes hold the same {entries} entries and the same bits ({digest})"
         return f"{same} after {seconds:.0f} s; {losses}"
@@ -265,24 +265,24 @@ class SharedModelTarget:
 DemoTarget = AccuracyTarget | SharedModelTarget
 
 
-def _each(team: Team, key: str) -> list[Any]:
+def _values(team: Team, key: str) -> list[Any]:
     """Return a figure of each node; None where the node hasn't reported it."""
     return [node.figure(key) for node in team]
 
 
-def _known(team: Team, key: str) -> list[float]:
-    return [value for value in _each(team, key) if value is not None]
+def _known_values(team: Team, key: str) -> list[float]:
+    return [value for value in _values(team, key) if value is not None]
 
 
 def _digests_equal(team: Team) -> bool:
-    return all(len(set(_each(team, key))) == 1 for key in ("state_digest", "ledger_digest"))
+    return all(len(set(_values(team, key))) == 1 for key in ("state_digest", "ledger_digest"))
 
 
 def _losses(team: Team) -> list[float | None]:
     """Return the mean test loss over the nodes, at the start and now."""
     return [
         None if None in losses else fmean(losses)
-        for losses in (_each(team, "start_loss"), _each(team, "test_loss"))
+        for losses in (_values(team, "start_loss"), _values(team, "test_loss"))
     ]
 
 
@@ -290,9 +290,9 @@ def _accuracy(node: DemoNode) -> float:
     return node.figure("test_accuracy") or 0.0
 
 
-def _alone(team: Team) -> str:
-    """Say how well the best and the worst node learned alone."""
-    known = _known(team, "alone_accuracy")
+def _describe_alone(team: Team) -> str:
+    """Describe how well the best and the worst node learned alone."""
+    known = _known_values(team, "alone_accuracy")
     return (
         (
             f"; alone, on its own data, the best has {percent(max(known))}, the worst "
@@ -308,6 +308,6 @@ def _ledger(node: DemoNode) -> LedgerSummary:
 
 
 async def _pause(node: DemoNode) -> None:
-    """Have a node stop measuring. If it doesn't answer, it is asked again at the next poll."""
+    """Have a node stop training. If it doesn't answer, it is asked again at the next poll."""
     with contextlib.suppress(NotRunning, ControlError, TimeoutError):
         await ask_async(node.config.data_dir, {"do": "pause"}, STATUS_S_MAX)

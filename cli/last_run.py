@@ -19,35 +19,34 @@ from p2pnode.storage.durable import write_atomically
 LAST_RUN_FILE = "last-run.json"
 # Settings that the data directory itself keeps, once a node is in a swarm.
 KEPT_BY_DIRECTORY = ("data_dir", "join", "swarm")
-# What the swarm exchanges: the keys of an invited one say so.
+# Settings that the keyring stores, unless the swarm is open.
 KEPT_BY_KEYS = ("mode", "byzantine_max")
 HARMLESS = ("log_level",)
 
 
 def _changed_settings(config: Config) -> dict[str, str]:
-    """Return the settings that differ from their defaults, as lines of a config file."""
-    chosen = [one.name for one in fields(config) if getattr(config, one.name) != one.default]
-    kept = (*KEPT_BY_DIRECTORY, *HARMLESS, *(() if config.open else KEPT_BY_KEYS))
-    return {name: toml_value(getattr(config, name)) for name in chosen if name not in kept}
+    """Return the TOML value of each setting that differs from its default."""
+    changed = [spec.name for spec in fields(config) if getattr(config, spec.name) != spec.default]
+    ignored = {*KEPT_BY_DIRECTORY, *HARMLESS}
+    if not config.open:
+        ignored.update(KEPT_BY_KEYS)
+    return {name: toml_value(getattr(config, name)) for name in changed if name not in ignored}
 
 
 def dropped_settings(config: Config) -> list[str]:
-    """Return the settings of the last run that this run leaves at their defaults, as lines of a
-    config file.
-    """
+    """Return, as TOML lines, the last run's settings that `config` leaves at their defaults."""
     return read_last_run(config.data_dir, _changed_settings(config))
 
 
-def read_last_run(directory: Path, but: Container[str] = ()) -> list[str]:
-    """Return the settings of the last run in `directory`, `but` some, as lines of a config file."""
+def read_last_run(directory: Path, exclude: Container[str] = ()) -> list[str]:
+    """Return the last run's settings as TOML lines, except for those in `exclude`."""
     with suppress(OSError, ValueError, TypeError):
         last = dict(json.loads((directory / LAST_RUN_FILE).read_bytes()))
-        return [f"{name} = {value}" for name, value in last.items() if name not in but]
+        return [f"{name} = {value}" for name, value in last.items() if name not in exclude]
     return []
 
 
 def save_run_settings(config: Config) -> None:
-    """Remember the settings of this run for the next one."""
     with suppress(OSError):
         write_atomically(
             config.data_dir / LAST_RUN_FILE,

@@ -13,8 +13,8 @@ import time
 
 from p2pnode.errors import redact
 
-QUEUED_LINES_MAX = 1000  # lines, about 200 kB
-FLUSH_S_MAX = 0.5  # for writing the last lines when the process ends
+QUEUED_LINES_MAX = 1000  # About 200 kB.
+FLUSH_S_MAX = 0.5  # Time for the last lines when the process ends.
 
 
 class StderrHandler(logging.Handler):
@@ -25,7 +25,7 @@ class StderrHandler(logging.Handler):
         self.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
         self._dropped = 0
         self._queue: queue.Queue[str] = queue.Queue(QUEUED_LINES_MAX)
-        threading.Thread(target=self._write_for_ever, name="log", daemon=True).start()
+        threading.Thread(target=self._write_forever, name="log", daemon=True).start()
 
     def emit(self, record: logging.LogRecord) -> None:
         """Queue a line, or drop it when the queue is full. Never waits."""
@@ -42,12 +42,12 @@ class StderrHandler(logging.Handler):
         while self._queue.unfinished_tasks and time.monotonic() < end:
             time.sleep(0.005)
 
-    def _write_for_ever(self) -> None:
+    def _write_forever(self) -> None:
         while True:
             data = self._queue.get().encode(errors="replace") + b"\n"
             try:
                 while data:
                     data = data[os.write(2, data) :]
-            except OSError:  # a full disk, or a closed pipe
+            except OSError:  # A full disk or a closed pipe.
                 pass
             self._queue.task_done()

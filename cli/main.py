@@ -1,9 +1,8 @@
 """The entry point of the `p2pnode` command.
 
-Owns the exit status and the sentence for each kind of error, and signals until a command handles
-them itself. Does no work (HTTPie keeps `main` apart from `program` for the same reason), and
-imports little before it handles Ctrl-C. A traceback is shown only with `P2PNODE_DEBUG=1`: a user's
-error is one sentence that says what to do next.
+This module maps errors to messages and exit statuses, and handles signals until a command installs
+its own handlers. It imports little, so that Ctrl-C works from the start. An error is printed as
+`p2pnode: message [code]`, with a traceback only if `P2PNODE_DEBUG=1`.
 """
 
 from __future__ import annotations
@@ -31,17 +30,17 @@ from p2pnode.errors import (
     redact,
 )
 
-THREADS_S = 2.0  # for a task's threads to finish their work
+THREADS_S = 2.0  # Time for a task's threads to finish.
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def main() -> NoReturn:
-    """Run the command line. Always ends in `sys.exit` with an `ExitStatus`."""
-    _fix_streams()
+    """Run the command line, and exit with an `ExitStatus`."""
+    _prepare_streams()
     if sys.platform == "win32":
-        print(f"p2pnode: {NO_WINDOWS}", file=sys.stderr)
+        print(f"p2pnode: {NO_WINDOWS} [{ErrorCode.UNSUPPORTED_PLATFORM}]", file=sys.stderr)
         sys.exit(ExitStatus.BAD_INPUT)
-    # Ignored in a script's `&`.
+    # Signals that a script's `&` has disabled stay disabled.
     handled = [number for number in _SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
     for number in handled:
         signal.signal(number, _exit_at_once)
@@ -55,26 +54,25 @@ def main() -> NoReturn:
         # SIGTERM ends a command as Ctrl-C does, with its clean-up.
         signal.signal(number, signal.default_int_handler)
     try:
-        app(prog_name="p2pnode")  # ends in SystemExit itself, unless a verb raises
-    except SystemExit as ended:
-        status: str | int | None = ended.code
+        app(prog_name="p2pnode")  # Raises SystemExit, unless the command fails.
+    except SystemExit as exit_request:
+        status: str | int | None = exit_request.code
     except (Exception, KeyboardInterrupt) as error:
         if os.environ.get("P2PNODE_DEBUG") == "1":
             traceback.print_exception(error)
-        status, sentence = explain(error)
-        has_code = isinstance(error, P2PNodeError) and error.code is not ErrorCode.UNCLASSIFIED
-        suffix = f" [{error.code}]" if isinstance(error, P2PNodeError) and has_code else ""
-        print(f"p2pnode: {redact(sentence)}{suffix}", file=sys.stderr)
+        status, message = explain(error)
+        if isinstance(error, P2PNodeError):
+            message += f" [{error.code}]"
+        print(f"p2pnode: {redact(message)}", file=sys.stderr)
     else:
         status = ExitStatus.OK
     _end_threads(status)
     sys.exit(status)
 
 
-def _fix_streams() -> None:
-    """Open closed standard streams on the null device.
-
-    Else the next opened files would get their numbers and the output.
+def _prepare_streams() -> None:
+    """Open the null device for closed standard streams, or other files would receive their
+    output.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
@@ -82,25 +80,20 @@ def _fix_streams() -> None:
             os.set_inheritable(stream.fileno(), True)
             setattr(sys, name, stream)
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # letters that this terminal lacks
+        sys.stdout.reconfigure(errors="replace")  # For characters that the terminal lacks.
 
 
 def _exit_at_once(number: int, frame: FrameType | None) -> None:
-    """Exit without cleaning up: nothing has been started yet, and an exception could come in the
-    middle of an import.
-    """
-    with suppress(OSError):  # stderr is closed
+    """Exit without cleanup. Nothing has started yet, and an exception could break an import."""
+    with suppress(OSError):  # stderr may be closed.
         os.write(2, b"p2pnode: stopped\n")
     # A signal is the normal end of a daemon.
     os._exit(ExitStatus.OK if sys.argv[1:2] == ["run"] else ExitStatus.INTERRUPTED)
 
 
 def _end_threads(status: str | int | None) -> None:
-    """End the process within `THREADS_S`, even if a task has started threads.
-
-    Threads of libraries end by themselves.
-    """
-    left = [
+    """Make the process end within `THREADS_S`, even if a task has left threads running."""
+    threads = [
         thread
         for thread in threading.enumerate()
         if thread is not threading.main_thread() and not thread.daemon
@@ -109,35 +102,30 @@ def _end_threads(status: str | int | None) -> None:
     def end() -> None:
         threading.main_thread().join()
         time.sleep(THREADS_S)
-        if names := ", ".join(thread.name for thread in left if thread.is_alive()):
-            with suppress(OSError):  # stderr is closed
-                os.write(
-                    2,
-                    f"p2pnode: ended, though threads of the task were at work: {names}\n".encode(),
-                )
-            os._exit(
-                status
-                if isinstance(status, int)
-                else ExitStatus.FAILED
-                if status
-                else ExitStatus.OK
-            )
+        names = ", ".join(thread.name for thread in threads if thread.is_alive())
+        if not names:
+            return
+        message = f"p2pnode: ended, though threads of the task were at work: {names}\n"
+        with suppress(OSError):  # stderr may be closed.
+            os.write(2, message.encode())
+        if isinstance(status, int):
+            os._exit(status)
+        os._exit(ExitStatus.FAILED if status else ExitStatus.OK)
 
-    if left:
+    if threads:
         threading.Thread(target=end, daemon=True).start()
 
 
 def explain(error: BaseException) -> tuple[ExitStatus, str]:
-    """Return the exit status and the sentence for a command that raised `error`."""
+    """Return the exit status and the message for a command that raised `error`."""
     match error:
         case ConfigError() | DiskError():
             return ExitStatus.BAD_INPUT, str(error)
         case NotRunning():
             return ExitStatus.NOT_RUNNING, str(error)
         case TimeoutError():
-            return ExitStatus.TIMED_OUT, str(
-                error
-            ) or "the daemon did not answer in time; try again"
+            message = str(error) or "the daemon did not answer in time; try again"
+            return ExitStatus.TIMED_OUT, message
         case KeyboardInterrupt():
             return ExitStatus.INTERRUPTED, "stopped"
         case P2PNodeError():

@@ -12,14 +12,14 @@ import typer
 from p2pnode.cli.render import Document
 from p2pnode.config.config import Config, config_key
 from p2pnode.config.loading import load, parse
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 
 Sets = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="KEY=VALUE", help="Any key of the config file; may be repeated."),
 ]
 Swarm = Annotated[str | None, typer.Option(help="Name of the swarm; nodes of others are refused.")]
-Name = Annotated[str | None, typer.Option(help="What people call this node.")]
+Name = Annotated[str | None, typer.Option(help="Display name of this node.")]
 TaskName = Annotated[
     str | None,
     typer.Option(
@@ -33,7 +33,7 @@ ModeOption = Annotated[
     str | None,
     typer.Option(
         help=(
-            "What nodes exchange: auto (what the invitation says), models, sparse updates, "
+            "What nodes exchange: auto (as in the invitation), models, sparse updates, "
             "scalars (a byte a gradient) or modest (models; a few nodes train at a time)."
         )
     ),
@@ -54,16 +54,16 @@ Open = Annotated[
     typer.Option("--open", help="Admit all nodes that know the swarm's name and train its model."),
 ]
 MaxUpload = Annotated[
-    str | None, typer.Option(metavar="SIZE", help="Most that is sent in a second, such as 200 kB.")
+    str | None, typer.Option(metavar="SIZE", help="Upload limit per second, such as 200 kB.")
 ]
 MaxDownload = Annotated[
     str | None,
-    typer.Option(metavar="SIZE", help="Most that is received in a second, such as 1.5 MB."),
+    typer.Option(metavar="SIZE", help="Download limit per second, such as 1.5 MB."),
 ]
 DataCap = Annotated[
     str | None,
     typer.Option(
-        metavar="SIZE", help="Most that is sent and received in a day (UTC), such as 2 GB."
+        metavar="SIZE", help="Limit on bytes sent and received per day (UTC), such as 2 GB."
     ),
 ]
 Relay = Annotated[
@@ -102,10 +102,10 @@ MetricsAddress = Annotated[
     ),
 ]
 ShardIndex = Annotated[
-    int | None, typer.Option(min=0, help="Which part of the data is this node's, from 0.")
+    int | None, typer.Option(min=0, help="Index of this node's shard of the data, from 0.")
 ]
 ShardCount = Annotated[
-    int | None, typer.Option(min=1, help="How many parts the data is cut into; the same for all.")
+    int | None, typer.Option(min=1, help="Number of shards of the data; the same on all nodes.")
 ]
 Listen = Annotated[
     list[str] | None,
@@ -120,25 +120,28 @@ Listen = Annotated[
 
 
 def assignments(sets: Sequence[str] | None) -> Document:
-    """Return the values of `--set` by config key.
-
-    Raises ConfigError; `p2pnode.config.loading.load` reports unknown keys.
-    """
+    """Return the values of `--set` by config key. `load` checks later that the keys exist."""
     hints = {config_key(name): hint for name, hint in get_type_hints(Config).items()}
     values: Document = {}
     for text in sets or ():
         key, equals, value = text.partition("=")
         if not equals:
-            raise ConfigError(f"--set {text} has no value; write --set {text}=VALUE")
+            raise ConfigError(
+                f"--set {text} has no value; write --set {text}=VALUE",
+                code=ErrorCode.INVALID_VALUE,
+                subject=key,
+            )
+        key = key.strip()
         try:
-            if (inner := key.strip().removeprefix("private.")) != key.strip():
-                values["private"] = values.get("private", {}) | parse(
-                    hints["private"], f"{inner} = {value}"
-                )
+            if key.startswith("private."):
+                entry = parse(hints["private"], f"{key.removeprefix('private.')} = {value}")
+                values["private"] = values.get("private", {}) | entry
             else:
-                values[key.strip()] = parse(hints.get(key.strip(), str), value.strip())
+                values[key] = parse(hints.get(key, str), value.strip())
         except ValueError as error:
-            raise ConfigError(f"--set {key} is '{value}', {error}") from None
+            raise ConfigError(
+                f"--set {key} is '{value}', {error}", code=ErrorCode.INVALID_VALUE, subject=key
+            ) from None
     return values
 
 
@@ -149,5 +152,6 @@ def load_config(
     /,
     **flags: Any,
 ) -> Config:
+    """Load the config. Named `flags` override `--set`."""
     given = {key: value for key, value in flags.items() if value not in (None, [])}
     return load({**assignments(sets), **given}, environ, file)

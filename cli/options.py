@@ -1,8 +1,4 @@
-"""Flags that several commands share, and their conversion to config values.
-
-Owns the spelling of the flags, which is frozen. There are few; `--set KEY=VALUE` sets any other key
-of the config file.
-"""
+"""Flags that several commands share."""
 
 from __future__ import annotations
 
@@ -13,14 +9,11 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 
 
 def _directory(text: str) -> Path | None:
-    """Return None, the usual directory, for an empty text, as in the config file.
-
-    `Path("")` would be the working directory.
-    """
+    """Treat an empty value as unset, like the config file does. `Path("")` would mean "."."""
     return Path(text) if text else None
 
 
@@ -43,8 +36,7 @@ AsJson = Annotated[bool, typer.Option("--json", help="One JSON document on stdou
 
 DASHBOARD = "--dashboard"
 RAY = "--ray"
-# By flag: what an address looks like, and the usual address; a word of another form belongs to the
-# command.
+# For each flag, the pattern of its value and the default. Any other word is the next argument.
 _ADDRESSES = {
     DASHBOARD: (re.compile(r"\d+(\.\d+){3}|\d+|localhost|[^-].*:.*"), "127.0.0.1"),
     RAY: (re.compile(r"auto|[^-].*:.*"), "local"),
@@ -63,31 +55,27 @@ Dashboard = Annotated[
 
 
 class AddressesOptional(TyperCommand):
-    """A command whose `--dashboard` and `--ray` need no value.
-
-    Typer knows only flags with a value and flags without.
-    """
+    """A command in which `--dashboard` and `--ray` take an optional value, which typer lacks."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Insert the usual address after each flag that no address follows."""
+        """Insert the default address after each such flag that has none."""
         for index in [index for index, word in enumerate(args) if word in _ADDRESSES][::-1]:
-            pattern, usual = _ADDRESSES[args[index]]
+            pattern, default = _ADDRESSES[args[index]]
             if index + 1 == len(args) or not pattern.fullmatch(args[index + 1]):
-                args = [*args[: index + 1], usual, *args[index + 1 :]]
+                args = [*args[: index + 1], default, *args[index + 1 :]]
         return super().parse_args(ctx, args)
 
 
 def check_writable(path: Path) -> None:
-    """Raise ConfigError when no file can be written at `path`.
-
-    Called before long work; changes nothing.
-    """
-    was_there = path.exists()
+    """Raise `ConfigError` if `path` can't be written. Call this before long work."""
+    existed = path.exists()
     try:
         path.open("ab").close()
-        if not was_there:
-            path.resolve().unlink()  # where a link points to
+        if not existed:
+            path.resolve().unlink()  # For a symlink, this is the target that was just created.
     except OSError as error:
         raise ConfigError(
-            f"{path} can't be written ({error.strerror}); choose another name"
+            f"{path} can't be written ({error.strerror}); choose another name",
+            code=ErrorCode.UNWRITABLE_FILE,
+            subject=str(path),
         ) from None

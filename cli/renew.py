@@ -28,7 +28,7 @@ from p2pnode.config.config import Config, check_peer, command
 from p2pnode.config.loading import CONFIG_FILE, data_directory, load
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.config.template import render_config_file
-from p2pnode.errors import ConfigError, NotRunning
+from p2pnode.errors import ConfigError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.status import PrivacyState
 from p2pnode.storage.directory import BUDGET_FILE, BUDGET_TRANSFER_FILE, prepare_directory
@@ -55,7 +55,7 @@ def renew(
     data_dir: DataDir = None,
     config: ConfigFile = None,
 ) -> None:
-    """Found the swarm again, from the best model that this node has kept, and run a node of it.
+    """Create a replacement swarm from the best model that this node has kept, and run a node of it.
 
     All members but those you leave out are invited, and each decides. The old swarm goes on until
     then; stop its node when you want.
@@ -65,16 +65,18 @@ def renew(
     if directory.exists() and any(directory.iterdir()):
         raise ConfigError(
             f"{directory} isn't empty; give another directory, or go on there with "
-            f"{command('run', directory)}"
+            f"{command('run', directory)}",
+            code=ErrorCode.ALREADY_EXISTS,
+            subject=str(directory),
         )
-    flags = Document()  # of the last run there
+    flags = Document()  # The old node's last flags.
     with suppress(ValueError):
         flags = tomllib.loads("\n".join(read_last_run(old)))
     settings = replace(load({**flags, "data_dir": old}, file=config), data_dir=directory, join=())
     if with_ is not None:
-        invitation = _invitation_of(peer_called(with_, old), old)
-        with _handing_on_budget(old, directory):
-            _write(replace(settings, join=(invitation,)))
+        invitation = _invitation_from(peer_called(with_, old), old)
+        with _transferring_privacy_budget(old, directory):
+            _write_config(replace(settings, join=(invitation,)))
     else:
         left_out = [peer_called(peer, old) for peer in without or ()]
         for peer in left_out:
@@ -85,9 +87,9 @@ def renew(
             ledger = fetch_status(old).ledger if settings.mode == AUTO else None
             if ledger is not None and ledger.outgrown:
                 settings = replace(settings, mode="modest")
-        with _handing_on_budget(old, directory):
+        with _transferring_privacy_budget(old, directory):
             settings = recreate(old, settings)
-            _write(settings)
+            _write_config(settings)
         kept = "last" if (old / BUDGET_FILE).exists() else "best"
         Screen().message(
             f"created '{settings.swarm}' again in {directory}, from the {kept} model in {old}"
@@ -99,38 +101,37 @@ def renew(
     run(data_dir=directory)
 
 
-def _write(settings: Config) -> None:
+def _write_config(settings: Config) -> None:
     prepare_directory(settings.data_dir)
     write_atomically(settings.data_dir / CONFIG_FILE, render_config_file(settings).encode())
 
 
 @contextmanager
-def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
-    """Move the privacy budget, if any, to the node that this context makes; after a failure it
-    stays.
-
-    Raises ConfigError.
-    """
+def _transferring_privacy_budget(old: Path, new: Path) -> Iterator[None]:
+    """Transfer the privacy budget, if any, to the new node. If the block fails, it stays."""
     if not (old / BUDGET_FILE).exists():
         yield
         return
-    if (mark := old / BUDGET_TRANSFER_FILE).exists():
+    if (marker := old / BUDGET_TRANSFER_FILE).exists():
         raise ConfigError(
-            f"the node in {old} has handed its privacy budget on to {mark.read_text()}; use that "
-            f"node, or, if it has made no step, delete its directory and {mark}"
+            f"the node in {old} has handed its privacy budget on to {marker.read_text()}; use that "
+            f"node, or, if it has made no step, delete its directory and {marker}",
+            code=ErrorCode.CANNOT_RENEW,
+            subject=str(marker),
         )
     status = None
     with suppress(NotRunning):
         status = fetch_status(old)
     if status is None or status.privacy is None or status.privacy.state is PrivacyState.WAITING:
         raise ConfigError(
-            f"the node in {old} must hear from a peer what it has spent; run it until it has met "
-            "one, then renew"
+            f"the node in {old} must learn from a peer what it has spent; run it until it has met "
+            "one, then renew",
+            code=ErrorCode.NODE_NOT_READY,
         )
 
     def copy() -> None:
         with suppress(NotRunning):
-            ask(old, {"do": "checkpoint"})  # answered after the last round
+            ask(old, {"do": "checkpoint"})  # Returns after the current round.
         write_atomically(new / BUDGET_FILE, (old / BUDGET_FILE).read_bytes())
 
     prepare_directory(new)
@@ -138,10 +139,10 @@ def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
     try:
         copy()
         yield
-        write_atomically(mark, bytes(new))
-        copy()  # a restart or the active hours may have ended the pause
+        write_atomically(marker, bytes(new))
+        copy()  # A restart or the active hours may have ended the pause.
     except BaseException:
-        for path in (new / BUDGET_FILE, mark):
+        for path in (new / BUDGET_FILE, marker):
             path.unlink(missing_ok=True)
         raise
     finally:
@@ -152,14 +153,15 @@ def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
     )
 
 
-def _invitation_of(peer: str, directory: Path) -> str:
-    """Return the invitation of a member that has created the swarm again.
-
-    Raises ConfigError if it has sent none.
-    """
+def _invitation_from(peer: str, directory: Path) -> str:
+    """Return the invitation to the replacement swarm that `peer` has created."""
     renewals = request({"do": "renewals"}, directory)["renewals"]
-    for one in renewals:
-        if one["by"] == peer:
-            return str(one["invitation"])
-    by = ", ".join(one["by"] for one in renewals) or "nobody"
-    raise ConfigError(f"{peer} hasn't invited this node into a new swarm; {by} has")
+    for renewal in renewals:
+        if renewal["by"] == peer:
+            return str(renewal["invitation"])
+    inviters = ", ".join(renewal["by"] for renewal in renewals) or "nobody"
+    raise ConfigError(
+        f"{peer} hasn't invited this node into a new swarm; {inviters} has",
+        code=ErrorCode.CANNOT_RENEW,
+        subject=peer,
+    )

@@ -23,21 +23,19 @@ RENEWED_FILE = "renewed.json"
 
 
 def invite_members(node: Node) -> None:
-    """Invite the members of the old swarm into the one that `node` has created in its place: once,
-    in a thread of its own.
-    """
+    """Send the old swarm's members an invitation to `node`'s swarm. This blocks."""
     path = node.config.data_dir / RENEWED_FILE
     try:
-        told = json.loads(path.read_bytes())
+        renewal = json.loads(path.read_bytes())
         invitation = node.admission.invite(uses=USES_MAX)
         answer = request(
-            {"do": "renew", "invitation": invitation, "without": told["without"]},
-            Path(told["directory"]),
+            {"do": "renew", "invitation": invitation, "without": renewal["without"]},
+            Path(renewal["directory"]),
         )
         if "at_rest" in answer:
-            start = command("run", Path(told["directory"]))
+            start = command("run", Path(renewal["directory"]))
             log.warning(
-                "the members of the old swarm hear of this one when the old node runs again: %s",
+                "the members of the old swarm learn of this one when the old node runs again: %s",
                 start,
             )
         else:
@@ -48,6 +46,6 @@ def invite_members(node: Node) -> None:
         path.unlink()
     except (ConfigError, NotRunning, OSError, ValueError) as error:
         log.warning(
-            "the members of the old swarm can't be told (%s); give them an invitation yourself",
+            "the members of the old swarm can't be notified (%s); give them an invitation yourself",
             error,
         )

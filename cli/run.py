@@ -1,12 +1,7 @@
-"""`p2pnode init`, `run` and `renew`: create a node, run its daemon, and found its swarm again.
+"""`p2pnode init` and `p2pnode run`: create a node, and run its daemon.
 
-Owns the flags of a daemon's start, its log on stderr and the address it prints. The daemon itself
-is `p2pnode.node.daemon`. Never prints a second answer: after the address everything is log.
-
-Flags hold for one run only: without `--shard-count` a node learns from all data, and without
-`--data-cap` it may use up a metered line. So settings of the last run that are missing in this one
-are logged before anything is sent. Logging never waits: a pipe that nobody reads, or a terminal
-after Ctrl-S, would stop the whole node.
+`run` prints one line to stdout, with which others can join. Everything else goes to the log on
+stderr. The daemon itself is `p2pnode.node.daemon`.
 """
 
 from __future__ import annotations
@@ -20,6 +15,7 @@ import signal
 import socket
 import stat
 import threading
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
@@ -56,10 +52,10 @@ from p2pnode.cli.node_options import (
 from p2pnode.cli.options import AsJson, ConfigFile, Dashboard, DataDir
 from p2pnode.cli.render import Screen
 from p2pnode.cli.renew_invitations import RENEWED_FILE, invite_members
-from p2pnode.config.config import DEFAULT_SWARM, command
+from p2pnode.config.config import DEFAULT_SWARM, Config, command
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import render_config_file
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.status import AccessState
 from p2pnode.storage.directory import peer_id, prepare_directory
 from p2pnode.storage.durable import FILE_MODE
@@ -89,18 +85,19 @@ def init(
 
     Flags given here go into the file. An existing key or file is never overwritten.
     """
-    where = {name: os.environ[name] for name in DIRECTORY_VARIABLES if name in os.environ}
+    # Other variables apply to one process, and must not end up in the file.
+    environ = {name: os.environ[name] for name in DIRECTORY_VARIABLES if name in os.environ}
     config = load_config(
         sets,
         None,
-        where,
+        environ,
         data_dir=data_dir,
         swarm=swarm,
         name=name,
         task=task,
         mode=mode,
         join=read_invitations(join),
-    )  # other variables hold for a process, not for the file
+    )
     path = config.data_dir / CONFIG_FILE
     prepare_directory(config.data_dir)
     peer = peer_id(config.data_dir)
@@ -110,11 +107,15 @@ def init(
             file.write(render_config_file(config))
     except FileExistsError:
         raise ConfigError(
-            f"{path} is there already; edit it, or remove it and run init again"
+            f"{path} is there already; edit it, or remove it and run init again",
+            code=ErrorCode.ALREADY_EXISTS,
+            subject=str(path),
         ) from None
     except OSError as error:
         raise ConfigError(
-            f"{path} can't be written ({error.strerror}); choose another --data-dir"
+            f"{path} can't be written ({error.strerror}); choose another --data-dir",
+            code=ErrorCode.UNWRITABLE_FILE,
+            subject=str(path),
         ) from None
     message = f"edit the config, then start the node with {command('run', config.data_dir)}"
     document = {"peer_id": peer, "data_dir": str(config.data_dir), "config": str(path)}
@@ -152,7 +153,7 @@ def run(
     when no peer is reachable, and keeps trying. Ctrl-C, SIGTERM or `p2pnode stop` stop it cleanly
     and save its model; the next run, with the same flags, continues.
     """
-    config_of_run = load_config(
+    loaded = load_config(
         sets,
         config,
         data_dir=data_dir,
@@ -171,65 +172,69 @@ def run(
         max_download=max_download,
         data_cap=data_cap,
     )
-    sinks = (*(track or ()), *([f"prometheus:{metrics}"] if metrics else []))
-    settings = replace(config_of_run, metrics=(*config_of_run.metrics, *sinks))
-    os.environ.pop("P2PNODE_JOIN", None)  # the training process needs no invitation
+    sinks = [*loaded.metrics, *(track or ())]
+    if metrics:
+        sinks.append(f"prometheus:{metrics}")
+    settings = replace(loaded, metrics=tuple(sinks))
+    os.environ.pop("P2PNODE_JOIN", None)  # The training process needs no invitation.
     if until_stdin_closes:
         stop_when_stdin_closes()
+    _set_up_logging(settings)
+    # Ctrl-C raises while the daemon loads, and if it is pressed again while the daemon stops.
+    with suppress(KeyboardInterrupt):
+        _serve(settings, Screen(as_json), dashboard=dashboard, loop_fd=loop_fd)
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)  # Nothing is left to stop.
+
+
+def _set_up_logging(settings: Config) -> None:
     logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
     logging.getLogger("p2pnode").setLevel(settings.log_level.upper())
     if lines := dropped_settings(settings):
         log.warning(
-            "the last run here was told %s, this one isn't; say it again, or write it into %s",
+            "the previous run used %s; pass it again, or write it into %s",
             ", ".join(lines),
             settings.data_dir / CONFIG_FILE,
         )
-    try:
-        from p2pnode.node.daemon import run_daemon
-        from p2pnode.training.attached import AttachedLoop
 
-        trainer = (
-            None if loop_fd is None else partial(AttachedLoop, loop=socket.socket(fileno=loop_fd))
-        )
-        with page_beside(settings.data_dir, dashboard) as show:
 
-            def ready(node: Node) -> None:
-                # With the flags as given: the data directory keeps what the swarm settles later.
-                save_run_settings(settings)
-                _try_to_announce(node, Screen(as_json))
-                if (settings.data_dir / RENEWED_FILE).exists():
-                    threading.Thread(target=invite_members, args=(node,), daemon=True).start()
-                show()
+def _serve(settings: Config, screen: Screen, *, dashboard: str | None, loop_fd: int | None) -> None:
+    from p2pnode.node.daemon import run_daemon
+    from p2pnode.training.attached import AttachedLoop
 
-            asyncio.run(run_daemon(settings, ready, trainer=trainer))
-    except KeyboardInterrupt:  # stopped while loading, or a second time while stopping
-        pass
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # nothing is left that could be stopped
+    trainer = None if loop_fd is None else partial(AttachedLoop, loop=socket.socket(fileno=loop_fd))
+    with page_beside(settings.data_dir, dashboard) as show:
+
+        def ready(node: Node) -> None:
+            # Save the flags as given. The data directory has what the swarm decides.
+            save_run_settings(settings)
+            _try_to_announce(node, screen)
+            if (settings.data_dir / RENEWED_FILE).exists():
+                threading.Thread(target=invite_members, args=(node,), daemon=True).start()
+            show()
+
+        asyncio.run(run_daemon(settings, ready, trainer=trainer))
 
 
 def _try_to_announce(node: Node, screen: Screen) -> None:
-    """Print how others join.
-
-    A full disk behind stdout, or a reader that has left, must not stop the node.
-    """
+    """Print how to join. A full disk or a closed pipe behind stdout must not stop the node."""
     try:
         _announce(node, screen)
     except OSError as error:
         log.warning(
-            "how to join can't be printed (%s); %s says it too",
+            "how to join can't be printed (%s); %s prints it too",
             error,
             command("invite", node.config.data_dir),
         )
-        # Else Python tries again when it exits.
+        # Otherwise Python retries the write when it exits.
         os.dup2(os.open(os.devnull, os.O_WRONLY), screen.stdout.fileno())
 
 
 def _announce(node: Node, screen: Screen) -> None:
-    """Print how others join, the only answer of `run`.
+    """Print how to join.
 
-    Logs have many readers, so an invitation needs a terminal, `--json`, or a file of its own
-    (`p2pnode run > join.txt`).
+    Logs have many readers, so an invitation is printed only to a terminal, with `--json`, or to a
+    dedicated file (`p2pnode run > join.txt`).
     """
     status = node.status()
     is_open = status.access is AccessState.OPEN
@@ -237,13 +242,13 @@ def _announce(node: Node, screen: Screen) -> None:
     if screen.as_json:
         screen.document({**{key: getattr(status, key) for key in START_KEYS}, "join": join})
     elif is_open:
-        swarm = (
-            ""
-            if node.config.swarm == DEFAULT_SWARM
-            else f"--swarm {shlex.quote(node.config.swarm)} "
-        )
+        swarm = ""
+        if node.config.swarm != DEFAULT_SWARM:
+            swarm = f"--swarm {shlex.quote(node.config.swarm)} "
         screen.text(f"p2pnode run --open {swarm}--join {join}")
-    elif join is not None and (screen.stdout.isatty() or _is_own_file(screen.stdout.fileno())):
+    elif join is not None and (
+        screen.stdout.isatty() or _is_dedicated_file(screen.stdout.fileno())
+    ):
         screen.text(f"p2pnode run --join {join}")
     else:
         when = "" if join else ", once a member has admitted this node"
@@ -252,13 +257,12 @@ def _announce(node: Node, screen: Screen) -> None:
         )
 
 
-def _is_own_file(fd: int) -> bool:
-    """Return True if `fd` is a file that was opened again, and isn't the log.
-
-    Containers and services have pipes, or one file.
-    """
-    found = os.fstat(fd)
+def _is_dedicated_file(fd: int) -> bool:
+    """Return True if `fd` is a regular file that is neither appended to nor shared with stderr."""
+    file_stat = os.fstat(fd)
     is_appended = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
     return (
-        stat.S_ISREG(found.st_mode) and not is_appended and not os.path.samestat(found, os.fstat(2))
+        stat.S_ISREG(file_stat.st_mode)
+        and not is_appended
+        and not os.path.samestat(file_stat, os.fstat(2))
     )

@@ -1,8 +1,7 @@
-"""`p2pnode service install | remove`: a daemon that systemd starts with the machine.
+"""`p2pnode service install | remove`: let systemd start the daemon at boot.
 
-Owns the unit file: `p2pnode.service` beside this module, with the paths of this installation. Never
-touches the data directory, and sets nothing of the node: its task and its swarm are in its config
-file, which `p2pnode init` writes.
+The unit file is `p2pnode.service` from this directory, with the paths of this installation. The
+commands never touch the data directory. The node's settings come from its config file.
 """
 
 from __future__ import annotations
@@ -20,13 +19,13 @@ from p2pnode.cli.options import AsJson, DataDir
 from p2pnode.cli.render import ExitStatus, Screen
 from p2pnode.config.config import command
 from p2pnode.config.loading import data_directory
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 
 UNIT = "p2pnode.service"
 SYSTEM_UNITS = Path("/etc/systemd/system")
 # `StateDirectory` in the unit: systemd gives it to the service's user.
 SYSTEM_DATA = Path("/var/lib/p2pnode")
-BOOTED = Path("/run/systemd/system")  # is there when systemd runs this machine (sd_booted(3))
+BOOTED = Path("/run/systemd/system")  # Exists if systemd is running; see sd_booted(3).
 _MACHINE_ONLY = re.compile(r"# --- only for the whole machine.*?# --- end\n", re.DOTALL)
 
 ForUser = Annotated[
@@ -50,15 +49,18 @@ def install(user: ForUser = False, data_dir: DataDir = None, as_json: AsJson = F
     """
     if sys.platform != "linux":
         raise ConfigError(
-            "services need Linux with systemd; on macOS, have launchd start `p2pnode run`"
+            "services need Linux with systemd; on macOS, have launchd start `p2pnode run`",
+            code=ErrorCode.UNSUPPORTED_PLATFORM,
         )
     if not user and data_dir not in (None, SYSTEM_DATA):
         raise ConfigError(
             f"the machine's service keeps its data in {SYSTEM_DATA}; move the directory there, or "
-            "use --user"
+            "use --user",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="--data-dir",
         )
     directory = data_directory(data_dir).absolute() if user else SYSTEM_DATA
-    path = _units(user) / UNIT
+    path = _unit_directory(user) / UNIT
     if not user:
         _check_readable_for_all(
             Path(__file__).resolve().parent, Path(sys.prefix), Path(sys.base_prefix)
@@ -68,36 +70,44 @@ def install(user: ForUser = False, data_dir: DataDir = None, as_json: AsJson = F
         path.write_text(unit_text(Path(sys.executable), directory, user=user), "utf-8")
     except OSError as error:
         raise ConfigError(
-            f"{path} can't be written ({error.strerror}); run this as root, or with --user"
+            f"{path} can't be written ({error.strerror}); run this as root, or with --user",
+            code=ErrorCode.UNWRITABLE_FILE,
+            subject=str(path),
         ) from None
     started = _systemctl(user, ["daemon-reload"], ["enable", UNIT], ["restart", UNIT])
     journal = f"journalctl {'--user ' if user else ''}-u p2pnode"
-    runs = f"the daemon runs; {command('status', directory)} tells of it, `{journal}` shows its log"
-    told = [
-        f"wrote {path}",
-        runs
-        if started
-        else "systemd doesn't run here; where it does, the service starts with the machine",
-    ]
-    told += (
-        ["it ends when you log out, unless you run `loginctl enable-linger` once"] if user else []
-    )
+    lines = [f"wrote {path}"]
+    if started:
+        status = command("status", directory)
+        lines.append(f"the daemon runs; {status} shows its status, `{journal}` shows its log")
+    else:
+        lines.append("systemd doesn't run here; where it does, the service starts with the machine")
+    if user:
+        lines.append("it ends when you log out, unless you run `loginctl enable-linger` once")
     Screen(as_json).answer(
-        {"unit": str(path), "data_dir": str(directory), "started": started}, message="\n".join(told)
+        {"unit": str(path), "data_dir": str(directory), "started": started},
+        message="\n".join(lines),
     )
 
 
 @group.command()
 def remove(user: ForUser = False, as_json: AsJson = False) -> None:
     """Stop the service and remove its unit file. The data directory stays."""
-    path = _units(user) / UNIT
+    path = _unit_directory(user) / UNIT
     if not path.exists():
-        raise ConfigError(f"there is no {path}; look {'without' if user else 'with'} --user")
+        raise ConfigError(
+            f"there is no {path}; look {'without' if user else 'with'} --user",
+            code=ErrorCode.SERVICE_NOT_INSTALLED,
+        )
     _systemctl(user, ["disable", "--now", UNIT])
     try:
         path.unlink()
     except OSError as error:
-        raise ConfigError(f"{path} can't be removed ({error.strerror}); run this as root") from None
+        raise ConfigError(
+            f"{path} can't be removed ({error.strerror}); run this as root",
+            code=ErrorCode.UNWRITABLE_FILE,
+            subject=str(path),
+        ) from None
     _systemctl(user, ["daemon-reload"])
     Screen(as_json).answer(
         {"removed": str(path)}, message=f"removed {path}; the node's data directory stays"
@@ -109,45 +119,43 @@ def unit_text(python: Path, directory: Path, *, user: bool) -> str:
     text = Path(__file__).with_name(UNIT).read_text("utf-8")
     start = f"ExecStart={_quoted(python)} -m p2pnode run --data-dir {_quoted(directory)}\n"
     text = re.sub(r"ExecStart=.*\n", lambda _: start, text)
-    return (
-        _MACHINE_ONLY.sub("", text).replace("multi-user.target", "default.target") if user else text
-    )
+    if user:
+        text = _MACHINE_ONLY.sub("", text).replace("multi-user.target", "default.target")
+    return text
 
 
 def _quoted(path: Path) -> str:
-    """Quote a path as one word of a command line in a unit file (systemd.service(5), "Command
-    lines").
-    """
+    """Quote a path for a command line in a unit file; see "Command lines" in systemd.service(5)."""
     text = str(path).replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
     return text if re.fullmatch(r"[\w./%$+-]+", text) else f'"{text}"'
 
 
-def _units(user: bool) -> Path:
+def _unit_directory(user: bool) -> Path:
     return Path("~/.config/systemd/user").expanduser() if user else SYSTEM_UNITS
 
 
-def _check_readable_for_all(*places: Path) -> None:
+def _check_readable_for_all(*paths: Path) -> None:
     """Raise ConfigError when the service's user couldn't even start Python."""
-    for place in places:
-        for directory in (place, *place.parents):
+    for path in paths:
+        for directory in (path, *path.parents):
             if not directory.stat().st_mode & stat.S_IXOTH:
                 raise ConfigError(
-                    f"the service would need {place}, and its user may not look into {directory}; "
+                    f"the service would need {path}, and its user may not look into {directory}; "
                     "install p2pnode and its Python in a directory that is open to all, such as "
-                    "/opt/p2pnode, or use --user"
+                    "/opt/p2pnode, or use --user",
+                    code=ErrorCode.UNREADABLE_FILE,
+                    subject=str(directory),
                 )
 
 
 def _systemctl(user: bool, *calls: list[str]) -> bool:
-    """Call `systemctl` with each of `calls`; return False where systemd doesn't run.
-
-    Ends the command when a call fails.
-    """
+    """Run each of `calls`, and exit if one fails. Return False if systemd is not running."""
     if not BOOTED.is_dir():
         return False
-    for words in calls:
-        whole = ["systemctl", *(["--user"] if user else []), *words]
-        if subprocess.run(whole).returncode:  # systemctl has printed the reason
-            print(f"p2pnode: `{' '.join(whole)}` failed", file=sys.stderr)
+    systemctl = ["systemctl", "--user"] if user else ["systemctl"]
+    for arguments in calls:
+        argv = [*systemctl, *arguments]
+        if subprocess.run(argv).returncode:  # systemctl has printed the reason.
+            print(f"p2pnode: `{' '.join(argv)}` failed", file=sys.stderr)
             raise typer.Exit(ExitStatus.FAILED)
     return True

@@ -127,7 +127,6 @@ class ErrorCode(StrEnum):
     ALREADY_EXISTS = "already-exists"  # A command would overwrite a file or a directory.
     CANNOT_RENEW = "cannot-renew"
     SERVICE_NOT_INSTALLED = "service-not-installed"
-    DEMO_NODE_FAILED = "demo-node-failed"
 
     # Monitoring
     INVALID_RESPONSE = "invalid-response"  # A daemon's answer can't be read; versions may differ.

@@ -263,9 +263,9 @@ def parse(kind: Any, text: str) -> Any:
             expected = "a whole number" if kind is int else "a number"
             raise ValueError(f"which is not {expected}") from None
     if kind == Private | None:
-        items = text.strip().removeprefix("{").removesuffix("}")
+        entries = text.strip().removeprefix("{").removesuffix("}")
         try:
-            return tomllib.loads(f"table = {{{items}}}")["table"]
+            return tomllib.loads(f"table = {{{entries}}}")["table"]
         except tomllib.TOMLDecodeError:
             raise ValueError(f"which is not a table such as {EXAMPLE}") from None
     if kind == tuple[str, ...]:

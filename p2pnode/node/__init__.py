@@ -1,5 +1,4 @@
-"""Runs one node: drives a core, carries out its effects, and reports how it is doing.
+"""Run one node: drive the protocol core, execute its effects, and report its status.
 
-Owns the event loop's side of everything that takes time: training jobs, disk writes, uploads,
-checkpoints, the data cap.
+Everything slow is coordinated here: training jobs, disk writes, uploads and checkpoints.
 """

@@ -20,17 +20,11 @@ from p2pnode.node.disk_writer import DiskWriter
 
 log = logging.getLogger(__name__)
 
-SETTLE_S_MAX = 1.0  # at a stop, to save the latest bans; a clean stop takes 5 s at most
+SETTLE_S_MAX = 1.0  # For the last changes when the node stops, which takes 5 s at most.
 
 
 class AccessWriter:
-    """Writer of each change of `access` from now on.
-
-    `spawn`: runs a coroutine in the background of this loop.
-
-    Changes are written in order, so a ban still holds after a restart, however often the disk has
-    failed. A transport's thread never waits for the disk.
-    """
+    """Saves each future change of `access`, in tasks that it starts with `spawn`."""
 
     def __init__(
         self, disk: DiskWriter, access: Access, spawn: Callable[[Coroutine[Any, Any, None]], None]
@@ -38,27 +32,27 @@ class AccessWriter:
         self._disk = disk
         self._access = access
         self._spawn = spawn
-        self._turn = asyncio.Lock()
-        self._waiting: deque[AccessChange] = deque()  # not durable yet
+        self._lock = asyncio.Lock()
+        self._pending: deque[AccessChange] = deque()
         loop = asyncio.get_running_loop()
-        # Called in any thread.
-        access.changed = lambda change: loop.call_soon_threadsafe(self._put, change)
+        # This may be called from any thread.
+        access.changed = lambda change: loop.call_soon_threadsafe(self._enqueue, change)
 
     async def settle(self) -> None:
-        """Write all pending changes, within `SETTLE_S_MAX` seconds."""
+        """Write all pending changes, but wait at most `SETTLE_S_MAX` seconds."""
         with suppress(TimeoutError):
             async with asyncio.timeout(SETTLE_S_MAX):
                 await self._write()
 
-    def _put(self, change: AccessChange) -> None:
+    def _enqueue(self, change: AccessChange) -> None:
         if change.keyring is not None and change.keyring.invitation is None:
             log.info("this node has the keys of swarm '%s': it is a member", self._access.swarm)
-        self._waiting.append(change)
+        self._pending.append(change)
         self._spawn(self._write())
 
     async def _write(self) -> None:
-        async with self._turn:
-            while self._waiting:
-                write = partial(save_change, self._disk.store, self._access, self._waiting[0])
+        async with self._lock:
+            while self._pending:
+                write = partial(save_change, self._disk.store, self._access, self._pending[0])
                 await self._disk.retry_until_written(write)
-                self._waiting.popleft()
+                self._pending.popleft()

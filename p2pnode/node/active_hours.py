@@ -14,50 +14,53 @@ from collections.abc import Callable
 from p2pnode.config.hours import Hours, format_clock
 from p2pnode.monitoring.status import ActiveHoursStatus
 
-LOOK_S = 60.0  # between two looks at the clock, at full minutes: hours are given without seconds
+CHECK_INTERVAL_S = 60.0  # Checks run on the full minute, because hours have no seconds.
 
 
 class ActiveHours:
-    """Rests of one node.
+    """Suspends and resumes a node according to the local time.
 
-    `hours`: None for the whole day. `rest`: called with True at a rest's begin, False at its end.
+    Args:
+        hours: The active hours, or None for the whole day.
+        *listeners: Each is called with True on suspension, and with False on resumption.
+        clock: Returns Unix seconds.
     """
 
     def __init__(
         self,
         hours: Hours | None,
-        *rest: Callable[[bool], None],
+        *listeners: Callable[[bool], None],
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._hours = hours
-        self._rest = rest
+        self._listeners = listeners
         self._clock = clock
-        self.resting = False
+        self.suspended = False
 
     async def run(self) -> None:
-        """Begin and end rests until cancelled."""
+        """Check the clock until canceled."""
         if self._hours is None:
             return
         while True:
-            pause_s = self.look(self._hours)
+            pause_s = self.check(self._hours)
             await asyncio.sleep(pause_s)
 
-    def look(self, hours: Hours) -> float:
-        """Begin or end a rest if it is time to. Return the seconds until the next look."""
+    def check(self, hours: Hours) -> float:
+        """Suspend or resume the node if that is due. Return the seconds until the next check."""
         now = self._clock()
         local = time.localtime(now)
-        resting = not hours.include(local.tm_hour * 60 + local.tm_min)
-        if resting is not self.resting:
-            self.resting = resting
-            for tell in self._rest:
-                tell(resting)
-        return LOOK_S - now % LOOK_S
+        suspended = not hours.include(local.tm_hour * 60 + local.tm_min)
+        if suspended is not self.suspended:
+            self.suspended = suspended
+            for listener in self._listeners:
+                listener(suspended)
+        return CHECK_INTERVAL_S - now % CHECK_INTERVAL_S
 
     def status(self) -> ActiveHoursStatus | None:
         """Describe the schedule, or return None if the node is active all day."""
         if self._hours is None:
             return None
-        until = self._hours.start if self.resting else self._hours.end
+        until = self._hours.start if self.suspended else self._hours.end
         return ActiveHoursStatus(
-            hours=str(self._hours), idle=self.resting, until=format_clock(until)
+            hours=str(self._hours), idle=self.suspended, until=format_clock(until)
         )

@@ -79,7 +79,7 @@ from p2pnode.training.trainer import Trainer
 log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Overrides:
     """Replacements for default components, used by tests, benchmarks and the daemon.
 
@@ -356,7 +356,7 @@ class _NodeBuilder:
             ready=ready,
             transport=transport,
             rng=rng,
-            memory=services.saved_state,
+            saved_state=services.saved_state,
             trains_continuously=self._is_loop,
         )
         checkpoints = CheckpointWriter(

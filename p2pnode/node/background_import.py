@@ -9,13 +9,13 @@ from threading import Thread
 
 
 async def import_in_thread(module: str) -> None:
-    """Import a heavy module in a thread; meanwhile the loop handles signals and the user's program.
+    """Import `module` in a thread, while the event loop keeps handling signals and other tasks.
 
-    The import takes seconds and can't be stopped. The thread is a daemon, so a program that ends
-    meanwhile doesn't wait for it.
+    The import takes seconds and can't be interrupted. It runs in a daemon thread, so that it
+    doesn't delay the program's exit.
     """
     loading: Future[object] = Future()
-    loading.set_running_or_notify_cancel()  # so that a cancelled waiter doesn't cancel it
+    loading.set_running_or_notify_cancel()  # Now a canceled waiter can't cancel the future.
 
     def load() -> None:
         try:

@@ -26,7 +26,7 @@ from p2pnode.training.trainer import Trainer
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Components:
-    """Parts of a started node. `config`: with the swarm's name and what the swarm exchanges."""
+    """Everything that `build_node` creates. `config` includes the swarm's name and mode."""
 
     config: Config
     info: NodeInfo
@@ -46,4 +46,4 @@ class Components:
     metrics: MetricsRecorder
     history: HistoryWriter
     core: Core
-    ledger_writer: LedgerWriter | None  # None without a ledger
+    ledger_writer: LedgerWriter | None  # None in modes without a ledger.

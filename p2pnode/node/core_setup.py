@@ -7,7 +7,7 @@ import time
 from dataclasses import fields
 
 from p2pnode.config.config import Config
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.monitoring.sinks.recorder import NodeInfo
 from p2pnode.network.transport import Transport
 from p2pnode.node.start_number import start_number
@@ -28,7 +28,7 @@ from p2pnode.storage.store import Store
 from p2pnode.training.messages import Ready
 from p2pnode.training.privacy.disclosure import disclosure_for
 
-# In a row, where the config has no number; then `TrainingQueue` may make more of them.
+# Steps per round if the config sets none. `RoundLength` may choose more.
 LOCAL_STEPS = 20
 
 
@@ -42,30 +42,35 @@ def build_core(
     ready: Ready,
     transport: Transport,
     rng: random.Random,
-    memory: SavedState,
+    saved_state: SavedState,
     trains_continuously: bool,
 ) -> Core:
-    saved = store.checkpoints.newest
+    """Create the core.
+
+    Raises:
+        ConfigError: The saved ledger is inconsistent.
+    """
+    checkpoint = store.checkpoints.newest
     model = ModelState(
         ready.digest,
         ready.size,
-        age=saved.age if saved else 0,
+        age=checkpoint.age if checkpoint else 0,
         steps=ready.steps,
         sequence=start_number(store),
     )
     schema = ready.schema_digest
     outline = ready.outline
-    # The same models but other messages: the schemas must differ.
+    # Two modes that train alike but send different messages must get different schemas.
     if config.mode != config.mode_spec.trains:
         schema = with_encoding(schema, config.mode)
         outline = (*outline, f"{ENTRIES} {config.mode}")
-    keys = {known.name: getattr(config, known.name) for known in fields(config)}
-    keys |= {
+    values = {spec.name: getattr(config, spec.name) for spec in fields(config)}
+    values |= {
         "local_steps": config.local_steps or LOCAL_STEPS,
         "code": ready.code,
         "trains_continuously": trains_continuously,
     }
-    modes = [make_settings(config.mode, keys), PrivacyBudgetSettings(ready.spent)]
+    modes = [make_settings(config.mode, values), PrivacyBudgetSettings(ready.spent)]
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
     settings = CoreSettings(
@@ -87,11 +92,12 @@ def build_core(
             now=time.monotonic(),
             addresses=transport.addresses,
             contacts=store.peers(),
-            saved=memory,
+            saved=saved_state,
             roster=roster,
         )
     except ValueError as error:
         raise ConfigError(
             f"the ledger in {store.directory / STATE_FILE} contradicts itself ({error}); move "
-            "that file away, and peers will tell what was in it"
+            "that file away, and peers will resend its content",
+            code=ErrorCode.DAMAGED_LEDGER,
         ) from None

@@ -1,9 +1,8 @@
-"""Process of `p2pnode run`: a node, its control socket, and the signals that end it.
+"""The daemon behind `p2pnode run`: a node, its control socket and its signal handlers.
 
-Owns the process's signal handlers while it runs, and the verbs of the control API. Prints nothing:
-its caller gets the start through a callback, and the log through `logging`. Ends cleanly on
-SIGTERM, SIGINT, SIGHUP or the verb `stop`, within 5 s, or as long as saving a large model takes.
-Never ends because of a peer, a disk or the training process.
+The daemon stops cleanly on SIGTERM, SIGINT, SIGHUP or a `stop` request. That takes at most five
+seconds, unless saving a large model takes longer. A failing peer, disk or training process never
+stops it. It prints nothing, and reports only through `logging` and a callback.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from typing import Any
 
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import find_invitations
-from p2pnode.errors import ConfigError, redact
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, redact
 from p2pnode.monitoring.serialization import to_json
 from p2pnode.monitoring.status import NodeState
 from p2pnode.node.control import control_server
@@ -28,15 +27,15 @@ from p2pnode.node.node import Node
 from p2pnode.node.transport_setup import TransportFactory
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training.attached import CUSTOM_LOOP, NO_LOOP
-from p2pnode.training.errors import TrainerError
+from p2pnode.training.errors import TrainerError, last_line
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
-_NEEDS = {"export": "path", "join": "address", "diagnose": "addresses"}
-START_S_MAX = 8.0  # that a request waits for a node that is starting; clients give up after 10
-_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # the last: its terminal was closed
+_REQUIRED_FIELDS = {"export": "path", "join": "address", "diagnose": "addresses"}
+START_S_MAX = 8.0  # How long a request waits for startup. Clients time out after 10 s.
+_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # SIGHUP: the terminal was closed.
 
 
 async def run_daemon(
@@ -46,26 +45,36 @@ async def run_daemon(
     transport: TransportFactory | None = None,
     trainer: Callable[[TrainerSettings, Path], Trainer] | None = None,
 ) -> None:
-    """Run a node until it is told to stop.
+    """Run a node until a signal or a request stops it.
 
-    `ready` is called once it takes part. Raises ConfigError when it can't start.
+    Args:
+        config: The node's settings.
+        ready: Called once the node is running.
+        task: As for `Node`.
+        transport: As for `Node`.
+        trainer: As for `Node`.
+
+    Raises:
+        P2PNodeError: The node can't start.
     """
-    async with _until_told() as told:
-        # the socket answers as long as the node holds its directory, even while a long start or
-        # stop lasts
+    async with _stop_on_signal() as stop_requested:
+        # The socket responds whenever the node holds its directory, even during startup and
+        # shutdown.
         node = Node(
             config,
             task,
             transport,
             trainer,
-            lambda node: control_server(config.data_dir, partial(_answer, node, told.set)),
+            beside=lambda node: control_server(
+                config.data_dir, partial(_handle_request, node, stop_requested.set)
+            ),
         )
         starting = asyncio.create_task(node.start())
-        waiting = asyncio.create_task(told.wait())
+        waiting = asyncio.create_task(stop_requested.wait())
         try:
             await asyncio.wait((starting, waiting), return_when=asyncio.FIRST_COMPLETED)
             if not starting.done():
-                return  # told to stop while it was starting
+                return  # Stopped during startup.
             await starting
             if ready is not None:
                 ready(node)
@@ -79,33 +88,30 @@ async def run_daemon(
 
 
 @contextlib.asynccontextmanager
-async def _until_told() -> AsyncIterator[asyncio.Event]:
-    """Yield an event that the signals set, except signals that the parent has had ignored: `nohup`,
-    or a script's `&`.
-    """
-    told = asyncio.Event()
+async def _stop_on_signal() -> AsyncIterator[asyncio.Event]:
+    """Yield an event that a stop signal sets. Signals ignored by `nohup` or `&` stay ignored."""
+    stop_requested = asyncio.Event()
     loop = asyncio.get_running_loop()
-    before = {
+    previous_handlers = {
         number: handler
         for number in _SIGNALS
         if (handler := signal.getsignal(number)) is not signal.SIG_IGN
     }
-    for number in before:
-        loop.add_signal_handler(number, told.set)
+    for number in previous_handlers:
+        loop.add_signal_handler(number, stop_requested.set)
     try:
-        yield told
+        yield stop_requested
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             loop.remove_signal_handler(number)
             signal.signal(number, handler or signal.SIG_DFL)
 
 
-async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any]) -> dict[str, Any]:
-    """Return the answer to one request of the control API.
-
-    Raises ConfigError with a sentence for people.
-    """
-    # A script asks as soon as it has started the daemon.
+async def _handle_request(
+    node: Node, stop: Callable[[], None], request: dict[str, Any]
+) -> dict[str, Any]:
+    """Handle one request of the control API."""
+    # A script may send a request as soon as it has started the daemon.
     if request["do"] not in ("status", "peers", "stop"):
         await node.until_started(START_S_MAX)
     match request:
@@ -128,38 +134,50 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
                 "within_s": node.stop_s_max,
             }
         case _ if node.state is not NodeState.RUNNING:
-            waits = node.state is NodeState.STARTING and node.config.task == CUSTOM_LOOP
-            raise ConfigError(
-                NO_LOOP if waits else f"the node is {node.state}; try again in a moment"
-            )
-        case {"do": "export", "path": str(text)}:
-            path = Path(text)
-            if not path.is_absolute():
-                raise ConfigError(f"'{path}' is a relative path; give the absolute path")
-            try:
-                await node.export(path, for_me=request.get("for_me") is True)
-            except TrainerError as error:
-                text = (
-                    "the training process can't write the model: "
-                    f"{str(error).strip().splitlines()[-1]}"
-                )
-                raise ConfigError(text) from None
-            return {"path": str(path), "bytes": path.stat().st_size}  # noqa: ASYNC240 - one stat of a file just written
+            awaits_loop = node.state is NodeState.STARTING and node.config.task == CUSTOM_LOOP
+            message = NO_LOOP if awaits_loop else f"the node is {node.state}; try again in a moment"
+            raise ControlError(message, code=ErrorCode.NODE_NOT_READY)
+        case {"do": "export", "path": str(path)}:
+            return await _export(node, Path(path), for_me=request.get("for_me") is True)
         case {"do": "checkpoint"}:
             await node.checkpoint()
             return {"steps": node.status().steps}
         case {"do": "join", "address": str(address)}:
             await node.join(address)
             return {"joining": redact("".join(find_invitations(address)) or address)}
-        case {"do": "pause" | "resume" as verb}:
-            return {"paused": node.pause(verb == "pause")}
+        case {"do": "pause" | "resume" as action}:
+            return {"paused": node.pause(action == "pause")}
         case {"do": "diagnose", "addresses": list(addresses)}:
             return {"traces": await node.trace_dials(addresses)}
         case {"do": "invite" | "allow" | "ban" | "came_with" | "renew" | "renewals"}:
             return node.admission.do(request)
-        case {"do": "export" | "join" | "diagnose" as verb}:
-            raise ConfigError(f"'{verb}' lacks its {_NEEDS[verb]}")
-    verbs = (
+        case {"do": "export" | "join" | "diagnose" as action}:
+            raise ConfigError(
+                f"'{action}' lacks its {_REQUIRED_FIELDS[action]}",
+                code=ErrorCode.INVALID_REQUEST,
+                subject=_REQUIRED_FIELDS[action],
+            )
+    actions = (
         "status, peers, stop, export, checkpoint, join, pause, resume, diagnose, invite, allow, ban"
     )
-    raise ConfigError(f"unknown request '{str(request['do'])[:40]}'; it is one of {verbs}")
+    raise ConfigError(
+        f"unknown request '{str(request['do'])[:40]}'; it is one of {actions}",
+        code=ErrorCode.INVALID_REQUEST,
+        subject="do",
+    )
+
+
+async def _export(node: Node, path: Path, *, for_me: bool) -> dict[str, Any]:
+    if not path.is_absolute():
+        raise ConfigError(
+            f"'{path}' is a relative path; give the absolute path",
+            code=ErrorCode.INVALID_REQUEST,
+            subject="path",
+        )
+    try:
+        await node.export(path, for_me=for_me)
+    except TrainerError as error:
+        message = f"the training process can't write the model: {last_line(error)}"
+        raise ControlError(message, code=ErrorCode.TRAINER_UNAVAILABLE) from None
+    size = path.stat().st_size  # noqa: ASYNC240 - a single stat of a file that was just written
+    return {"path": str(path), "bytes": size}

@@ -1,30 +1,23 @@
-"""Daily limits of a node: a budget of bytes, for lines that are paid by volume, and hours in which
-it takes part.
+"""Keep a node within its daily data cap, for metered connections.
 
-Owns the count of the day and the quota that follows from it. Counts every byte that our TCP
-connections carry, in both directions, control and handshakes included. Doesn't count what the
-kernel and the network add below (3 to 5 %), nor multicast in the local network. Never checks the
-quota itself: the transport enforces it to the byte, and reports what it has stopped.
+Every byte on the node's TCP connections counts, in both directions and including handshakes. TCP/IP
+overhead (3 to 5%) and local multicast don't. This module keeps the count and sets the limit. The
+transport enforces the limit, to the byte.
 
-A day is a day in UTC. Its states:
-- **free**: everything crosses.
-- **no models**: from 95 % of the budget on, models wait; the rest is left for probes and offers.
-- **spent**: no link, no dial, no new peer, until the next day.
+A day runs from midnight to midnight UTC, through up to three states:
 
-The count is saved to the disk every few seconds: a crash loses the bytes since then, a clean stop
-none. A clock that is set back by less than a day begins no new day.
+* **free**: there are no restrictions.
+* **no models**: from 95% of the cap, models wait. The rest is reserved for pings and offers.
+* **spent**: there are no links and no dials until the next day.
 
-Outside its hours a node rests, to save a battery or to leave the machine to people: no local steps
-begin (`TrainingQueue`), and nothing crosses its links. The daemon still answers `status`, `export`
-and `stop`. The clock is read every minute, so sleep, another time zone and summer time need no
-special case.
+The count is saved every few seconds, and on a clean stop. Setting the clock back by less than a day
+does not start a new day.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -38,14 +31,15 @@ from p2pnode.network.transport import Transport
 from p2pnode.node.disk_writer import DISK_ERRORS, DiskWriter
 from p2pnode.protocols.api.events import BulkAllowed
 
-BULK_SHARE = 0.95  # of the budget; the rest lasts some hours of probes and offers
+BULK_SHARE = 0.95  # The rest of the cap lasts for a few hours of pings and offers.
 DAY_S = 86_400
-NOTE = "traffic of the day"  # the key of the count in the store
-SAVE_S = 5.0  # between two saves of the count
-SAVE_S_MIN = 0.5  # on a fast line, where more than `SAVE_SHARE` crosses in 5 s
-SAVE_SHARE = 0.01  # of the budget between two saves
-LOOK_S_MAX = 60.0  # when nothing crosses: a laptop may have slept over midnight
-SILENCE = DataCap(0, 0)
+NOTE = "traffic of the day"  # The key of the count in the store.
+# The count is saved every SAVE_S seconds, or after each SAVE_SHARE of the cap on a fast connection.
+SAVE_S = 5.0
+SAVE_S_MIN = 0.5
+SAVE_SHARE = 0.01
+CHECK_INTERVAL_S_MAX = 60.0  # Even without traffic, because a laptop may have slept past midnight.
+NO_TRAFFIC = DataCap(0, 0)
 NO_LIMIT = DataCap(2**63 - 1, 2**63 - 1)
 STATES = {
     Flow.ALL: DataCapState.FREE,
@@ -53,152 +47,162 @@ STATES = {
     Flow.NOTHING: DataCapState.SPENT,
 }
 
-log = logging.getLogger(__name__)
-
 
 @dataclass(slots=True)
 class DailyCount:
-    """Byte count of one day.
+    """The traffic of one day.
 
-    `budget` in bytes; `crossed`, an argument everywhere, is the transport's count since its start.
+    In all methods, `wire_bytes` is the transport's byte count since it started, and `now` is in
+    Unix seconds.
+
+    Attributes:
+        limit: The data cap in bytes.
+        day: Days since 1970.
+        used_before: Bytes that earlier runs have used on this day.
+        wire_bytes_before: The transport's count when the day began.
     """
 
-    budget: int
+    limit: int
     day: int
     used_before: int = 0
-    crossed_before: int = 0
+    wire_bytes_before: int = 0
 
     @classmethod
-    def resume(cls, budget: int, note: str | None, now: float) -> DailyCount:
-        """Continue the count in `note` if it is of today. `now`: seconds since 1970."""
+    def resume(cls, limit: int, note: str | None, now: float) -> DailyCount:
+        """Continue the count that is saved in `note`, if it is today's."""
         day = int(now // DAY_S)
         used = 0
         try:
-            kept = json.loads(note or "{}")
-            if day in (kept["day"], kept["day"] - 1):
-                used = max(0, int(kept["used"]))
-                day = int(kept["day"])
+            saved = json.loads(note or "{}")
+            if day in (saved["day"], saved["day"] - 1):
+                used = max(0, int(saved["used"]))
+                day = int(saved["day"])
         except (ValueError, TypeError, KeyError):
-            pass  # no note, or an invalid one
-        return cls(budget, day, used)
+            pass  # The note is missing or invalid.
+        return cls(limit, day, used)
 
-    def used(self, crossed: int) -> int:
+    def used(self, wire_bytes: int) -> int:
         """Return the bytes of this day so far."""
-        return self.used_before + crossed - self.crossed_before
+        return self.used_before + wire_bytes - self.wire_bytes_before
 
-    def turn(self, crossed: int, now: float) -> bool:
-        """Begin a new day, with nothing used, if it is time to; tell whether it was."""
+    def roll_over(self, wire_bytes: int, now: float) -> bool:
+        """Start a new day if the date has changed, and return True if it has."""
         day = int(now // DAY_S)
         if day in (self.day, self.day - 1):
             return False
         self.day = day
         self.used_before = 0
-        self.crossed_before = crossed
+        self.wire_bytes_before = wire_bytes
         return True
 
     @property
     def quota(self) -> DataCap:
-        """Limits for the transport, in its own count of bytes."""
-        start = self.crossed_before - self.used_before
-        return DataCap(start + int(self.budget * BULK_SHARE), start + self.budget)
+        """The limits for the transport, relative to its own byte count."""
+        start = self.wire_bytes_before - self.used_before
+        return DataCap(start + int(self.limit * BULK_SHARE), start + self.limit)
 
     @property
     def until(self) -> float:
-        """End of the day, in seconds since 1970."""
+        """The end of the day, in Unix seconds."""
         return (self.day + 1.0) * DAY_S
 
-    def note(self, crossed: int) -> str:
+    def note(self, wire_bytes: int) -> str:
         """Return the count as JSON text for the store."""
-        return json.dumps({"day": self.day, "used": self.used(crossed)})
+        return json.dumps({"day": self.day, "used": self.used(wire_bytes)})
 
 
 class DailyDataCap:
-    """Budget of one node, enforced through its transport.
+    """Applies a node's data cap to its transport.
 
-    `budget`: 0 for none. `clock`: seconds since 1970.
+    Args:
+        limit: Bytes per day, or 0 for no limit.
+        disk: Stores the count.
+        transport: Counts bytes and enforces the limit.
+        post_event: Notifies the core when model transfers stop or resume.
+        clock: Returns Unix seconds.
     """
 
     def __init__(
         self,
-        budget: int,
-        records: DiskWriter,
+        limit: int,
+        disk: DiskWriter,
         transport: Transport,
         post_event: Callable[[BulkAllowed], None],
         clock: Callable[[], float] = time.time,
     ) -> None:
-        self._budget = budget
-        self._records = records
+        self._limit = limit
+        self._disk = disk
         self._transport = transport
         self._post_event = post_event
         self._clock = clock
-        self._meter = DailyCount.resume(
-            budget, records.store.note(NOTE) if budget else None, clock()
-        )
+        self._count = DailyCount.resume(limit, disk.store.note(NOTE) if limit else None, clock())
         self._flow = Flow.ALL
-        self._resting = False
+        self._suspended = False
         self._saved = ""
-        self._rate = 0.0  # bytes a second lately
-        if budget:
-            self._set_quota()
+        self._rate = 0.0  # Recent bytes per second.
+        if limit:
+            self._apply_limit()
 
     @property
-    def _crossed(self) -> int:
+    def _wire_bytes(self) -> int:
         return self._transport.total.wire_bytes
 
-    def set_suspended(self, resting: bool) -> None:
-        """Stop all traffic while the node rests; afterwards allow what the budget allows."""
-        self._resting = resting
-        self._set_quota()
+    def set_suspended(self, suspended: bool) -> None:
+        """Stop all traffic, or allow again what the data cap allows."""
+        self._suspended = suspended
+        self._apply_limit()
 
-    def _set_quota(self) -> None:
-        allowed = self._meter.quota if self._budget else NO_LIMIT
-        self._transport.set_data_cap(SILENCE if self._resting else allowed, self._changed)
+    def _apply_limit(self) -> None:
+        allowed = self._count.quota if self._limit else NO_LIMIT
+        self._transport.set_data_cap(
+            NO_TRAFFIC if self._suspended else allowed, self._on_flow_change
+        )
 
-    def _changed(self, flow: Flow) -> None:
+    def _on_flow_change(self, flow: Flow) -> None:
         if flow is self._flow:
             return
         self._flow = flow
         self._post_event(BulkAllowed(flow is Flow.ALL))
 
     async def run(self) -> None:
-        """Save the count and begin new days, until cancelled. Needs a running core."""
-        if not self._budget:
+        """Save the count and start new days, until canceled. The core must be running."""
+        if not self._limit:
             return
         if self._flow is not Flow.ALL:
             self._post_event(BulkAllowed(False))
         while True:
-            before = self._crossed
-            began = time.monotonic()
-            await asyncio.sleep(self._pause_s())
-            if self._meter.turn(self._crossed, self._clock()):
-                self._set_quota()
+            before = self._wire_bytes
+            started = time.monotonic()
+            await asyncio.sleep(self._next_check_s())
+            if self._count.roll_over(self._wire_bytes, self._clock()):
+                self._apply_limit()
             await self.save()
-            self._rate = (self._crossed - before) / (time.monotonic() - began)
+            self._rate = (self._wire_bytes - before) / (time.monotonic() - started)
 
-    def _pause_s(self) -> float:
-        longest = LOOK_S_MAX if self._flow is Flow.NOTHING else SAVE_S
+    def _next_check_s(self) -> float:
+        interval_s = CHECK_INTERVAL_S_MAX if self._flow is Flow.NOTHING else SAVE_S
         if self._rate:
-            longest = min(longest, max(SAVE_S_MIN, SAVE_SHARE * self._budget / self._rate))
-        return max(0.01, min(longest, self._meter.until - self._clock()))
+            interval_s = min(interval_s, max(SAVE_S_MIN, SAVE_SHARE * self._limit / self._rate))
+        return max(0.01, min(interval_s, self._count.until - self._clock()))
 
     async def save(self) -> None:
-        """Save the count to the disk. Ignores disk errors: other writes report them."""
-        if self._budget and (note := self._meter.note(self._crossed)) != self._saved:
+        """Save the count. Disk errors are ignored, because other writes report them."""
+        if self._limit and (note := self._count.note(self._wire_bytes)) != self._saved:
             with suppress(*DISK_ERRORS):
-                await self._records.run(partial(self._records.store.put_note, NOTE, note))
+                await self._disk.run(partial(self._disk.store.put_note, NOTE, note))
                 self._saved = note
 
     def _until(self) -> str:
-        return datetime.fromtimestamp(self._meter.until, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        return datetime.fromtimestamp(self._count.until, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
     def status(self) -> DataCapStatus | None:
         """Describe today's traffic, or return None if there is no data cap."""
-        if not self._budget:
+        if not self._limit:
             return None
-        flow = self._meter.quota.flow(self._crossed) if self._resting else self._flow
+        flow = self._count.quota.flow(self._wire_bytes) if self._suspended else self._flow
         return DataCapStatus(
-            used=self._meter.used(self._crossed),
-            limit=self._budget,
+            used=self._count.used(self._wire_bytes),
+            limit=self._limit,
             state=STATES[flow],
             until=self._until(),
         )

@@ -1,8 +1,7 @@
-"""Disk writes of a running node, in a thread of their own.
+"""Access a running node's store from a dedicated thread.
 
-Owns the only thread that touches the store while the node runs. Never reports a write as durable
-before it is, and never gives up: a full disk is a state, and the write is tried again until there
-is room.
+No other thread touches the store while the node runs. A write is reported as done only once it is
+durable. A full disk is a state and not a fatal error: the write is retried until there is space.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from p2pnode.storage.store import Store
 
 T = TypeVar("T")
 
-RETRY_S_MIN = 0.5  # after a failed write; doubled each time
+RETRY_S_MIN = 0.5  # Doubled after each failure.
 RETRY_S_MAX = 30.0
 DISK_ERRORS = (OSError, sqlite3.Error)
 
@@ -36,13 +35,16 @@ log = logging.getLogger(__name__)
 
 
 class DiskWriter:
-    """Store of a running node. Make it with `open`, end it with `close`."""
+    """Runs operations on a store in order. Create one with `open`.
 
-    def __init__(self, disk: ThreadPoolExecutor, store: Store) -> None:
-        self._disk = disk
-        # Read it freely before the node runs; afterwards only through these methods.
+    Attributes:
+        store: Once the node is running, use this only inside `run`.
+    """
+
+    def __init__(self, executor: ThreadPoolExecutor, store: Store) -> None:
+        self._executor = executor
         self.store = store
-        self._failing: dict[object, str] = {}  # writes that are being tried again, and why
+        self._failing: dict[object, str] = {}  # The error of each write that is being retried.
 
     @property
     def failure(self) -> str | None:
@@ -51,19 +53,20 @@ class DiskWriter:
 
     @classmethod
     async def open(cls, directory: Path) -> DiskWriter:
-        """Open the store in `directory`.
+        """Open the store in `directory`. If it exists but the disk is full, wait for space.
 
-        Waits if it exists and its disk is full. Raises ConfigError for an unusable directory.
+        Raises:
+            ConfigError: The directory is unusable or in use.
         """
-        disk = ThreadPoolExecutor(1, thread_name_prefix="p2pnode-disk")
+        executor = ThreadPoolExecutor(1, thread_name_prefix="p2pnode-disk")
         try:
-            return cls(disk, await _opened(disk, directory))
+            return cls(executor, await _open_store(executor, directory))
         except BaseException:
-            disk.shutdown(wait=False)
+            executor.shutdown(wait=False)
             raise
 
     async def retry_until_written(self, work: Callable[[], None]) -> None:
-        """Run `work`, which writes to the disk, again and again until it succeeds."""
+        """Run `work`, and retry it with exponential backoff while the disk fails."""
         wait_s = RETRY_S_MIN
         while True:
             try:
@@ -79,9 +82,9 @@ class DiskWriter:
     async def remember(
         self, contacts: tuple[Contact, ...], links: Mapping[PeerId, str], addresses: tuple[str, ...]
     ) -> None:
-        """Save the addresses of peers, and our own.
+        """Save peers' and this node's addresses.
 
-        Ignores disk errors: other writes report them.
+        Disk errors are left for other writes to report.
         """
         with suppress(*DISK_ERRORS):
             await self.run(partial(self.store.remember, contacts, dict(links)))
@@ -90,28 +93,22 @@ class DiskWriter:
     async def close(self) -> None:
         """Close the store after all pending writes."""
         await self.run(self.store.close)
-        self._disk.shutdown(wait=False)
+        self._executor.shutdown(wait=False)
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Return the result of `work` with the store.
-
-        A write is durable on return. Raises what `work` does.
-        """
-        return await asyncio.get_running_loop().run_in_executor(self._disk, work)
+        """Run `work` in the store's thread, and return its result."""
+        return await asyncio.get_running_loop().run_in_executor(self._executor, work)
 
 
-async def _opened(disk: ThreadPoolExecutor, directory: Path) -> Store:
-    """Return the store of `directory`.
-
-    Waits for room on a full disk if the directory has a store already: its model would be lost.
-    """
+async def _open_store(executor: ThreadPoolExecutor, directory: Path) -> Store:
+    """Open the store. On a full disk, wait rather than abandon an existing store's model."""
     wait_s = RETRY_S_MIN
     while True:
-        opening = disk.submit(Store, directory)
+        opening = executor.submit(Store, directory)
         try:
             return await asyncio.wrap_future(opening)
         except asyncio.CancelledError:
-            # A thread can't be cancelled: the directory would stay locked while this process lives.
+            # The thread can't be canceled. Close its store, or the directory would stay locked.
             with suppress(Exception):
                 (await asyncio.wrap_future(opening)).close()
             raise

@@ -1,12 +1,11 @@
-"""Driver of one core: events go in one at a time, and the node's parts carry out the effects at
-once.
+"""Drive the protocol core: pass it events one at a time, and execute its effects.
 
-Owns the core's timer, the list of connected peers, the background tasks, and the count of internal
-errors. The parts of a node get methods of the driver before there is a core: they post events, ask
-for snapshots and start tasks here. Slow work (training, the disk) answers later with an event.
-Never waits for a peer, and never lets an exception end the node.
+Effects are executed immediately. Slow work, such as training or a disk write, is queued and answers
+later with an event, so the driver never waits for a peer. An exception is logged and counted, and
+never ends the node.
 
-Idea: aioquic's asyncio adapter (one timer, re-armed after each call).
+The driver exists before the core does, so that components can be given its methods at startup. Like
+aioquic's asyncio adapter, it uses a single timer that is rearmed after each event.
 """
 
 from __future__ import annotations
@@ -37,16 +36,16 @@ from p2pnode.protocols.wire.members import Admission, Ban, Renewal
 
 log = logging.getLogger(__name__)
 
-# Before there is a core (the training process is starting); further frames are dropped.
+# Events buffered while the training process starts. Further frames are dropped.
 EARLY_EVENTS_MAX = 1024
-# After an internal error, before the core gets the next tick: else it may fail in a tight loop.
+# Delay of the next tick after an internal error, so that the core can't fail in a tight loop.
 ERROR_PAUSE_S = 1.0
-# How long a report that our identity runs elsewhere holds.
+# How long a report of a duplicate identity remains valid.
 IN_USE_S = 600.0
 COPIED_DIRECTORY = (
     "its data directory was copied: stop one of the two, and start it with a new --data-dir"
 )
-REFUSALS_MAX = 64  # remembered peers that refused us
+REFUSALS_MAX = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,11 +58,14 @@ class RefusedLink:
 
 
 class CoreDriver:
-    """Driver of one core.
+    """Connects one core to the node's components.
 
-    `links`: connected peers and their addresses. `errors`: count of unexpected exceptions.
-
-    `blobs_failure`: why peers' models can't be written, or None.
+    Attributes:
+        links: The address of each connected peer.
+        errors: Number of unexpected exceptions.
+        blobs_failure: Why peers' models can't be written, or None.
+        refusals: Peers that persistently refuse a link.
+        merged_with: Authors of the last merge, whether or not it was kept.
     """
 
     def __init__(self) -> None:
@@ -71,16 +73,14 @@ class CoreDriver:
         self.errors = 0
         self.blobs_failure: str | None = None
         self._parts: Components | None = None
-        self._early: list[Event] | None = []  # None once there is a core, or after the end
+        self._early_events: list[Event] | None = []  # None after startup.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        self._hold = 0.0  # until then the core gets no tick
-        # When a peer last reported another running node with our identity.
+        self._no_tick_before = 0.0
         self._identity_in_use_at = -math.inf
-        self._told_of_itself = False  # logged already that another node may run with our identity
-        # Lasting reasons why peers give no link, with the last time.
+        self._warned_about_own_address = False
         self.refusals: dict[PeerId, RefusedLink] = {}
-        self.merged_with: tuple[PeerId, ...] = ()  # authors of the last merge, kept or not
+        self.merged_with: tuple[PeerId, ...] = ()
         self._unconnected = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
 
@@ -89,15 +89,16 @@ class CoreDriver:
         self._parts = parts
 
     def post_early_events(self) -> None:
-        """Send the core the events that the transport had before there was a core, then a tick."""
-        early = self._early or []
-        self._early = None
+        """Pass on the events that arrived before the core existed, followed by a tick."""
+        early = self._early_events or []
+        self._early_events = None
         for event in (*early, Tick()):
             self.post_event(event)
 
     async def close(self) -> None:
         """Send the core no more events, and cancel all tasks."""
-        self._parts = self._early = None
+        self._parts = None
+        self._early_events = None
         if self._timer is not None:
             self._timer.cancel()
         for task in self._tasks:
@@ -105,21 +106,16 @@ class CoreDriver:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def identity_in_use_s(self, now: float) -> float | None:
-        """Return the seconds since a peer reported another running node with our identity; None if
-        none did lately.
-        """
-        ago = now - self._identity_in_use_at
-        return None if ago > IN_USE_S else round(ago, 3)
+        """Return the seconds since a recent report of another node with this identity, or None."""
+        elapsed_s = now - self._identity_in_use_at
+        return None if elapsed_s > IN_USE_S else round(elapsed_s, 3)
 
-    def _note_report(self, report: fx.Report) -> None:
-        """Remember peers that refuse a link, until they become active peers, and reports that our
-        identity runs elsewhere.
-        """
+    def _track_report(self, report: fx.Report) -> None:
         match report:
             case fx.Report(ReportKind.REFUSED, bytes() as peer, text):
-                self._refused(peer, RefusalKind.HANDSHAKE, text)
+                self._record_refusal(peer, RefusalKind.HANDSHAKE, text)
             case fx.Report(ReportKind.BANNED, bytes() as peer, text):
-                self._refused(peer, RefusalKind.BANNED, text)
+                self._record_refusal(peer, RefusalKind.BANNED, text)
             case fx.Report(ReportKind.JOINED, bytes() as peer):
                 self.refusals.pop(peer, None)
             case fx.Report(ReportKind.MERGED | ReportKind.MERGE_REFUSED):
@@ -127,7 +123,7 @@ class CoreDriver:
             case fx.Report(ReportKind.COPIED, bytes()):
                 self._identity_in_use_at = time.monotonic()
 
-    def _refused(self, peer: PeerId, kind: RefusalKind, reason: str) -> None:
+    def _record_refusal(self, peer: PeerId, kind: RefusalKind, reason: str) -> None:
         previous = self.refusals.pop(peer, None)
         if previous is not None and previous.kind is RefusalKind.BANNED:
             # Later refusals of a banned node are less specific.
@@ -137,50 +133,31 @@ class CoreDriver:
         if len(self.refusals) > REFUSALS_MAX:
             del self.refusals[next(iter(self.refusals))]
 
-    # --- the core ---------------------------------------------------------------------------------
+    # Events
 
     def on_transport_event(self, event: Event) -> None:
-        """Post an event of the transport, or keep it until there is a core."""
+        """Post an event from the transport, or buffer it until the core exists."""
         if self._parts is not None:
             self.post_event(event)
-        elif self._early is not None and (
-            len(self._early) < EARLY_EVENTS_MAX or not isinstance(event, Frame)
+        elif self._early_events is not None and (
+            len(self._early_events) < EARLY_EVENTS_MAX or not isinstance(event, Frame)
         ):
-            self._early.append(event)
+            self._early_events.append(event)
 
     def post_event(self, event: Event) -> None:
-        """Send the core an event, carry out its effects, set its timer.
-
-        Never called by what it calls.
-        """
+        """Pass an event to the core, and execute the effects. This is not reentrant."""
         parts = self._parts
         if parts is None:
             return
-        match event:
-            case PeerUp(peer, address):
-                self.links[peer] = address
-            case PeerDown(peer):
-                parts.uploads.forget(peer)
-            case DialFailed(bytes() as peer, _, reason) if reason in (
-                LinkFailure.NOT_ADMITTED,
-                LinkFailure.UNRESOLVED_NAME,
-                LinkFailure.OWN_ADDRESS,
-            ):
-                if reason == LinkFailure.NOT_ADMITTED:
-                    hint = refusal_hint(parts.access)
-                    self._refused(peer, RefusalKind.NOT_ADMITTED, f"{reason}: {hint}")
-                else:
-                    self._refused(peer, RefusalKind.BAD_ADDRESS, reason)
-            case DialFailed(bytes(), _, reason) if reason == LinkFailure.IDENTITY_IN_USE:
-                self._identity_in_use_at = time.monotonic()
-        wanted: list[fx.Effect] = []
+        self._track_links(event, parts)
+        effects: list[fx.Effect] = []
         try:
-            wanted = parts.core.handle(event, time.monotonic())
-        except Exception:  # an internal error must not cost the links to other peers
+            effects = parts.core.handle(event, time.monotonic())
+        except Exception:  # An internal error must not drop the links to other peers.
             self.errors += 1
-            self._hold = time.monotonic() + ERROR_PAUSE_S
+            self._no_tick_before = time.monotonic() + ERROR_PAUSE_S
             log.exception("the core failed on %s", type(event).__name__)
-        for effect in wanted:
+        for effect in effects:
             try:
                 self.carry_out(parts, effect)
             except Exception:
@@ -192,11 +169,27 @@ class CoreDriver:
                 self._unconnected.set()
         self._set_timer(parts)
 
+    def _track_links(self, event: Event, parts: Components) -> None:
+        match event:
+            case PeerUp(peer, address):
+                self.links[peer] = address
+            case PeerDown(peer):
+                parts.uploads.forget(peer)
+            case DialFailed(bytes() as peer, _, LinkFailure.NOT_ADMITTED as reason):
+                hint = refusal_hint(parts.access)
+                self._record_refusal(peer, RefusalKind.NOT_ADMITTED, f"{reason}: {hint}")
+            case DialFailed(
+                bytes() as peer,
+                _,
+                (LinkFailure.UNRESOLVED_NAME | LinkFailure.OWN_ADDRESS) as reason,
+            ):
+                self._record_refusal(peer, RefusalKind.BAD_ADDRESS, reason)
+            case DialFailed(bytes(), _, LinkFailure.IDENTITY_IN_USE):
+                self._identity_in_use_at = time.monotonic()
+
     def _set_timer(self, parts: Components) -> None:
-        """Arm the timer, unless it fires in time anyway: most deadlines move on with every
-        frame.
-        """
-        deadline = max(parts.core.deadline, self._hold)
+        """Arm the timer, unless it already fires in time. Most deadlines move with every frame."""
+        deadline = max(parts.core.deadline, self._no_tick_before)
         if self._timer is not None:
             if self._timer_at <= deadline:
                 return
@@ -215,10 +208,10 @@ class CoreDriver:
         else:
             self._set_timer(parts)
 
-    # --- effects ----------------------------------------------------------------------------------
+    # Effects
 
     def carry_out(self, parts: Components, effect: fx.Effect) -> None:
-        """Carry out `effect`, or queue it for the part that does."""
+        """Execute `effect`, or queue it in the responsible component."""
         match effect:
             case fx.Send(peer, data):
                 parts.transport.send(peer, data)
@@ -235,10 +228,9 @@ class CoreDriver:
                 parts.uploads.forget(peer)
                 parts.transport.hangup(peer, reason)
             case fx.Apply(add):
-                self.merged_with = tuple(
-                    sorted({author_of(span.log) for span in add} - {parts.identity.peer})
-                )
-                parts.history.came_in(self.merged_with)
+                authors = {author_of(entries.log) for entries in add}
+                self.merged_with = tuple(sorted(authors - {parts.identity.peer}))
+                parts.history.record_merge(self.merged_with)
                 parts.jobs.put(effect)
             case (
                 fx.Train()
@@ -257,15 +249,15 @@ class CoreDriver:
                 else:
                     parts.ledger_writer.trim(effect, parts.jobs.ledger_jobs.accept_newest())
             case fx.StoreRecord():
-                self._on_recorded(effect, parts)
+                self._store_record(effect, parts)
             case fx.Report():
-                self._note_report(effect)
+                self._track_report(effect)
                 parts.history.on_report(effect)
                 log_report(effect, self.links.get(effect.peer, "-") if effect.peer else "-")
 
     @staticmethod
-    def _on_recorded(record: fx.StoreRecord, parts: Components) -> None:
-        """Log a change of the members (admission, ban, renewal), and save it."""
+    def _store_record(record: fx.StoreRecord, parts: Components) -> None:
+        """Log and save an admission, a ban or a renewal."""
         access = parts.access
         assert isinstance(access, Access), "an open swarm has no records"
         match record.content:
@@ -291,10 +283,7 @@ class CoreDriver:
         access.recorded(record)
 
     def _try_blobs(self, change: Callable[[], None]) -> bool:
-        """Change the blobs; tell whether that succeeded.
-
-        A failed write costs only the model that it belongs to.
-        """
+        """Apply `change`, and return True on success. A failure loses only the one model."""
         try:
             change()
             return True
@@ -302,34 +291,29 @@ class CoreDriver:
             self.blobs_failure = str(error)
             return False
 
-    # --- interface for the parts ------------------------------------------------------------------
+    # Interface for the components
 
     def snapshot(self) -> CoreStatus:
-        """Return the core's snapshot. Raises RuntimeError while there is no core."""
+        """Return the core's status. Raises `RuntimeError` if there is no core."""
         if self._parts is None:
             raise RuntimeError("this node isn't running")
         return self._parts.core.status(time.monotonic())
 
     def needs_peers(self) -> bool:
-        """Return True if the core lacks active peers; discovery asks every second.
-
-        Raises RuntimeError as `snapshot`.
-        """
+        """Return True if the core lacks active peers. Raises `RuntimeError` if there is no core."""
         if self._parts is None:
             raise RuntimeError("this node isn't running")
         return self._parts.core.needs_peers
 
     def add_addresses(self, addresses: tuple[str, ...]) -> None:
-        """Send the core addresses at which members may be."""
+        """Pass addresses of possible members to the core."""
         if (parts := self._parts) is None:
             return
-        own = {
-            address
-            for address in addresses
-            if address.endswith(f"/p2p/{peer_text(parts.identity.peer)}")
-        }
-        if not self._told_of_itself and (elsewhere := own - set(parts.transport.addresses)):
-            self._told_of_itself = True
+        own_suffix = f"/p2p/{peer_text(parts.identity.peer)}"
+        own = {address for address in addresses if address.endswith(own_suffix)}
+        elsewhere = own - set(parts.transport.addresses)
+        if elsewhere and not self._warned_about_own_address:
+            self._warned_about_own_address = True
             log.warning(
                 "%s is to be joined, and is this node's own identity; if a node runs there, %s",
                 min(elsewhere),
@@ -338,14 +322,11 @@ class CoreDriver:
         self.post_event(Join(addresses))
 
     async def reconnect_after_sleep(self, transport: Transport) -> None:
-        """Close all links whenever this machine wakes up, since peers have given them up.
-
-        The core dials again.
-        """
+        """Close all links after system sleep, because peers have timed out. The core redials."""
         while True:
+            slept_s = await until_woken()
             log.info(
-                "this machine slept or stood still for %.0f s; its links are made again",
-                await until_woken(),
+                "this machine slept or stood still for %.0f s; its links are made again", slept_s
             )
             for peer in list(self.links):
                 transport.hangup(peer, "this machine slept")
@@ -356,7 +337,7 @@ class CoreDriver:
             self._unconnected.clear()
             await self._unconnected.wait()
 
-    # --- tasks ------------------------------------------------------------------------------------
+    # Background tasks
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background until the node stops."""

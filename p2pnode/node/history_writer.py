@@ -1,9 +1,8 @@
-"""History of a running node: tests of its model, merges, and bytes exchanged.
+"""Record a running node's evaluations, merges and traffic in its history.
 
-Owns which events make a row, and how often; `p2pnode.monitoring.history` owns the files. Writes in
-a thread, since a disk may be slow, and at most every `PAUSE_S`, so that merges of small models,
-several a second, become one row. Never keeps a node from learning: rows that can't be written are
-lost, and the status says why.
+This module decides which events become rows; `p2pnode.monitoring.history` defines the files. Rows
+are written in a thread, at most every `PAUSE_S` seconds, so a small model's many merges share one
+row. A failed write never stops training: its rows are lost, and the status reports the error.
 """
 
 from __future__ import annotations
@@ -25,109 +24,115 @@ from p2pnode.storage.best_model import Score
 
 log = logging.getLogger(__name__)
 
-PAUSE_S = 2.0  # between two writes: people see a merge soon, and a day of them has about 10 MB
-EXCHANGE_S = 10.0  # without another row, until a row of bytes sent and received
-ROWS_MAX = 256  # that wait for a slow disk; the oldest are dropped
-AUTHORS_MAX = 64  # named in one row
+PAUSE_S = 2.0  # A merge shows up soon, and a day of rows takes about 10 MB.
+EXCHANGE_S = 10.0  # After this long without a row, one with the traffic counters is added.
+ROWS_MAX = 256  # Pending rows. If the disk is slow, the oldest are dropped.
+AUTHORS_MAX = 64  # Per row.
 
 Figures = dict[str, Any]
 
 
 class HistoryWriter:
-    """History of one node while it runs.
+    """Collects and writes the history of one node.
 
-    `is_share`: as of `LearningLog`. `state`: for people, `ok` or `failing` and why.
+    Args:
+        node: The node's identity and data directory.
+        is_share: As for `LearningLog`.
     """
 
     def __init__(self, node: NodeInfo, *, is_share: bool) -> None:
         self._learning_log = LearningLog(is_share=is_share)
         self._directory = node.data_dir
-        self._who = {"id": node.peer_id, "name": node.name}
-        self._rows: list[Figures] = []  # not written yet
-        self._authors: dict[PeerId, None] = {}  # of work merged since the last `merge` row
-        self._noted_at = self._tested_at = time.monotonic()
-        self._spent_s: dict[str, float] = {}  # by kind of work, until the last test
-        self._news = asyncio.Event()
-        self._disk = threading.Lock()  # a write goes on after its waiter was cancelled
+        self._identity = {"id": node.peer_id, "name": node.name}
+        self._pending_rows: list[Figures] = []
+        self._authors: dict[PeerId, None] = {}  # Merged since the last `merge` row
+        self._last_row_at = time.monotonic()
+        self._evaluated_at = self._last_row_at
+        self._spent_s: dict[str, float] = {}  # As of the last evaluation.
+        self._has_news = asyncio.Event()
+        self._write_lock = threading.Lock()  # A write continues after its caller is canceled.
         self.failure: str | None = None  # Of the last write.
 
-    def tested(
+    def record_evaluation(
         self,
         figures: Figures,
         spent_s: Mapping[str, float],
         score: Score | None,
         best: Score | None,
     ) -> None:
-        """Add a row for a test of the model.
+        """Add a row for an evaluation.
 
-        `spent_s`: seconds so far by kind of work. `best`: of all models before this one.
+        Args:
+            figures: The node's current figures.
+            spent_s: Total seconds so far, by kind of work.
+            score: The model's score.
+            best: The best earlier score.
         """
-        self._learning_log.tested(figures, score, best)
+        self._learning_log.record_evaluation(figures, score, best)
         now = time.monotonic()
-        passed_s = max(now - self._tested_at, 1e-9)
+        elapsed_s = max(now - self._evaluated_at, 1e-9)
         shares = {
-            what: round(min((s - self._spent_s.get(what, 0.0)) / passed_s, 1.0), 3)
-            for what, s in spent_s.items()
+            kind: round(min((seconds - self._spent_s.get(kind, 0.0)) / elapsed_s, 1.0), 3)
+            for kind, seconds in spent_s.items()
         }
-        self._tested_at = now
+        self._evaluated_at = now
         self._spent_s = dict(spent_s)
-        self._note("test", {**figures, **shares})
-        self._news.set()
+        self._add_row("test", {**figures, **shares})
+        self._has_news.set()
 
     def on_report(self, report: Report) -> None:
-        """Add what the core reports of merges."""
+        """Record a merge or a refused merge."""
         if report.kind is ReportKind.MERGED:
-            self.came_in(report.authors)
+            self.record_merge(report.authors)
         elif report.kind is ReportKind.MERGE_REFUSED:
-            self._note("refused", {"from": _names(report.authors), "reason": report.text})
-            self._news.set()
+            self._add_row("refused", {"from": _names(report.authors), "reason": report.text})
+            self._has_news.set()
 
-    def came_in(self, authors: Collection[PeerId]) -> None:
-        """Note the `authors` whose work was merged into our model."""
-        self._learning_log.came_in(authors)
+    def record_merge(self, authors: Collection[PeerId]) -> None:
+        """Record that updates from `authors` were merged into the model."""
+        self._learning_log.record_merge(authors)
         self._authors |= dict.fromkeys(authors)
         if self._authors:
-            self._news.set()
+            self._has_news.set()
 
     async def run(self, measure: Callable[[], Figures]) -> None:
-        """Write until cancelled. `measure`: returns the node's figures at this moment."""
-        self._note("start", measure())
+        """Write until canceled. `measure` returns the node's current figures."""
+        self._add_row("start", measure())
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(EXCHANGE_S):
-                    await self._news.wait()
-            self._news.clear()
+                    await self._has_news.wait()
+            self._has_news.clear()
             figures = measure()
-            self._learning_log.look(figures)
-            self._complete(figures)
+            self._learning_log.log_if_due(figures)
+            self._add_summary_row(figures)
             await self.write()
             await asyncio.sleep(PAUSE_S)
 
-    def _complete(self, figures: Figures) -> None:
-        """Add the rows that stand for many events.
-
-        They leave out losses and metrics, which are only known after a test.
-        """
+    def _add_summary_row(self, figures: Figures) -> None:
+        """Add a row that summarizes merges or traffic. Only evaluations have losses and metrics."""
         counts = {
             key: value
             for key, value in figures.items()
             if key not in ("metrics", "alone", "train_loss", "test_loss")
         }
         if self._authors:
-            self._note("merge", {**counts, "from": _names(self._authors)})
+            self._add_row("merge", {**counts, "from": _names(self._authors)})
             self._authors = {}
-        elif time.monotonic() - self._noted_at >= EXCHANGE_S:
-            self._note("exchange", counts)
+        elif time.monotonic() - self._last_row_at >= EXCHANGE_S:
+            self._add_row("exchange", counts)
 
-    def _note(self, event: str, figures: Figures) -> None:
-        self._noted_at = time.monotonic()
-        self._rows.append({"time": round(time.time(), 3), "event": event, **self._who, **figures})
-        del self._rows[:-ROWS_MAX]
+    def _add_row(self, event: str, figures: Figures) -> None:
+        self._last_row_at = time.monotonic()
+        self._pending_rows.append(
+            {"time": round(time.time(), 3), "event": event, **self._identity, **figures}
+        )
+        del self._pending_rows[:-ROWS_MAX]
 
     async def write(self) -> None:
-        """Write the rows that wait."""
-        rows = self._rows
-        self._rows = []
+        """Write the pending rows."""
+        rows = self._pending_rows
+        self._pending_rows = []
         if not rows:
             return
         try:
@@ -138,7 +143,7 @@ class HistoryWriter:
             self.failure = None
 
     def _append(self, rows: list[Figures]) -> None:
-        with self._disk:
+        with self._write_lock:
             append(self._directory, rows)
 
 

@@ -1,9 +1,8 @@
-"""Jobs of learning by a ledger: probes, entries of others, fingerprints, ledger checkpoints.
+"""Run the jobs of the ledger modes: local rounds, peers' entries, fingerprints and compaction.
 
-Owns the way from each of these effects to its event, and which ledger checkpoint stands for the
-entries that were compacted last. Jobs run one at a time, in the queue of `training_queue`. The
-caller handles failures, except for a full disk: then the core asks again later, and goes on
-learning.
+Each job's result goes to the core as an event. This module also tracks which ledger checkpoint is
+current. If the disk refuses a compaction or an adoption, the core is notified and retries it later.
+All other errors propagate.
 """
 
 from __future__ import annotations
@@ -32,16 +31,25 @@ from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
-PROBES_IN_VAIN = 3  # in a row: more are no accident
+FAILED_ROUNDS_MAX = 3  # This many in a row are no accident.
 
 LedgerJob = TrainLocally | Apply | Fingerprint | Compact | Adopt
 
 
 class LedgerJobs:
-    """Runner of ledger jobs: carries them out with `trainer` and answers through `post_event`.
+    """Runs ledger jobs, one at a time.
 
-    `ledger_checkpoint`: stands for compacted entries. `entries`: returns all above it, as the core
-    has them. `steps`: made so far.
+    Args:
+        trainer: The started trainer.
+        blobs: Serves ledger checkpoints to peers.
+        post_event: Passes a result to the core.
+        ledger_checkpoint: The current ledger checkpoint, if the ledger has been compacted.
+        entries: Returns the core's entries since that checkpoint.
+        steps: Local steps taken in earlier runs.
+
+    Attributes:
+        last_round: The result of the last `TrainLocally` job.
+        merges: How often peers' entries have been applied.
     """
 
     def __init__(
@@ -60,18 +68,16 @@ class LedgerJobs:
         self._post_event = post_event
         self._disclosure = disclosure
         self._entries = entries
-        self.ledger_checkpoint = self._newest = ledger_checkpoint
-        self._in_vain = 0  # probes in a row that made no entry
-        # The result of the last probe.
+        self.ledger_checkpoint = ledger_checkpoint
+        self._newest = ledger_checkpoint
+        self._failed_rounds = 0
         self.last_round = TrainedLocally(0, b"", math.nan, 0.0, steps)
-        self.merges = 0  # times that entries of others were added to the model
+        self.merges = 0
 
     async def restore(self) -> None:
-        """Give the training process the ledger's content, now and after each of its deaths; serve
-        the ledger checkpoint to peers.
+        """Load the ledger into the training process, now and after each restart of that process.
 
-        The node is up meanwhile, since there may be hours of entries to apply. Raises TrainerError,
-        ConfigError.
+        The node is already running meanwhile, because applying the entries may take hours.
         """
         result = await self._trainer.restore(
             lambda: (self.ledger_checkpoint[0] if self.ledger_checkpoint else None, self._entries())
@@ -80,15 +86,9 @@ class LedgerJobs:
             self._blobs.own(result.ledger_checkpoint.digest, result.ledger_checkpoint.leaves)
 
     async def run(self, job: LedgerJob) -> str:
-        """Carry out `job`.
-
-        Return why the disk refused it (the core is told too) or why training diverges; empty if all
-        is well.
-
-        Raises TrainerError, ConfigError.
-        """
+        """Run `job`. Return why the disk refused it or training keeps failing, if either is so."""
         try:
-            done: LedgerEvent = await self._trainer.ask(job)  # type: ignore[arg-type]  # each has its own
+            result: LedgerEvent = await self._trainer.ask(job)  # type: ignore[arg-type]
         except DiskError as error:
             if isinstance(job, Compact):
                 self._post_event(Compacted(Digest(b""), 0, str(error)))
@@ -97,29 +97,30 @@ class LedgerJobs:
             else:
                 raise
             return str(error)
-        match done:
+        match result:
             case TrainedLocally(codes=codes) if isinstance(job, TrainLocally):
-                self.last_round = done
-                # It has nothing to send, or ignores all others.
-                is_silent = not job.count or math.isfinite(done.loss)
-                self._in_vain = 0 if codes or is_silent else self._in_vain + 1
+                self.last_round = result
+                # A round may also be empty because the node ignores all others or has no work.
+                is_silent = not job.count or math.isfinite(result.loss)
+                self._failed_rounds = 0 if codes or is_silent else self._failed_rounds + 1
             case Applied():
-                self.merges += bool(isinstance(job, Apply) and job.add)
+                if isinstance(job, Apply) and job.add:
+                    self.merges += 1
             case Compacted(digest, size):
-                self._blobs.own(digest, done.leaves)
+                self._blobs.own(digest, result.leaves)
                 self._newest = digest, size
             case Adopted(reason="") if isinstance(job, Adopt):
                 self._newest = job.digest, self._blobs.size(job.digest)
-        self._post_event(self._disclosure.round(done) if isinstance(done, TrainedLocally) else done)
-        if isinstance(done, Compacted | Adopted):
+        self._post_event(
+            self._disclosure.round(result) if isinstance(result, TrainedLocally) else result
+        )
+        if isinstance(result, Compacted | Adopted):
             self._remove_refused_checkpoint()
-        diverges = isinstance(job, TrainLocally) and self._in_vain >= PROBES_IN_VAIN
+        diverges = isinstance(job, TrainLocally) and self._failed_rounds >= FAILED_ROUNDS_MAX
         return describe_failed_rounds(self.last_round.trouble) if diverges else ""
 
     def _remove_refused_checkpoint(self) -> None:
-        """Remove the ledger checkpoint that was made last if the core doesn't use it; the database
-        never names it.
-        """
+        """Delete the newest ledger checkpoint if the core has not accepted it."""
         if self._newest is not None and self._newest != self.ledger_checkpoint:
             with suppress(OSError):
                 ledger_checkpoint_path(self._blobs.directory.parent, self._newest[0]).unlink(
@@ -128,19 +129,14 @@ class LedgerJobs:
             self._newest = self.ledger_checkpoint
 
     def accept_newest(self) -> LedgerCheckpointFile:
-        """Have the ledger checkpoint that was made or adopted last stand for all compacted entries;
-        return it.
-        """
+        """Make the last ledger checkpoint that was written or adopted current, and return it."""
         assert self._newest is not None, "a trim follows a ledger checkpoint"
         self.ledger_checkpoint = self._newest
         return self.ledger_checkpoint
 
 
 def describe_failed_rounds(trouble: str) -> str:
-    """Return why no round of training succeeds.
-
-    `trouble`: a known fault of the data or of batches, or empty.
-    """
+    """Explain why no round succeeds. `trouble` is a known problem with the data, if any."""
     if trouble:
         return f"no round of training succeeds: {trouble}"
     return "training diverges: lower the learning rate, or set clip_norm in the task"

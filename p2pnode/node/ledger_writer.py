@@ -16,53 +16,45 @@ from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.storage.ledger_store import LedgerCheckpointFile, LedgerStore
 
-WAIT_S = 60.0  # between two writes: each costs about 60 kB, however little it holds (measured)
+WAIT_S = 60.0  # Between writes, each of which costs about 60 kB however small it is (measured).
 
 
 class LedgerWriter:
-    """Writer of `AppendLedger` and `TrimLedger` effects to the disk. Run `run` as a task.
+    """Writes `AppendLedger` and `TrimLedger` effects in order. Start `run` as a task."""
 
-    Many logs and trims go in one transaction (group commit). Nothing depends on their being
-    durable: peers send again what a power cut loses. On a full disk the same write is tried again
-    until there is room.
-    """
-
-    def __init__(self, records: DiskWriter, store: LedgerStore) -> None:
-        self._records = records
+    def __init__(self, disk: DiskWriter, store: LedgerStore) -> None:
+        self._disk = disk
         self._store = store
-        self._waiting: deque[Callable[[], None]] = deque()  # writes that aren't durable yet
-        self._batch: list[AppendLedger] = []  # of the last of them, while more logs may join it
-        self._hurry = asyncio.Event()
-        self._turn = asyncio.Lock()
+        self._pending: deque[Callable[[], None]] = deque()
+        self._batch: list[AppendLedger] = []  # The last pending write, while it can still grow.
+        self._write_now = asyncio.Event()
+        self._lock = asyncio.Lock()
 
     def log(self, effect: AppendLedger) -> None:
         """Write the effect within a minute."""
         if not self._batch:
-            self._waiting.append(partial(self._store.log, self._batch))
+            self._pending.append(partial(self._store.log, self._batch))
         self._batch.append(effect)
 
     def trim(self, effect: TrimLedger, ledger_checkpoint: LedgerCheckpointFile) -> None:
-        """Write the effect at once, after all earlier ones.
-
-        `ledger_checkpoint`: stands for the compacted entries from then on.
-        """
+        """Write the effect soon. `ledger_checkpoint` then replaces the compacted entries."""
         self._batch = []
-        self._waiting.append(partial(self._store.trim, effect.vector, ledger_checkpoint))
-        self._hurry.set()
+        self._pending.append(partial(self._store.trim, effect.vector, ledger_checkpoint))
+        self._write_now.set()
 
     async def settle(self) -> None:
-        """Write all earlier effects."""
-        async with self._turn:
-            while self._waiting:
+        """Write all pending effects."""
+        async with self._lock:
+            while self._pending:
                 self._batch = []
-                await self._records.retry_until_written(self._waiting[0])
-                self._waiting.popleft()
+                await self._disk.retry_until_written(self._pending[0])
+                self._pending.popleft()
 
     async def run(self) -> None:
-        """Write until cancelled."""
+        """Write periodically until canceled."""
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_S):
-                    await self._hurry.wait()
-            self._hurry.clear()
+                    await self._write_now.wait()
+            self._write_now.clear()
             await self.settle()

@@ -1,17 +1,14 @@
-"""Node in an asyncio program: its life, and its interface for the program.
+"""Run a node inside an asyncio program.
 
-Owns starting and stopping; `assembly.py` makes the parts, `driver.py` drives the core. Prints
-nothing, installs no signal handler, keeps nothing global. A failure after the start is a state in
-`status`, never the end of the node.
-
-Idea: httpcore's transports for tests.
+`Node` handles startup and shutdown, and is the program's interface to the node. `assembly.py`
+creates the components, and `driver.py` drives the core. A node prints nothing, installs no signal
+handlers and has no global state. After startup, a failure appears in the status and never stops it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
@@ -20,13 +17,13 @@ from pathlib import Path
 from typing import Any, Self
 
 from p2pnode.config.config import Config
-from p2pnode.errors import ConfigError, NodeStartedByImport
+from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport
 from p2pnode.monitoring.alerts import AlertLog
 from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.joining import join_addresses
-from p2pnode.network.dial_trace import ADDRESSES_MAX, parse_dial_target
 from p2pnode.network.discovery.sources import StaticAddresses
+from p2pnode.node import dial_diagnosis
 from p2pnode.node.assembly import Overrides, build_node
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
@@ -41,7 +38,6 @@ from p2pnode.node.status import (
 )
 from p2pnode.node.transport_setup import TransportFactory
 from p2pnode.protocols.api.events import Leave, ModelEvaluated, Pause, PauseModels
-from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage import checkpoints
@@ -54,21 +50,32 @@ from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
-SAVE_CONTACTS_S = 30.0  # between two saves of known peers
+SAVE_CONTACTS_S = 30.0  # Interval for saving the known peers.
 ALERT_CHECK_INTERVAL_S = 2.0
-LEDGER_S_MAX = 0.5  # at a stop, for the last entries to be written
-GOODBYE_S_MAX = 0.8  # and for goodbyes to leave
-CLOSE_S_MAX = 2.3  # and for everything but the model
+# Time limits when the node stops.
+LEDGER_S_MAX = 0.5  # For writing the last entries.
+GOODBYE_S_MAX = 0.8  # For closing the links.
+CLOSE_S_MAX = 2.3  # For everything except saving the model.
 
 
 class Node:
-    """Participant of a swarm, from `async with` (or `start`) to its end (or `stop`).
+    """One member of a swarm. Use it with `async with`, or call `start` and `stop`.
 
-    `task`: what to train, in place of the config's task: a function of one `Shard` at the top level
-    of a module or file, or its name. `transport`: makes the transport for our 32-byte seed; libp2p
-    when None. `trainer`: makes the trainer; a process with the config's program when None.
-    `beside`: a context that is open while this node holds its data directory. Starting raises
-    ConfigError.
+    Args:
+        config: The node's settings.
+        task: Replaces the config's task. Either a module-level function that takes a `Shard`, or
+            its name.
+        transport: Creates the transport from the node's 32-byte seed and its admission check. The
+            default is libp2p. Tests replace it, as in httpcore.
+        trainer: Creates the trainer. The default is a process that runs the config's `trainer`.
+        beside: Creates a context that stays open while the node holds its data directory.
+
+    Example:
+        ::
+
+            async with Node(Config(swarm="greenhouse"), make_task) as node:
+                async for report in node.reports():
+                    print(report.test_metric)
     """
 
     def __init__(
@@ -83,20 +90,22 @@ class Node:
         self.state = NodeState.NEW
         self._task = to_task_spec(config.task if task is None else task)
         self._overrides = Overrides(
-            transport, trainer, None if beside is None else lambda: beside(self)
+            transport=transport,
+            trainer=trainer,
+            beside=None if beside is None else lambda: beside(self),
         )
-        self._addresses = StaticAddresses()  # given by a person
+        self._addresses = StaticAddresses()  # From the config and from `join`.
         self._stack = AsyncExitStack()
         self._parts: Components | None = None
         self._driver = CoreDriver()
         self._reports = ReportStream()
-        self._began = time.monotonic()
+        self._created_at = time.monotonic()
         self._alert_log = AlertLog()
         self._final_status: NodeStatus | None = None
-        self._beginning: asyncio.Task[None] | None = None
-        self._ending: asyncio.Task[None] | None = None
+        self._startup: asyncio.Task[None] | None = None
+        self._shutdown: asyncio.Task[None] | None = None
 
-    # --- life -------------------------------------------------------------------------------------
+    # Startup and shutdown
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -106,25 +115,25 @@ class Node:
         await self.stop()
 
     async def start(self) -> None:
-        """Open the data directory, start the training process, listen, and take part.
+        """Open the data directory, start the training process, listen, and join the swarm.
 
-        Raises ConfigError; then nothing is left.
+        Nothing is left running if this fails, is canceled, or is interrupted by `stop`.
 
-        Nothing is left either when it is cancelled, however often, or when `stop` is called
-        meanwhile, which cancels it.
+        Raises:
+            P2PNodeError: The node can't start. Usually this is a `ConfigError`.
         """
         if is_trainer():
             raise NodeStartedByImport
         assert self.state is NodeState.NEW, "a node is started once"
         self.state = NodeState.STARTING
-        self._beginning = asyncio.create_task(self._begin())
+        self._startup = asyncio.create_task(self._start_up())
         try:
-            await asyncio.shield(self._beginning)
+            await asyncio.shield(self._startup)
         except BaseException:
             await self.stop()
             raise
 
-    async def _begin(self) -> None:
+    async def _start_up(self) -> None:
         driver = self._driver
         parts = await build_node(
             self.config,
@@ -140,11 +149,11 @@ class Node:
         self.state = NodeState.RUNNING
         parts.disk.store.log_warnings()
         for work in (
-            parts.active_hours.run(),  # first: a node that rests from the start must begin nothing
-            parts.jobs.run(self._publish),
+            parts.active_hours.run(),  # First, so that a suspended node starts nothing.
+            parts.jobs.run(self._on_evaluated),
             parts.discovery.run(),
             parts.data_cap.run(),
-            self._save_contacts_for_ever(parts),
+            self._save_contacts_forever(parts),
             self._log_alerts_forever(),
             parts.metrics.run(lambda: measurements(parts, self.report(), driver.errors)),
             parts.history.run(lambda: figures_of(parts, self.report())),
@@ -166,22 +175,19 @@ class Node:
         )
 
     async def until_started(self, seconds: float) -> None:
-        """Wait until this node has started, at most `seconds`.
-
-        Raises nothing: `state` tells the outcome.
-        """
-        if self._beginning is not None:
-            await asyncio.wait((self._beginning,), timeout=seconds)
+        """Wait at most `seconds` for startup to end. Check `state` for the outcome."""
+        if self._startup is not None:
+            await asyncio.wait((self._startup,), timeout=seconds)
 
     @property
     def stop_s_max(self) -> float:
-        """Most seconds that a clean stop takes now."""
+        """An upper bound on the seconds that a clean stop would take now."""
         jobs = self._parts.jobs if self._parts else None
         return CLOSE_S_MAX + (jobs.settle_s_max + jobs.save_s_max if jobs else 0.0)
 
     @property
     def saves_at_end(self) -> bool:
-        """Return True if a clean stop now would make a last checkpoint."""
+        """True if a clean stop now would write a final checkpoint."""
         return (
             self.state is NodeState.RUNNING
             and self._parts is not None
@@ -189,35 +195,35 @@ class Node:
         )
 
     async def stop(self) -> None:
-        """Say goodbye, save the model, close everything; within 5 s, or a few times what saving has
-        taken before.
+        """Leave the swarm, save the model and close everything.
 
-        May be called twice: both calls wait for the end. A caller that is cancelled meanwhile gets
-        the cancellation at the end, so that nothing is left behind.
+        This takes at most five seconds, or a few times the duration of the last checkpoint. Every
+        caller waits for the end. A cancellation is delayed until then, so that nothing is left
+        behind.
         """
         if self.state in (NodeState.STARTING, NodeState.RUNNING):
-            self._ending = asyncio.create_task(
-                self._end() if self.state is NodeState.RUNNING else self._give_up()
+            self._shutdown = asyncio.create_task(
+                self._shut_down() if self.state is NodeState.RUNNING else self._abort_startup()
             )
             self.state = NodeState.STOPPING
-        if self._ending is None:
+        if self._shutdown is None:
             return
         try:
-            await asyncio.wait((self._ending,))
+            await asyncio.wait((self._shutdown,))
         except asyncio.CancelledError:
-            await asyncio.wait((self._ending,))
+            await asyncio.wait((self._shutdown,))
             raise
-        self._ending.result()
+        self._shutdown.result()
 
-    async def _give_up(self) -> None:
-        """Cancel a start, and close what it has opened."""
-        assert self._beginning is not None, "it was starting"
-        if not self._beginning.cancelling():  # once: a second time would interrupt its cleaning up
-            self._beginning.cancel()
-        await asyncio.wait((self._beginning,))
+    async def _abort_startup(self) -> None:
+        """Cancel startup, and close what it has opened."""
+        assert self._startup is not None, "it was starting"
+        if not self._startup.cancelling():  # A second cancellation would interrupt its cleanup.
+            self._startup.cancel()
+        await asyncio.wait((self._startup,))
         await self._close()
 
-    async def _end(self) -> None:
+    async def _shut_down(self) -> None:
         try:
             await self._leave_swarm(self._running)
         finally:
@@ -238,21 +244,21 @@ class Node:
     async def _leave_swarm(self, parts: Components) -> None:
         await self._save_contacts(parts)
         settled = await parts.jobs.finish()
-        saving = asyncio.create_task(self._save_last(parts, settled))
+        saving = asyncio.create_task(self._save_final_checkpoint(parts, settled))
         self._driver.post_event(Leave())
         with suppress(TimeoutError):
             async with asyncio.timeout(GOODBYE_S_MAX):
                 await self._driver.until_unconnected()
-        if parts.ledger_writer is not None:  # including the entries made on leaving
+        if parts.ledger_writer is not None:  # This includes the entries published on leaving.
             with suppress(TimeoutError):
                 async with asyncio.timeout(LEDGER_S_MAX):
                     await parts.ledger_writer.settle()
         await saving
 
-    async def _save_last(self, parts: Components, settled: bool) -> None:
+    async def _save_final_checkpoint(self, parts: Components, settled: bool) -> None:
         if not settled:
             log.warning(
-                "the training process can't hand over its model now: %d steps since the last "
+                "the training process can't save its model now: %d steps since the last "
                 "checkpoint are lost",
                 parts.jobs.progress.unsaved_steps,
             )
@@ -269,14 +275,14 @@ class Node:
                 str(error) or "the training process takes too long",
             )
 
-    # --- contacts and reports ---------------------------------------------------------------------
+    # Background work
 
     async def _log_alerts_forever(self) -> None:
         while True:
             await asyncio.sleep(ALERT_CHECK_INTERVAL_S)
             self.status()
 
-    async def _save_contacts_for_ever(self, parts: Components) -> None:
+    async def _save_contacts_forever(self, parts: Components) -> None:
         while True:
             await asyncio.sleep(SAVE_CONTACTS_S)
             await self._save_contacts(parts)
@@ -284,7 +290,7 @@ class Node:
     async def _save_contacts(self, parts: Components) -> None:
         await parts.disk.remember(self._driver.snapshot().known, self._driver.links, self.addresses)
 
-    def _publish(self) -> None:
+    def _on_evaluated(self) -> None:
         parts = self._running
         report = self.report()
         self._reports.publish(report)
@@ -292,7 +298,7 @@ class Node:
         figures = figures_of(parts, report)
         best = parts.jobs.best
         score = best.score_of(report.test_metric, report.test_loss)
-        parts.history.tested(figures, parts.jobs.progress.spent_s, score, best.score)
+        parts.history.record_evaluation(figures, parts.jobs.progress.spent_s, score, best.score)
         if parts.config.share_status:
             self._driver.post_event(
                 ModelEvaluated(
@@ -306,44 +312,44 @@ class Node:
             raise RuntimeError(f"this node is {self.state}, not running")
         return self._parts
 
-    # --- the program's interface ------------------------------------------------------------------
+    # Public API
 
     @property
     def peer_id(self) -> str:
-        """libp2p peer id of this node, `12D3KooW…`. Raises RuntimeError while not running."""
+        """The node's libp2p peer id, `12D3KooW…`. Raises `RuntimeError` unless it is running."""
         return peer_text(self._running.identity.peer)
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Multiaddrs at which others can dial this node, with its peer id; empty while not
-        running.
-        """
+        """The multiaddrs, with peer id, at which others can dial this node while it is running."""
         return self._parts.transport.addresses if self._parts else ()
 
     async def join(self, address: str) -> None:
-        """Dial a member's address, now and whenever peers are missing.
+        """Dial a member now, and again whenever the node lacks peers.
 
-        `address` may be an invitation into this node's swarm.
+        Args:
+            address: The member's multiaddr, or an invitation to this node's swarm.
 
-        Raises ConfigError when it names no peer.
+        Raises:
+            ConfigError: `address` is invalid.
         """
         addresses = join_addresses(address, self._parts.access if self._parts else None)
-        for one in addresses:
-            self._addresses.add(one)
+        for resolved in addresses:
+            self._addresses.add(resolved)
         self._driver.add_addresses(addresses)
 
     @property
     def roster(self) -> list[dict[str, Any]]:
-        """Members, each with its inviter; empty while not running."""
+        """The members and their inviters. Empty unless the node is running."""
         return roster_rows(self._parts, self._driver.snapshot()) if self._parts else []
 
     @property
     def admission(self) -> AccessAdmin:
-        """Interface to invite, allow and ban. Raises RuntimeError while not running."""
+        """Invites, allows and bans members. Raises `RuntimeError` unless the node is running."""
         return AccessAdmin(self._running.access, self.addresses, self._driver.post_event)
 
     def pause(self, paused: bool) -> bool:
-        """Stop learning and begin no exchange, or go on. Return whether the node is paused now."""
+        """Pause or resume training and new exchanges. Returns `paused`."""
         parts = self._running
         if parts.ledger_writer is not None:
             self._driver.post_event(Pause(paused))
@@ -352,86 +358,56 @@ class Node:
         return paused
 
     async def trace_dials(self, addresses: Sequence[str]) -> list[dict[str, Any]]:
-        """Trace the dial to each address (`DialTrace`). Raises ConfigError for an invalid request.
-
-        Without addresses, trace the dials to the known join addresses and to the connected peers.
-        Connected peers aren't asked for a link: they would take that for this node dialing again,
-        and drop the link.
-        """
+        """Trace a dial to each address; by default, to the join addresses and connected peers."""
         parts = self._running
         if not addresses:
-            known = [*await self._addresses.find()]
-            others = {
-                peer_text(one.peer): one.addresses[:1] for one in self._driver.snapshot().peers
-            }
-            told = [
-                address for peer in others.keys() - map(_peer_at, known) for address in others[peer]
-            ]
-            addresses = known + sorted(address for address in told if _peer_at(address) in others)
-        addresses = addresses[:ADDRESSES_MAX]
-        if not all(isinstance(address, str) for address in addresses):
-            raise ConfigError("'diagnose' takes addresses as texts")
-        # Heavy, and loaded already where the transport is libp2p.
-        from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
-
-        swarm = swarm_digest(parts.config.swarm)
-        schema = parts.ready.schema_digest
-        identity = DialIdentity(
-            parts.disk.store.seed, swarm, schema, parts.access, bounds=parts.config.bounds
-        )
-        linked = [
-            address
-            for address in addresses
-            if _peer_at(address) in map(peer_text, self._driver.links)
-        ]
-        free, connected = await asyncio.gather(
-            diagnose_dials(identity, [address for address in addresses if address not in linked]),
-            diagnose_dials(
-                replace(identity, seed=os.urandom(len(identity.seed)), is_linked=True), linked
-            ),
-        )
-        traces = {
-            trace.address: trace
-            for trace in (*free, *(replace(trace, connected=True) for trace in connected))
-        }
-        return [traces[address].document() for address in addresses]
+            known = list(await self._addresses.find())
+            addresses = dial_diagnosis.default_targets(known, self._driver.snapshot())
+        return await dial_diagnosis.trace_dials(parts, addresses, self._driver.links)
 
     async def export(self, path: Path | str, *, for_me: bool = False) -> None:
-        """Write the model as safetensors; the last saved one if the training process is down.
+        """Write the model as safetensors. If the training process is down, use the last checkpoint.
 
-        `for_me`: the shared model fine-tuned on this node's data, or the model that does best on
-        its test data.
+        Args:
+            path: The file to write.
+            for_me: If True, fine-tune the shared model on local data, or choose the model that does
+                best on local test data.
 
-        Raises ConfigError when that can't be done there, TrainerError.
+        Raises:
+            ConfigError: `path` can't be written, or `for_me` is impossible at the moment.
+            TrainerError: The training process failed.
         """
         parts = self._running
         if not (trouble := parts.trainer.trouble):
             await parts.jobs.save(Path(path), for_me=for_me)
             return
         if for_me:
-            raise ConfigError(f"the model can't be fitted to your data now: {trouble}")
+            raise ConfigError(
+                f"the model can't be fitted to your data now: {trouble}",
+                code=ErrorCode.TRAINER_UNAVAILABLE,
+            )
         try:
             await asyncio.to_thread(checkpoints.export, self.config.data_dir, Path(path))
         except (OSError, ValueError) as error:
             raise ConfigError(
-                f"the model can't be written to {path} ({error}); {trouble}"
+                f"the model can't be written to {path} ({error}); {trouble}",
+                code=ErrorCode.UNWRITABLE_FILE,
+                subject=str(path),
             ) from None
 
     async def checkpoint(self) -> None:
-        """Make a checkpoint now. Raises ConfigError, TrainerError, OSError, sqlite3.Error."""
+        """Write a checkpoint now. See `TrainingQueue.save` for the errors."""
         await self._running.jobs.save()
 
     async def reports(self) -> AsyncIterator[NodeReport]:
-        """Yield a report after each test of the model, until the node stops; a slow reader misses
-        the oldest.
-        """
+        """Yield a report after each evaluation until the node stops. A slow reader misses some."""
         if self.state is not NodeState.STOPPED:
             async for report in self._reports.listen():
                 yield report
 
     def report(self) -> NodeReport:
-        """Return the node's current report. Raises RuntimeError while not running."""
-        return report_of(self._running, time.monotonic() - self._began)
+        """Return the current report. Raises `RuntimeError` unless the node is running."""
+        return report_of(self._running, time.monotonic() - self._created_at)
 
     def status(self) -> NodeStatus:
         """Return the node's status; after it has stopped, its final status."""
@@ -443,19 +419,12 @@ class Node:
             self._parts,
             task=self._task,
             state=self.state,
-            uptime_s=time.monotonic() - self._began,
+            uptime_s=time.monotonic() - self._created_at,
         )
         self._alert_log.update(status.alerts)  # Any alert that a caller sees is also in the log.
         return status
 
 
 def _has_model_to_save(parts: Components) -> bool:
-    """Return False if the training process is down and nothing was learned since the last
-    checkpoint.
-    """
+    """Return False if the trainer is down and has taken no step since the last checkpoint."""
     return not parts.trainer.trouble or parts.jobs.progress.unsaved_steps > 0
-
-
-def _peer_at(address: str) -> str:
-    place = parse_dial_target(address)
-    return place.peer if place else ""

@@ -1,11 +1,10 @@
-"""Creating a swarm again in another data directory, from the best model that a node has kept.
+"""Create a replacement swarm in a new data directory, starting from an old node's best model.
 
-Where sparse updates are exchanged, a model is the task's first model plus a sum. So the sum becomes
-the difference between the kept model and the first one, and new members fetch it as any snapshot.
-Where models are exchanged, the kept model is the creator's first checkpoint.
+In `sparse` mode, a model is the task's initial weights plus a sum. The sum is set to the difference
+between the best model and the initial weights, and new members fetch it as a ledger checkpoint. In
+modes that exchange models, the best model becomes the creator's first checkpoint.
 
-Owns the new directory until its node runs. Must never change the old one. Imports torch: only
-`p2pnode renew` loads this module.
+The old directory is never changed. This module imports torch, so only `p2pnode renew` loads it.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from torch import Tensor
 
 from p2pnode.config.config import Config
 from p2pnode.config.swarm_mode import AUTO
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import join_or_create
 from p2pnode.node.trainer_setup import trainer_settings
@@ -41,36 +40,36 @@ from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.model_files import load_state
 from p2pnode.training.session import TrainingSession
 
-FIRST_STEPS = 1000  # local updates that the model counts as: new members take it over (guess)
+INITIAL_AGE = 1000  # The model's claimed age, so that new members adopt it. Not tuned.
 
 
 def recreate(old: Path, settings: Config) -> Config:
-    """Found the swarm of the node in `old` again, in the data directory of `settings`.
+    """Create the swarm in `settings.data_dir`, and return `settings` with its name and mode.
 
-    Return `settings` with the swarm's values.
-
-    Raises ConfigError, and has created nothing then.
+    Raises:
+        ConfigError: The swarm can't be renewed. No swarm has been created.
     """
     if settings.task == CUSTOM_LOOP:
         raise ConfigError(
-            "this node belongs to a training loop; found a new swarm there: p2pnode.join with "
-            "another data_dir"
+            "this node belongs to a training loop; create a new swarm there: p2pnode.join with "
+            "another data_dir",
+            code=ErrorCode.CANNOT_RENEW,
         )
     with suppress(key_file.OldSwarm):
         if (ring := key_file.load(old)) is not None:
-            kept = (
+            saved = (
                 ring.swarm_mode._asdict() if settings.mode in (AUTO, ring.swarm_mode.mode) else {}
             )
-            settings = replace(settings, swarm=ring.swarm, **kept)
+            settings = replace(settings, swarm=ring.swarm, **saved)
     with tempfile.TemporaryDirectory() as scratch, closing(Store(settings.data_dir)) as store:
         model = Path(scratch) / "model.safetensors"
         _export(old, model)
         try:
             mode = join_or_create(settings, store).swarm_mode.mode
-            asked = replace(
+            trainer = replace(
                 trainer_settings(settings, settings.task, store, may_choose=False), mode=mode
             )
-            _begin_with(model, asked, store)
+            _begin_with(model, trainer, store)
         except BaseException:
             (settings.data_dir / key_file.FILE).unlink(missing_ok=True)
             raise
@@ -78,78 +77,83 @@ def recreate(old: Path, settings: Config) -> Config:
 
 
 def _export(old: Path, model: Path) -> None:
-    """Write the best model of a node, or its last one if none was tested.
-
-    Raises ConfigError when there is none.
-    """
+    """Export a node's best model, or its last model if none was evaluated."""
     for export in (export_best, checkpoints.export):
         with suppress(FileNotFoundError):
             export(old, model)
             return
     raise ConfigError(
-        f"no model was saved in {old} yet; found a swarm with `p2pnode run` in its place"
+        f"no model was saved in {old} yet; create a swarm with `p2pnode run` in its place",
+        code=ErrorCode.CANNOT_RENEW,
     )
 
 
 def _begin_with(path: Path, settings: TrainerSettings, store: Store) -> None:
-    """Make the model at `path` the first one of the swarm that the node of `store` has created.
-
-    Raises ConfigError.
-    """
+    """Make the model at `path` the starting point of the new swarm in `store`."""
     blobs = store.directory / "blobs"
     blobs.mkdir(exist_ok=True)
     session = TrainingSession(settings, blobs)
     learner = session.learner
     try:
-        kept = load_file(path)
+        saved = load_file(path)
     except (OSError, SafetensorError) as error:
         raise ConfigError(
             f"the model in {path} can't be read ({error}); give the data directory of a node that "
-            "has one"
+            "has one",
+            code=ErrorCode.UNREADABLE_CHECKPOINT,
         ) from None
     if isinstance(learner, SparseLearner):
-        _begin_sum(learner.model, kept)
-        mark = PrefixHash(log_id(PeerId(settings.author), 1), 1, bytes(CHAIN_BYTES))
-        learner.model.counts = {mark.log: mark.count}
-        made = learner.store.compact([mark], [])
+        _initialize_sum(learner.model, saved)
+        prefix = PrefixHash(log_id(PeerId(settings.author), 1), 1, bytes(CHAIN_BYTES))
+        learner.model.counts = {prefix.log: prefix.count}
+        compacted = learner.store.compact([prefix], [])
         store.ledger.load(settings.swarm + learner.digest)
-        store.ledger.trim((mark,), (made.digest, made.size))
+        store.ledger.trim((prefix,), (compacted.digest, compacted.size))
     elif isinstance(learner, ModelsLearner):
-        _check(kept, dict(session.data.task.model.state_dict()))
-        load_state(session.data.task.model, kept)
+        _check_shapes(saved, dict(session.data.task.model.state_dict()))
+        load_state(session.data.task.model, saved)
         number, file = store.checkpoints.next()
-        told = session.checkpoint(file, {})
+        written = session.checkpoint(file, {})
         store.checkpoints.commit(
             Checkpoint(
-                number, told.sha256, told.size, 0, FIRST_STEPS, 0, learner.digest.hex(), time.time()
+                number=number,
+                sha256=written.sha256,
+                size=written.size,
+                sequence=0,
+                age=INITIAL_AGE,
+                steps=0,
+                schema=learner.digest.hex(),
+                created=time.time(),
             )
         )
     else:
         raise ConfigError(
-            "a swarm that exchanges scalars begins with the task's own model; found one with "
-            "`p2pnode run`"
+            "a swarm that exchanges scalars begins with the task's own model; create one with "
+            "`p2pnode run`",
+            code=ErrorCode.CANNOT_RENEW,
         )
 
 
-def _begin_sum(model: SparseModel, kept: dict[str, Tensor]) -> None:
-    _check(kept, model.live)
-    values = torch.cat([kept[name].reshape(-1) for name in model.live]).to(
+def _initialize_sum(model: SparseModel, saved: dict[str, Tensor]) -> None:
+    _check_shapes(saved, model.live)
+    values = torch.cat([saved[name].reshape(-1) for name in model.live]).to(
         model.device, torch.float64
     )
     model.sums.load(((values - model.base) / UNIT).round().to(torch.int64))
 
 
-def _check(kept: dict[str, Tensor], wanted: dict[str, Tensor]) -> None:
-    other = next(
+def _check_shapes(saved: dict[str, Tensor], expected: dict[str, Tensor]) -> None:
+    mismatch = next(
         (
             name
-            for name, value in wanted.items()
-            if name not in kept or kept[name].shape != value.shape
+            for name, value in expected.items()
+            if name not in saved or saved[name].shape != value.shape
         ),
         None,
     )
-    if other is not None:
+    if mismatch is not None:
         raise ConfigError(
-            f"the kept model is of another task: it has no '{other}' of the same shape; give the "
-            "task of that time"
+            f"the kept model is of another task: it has no '{mismatch}' of the same shape; give "
+            "the task of that time",
+            code=ErrorCode.CHECKPOINT_MISMATCH,
         )

@@ -12,7 +12,7 @@ from p2pnode.protocols.wire.identity import peer_text
 
 peers_log = logging.getLogger("p2pnode.peers")
 # A report that also raises an alert is logged at a lower level than the alert.
-LINES = {  # of the log, for the core's reports
+LINES = {
     ReportKind.BANNED: (DEBUG, "%(text)s"),
     ReportKind.REFUSED: (DEBUG, "%(text)s"),
     ReportKind.JOINED: (INFO, "peer %(peer)s joined at %(address)s"),
@@ -39,16 +39,15 @@ LINES = {  # of the log, for the core's reports
 
 
 def log_report(report: fx.Report, address: str) -> None:
-    """Log a report in one line.
-
-    A peer's fault has the shape that fail2ban reads; text that a peer may have chosen is quoted.
-    """
+    """Log a report. A peer's fault is in the format that fail2ban reads, with its text quoted."""
     peer = peer_text(report.peer) if report.peer is not None else "-"
     if report.kind is ReportKind.PEER_FAULT:
         peer_fault(peer, address, report.text, report.penalty)
     elif report.kind in LINES:
         authors = ", ".join(map(peer_text, report.authors))
+        level, template = LINES[report.kind]
         peers_log.log(
-            *LINES[report.kind],
+            level,
+            template,
             {"peer": peer, "address": address, "text": report.text, "authors": authors},
         )

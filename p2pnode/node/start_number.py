@@ -10,16 +10,15 @@ from contextlib import suppress
 from p2pnode.protocols.wire.identity import START_BITS
 from p2pnode.storage.store import Store
 
-CLOCK_S_MAX = 0xF0 << 24  # 2097: a later clock is wrong, and numbers must be left for later starts
-START_NOTE = "start"  # the note with the number of the last start
+CLOCK_S_MAX = 0xF0 << 24  # The year 2097. A later clock is wrong, and would use up the numbers.
+START_NOTE = "start"  # The store's key for the number of the last start.
 
 
 def start_number(store: Store) -> int:
-    """Return this start's number, above all earlier numbers in `store`: seconds since 1970, then
-    random bits.
+    """Return a number above that of every earlier start: Unix seconds, followed by random bits.
 
-    Below the number of the next second is room for a million models. If the clock went back and the
-    store is an old copy, peers report it (`p2pnode.protocols.gossip.offers`).
+    Each start leaves room for a million model sequence numbers below the next second. If the clock
+    went back and the store is an old copy, peers report it; see `p2pnode.protocols.gossip.offers`.
     """
     newest = store.checkpoints.newest
     noted = store.note(START_NOTE) or ""

@@ -15,7 +15,7 @@ from p2pnode.config.config import DEFAULT_TRAINER, Config
 from p2pnode.config.privacy import few_samples_warning
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.config.units import format_size
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.dial_trace import ADDRESSES_MAX
@@ -39,10 +39,7 @@ log = logging.getLogger(__name__)
 def default_trainer_factory(
     config: Config, task: str
 ) -> Callable[[TrainerSettings, Path], Trainer]:
-    """Return the factory of the trainer for `task`.
-
-    Raises ConfigError for a typo, before a swarm is created for it.
-    """
+    """Return the trainer factory. A misspelled task fails here, before a swarm is created."""
     if task == CUSTOM_LOOP:
         return AttachedLoop
     if config.trainer == DEFAULT_TRAINER:
@@ -51,38 +48,46 @@ def default_trainer_factory(
 
 
 async def start_trainer(
-    make: Callable[[], Trainer],
-    fetch: Callable[[], Awaitable[bool]],
+    create: Callable[[], Trainer],
+    sync_weights: Callable[[], Awaitable[bool]],
     stack: AsyncExitStack,
     *,
     is_loop: bool,
 ) -> tuple[Trainer, Ready, bool]:
-    """Start a trainer at the swarm's initial weights, and tell whether they have just replaced the
-    node's own.
+    """Start a trainer from the swarm's initial weights.
 
-    A loop has written its own by now; a task writes them when it starts.
+    The node's own initial weights must be on disk before `sync_weights` compares them. A training
+    loop has written them already. A task writes them when its trainer starts, so that trainer is
+    restarted if they differ.
+
+    Returns:
+        The trainer, its startup report, and whether the swarm's weights replaced the node's own.
     """
-    stack.push_async_callback((trainer := make()).stop)
-    is_new = is_loop and await fetch()
+    trainer = create()
+    stack.push_async_callback(trainer.stop)
+    if is_loop:
+        weights_replaced = await sync_weights()
+        return trainer, await trainer.start(), weights_replaced
     ready = await trainer.start()
-    if not is_loop and (is_new := await fetch()):
+    weights_replaced = await sync_weights()
+    if weights_replaced:
         await trainer.stop()
-        stack.push_async_callback((trainer := make()).stop)
+        trainer = create()
+        stack.push_async_callback(trainer.stop)
         ready = await trainer.start()
-    return trainer, ready, is_new
+    return trainer, ready, weights_replaced
 
 
 async def sync_initial_weights(
-    config: Config, store: Store, access: Access | OpenAccess | None, former: Keyring | None
+    config: Config,
+    store: Store,
+    access: Access | OpenAccess | None,
+    previous_keyring: Keyring | None,
 ) -> bool:
-    """Ask the member that invited this node for the swarm's initial weights, until one has
-    answered.
-
-    Return True if they differ.
-    """
+    """Fetch the swarm's initial weights from the inviter, once. Return True if they differ."""
     if not isinstance(access, Access):
         return False
-    if former is None or former.swarm_id != access.keyring.swarm_id:
+    if previous_keyring is None or previous_keyring.swarm_id != access.keyring.swarm_id:
         (store.directory / SWARM_WEIGHTS_FILE).unlink(missing_ok=True)
     if not access.join or access.keyring.created or (store.directory / SWARM_WEIGHTS_FILE).exists():
         return False
@@ -94,49 +99,53 @@ async def sync_initial_weights(
     admission = copy.copy(access)
     admission.changed = lambda change: None
     identity = DialIdentity(store.seed, b"", admission=admission, bounds=config.bounds)
-    if differ := await fetch_initial_weights(
+    if weights_differ := await fetch_initial_weights(
         identity, access.join[:ADDRESSES_MAX], store.directory
     ):
         log.info(
             "the swarm began with other weights than this node's; it takes them over if they fit "
             "its model"
         )
-    return differ
+    return weights_differ
 
 
 def trainer_start_error(error: TrainerError) -> ConfigError:
     log.error("%s", error)
     return ConfigError(
-        f"the training process doesn't start ({last_line(error)}); the log has its traceback"
+        f"the training process doesn't start ({last_line(error)}); the log has its traceback",
+        code=ErrorCode.TRAINER_UNAVAILABLE,
     )
 
 
 def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
-    """Raise ConfigError for a model larger than the limits, or a trainer that ignores `private`.
+    """Check the trainer's startup report against the config, and warn about likely problems.
 
-    Warn of few samples.
+    Raises:
+        ConfigError: The model exceeds the limits, or the trainer ignores `private`.
     """
     if config.private is not None and ready.spent is None:
         raise ConfigError(
             f"trainer '{config.trainer}' keeps no privacy budget; take the trainer torch, or "
-            "leave private out"
+            "leave private out",
+            code=ErrorCode.PRIVACY_UNSUPPORTED,
+            subject="private",
         )
-    # `join` warns a loop, if it knows the number.
+    # For a training loop, `join` prints this warning.
     if not is_loop and ready.samples < config.samples_min:
         log.warning("%s", few_samples_warning(ready.samples, is_private=ready.spent is not None))
     if (size := ready.size_max) > config.bounds.model_bytes_max:
         raise ConfigError(
             f"the model has {size:,} bytes, and limits '{config.limits}' allow "
-            f"{config.bounds.model_bytes_max:,}; train a smaller one or set limits to laptop"
+            f"{config.bounds.model_bytes_max:,}; train a smaller one or set limits to laptop",
+            code=ErrorCode.MODEL_EXCEEDS_LIMITS,
+            subject="limits",
         )
     if config.mode_spec.exchanges_models:
         _warn_if_slow(config, size)
 
 
 def _warn_if_slow(config: Config, size: int) -> None:
-    """Warn if the rates are too low for a model of `size` bytes: it is old when it arrives, or
-    never arrives.
-    """
+    """Warn if a model of `size` bytes would arrive stale, or not at all, at the rate limits."""
     for name, rate in (
         ("max_upload", config.rates.upload),
         ("max_download", config.rates.download),
@@ -153,17 +162,15 @@ def _warn_if_slow(config: Config, size: int) -> None:
 
 
 def init_seed(swarm: str) -> int:
-    """Return the seed of the first model, the same for every member of `swarm`."""
+    """Return the seed of the initial weights, which is the same for all members of `swarm`."""
     return int.from_bytes(sha256(b"p2pnode init" + swarm.encode()).digest()[:8], "big")
 
 
 def trainer_settings(
     config: Config, task: str, store: Store, *, may_choose: bool
 ) -> TrainerSettings:
-    """Return the settings for a node's training process.
-
-    `may_choose`: the task decides what is exchanged.
-    """
+    """Return the training process's settings. With `may_choose`, the task decides the mode."""
+    uses_momentum = may_choose or "merge_momentum" in config.mode_spec.keys
     return TrainerSettings(
         task=task,
         shard_index=config.shard_index,
@@ -177,9 +184,7 @@ def trainer_settings(
         threads=training_threads(config),
         evaluate_alone=config.evaluate_alone,
         merge_tolerance=config.merge_tolerance,
-        merge_momentum=config.merge_momentum
-        if may_choose or "merge_momentum" in config.mode_spec.keys
-        else 0.0,
+        merge_momentum=config.merge_momentum if uses_momentum else 0.0,
         resume=store.checkpoints.newest_path,
         mode=AUTO if may_choose else config.mode_spec.trains,
         swarm=swarm_digest(config.swarm),

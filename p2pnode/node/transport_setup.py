@@ -28,8 +28,8 @@ log = logging.getLogger(__name__)
 
 TransportFactory = Callable[[bytes, AdmissionCheck], Transport]
 
-QUEUE_S = 2.0  # of the upload rate, in one peer's bulk queue: refilled every 50 ms
-_NOTE = "listen port"
+QUEUE_S = 2.0  # A peer's bulk queue holds this much upload time. It is refilled every 50 ms.
+_PORT_NOTE = "listen port"
 _ANY_PORT = re.compile(r"/(tcp|udp)/0(?=/|$)")
 _PORT = re.compile(r"/(?:tcp|udp)/(\d+)")
 
@@ -41,38 +41,49 @@ async def start_transport(
     admission: AdmissionCheck,
     on_event: OnEvent,
 ) -> Transport:
-    """Return the transport, started. Raises ConfigError if it can't listen."""
+    """Start the transport that `factory` creates, or else libp2p.
+
+    Raises:
+        ConfigError: The transport can't listen.
+    """
     if factory is not None:
-        given = factory(store.seed, admission)
-        await given.start(on_event)
-        return given
+        transport = factory(store.seed, admission)
+        await transport.start(on_event)
+        return transport
+
     listen = with_ipv6(config.listen)
-    # One port for IPv4 and IPv6.
-    port = store.note(_NOTE) or ("0" if listen == config.listen else _free_port())
-    usual = tuple(_ANY_PORT.sub(rf"/\1/{port}", address) for address in listen)
+    # If IPv6 was added, choose the port here, so that IPv4 and IPv6 use the same.
+    port = store.note(_PORT_NOTE) or ("0" if listen == config.listen else _free_port())
+    preferred = tuple(_ANY_PORT.sub(rf"/\1/{port}", address) for address in listen)
     try:
-        transport = await _libp2p(config, store, usual, admission, on_event)
+        transport = await _start_libp2p(config, store, preferred, admission, on_event)
     except ConfigError as error:
-        if usual == listen:
+        if preferred == listen:
             raise
-        # If this fails too, the port wasn't the reason.
-        transport = await _libp2p(config, store, listen, admission, on_event)
+        # If this fails too, the port wasn't the cause.
+        transport = await _start_libp2p(config, store, listen, admission, on_event)
         log.info("the port of the last run isn't free (%s); another one is used", error)
-    # Not a router's port, nor a relay's.
-    found = _PORT.search(next(iter(transport.local_addresses), ""))
-    if found is not None and found[1] != store.note(_NOTE) and _ANY_PORT.search(" ".join(listen)):
+    if _ANY_PORT.search(" ".join(listen)):
+        _save_port(store, transport)
+    _warn_if_unreachable(listen)
+    return transport
+
+
+def _save_port(store: Store, transport: Transport) -> None:
+    # Use a local address, because an advertised one may have a router's or a relay's port.
+    match = _PORT.search(next(iter(transport.local_addresses), ""))
+    if match is not None and match[1] != store.note(_PORT_NOTE):
         with suppress(sqlite3.Error):
-            store.put_note(_NOTE, found[1])
-    if (
-        all(address.startswith("/ip4/0.0.0.0/") for address in listen)
-        and network_ips(6)
-        and not network_ips(4)
-    ):
+            store.put_note(_PORT_NOTE, match[1])
+
+
+def _warn_if_unreachable(listen: tuple[str, ...]) -> None:
+    listens_on_ipv4_only = all(address.startswith("/ip4/0.0.0.0/") for address in listen)
+    if listens_on_ipv4_only and network_ips(6) and not network_ips(4):
         log.warning(
             "no other machine can reach this node, since this one has only IPv6; listen on %s",
             EVERY_IPV6,
         )
-    return transport
 
 
 def _free_port() -> str:
@@ -80,7 +91,7 @@ def _free_port() -> str:
         return str(any_port.getsockname()[1])
 
 
-async def _libp2p(
+async def _start_libp2p(
     config: Config,
     store: Store,
     listen: tuple[str, ...],
@@ -107,7 +118,7 @@ async def _libp2p(
 def limits_for(rates: Rates) -> TransportLimits:
     """Return the transport's limits.
 
-    Slow uploads get short queues: queued frames can't be rolled back, and delay other peers.
+    A slow upload gets short queues, because queued frames can't be withdrawn and delay other peers.
     """
     limits = TransportLimits()
     if not rates.upload:

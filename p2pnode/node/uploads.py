@@ -1,13 +1,10 @@
-"""Uploads of models: reads chunks of our blobs and hands them to the transport no faster than it
-takes them.
+"""Send requested chunks of blobs, no faster than the transport accepts them.
 
-Owns the chunks that were asked for and aren't queued yet, bounded per peer. What exceeds the bound
-is dropped, and the peer asks again. Never waits for a peer, and never makes a frame that the
-transport has no room for.
+Pending requests are limited per peer. Further ones are dropped, and the peer repeats them. Nothing
+here waits for a peer, and frames are built only as the transport takes them.
 
-Peers give up on a chunk that takes too long, and blame us. So where uploads are slow, only a few
-peers are served at a time, each until it has asked for nothing for a while. The others are told
-that the model is gone, and ask another peer.
+A peer times out on a slow chunk and blames the sender. So with an upload limit, only a few peers
+get a slot at a time. The others receive `Gone`, and ask another member.
 """
 
 from __future__ import annotations
@@ -28,16 +25,23 @@ from p2pnode.storage.blobs import Blobs
 
 log = logging.getLogger(__name__)
 
-# Requests of one peer: it asks for half a window at a time, of three models at most.
+# Requests per peer. A peer requests half a window at a time, for at most three models.
 WAITING_MAX = 16
-CHUNK_S = 30.0  # for a chunk to arrive: half of what peers wait for one (`chunk_gap_s_max`)
-SEAT_S = 15.0  # after a peer's last chunk its slot is free; it asks for the next chunks before
+CHUNK_S = 30.0  # Target time per chunk: half of a peer's timeout, `chunk_gap_s_max`.
+SLOT_IDLE_S = 15.0  # A slot is free after this long. An active peer requests more before then.
 
 
 class Uploads:
-    """Requests of peers, in the order they came.
+    """Serves peers' requests in order.
 
-    `rate`: most bytes a second that are sent; 0: no limit.
+    Args:
+        blobs: The source of the chunks.
+        transport: Sends the frames.
+        rate: The upload limit in bytes per second, or 0 for none.
+        clock: Returns monotonic seconds.
+
+    Attributes:
+        dropped: Number of requests beyond `WAITING_MAX`.
     """
 
     def __init__(
@@ -51,15 +55,15 @@ class Uploads:
         self._transport = transport
         self._rate = rate
         self._clock = clock
-        # Peers that are served while uploads are slow, and when each last was.
-        self._seats: dict[PeerId, float] = {}
+        # The peers that hold a slot, and when each was last served.
+        self._slots: dict[PeerId, float] = {}
         self._waiting: dict[PeerId, deque[SendBlob]] = {}
-        self.dropped = 0  # requests beyond `WAITING_MAX`
+        self.dropped = 0
         transport.on_bulk_room(self._serve)
 
     def add(self, effect: SendBlob) -> None:
         """Send the chunks that fit now; the rest waits until the transport has room."""
-        if self._rate and not self._seated(effect):
+        if self._rate and not self._acquire_slot(effect):
             self._transport.send(effect.peer, encode(Gone(effect.digest)))
             return
         queue = self._waiting.setdefault(effect.peer, deque())
@@ -70,38 +74,37 @@ class Uploads:
         if len(queue) == 1:
             self._serve(effect.peer)
 
-    def _seated(self, effect: SendBlob) -> bool:
+    def _acquire_slot(self, effect: SendBlob) -> bool:
         now = self._clock()
-        for peer, served in list(self._seats.items()):
+        for peer, served in list(self._slots.items()):
             if peer in self._waiting or self._transport.has_bulk_queued(peer):
-                self._seats[peer] = now  # its first request takes minutes at 20 kB/s
-            elif now - served > SEAT_S:
-                del self._seats[peer]
-        piece = max(1, min(CHUNK_BYTES, self._blobs.size(effect.digest)))
-        if effect.peer not in self._seats and len(self._seats) >= max(
-            1, int(self._rate * CHUNK_S / piece)
-        ):
+                self._slots[peer] = now  # A first request takes minutes at 20 kB/s.
+            elif now - served > SLOT_IDLE_S:
+                del self._slots[peer]
+        chunk_bytes = max(1, min(CHUNK_BYTES, self._blobs.size(effect.digest)))
+        num_slots = max(1, int(self._rate * CHUNK_S / chunk_bytes))
+        if effect.peer not in self._slots and len(self._slots) >= num_slots:
             return False
-        self._seats[effect.peer] = now
+        self._slots[effect.peer] = now
         return True
 
     def forget(self, peer: PeerId) -> None:
         """Drop the requests of `peer`, whose link is closing or gone."""
         self._waiting.pop(peer, None)
-        self._seats.pop(peer, None)
+        self._slots.pop(peer, None)
 
     def _serve(self, peer: PeerId) -> None:
         if (queue := self._waiting.get(peer)) is None:
             return
         while queue:
-            rest = self._send(queue[0])
-            if rest is not None:
-                queue[0] = rest
+            remainder = self._send(queue[0])
+            if remainder is not None:
+                queue[0] = remainder
                 return
             queue.popleft()
         del self._waiting[peer]
         if self._rate:
-            self._seats[peer] = self._clock()
+            self._slots[peer] = self._clock()
 
     def _send(self, effect: SendBlob) -> SendBlob | None:
         """Queue chunks until the transport refuses one; return the rest of the request, or None."""

@@ -60,7 +60,7 @@ TABLES: Mapping[str, str] = {
         "(signature, other_signature)"
     ),
 }
-# From a damaged file: peers don't have all of these.
+# Peers can't resend all of these.
 SALVAGED_TABLES = ("records", "allowed", "notes")
 # Errors caused by the disk or by another process. They don't mean that the file is damaged.
 _TRANSIENT_ERRORS = {

@@ -19,8 +19,9 @@ from p2pnode.config.config import Config, config_key, default_data_dir
 from p2pnode.config.invitation import Invitation, encode
 from p2pnode.config.loading import CONFIG_FILE, data_directory, load
 from p2pnode.config.template import render_config_file
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from tests.support import letters
+from tests.support.errors import raises
 
 PEER = "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X"
 ADDRESS = f"/ip4/192.0.2.7/tcp/4001/p2p/{PEER}"
@@ -137,8 +138,9 @@ def test_an_invitation_comes_from_a_file_the_environment_or_several_lines(
         assert load(environ={**home, "P2PNODE_JOIN": said}).join == (text,)
     assert load(environ={**home, "P2PNODE_JOIN": f"{text},{ADDRESS}"}).join == (text, ADDRESS)
     file.write_text('join = "@no.txt"')
-    with pytest.raises(ConfigError, match=r"join can't read '.*/no.txt' \(No such file"):
+    with raises(ErrorCode.UNREADABLE_FILE, "join") as caught:
         load(environ=home, file=file)
+    assert "no.txt" in str(caught.value)
     assert data_directory(environ=home, file=file), "a running node can still be stopped"
 
 
@@ -178,96 +180,122 @@ def test_the_data_directory_is_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "code", "subject", "details"),
     [
-        ('\nswam = "x"', "line 2: unknown key 'swam'; did you mean 'swarm'?"),
+        ('\nswam = "x"', ErrorCode.UNKNOWN_NAME, "swam", ["line 2", "'swarm'"]),
         (
             "[gossip]\nfan_out = 2",
-            "line 2: unknown key 'gossip.fan_out'; did you mean 'models.fan_out'?",
+            ErrorCode.UNKNOWN_NAME,
+            "gossip.fan_out",
+            ["line 2", "'models.fan_out'"],
         ),
-        ("[xyz]", "line 1: unknown key 'xyz'; the keys are swarm, name, "),
-        ("fan_out = 2", "did you mean 'models.fan_out'?"),
-        ("models.fan_out = 0", "models.fan_out is 0; it must be from 1 to 32"),
-        ("[models]\nfan_out = true", "models.fan_out must be a whole number, not True"),
-        ("models.fan_out = 2.0", "models.fan_out must be a whole number, not 2.0"),
-        ('models.fan_out = "2"', "models.fan_out must be a whole number, not '2'"),
+        ("[xyz]", ErrorCode.UNKNOWN_NAME, "xyz", ["line 1", "swarm, name, "]),
+        ("fan_out = 2", ErrorCode.UNKNOWN_NAME, "fan_out", ["'models.fan_out'"]),
+        ("models.fan_out = 0", ErrorCode.INVALID_VALUE, "models.fan_out", ["1 to 32"]),
+        ("[models]\nfan_out = true", ErrorCode.INVALID_VALUE, "models.fan_out", ["True"]),
+        ("models.fan_out = 2.0", ErrorCode.INVALID_VALUE, "models.fan_out", ["2.0"]),
+        ('models.fan_out = "2"', ErrorCode.INVALID_VALUE, "models.fan_out", ["'2'"]),
         (
             'mode = "sparse"\nmodels.fan_out = 3',
-            "models.fan_out does nothing with mode 'sparse'; leave it out, or set",
+            ErrorCode.UNUSED_SETTING,
+            "models.fan_out",
+            ["'sparse'"],
         ),
         (
             'mode = "modest"\nbyzantine_max = 2',
-            "byzantine_max does nothing with mode 'modest'; leave it out, or set",
+            ErrorCode.UNUSED_SETTING,
+            "byzantine_max",
+            ["'modest'"],
         ),
-        ("cycle_s = nan", "cycle_s is nan; it must be from 0 to 86,400"),
-        ("swarm = 5", "swarm must be a text, not 5"),
-        ('swarm = ""', "swarm is empty"),
-        ('swarm = "a\\nb"', "swarm must be printable"),
+        ("cycle_s = nan", ErrorCode.INVALID_VALUE, "cycle_s", ["nan", "0 to 86,400"]),
+        ("swarm = 5", ErrorCode.INVALID_VALUE, "swarm", ["string"]),
+        ('swarm = ""', ErrorCode.INVALID_VALUE, "swarm", ["empty"]),
+        ('swarm = "a\\nb"', ErrorCode.INVALID_VALUE, "swarm", ["printable"]),
+        ('join = "one"', ErrorCode.NOT_AN_INVITATION, "join", ["p2pnode1"]),
         (
-            'join = "one"',
-            "join has a text that is neither an invitation, which begins with p2pnode1, nor",
+            'join = ["/ip4/192.0.2.7/tcp/4001"]',
+            ErrorCode.INVALID_ADDRESS,
+            "join",
+            ["'/ip4/192.0.2.7/tcp/4001'"],
         ),
-        ('join = ["/ip4/192.0.2.7/tcp/4001"]', "names no peer; paste the whole line"),
-        (f'join = ["{ADDRESS[:-1]}"]', "is damaged"),
         (
-            'listen = ["localhost:80"]',
-            "which is no multiaddr; one looks like /ip4/192.0.2.7/tcp/4001",
+            f'join = ["{ADDRESS[:-1]}"]',
+            ErrorCode.INVALID_ADDRESS,
+            "join",
+            [ADDRESS[:-1], "damaged"],
         ),
-        ('join = [""]', "join has an empty text in it; leave it out"),
-        ("listen = []", "listen is empty"),
+        ('listen = ["localhost:80"]', ErrorCode.INVALID_ADDRESS, "listen", ["localhost:80"]),
+        ('join = [""]', ErrorCode.INVALID_ADDRESS, "join", ["empty"]),
+        ("listen = []", ErrorCode.INVALID_VALUE, "listen", ["empty"]),
         (
             'mode = "bytes"',
-            "mode is 'bytes'; choose from auto, models, sparse, scalars, modest",
+            ErrorCode.UNKNOWN_NAME,
+            "mode",
+            ["auto, models, sparse, scalars, modest"],
         ),
-        ("scalars.batch_entries = 0", "scalars.batch_entries is 0; it must be from 1 to 1,024"),
-        ("scalars.batch_wait_s = -1.0", "scalars.batch_wait_s is -1.0; it must be from 0 to 3,600"),
-        ('limits = "huge"', "limits is 'huge'; choose from laptop, edge"),
-        ("shard_index = 4\nshard_count = 4", "the last part is 3; count parts from 0"),
-        ("swarm = ", "is no TOML"),
-        ('data_dir = "/elsewhere"', "data_dir names another directory"),
+        (
+            "scalars.batch_entries = 0",
+            ErrorCode.INVALID_VALUE,
+            "scalars.batch_entries",
+            ["1 to 1,024"],
+        ),
+        (
+            "scalars.batch_wait_s = -1.0",
+            ErrorCode.INVALID_VALUE,
+            "scalars.batch_wait_s",
+            ["0 to 3,600"],
+        ),
+        ('limits = "huge"', ErrorCode.UNKNOWN_NAME, "limits", ["laptop, edge"]),
+        ("shard_index = 4\nshard_count = 4", ErrorCode.CONFLICTING_SETTINGS, "shard_index", []),
+        ("swarm = ", ErrorCode.UNREADABLE_FILE, None, ["TOML"]),
+        ('data_dir = "/elsewhere"', ErrorCode.CONFLICTING_SETTINGS, "data_dir", []),
+        ("private = {epsilon = -1}", ErrorCode.INVALID_VALUE, None, ["epsilon"]),
     ],
 )
-def test_a_wrong_file_gives_one_sentence(
-    tmp_path: Path, home: dict[str, str], text: str, sentence: str
+def test_invalid_file_raises_one_line_error_that_names_the_file(
+    tmp_path: Path,
+    home: dict[str, str],
+    text: str,
+    code: ErrorCode,
+    subject: str | None,
+    details: list[str],
 ) -> None:
     directory = tmp_path / "p2pnode"
     directory.mkdir()
     (directory / CONFIG_FILE).write_text(text)
-    with pytest.raises(ConfigError) as caught:
+    with raises(code, subject) as caught:
         load(environ=home)
-    assert sentence in str(caught.value)
-    assert str(directory / CONFIG_FILE) in str(caught.value), "it says where"
+    for detail in (str(directory / CONFIG_FILE), *details):
+        assert detail in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("environ", "sentence"),
+    ("environ", "code", "subject", "detail"),
     [
-        (
-            {"P2PNODE_SWRM": "x"},
-            "environment variable P2PNODE_SWRM: unknown key 'swrm'; did you mean 'swarm'?",
-        ),
+        ({"P2PNODE_SWRM": "x"}, ErrorCode.UNKNOWN_NAME, "swrm", "P2PNODE_SWRM"),
         (
             {"P2PNODE_MODELS_FAN_OUT": "two"},
-            "environment variable P2PNODE_MODELS_FAN_OUT is 'two', which is no whole number",
+            ErrorCode.INVALID_VALUE,
+            "models.fan_out",
+            "P2PNODE_MODELS_FAN_OUT",
         ),
-        (
-            {"P2PNODE_MEASURE_ALONE": "maybe"},
-            "P2PNODE_MEASURE_ALONE is 'maybe', which is neither true nor false",
-        ),
-        ({"P2PNODE_CYCLE_S": "inf"}, "cycle_s is inf; it must be from 0 to 86,400"),
+        ({"P2PNODE_EVALUATE_ALONE": "maybe"}, ErrorCode.INVALID_VALUE, "evaluate_alone", "'maybe'"),
+        ({"P2PNODE_CYCLE_S": "inf"}, ErrorCode.INVALID_VALUE, "cycle_s", "0 to 86,400"),
         (
             {"P2PNODE_CONFIG": "/nonexistent/c.toml"},
-            "config file /nonexistent/c.toml can't be read (No such file or directory)",
+            ErrorCode.UNREADABLE_FILE,
+            "/nonexistent/c.toml",
+            "No such file",
         ),
     ],
 )
-def test_a_wrong_environment_gives_one_sentence(
-    home: dict[str, str], environ: dict[str, str], sentence: str
+def test_invalid_environment_variable_is_rejected(
+    home: dict[str, str], environ: dict[str, str], code: ErrorCode, subject: str, detail: str
 ) -> None:
-    with pytest.raises(ConfigError) as caught:
+    with raises(code, subject) as caught:
         load(environ={**home, **environ})
-    assert sentence in str(caught.value)
+    assert detail in str(caught.value)
 
 
 def test_a_creator_exchanges_what_uses_all_that_is_set() -> None:
@@ -276,11 +304,9 @@ def test_a_creator_exchanges_what_uses_all_that_is_set() -> None:
     assert Config(merge="FedAvg").swarm_mode().mode == "models"
     assert Config(merge="FedAvg", trainers=4).swarm_mode().mode == "modest"
     assert Config(batch_wait_s=1.0).swarm_mode().mode == "scalars"
-    with pytest.raises(
-        ConfigError,
-        match=r"no mode uses all of modest\.trainers, models\.fan_out; leave some out",
-    ):
+    with raises(ErrorCode.CONFLICTING_SETTINGS) as caught:
         Config(trainers=4, fan_out=3)
+    assert "modest.trainers, models.fan_out" in str(caught.value)
 
 
 def test_variables_that_kubernetes_sets_are_nobodys_typing_error(home: dict[str, str]) -> None:

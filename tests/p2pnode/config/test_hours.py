@@ -6,7 +6,8 @@ import pytest
 
 from p2pnode.config.config import Config
 from p2pnode.config.hours import Hours
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
+from tests.support.errors import raises
 
 
 @pytest.mark.parametrize(
@@ -42,7 +43,7 @@ def test_hours_may_go_over_midnight_and_their_end_is_no_part_of_them(
     ],
 )
 def test_what_are_no_hours_is_refused_with_a_sentence(text: str) -> None:
-    with pytest.raises(ConfigError, match=r"^active is '.*(write the hours like|leave it empty)"):
+    with raises(ErrorCode.INVALID_VALUE, "active"):
         Config(active=text)
 
 

@@ -30,10 +30,11 @@ from p2pnode.config.invitation import (
     is_invitation,
     read_join,
 )
-from p2pnode.errors import ConfigError, redact
+from p2pnode.errors import ConfigError, ErrorCode, redact
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX, USES_MAX
 from tests.support import letters
+from tests.support.errors import raises
 
 PEER = Identity(b"p" * 32).peer
 RELAY = "/ip4/198.51.100.9/tcp/4001/p2p/12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X/p2p-circuit"
@@ -159,12 +160,12 @@ def test_it_says_what_was_said(one: Invitation) -> None:
 def test_it_is_found_however_it_was_pasted(
     one: Invitation, done: list[Callable[[str], str]]
 ) -> None:
-    text = find_invitations = encode(one)
+    text = pasted = encode(one)
     for change in done:
-        find_invitations = change(find_invitations)
-    assert is_invitation(find_invitations) or find_invitations.startswith("/")
-    assert read_join(find_invitations) == (text,)
-    assert decode(find_invitations) == one
+        pasted = change(pasted)
+    assert is_invitation(pasted) or pasted.startswith("/")
+    assert read_join(pasted) == (text,)
+    assert decode(pasted) == one
 
 
 @pytest.mark.parametrize(
@@ -215,12 +216,11 @@ def test_any_lost_or_changed_character_is_noticed(one: Invitation, data: st.Data
         text[:at] + text[at + 1 :],
         text[: at + 1] if text[at + 1 :] else text[:at],
     ):
-        find_invitations = change(damaged)
-        with pytest.raises(
-            ConfigError,
-            match="p2pnode1" if find_invitations[0] in "/@" else "paste it again, from p2pnode1",
-        ) as caught:
-            Config(join=(find_invitations,))
+        pasted = change(damaged)
+        with pytest.raises(ConfigError) as caught:
+            Config(join=(pasted,))
+        assert PREFIX in str(caught.value)
+        assert pasted[0] in "/@" or caught.value.code is ErrorCode.DAMAGED_INVITATION
         shown = str(caught.value).replace(PREFIX, "")
         assert not [
             start for start in range(len(PREFIX), len(text) - 6) if text[start : start + 6] in shown
@@ -254,17 +254,18 @@ def test_a_file_that_will_not_do_has_its_sentence(tmp_path: Path) -> None:
     (tmp_path / "empty").write_bytes(b"\xff\xfe\r\0\n\0")
     (tmp_path / "film").write_bytes(bytes(FILE_BYTES_MAX + 1))
     (tmp_path / "cut").write_text(encode(ONE)[:-9])
-    for name, sentence in {
-        "missing": "(No such file or directory); name the file",
-        "": "(Is a directory); name the file",
-        "nul\0": "(embedded null byte); name the file",
-        "empty": "which is empty; write the invitation there (`p2pnode invite`)",
-        "film": "which is too large; name the file",
-        "cut": "the invitation is damaged: its end is missing",
+    for name, reason in {
+        "missing": "No such file",
+        "": "Is a directory",
+        "nul\0": "null byte",
+        "empty": "is empty",
+        "film": "too large",
     }.items():
-        with pytest.raises(ConfigError) as caught:
+        with raises(ErrorCode.UNREADABLE_FILE, "join") as caught:
             Config(join=(f"@{tmp_path / name}",))
-        assert sentence in str(caught.value)
+        assert reason in str(caught.value)
+    with raises(ErrorCode.DAMAGED_INVITATION):
+        Config(join=(f"@{tmp_path / 'cut'}",))
 
 
 def test_the_usual_one_is_short() -> None:
@@ -281,33 +282,29 @@ def test_what_doesnt_fit_is_left_out() -> None:
     many = replace(ONE, swarm="x" * 64, addresses=(RELAY,) * 9)
     assert 1 <= len(decode(encode(many)).addresses) <= 6
     assert len(encode(many)) <= CHARACTERS_MAX
-    with pytest.raises(ConfigError, match="the swarm's name has 65 bytes; an invitation takes 64"):
+    with raises(ErrorCode.INVALID_VALUE, "swarm") as caught:
         encode(replace(ONE, swarm="x" * 65))
+    assert "65 bytes" in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "code"),
     [
-        ("", "not an invitation"),
-        ("/ip4/192.0.2.7/tcp/4001", "not an invitation"),
-        ("p2pnode2" + encode(ONE)[8:], "made by a newer p2pnode"),
-        ("p2pnode1", "damaged"),
-        (
-            encode(ONE)[:-1],
-            "damaged: its end is missing, or a character is wrong; paste it again, from p2pnode1 "
-            "to its last",
-        ),
-        (encode(ONE).upper(), "damaged"),
-        (PREFIX + "z" * CHARACTERS_MAX, "damaged"),
-        (forged(b"\x02whatever is new".ljust(60)), "made by a newer p2pnode; install that version"),
-        (forged(b"\x01".ljust(60)), "makes no sense; ask for a new one"),
-        (forged(b"\x01" * 60), "makes no sense; ask for a new one"),
+        ("", ErrorCode.NOT_AN_INVITATION),
+        ("/ip4/192.0.2.7/tcp/4001", ErrorCode.NOT_AN_INVITATION),
+        ("p2pnode2" + encode(ONE)[8:], ErrorCode.NEWER_VERSION),
+        ("p2pnode1", ErrorCode.DAMAGED_INVITATION),
+        (encode(ONE)[:-1], ErrorCode.DAMAGED_INVITATION),
+        (encode(ONE).upper(), ErrorCode.DAMAGED_INVITATION),
+        (PREFIX + "z" * CHARACTERS_MAX, ErrorCode.DAMAGED_INVITATION),
+        (forged(b"\x02whatever is new".ljust(60)), ErrorCode.NEWER_VERSION),
+        (forged(b"\x01".ljust(60)), ErrorCode.MALFORMED_INVITATION),
+        (forged(b"\x01" * 60), ErrorCode.MALFORMED_INVITATION),
     ],
 )
-def test_every_damage_has_its_sentence(text: str, sentence: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+def test_every_damage_has_its_sentence(text: str, code: ErrorCode) -> None:
+    with raises(code) as caught:
         decode(text)
-    assert sentence in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
@@ -324,11 +321,9 @@ def test_whatever_was_forged_is_an_invitation_or_a_sentence(body: bytes) -> None
 def test_time() -> None:
     check_time(ONE, ONE.expires)
     check_time(ONE, ONE.expires + SKEW_S_MAX)
-    with pytest.raises(
-        ConfigError,
-        match=r"expired on 2027-01-15 08:00 UTC, and the clock here says 2027-01-15 08:05 UTC; if that is right, ask for",
-    ):
+    with raises(ErrorCode.EXPIRED_INVITATION) as caught:
         check_time(ONE, ONE.expires + SKEW_S_MAX + 1)
+    assert "2027-01-15 08:00 UTC" in str(caught.value)
     check_time(replace(ONE, **NO_SECRET), 2**40)  # it says where, nothing that gets old
 
 

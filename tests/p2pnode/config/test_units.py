@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from p2pnode.config.units import format_size, parse_rate, parse_size
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
+from tests.support.errors import raises
 
 
 @pytest.mark.parametrize(
@@ -48,16 +49,15 @@ WRONG = (
 
 @pytest.mark.parametrize("text", WRONG)
 def test_anything_else_is_one_sentence(text: str) -> None:
-    with pytest.raises(
-        ConfigError, match=r"^data_cap is .*; write it like 200 kB, 1.5 MB or 2 GiB$"
-    ):
+    with raises(ErrorCode.INVALID_VALUE, "data_cap"):
         parse_size(text, "data_cap")
 
 
 @pytest.mark.parametrize("text", ["200 kb", "200kbit", "10 Mb/s", "8 mbps"])
 def test_bits_are_named(text: str) -> None:
-    with pytest.raises(ConfigError, match="bits"):
+    with raises(ErrorCode.INVALID_VALUE, "rate") as caught:
         parse_rate(text)
+    assert "bits" in str(caught.value)
 
 
 @pytest.mark.parametrize(

@@ -44,27 +44,27 @@ def test_rests_begin_and_end_on_the_minute(
     told = list[tuple[bool, int, int]]()
     hours = Hours.parse(text)
 
-    def rest(resting: bool) -> None:
+    def rest(suspended: bool) -> None:
         at = datetime.fromtimestamp(clock.now)
-        told.append((resting, at.hour, at.minute))
+        told.append((suspended, at.hour, at.minute))
 
     watch = ActiveHours(hours, rest, clock=clock)
-    watch.look(hours)
-    assert watch.resting is not hours.include(12 * 60), "what it is at the start is told at once"
+    watch.check(hours)
+    assert watch.suspended is not hours.include(12 * 60), "what it is at the start is told at once"
     told.clear()
     end = clock.now + 2 * 86_400
     while clock.now < end:
-        clock.now += watch.look(hours)
+        clock.now += watch.check(hours)
     assert sorted(told) == sorted([(True, *begins), (False, *ends)] * 2)
     assert watch.status() == ActiveHoursStatus(
-        hours=text, idle=watch.resting, until=text[:5] if watch.resting else text[6:]
+        hours=text, idle=watch.suspended, until=text[:5] if watch.suspended else text[6:]
     )
 
 
 async def test_a_node_rests_outside_of_its_hours_and_then_goes_on(
     make: Callable[..., Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(active_hours, "LOOK_S", 0.05)
+    monkeypatch.setattr(active_hours, "CHECK_INTERVAL_S", 0.05)
     a = make("a", active="08:00-18:00")
     b = make("b")
     clock = Clock(12)

@@ -11,11 +11,12 @@ from typing import Any
 
 import pytest
 
-from p2pnode.errors import ConfigError, ControlError, NotRunning
+from p2pnode.errors import ConfigError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, ask_async
 from p2pnode.node.control import CLIENTS_MAX, REQUEST_BYTES_MAX, control_server
 from p2pnode.storage import durable
 from p2pnode.storage.directory import SOCKET_FILE, socket_address
+from tests.support.errors import raises
 from tests.support.waiting import COME_S
 
 
@@ -24,7 +25,7 @@ async def handler(request: dict[str, Any]) -> dict[str, Any]:
         case "status":
             return {"name": "a", "rows": ["é"] * 10_000}
         case "wrong":
-            raise ConfigError("give the whole path")
+            raise ConfigError("give the whole path", code=ErrorCode.INVALID_REQUEST, subject="path")
         case "bug":
             raise KeyError("x")
     return {"said": request["do"]}
@@ -53,10 +54,12 @@ async def test_a_request_is_answered_and_the_socket_is_ours_alone(directory: Pat
 
 
 async def test_what_goes_wrong_is_one_sentence(directory: Path) -> None:
-    with pytest.raises(ControlError, match=r"^give the whole path$"):
+    with raises(ErrorCode.INVALID_REQUEST, "path") as caught:
         await ask_async(directory, {"do": "wrong"})
-    with pytest.raises(ControlError, match="'bug' failed: KeyError"):
+    assert "give the whole path" in str(caught.value)
+    with raises(ErrorCode.REQUEST_FAILED) as caught:
         await ask_async(directory, {"do": "bug"})
+    assert "KeyError" in str(caught.value)
     assert (await ask_async(directory, {"do": "still here"}))["said"] == "still here"
 
 
@@ -106,13 +109,15 @@ def test_a_start_that_waits_for_room_is_not_called_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(durable, "ROOM_BYTES_MIN", 1 << 62)
-    with pytest.raises(NotRunning, match="whose disk is full; make room"):
+    with raises(ErrorCode.NOT_RUNNING) as caught:
         ask(tmp_path, {"do": "status"})
+    assert "full" in str(caught.value)
 
 
 async def test_nobody_there_is_not_running(tmp_path: Path) -> None:
-    with pytest.raises(NotRunning, match="start one with `p2pnode run --data-dir "):
+    with raises(ErrorCode.NOT_RUNNING) as caught:
         await ask_async(tmp_path, {"do": "status"})
+    assert f"p2pnode run --data-dir {tmp_path}" in str(caught.value)
     with socket.socket(socket.AF_UNIX) as dead, socket_address(tmp_path, SOCKET_FILE) as address:
         dead.bind(address)  # as a killed daemon leaves it
     assert (tmp_path / SOCKET_FILE).exists()

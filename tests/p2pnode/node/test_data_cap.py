@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pnode.config.config import DATA_CAP_MIN, Config
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.network.transport import Transport
@@ -25,6 +25,7 @@ from p2pnode.node.data_cap import BULK_SHARE, DAY_S, NOTE, DailyCount, DailyData
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.node.trainer_setup import _warn_if_slow
 from p2pnode.protocols.api.events import BulkAllowed, DialFailed, Frame, PeerDown, PeerUp
+from tests.support.errors import raises
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 from tests.support.waiting import COME_S
 
@@ -46,9 +47,9 @@ def test_a_day_begins_with_nothing_used_and_ends_at_midnight_utc() -> None:
     meter = DailyCount.resume(1000, None, NOON)
     assert meter.used(crossed=0) == 0
     assert meter.until == 20_001 * DAY_S
-    assert not meter.turn(500, 20_001 * DAY_S - 0.001)
+    assert not meter.roll_over(500, 20_001 * DAY_S - 0.001)
     assert meter.used(crossed=500) == 500
-    assert meter.turn(500, 20_001 * DAY_S)
+    assert meter.roll_over(500, 20_001 * DAY_S)
     assert meter.used(crossed=500) == 0
     assert meter.used(crossed=620) == 120
 
@@ -62,10 +63,10 @@ def test_what_was_used_comes_back_after_a_restart_on_the_same_day_only() -> None
 def test_a_clock_set_back_over_midnight_begins_no_day_again() -> None:
     after = 20_001 * DAY_S + 1.0
     meter = DailyCount.resume(1000, None, after)
-    assert not meter.turn(900, after - 2)
+    assert not meter.roll_over(900, after - 2)
     assert meter.used(900) == 900
     assert DailyCount.resume(1000, meter.note(900), after - 2).used(0) == 900
-    assert meter.turn(900, after - 3 * DAY_S), "but one that was wrong by days is believed"
+    assert meter.roll_over(900, after - 3 * DAY_S), "but one that was wrong by days is believed"
 
 
 TEXT = st.text(string.printable)  # any letter at all costs Hypothesis five seconds of preparation
@@ -111,11 +112,12 @@ def test_models_stop_before_everything_does() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data_cap", "said"), [("lots", "no size"), ("9 MB", "10 MB or more"), ("2 Gb", "bits")]
+    ("data_cap", "said"), [("lots", "lots"), ("9 MB", "10 MB"), ("2 Gb", "bits")]
 )
-def test_budgets_that_can_t_be(data_cap: str, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_budgets_that_can_t_be(data_cap: str, detail: str) -> None:
+    with raises(ErrorCode.INVALID_VALUE, "data_cap") as caught:
         Config(data_cap=data_cap)
+    assert detail in str(caught.value)
 
 
 def test_rates_and_budgets_of_a_config() -> None:
@@ -130,7 +132,7 @@ def test_rates_and_budgets_of_a_config() -> None:
     assert slow.chunk_gap_s_max > Config().bounds.chunk_gap_s_max + 100, (
         "who is slow himself blames nobody for it"
     )
-    with pytest.raises(ConfigError, match="max_upload"):
+    with raises(ErrorCode.INVALID_VALUE, "max_upload"):
         Config(max_upload="1 kB")
 
 

@@ -23,7 +23,7 @@ from p2pnode import Config, ConfigError, Node
 from p2pnode.network.transport import Transport
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.control import control_server
-from p2pnode.node.daemon import _until_told
+from p2pnode.node.daemon import _stop_on_signal
 from p2pnode.node.uploads import Uploads
 from p2pnode.protocols.api.effects import SendBlob, Train
 from p2pnode.protocols.api.events import Tick
@@ -248,7 +248,7 @@ async def test_a_daemon_outlives_its_terminal_when_it_was_told_to() -> None:
     """As `nohup p2pnode run &` has it."""
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        async with _until_told() as told:
+        async with _stop_on_signal() as told:
             os.kill(os.getpid(), signal.SIGHUP)
             await asyncio.sleep(0.05)
             assert not told.is_set()

@@ -18,6 +18,7 @@ import pytest
 
 from p2pnode import Config, ConfigError, Node
 from p2pnode.config.config import PRESETS
+from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.history import Reader
 from p2pnode.monitoring.status import StoragePart, TrainerState
 from p2pnode.node import history_writer
@@ -27,6 +28,7 @@ from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.limits import EDGE
 from p2pnode.storage.best_model import export_best
 from p2pnode.storage.safetensors import read_header
+from tests.support.errors import raises
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import QUICK
 from tests.support.nodes import make as make
@@ -223,7 +225,7 @@ async def test_a_model_is_exported(make: Callable[..., Node], tmp_path: Path) ->
 
     async with make("a") as node:
         await node.export(tmp_path / "out.safetensors")
-        with pytest.raises(ConfigError, match="can't be written"):
+        with raises(ErrorCode.UNWRITABLE_FILE):
             await node.export(tmp_path / "nowhere" / "out.safetensors")
         await until(lambda: node.report().age > 0)
     with safe_open(tmp_path / "out.safetensors", "numpy") as file:
@@ -240,10 +242,10 @@ async def test_a_start_that_fails_leaves_nothing_behind(
         ):
             raise AssertionError("it started")
     async with make("a") as node:  # the directory is free again
-        with pytest.raises(ConfigError, match="in use by process"):
+        with raises(ErrorCode.DATA_DIR_IN_USE):
             await make("a").start()
         assert node.state == "running"
-    with pytest.raises(ConfigError, match="names no peer"):
+    with raises(ErrorCode.INVALID_ADDRESS, "join"):
         await node.join("/ip4/192.0.2.1/tcp/1")
 
 
@@ -267,7 +269,7 @@ async def test_a_model_above_the_limits_is_refused_at_the_start(
 ) -> None:
     monkeypatch.setitem(PRESETS, "edge", replace(EDGE, model_bytes_max=64))
     node = make("a", limits="edge")
-    with pytest.raises(ConfigError, match="limits 'edge' allow 64"):
+    with raises(ErrorCode.MODEL_EXCEEDS_LIMITS, "limits"):
         await node.start()
     assert node.state == "stopped"
 
@@ -288,7 +290,7 @@ async def test_an_address_with_our_own_identity_elsewhere_may_be_a_copy_of_us(
 async def test_tests_and_merges_are_in_the_history_and_the_log(
     make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, "p2pnode.node.history_writer")
+    caplog.set_level(logging.INFO, "p2pnode.node.learning_log")
     monkeypatch.setattr(history_writer, "PAUSE_S", 0.05)
     a, b = (make(name, shard_index=index, evaluate_alone=True) for index, name in enumerate("ab"))
     async with a, b:
@@ -305,7 +307,7 @@ async def test_tests_and_merges_are_in_the_history_and_the_log(
     assert {(row["id"], row["name"]) for row in rows} == {(ids[0], "a")}
     assert next(row["from"] for row in rows if row["event"] == "merge") == [ids[1]]
     said = [
-        record.message for record in caplog.records if record.name == "p2pnode.node.history_writer"
+        record.message for record in caplog.records if record.name == "p2pnode.node.learning_log"
     ]
     assert f"first merge since the start: the model now has what was learned by {ids[1]}" in said
     assert re.fullmatch(

@@ -14,7 +14,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.network.admission import OpenAdmission
 from p2pnode.node.status import best_address
 from p2pnode.node.transport_setup import start_transport
-from p2pnode.node.uploads import SEAT_S, WAITING_MAX, Uploads
+from p2pnode.node.uploads import SLOT_IDLE_S, WAITING_MAX, Uploads
 from p2pnode.protocols.api.effects import SendBlob
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.merkle import Digest, Tree
@@ -63,9 +63,9 @@ async def test_where_uploads_are_slow_few_are_served_at_a_time(
         slow.add(SendBlob(peer, tree.digest, 0, 2))
     await settle()
     assert reader.messages == [Gone(tree.digest)], "the third is told to ask somebody else"
-    now = SEAT_S - 1
+    now = SLOT_IDLE_S - 1
     slow.add(SendBlob(others[0], tree.digest, 2, 2))
-    now = SEAT_S + 1
+    now = SLOT_IDLE_S + 1
     slow.forget(others[1])
     slow.add(SendBlob(theirs.peer, tree.digest, 0, 2))
     await settle()
@@ -95,7 +95,7 @@ async def test_who_waits_for_chunks_on_a_slow_line_keeps_its_seat(
     network.freeze(theirs.peer)  # nothing arrives
     slow.add(SendBlob(theirs.peer, tree.digest, 0, 3))
     for _ in range(3):
-        now += SEAT_S + 1
+        now += SLOT_IDLE_S + 1
         slow.add(SendBlob(other.peer, tree.digest, 0, 1))
         await settle()
     assert late.messages == [Gone(tree.digest)] * 3

@@ -7,10 +7,9 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-import pytest
-
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.storage.database import SALVAGED_TABLES, STATE_FILE, insert, open_state, rows
+from tests.support.errors import raises
 
 PAGE_BYTES = 4096  # SQLite's default
 
@@ -101,8 +100,6 @@ def test_the_log_of_a_damaged_database_never_meets_the_new_one(tmp_path: Path) -
 
 def test_a_disk_that_is_read_only_is_one_sentence(tmp_path: Path) -> None:
     (tmp_path / STATE_FILE).mkdir()
-    with pytest.raises(
-        ConfigError,
-        match=r"state.db can't be opened \(.*\); free the disk or choose another --data-dir",
-    ):
+    with raises(ErrorCode.UNUSABLE_DATA_DIR) as caught:
         open_state(tmp_path, [])
+    assert "state.db" in str(caught.value)

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from p2pnode import Config, Node
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.joining import join_or_create
 from p2pnode.node import disk_writer
 from p2pnode.node.access_writer import AccessWriter
@@ -36,6 +36,7 @@ from p2pnode.storage.ledger_store import ledger_checkpoint_path
 from p2pnode.storage.store import Store
 from p2pnode.training.messages import Request, Train, Trained
 from tests.support.checkpoints import Desk, desk, model  # noqa: F401 - a fixture
+from tests.support.errors import raises
 from tests.support.ledger_nodes import AUTHORS, LEDGER, ME, TAIL, VECTOR, full, learner, of
 from tests.support.ledger_store import SCOPE, reopened, wrote
 from tests.support.ledgers import batch, ledger_of, other
@@ -165,8 +166,9 @@ def test_a_damaged_database_is_put_aside_once(
     with_a_flipped_bit(tmp_path / "node")
     monkeypatch.setattr(durable, "rename", full_disk)
     for _ in range(3):
-        with pytest.raises(ConfigError, match="No space"):
+        with raises(ErrorCode.UNUSABLE_DATA_DIR) as caught:
             Store(tmp_path / "node")
+        assert "No space" in str(caught.value)
     assert [path.name for path in (tmp_path / "node").glob("*unreadable*")] == [
         f"{STATE_FILE}.unreadable-1"
     ]

@@ -19,9 +19,10 @@ from typing import Any
 
 import pytest
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.storage.store import Store
 from tests.project.tally import tally
+from tests.support.errors import raises
 from tests.support.power_cuts import logged
 from tests.support.store_scenario import Told, first_day, second_day
 
@@ -147,11 +148,9 @@ def test_a_store_on_a_full_disk_keeps_what_it_has_and_goes_on(small: Path) -> No
         until_full()
     store.close()  # its log flows back, and leaves some room
     fill(small, "other")
-    with pytest.raises(
-        ConfigError,
-        match=r"^[^\n]* can't be opened \([^\n]*\); free the disk or choose another --data-dir$",
-    ):
+    with raises(ErrorCode.UNUSABLE_DATA_DIR) as caught:
         Store(directory)
+    assert "state.db" in str(caught.value)
     for name in ("one", "other"):
         (small / name).unlink()
     assert told.faults(directory) == []

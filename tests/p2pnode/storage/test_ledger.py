@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.node.ledger_writer import LedgerWriter
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
@@ -20,6 +20,7 @@ from p2pnode.protocols.wire.identity import Identity, log_id, past_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.ledger_store import LedgerStore
 from p2pnode.storage.store import Store
+from tests.support.errors import raises
 from tests.support.ledger_store import SCOPE, reopened, run_of, wrote
 from tests.support.ledger_store import directory as directory
 from tests.support.waiting import COME_S, until
@@ -91,10 +92,7 @@ def test_a_trim_forgets_the_runs_of_joined_logs(directory: Path) -> None:
 def test_a_directory_keeps_one_ledger(directory: Path) -> None:
     wrote(directory, run_of(OTHER, 0, 1))
     store = Store(directory)
-    with pytest.raises(
-        ConfigError,
-        match="of another swarm, task or recipe; go back to that one or choose another --data-dir",
-    ):
+    with raises(ErrorCode.LEDGER_MISMATCH):
         store.ledger.load(b"t" * 32)
     store.close()
 

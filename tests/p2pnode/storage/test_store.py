@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.errors import ConfigError, NotRunning
+from p2pnode.errors import ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask
 from p2pnode.network.access.keyring import create_keyring
 from p2pnode.protocols.wire.codec import decode
@@ -27,6 +27,7 @@ from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.directory import KEY_FILE, LOCK_FILE, SOCKET_FILE, socket_address
 from p2pnode.storage.store import PEERS_MAX, Store
 from tests.support.core import verify_chunk
+from tests.support.errors import raises
 from tests.support.store_scenario import admission, checkpoint
 
 
@@ -50,9 +51,7 @@ def test_modes_are_tight_and_the_identity_stays(directory: Path) -> None:
 def test_a_key_that_others_can_read_is_refused(directory: Path) -> None:
     Store(directory).close()
     (directory / KEY_FILE).chmod(0o640)
-    with pytest.raises(
-        ConfigError, match=r"others can read the private key .*identity\.key; run `chmod 600"
-    ):
+    with raises(ErrorCode.INSECURE_PERMISSIONS, str(directory / "identity.key")):
         Store(directory)
     (directory / KEY_FILE).chmod(0o600)
     Store(directory).close()  # the refusal let go of the lock
@@ -61,26 +60,27 @@ def test_a_key_that_others_can_read_is_refused(directory: Path) -> None:
 def test_a_damaged_key_and_a_directory_others_may_write_in_are_refused(directory: Path) -> None:
     Store(directory).close()
     (directory / KEY_FILE).write_bytes(b"short")
-    with pytest.raises(ConfigError, match="5 bytes instead of 40"):
+    with raises(ErrorCode.DAMAGED_IDENTITY) as caught:
         Store(directory)
+    assert "5 bytes" in str(caught.value)
     directory.chmod(0o777)
-    with pytest.raises(ConfigError, match="others may write in the data directory"):
+    with raises(ErrorCode.INSECURE_PERMISSIONS, str(directory)) as caught:
         Store(directory)
+    assert "chmod 700" in str(caught.value)
 
 
 def test_a_directory_that_cannot_be_made_is_one_sentence(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(
-        ConfigError,
-        match=r"data directory .* can't be used \(Not a directory\); choose another with --data-dir",
-    ):
+    with raises(ErrorCode.UNUSABLE_DATA_DIR) as caught:
         Store(tmp_path / "file" / "below")
+    assert "Not a directory" in str(caught.value)
 
 
 def test_two_nodes_never_share_a_directory(directory: Path) -> None:
     store = Store(directory)
-    with pytest.raises(ConfigError, match=rf"in use by process {os.getpid()}; stop it"):
+    with raises(ErrorCode.DATA_DIR_IN_USE) as caught:
         Store(directory)
+    assert f"process {os.getpid()}" in str(caught.value)
     code = (
         "from pathlib import Path; from p2pnode.storage.store import Store; "
         f"Store(Path({str(directory)!r}))"
@@ -171,7 +171,7 @@ def test_a_state_of_a_newer_version_is_refused(directory: Path) -> None:
         db.execute("PRAGMA user_version = 99")
         db.execute(f"PRAGMA application_id = {0x70327000 + 99}")
     db.close()
-    with pytest.raises(ConfigError, match="written by a newer p2pnode"):
+    with raises(ErrorCode.NEWER_VERSION):
         Store(directory)
 
 
@@ -285,8 +285,9 @@ def test_a_file_system_without_locks_is_used_with_a_warning(
     ):
         running.bind(address)
         running.listen()
-        with pytest.raises(ConfigError, match="in use by process"):
+        with raises(ErrorCode.DATA_DIR_IN_USE) as caught:
             Store(directory)
+        assert f"process {os.getpid()}" in str(caught.value)
     Store(directory).close()  # the socket of a node that has died
 
 
@@ -294,10 +295,9 @@ def test_a_node_without_its_control_socket_is_named(directory: Path) -> None:
     with pytest.raises(NotRunning, match="no daemon runs"):
         ask(directory, {"do": "status"})
     store = Store(directory)
-    with pytest.raises(
-        NotRunning, match=rf"process {os.getpid()} runs in .*; run `kill {os.getpid()}`"
-    ):
+    with raises(ErrorCode.NOT_RUNNING) as caught:
         ask(directory, {"do": "status"})
+    assert f"kill {os.getpid()}" in str(caught.value)
     store.close()
 
 
@@ -307,7 +307,6 @@ def test_a_file_system_without_access_rights_is_named(
     directory.mkdir(mode=0o777)
     directory.chmod(0o777)
     monkeypatch.setattr("os.chmod", lambda *_, **__: None)
-    with pytest.raises(
-        ConfigError, match=r"keeps no access rights, .*; choose a --data-dir on another disk"
-    ):
+    with raises(ErrorCode.INSECURE_PERMISSIONS) as caught:
         Store(directory)
+    assert "file system" in str(caught.value)
