@@ -53,7 +53,7 @@ ADDRESS = f"/ip4/192.0.2.7/tcp/4001/p2p/{peer_text(PEER)}"
         "among words with commas",
     ],
 )
-def test_init_writes_the_invitation_as_it_was_printed(tmp_path: Path, words: list[str]) -> None:
+def test_init_writes_invitation_in_original_form(tmp_path: Path, words: list[str]) -> None:
     (tmp_path / "mail.txt").write_text(f"Hi Bob!\n\n{TEXT[:70]}\n{TEXT[70:]}\n\nAlice")
     done = command("init", "--data-dir", "node", *words, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
@@ -78,7 +78,7 @@ def test_stdin_is_read_no_further_than_needed(told: str, found: list[str]) -> No
         assert read_invitations(["-", "@-"], stdin) == found
 
 
-def test_a_damaged_invitation_on_stdin_doesn_t_wait_for_ever() -> None:
+def test_damaged_invitation_on_stdin_does_not_block() -> None:
     endless = io.BytesIO(
         f"{TEXT[:-1]}\n".encode()
         + b"and so on, as a long mail has it, line by line by line\n" * 10_000

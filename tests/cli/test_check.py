@@ -34,7 +34,7 @@ def make_task(shard):
 """
 
 
-def test_what_a_task_prints_is_no_part_of_the_answer(tmp_path: Path) -> None:
+def test_task_output_stays_out_of_result(tmp_path: Path) -> None:
     (tmp_path / "task.py").write_text(TIED)
     said = command("check", f"{tmp_path}/task.py:make_task", "--json")
     assert said.returncode == 0, said.stderr
@@ -46,7 +46,7 @@ def test_what_a_task_prints_is_no_part_of_the_answer(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_thread_that_a_task_leaves_does_not_keep_the_command(tmp_path: Path) -> None:
+def test_leftover_task_thread_does_not_block_exit(tmp_path: Path) -> None:
     waits = (
         "import threading\nthreading.Thread(target=threading.Event().wait, name='reader').start()\n"
     )

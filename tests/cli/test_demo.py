@@ -97,7 +97,10 @@ def played(tmp_path: Path, actor: str) -> Played:
         env = {"TMPDIR": str(tmp_path), "ACTOR": actor, "STOP_S": str(stop_s), "SILENT": silent}
         with running(*ENDLESS, env=env, command=WITH_ACTORS) as process:
             wait_for(
-                lambda: [state_of(one) for one in tmp_path.glob("*/node?")] == ["running"] * 2,
+                lambda: (
+                    [state_of(directory) for directory in tmp_path.glob("*/node?")]
+                    == ["running"] * 2
+                ),
                 "two running nodes",
             )
             yield process
@@ -175,7 +178,7 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
         ),
     ],
 )
-def test_the_same_bits_and_a_lower_loss_are_both_needed(
+def test_target_requires_equal_state_and_lower_loss(
     statuses: tuple[dict[str, Any], ...], words: str
 ) -> None:
     target = SharedModelTarget("digits", 0.7, "scalars")
@@ -185,7 +188,7 @@ def test_the_same_bits_and_a_lower_loss_are_both_needed(
 
 
 @pytest.mark.long
-def test_a_target_that_is_not_reached_is_a_failure(actor: str) -> None:
+def test_fails_if_target_is_missed(actor: str) -> None:
     """Actors never say how accurate they are."""
     flags = ("demo", "--nodes", "2", "--seconds", "1", "--target-accuracy", "1")
     with running(*flags, env={"ACTOR": actor, "STOP_S": str(END_S)}, command=WITH_ACTORS) as demo:
@@ -194,7 +197,7 @@ def test_a_target_that_is_not_reached_is_a_failure(actor: str) -> None:
     assert "node1, node2 did not reach 100.0 %" in stderr
 
 
-def test_the_end_takes_no_longer_than_the_readme_says() -> None:
+def test_stops_within_documented_time() -> None:
     assert demo_nodes.STOP_S_MAX + 1.0 < 5.0, (
         "what hasn't ended by then is killed, and a second is left for the rest"
     )
@@ -203,9 +206,7 @@ def test_the_end_takes_no_longer_than_the_readme_says() -> None:
 @pytest.mark.parametrize(
     "number", [pytest.param(signal.SIGINT, marks=pytest.mark.long), signal.SIGTERM]
 )
-def test_a_signal_ends_the_nodes_in_order(
-    played: Played, tmp_path: Path, number: signal.Signals
-) -> None:
+def test_signal_stops_nodes_cleanly(played: Played, tmp_path: Path, number: signal.Signals) -> None:
     """What daemons do then: tests/p2pnode/node/test_daemon.py."""
     with played() as demo:
         assert list(tmp_path.glob("p2pnode-demo-*/node2/control.sock")), (
@@ -223,7 +224,7 @@ def test_a_signal_ends_the_nodes_in_order(
 
 
 @pytest.mark.long
-def test_ctrl_c_while_the_nodes_are_starting(played: Played, tmp_path: Path) -> None:
+def test_ctrl_c_during_startup_stops_nodes(played: Played, tmp_path: Path) -> None:
     with played(silent="node1 node2") as demo:
         family = descendants(demo.pid)
         demo.send_signal(signal.SIGINT)
@@ -233,9 +234,7 @@ def test_ctrl_c_while_the_nodes_are_starting(played: Played, tmp_path: Path) -> 
 
 @pytest.mark.long
 @pytest.mark.parametrize("times", [1, 2], ids=["waits, then kills", "a second Ctrl-C kills"])
-def test_a_daemon_that_hangs_does_not_keep_the_demo(
-    played: Played, tmp_path: Path, times: int
-) -> None:
+def test_hung_daemon_does_not_block_exit(played: Played, tmp_path: Path, times: int) -> None:
     with played(0.5 if times == 1 else 10 * END_S) as demo:
         family = descendants(demo.pid)
         os.kill(next(pid for pid, line in family.items() if "node2" in line), signal.SIGSTOP)
@@ -263,7 +262,7 @@ def test_a_killed_demo_leaves_no_process_behind(played: Played) -> None:
 
 
 @pytest.mark.long
-def test_a_daemon_that_dies_ends_the_demo(played: Played, tmp_path: Path) -> None:
+def test_fails_if_a_daemon_dies(played: Played, tmp_path: Path) -> None:
     with played() as demo:
         family = descendants(demo.pid)
         os.kill(next(pid for pid, line in family.items() if "node2" in line), signal.SIGKILL)
@@ -283,7 +282,7 @@ def test_a_daemon_that_dies_ends_the_demo(played: Played, tmp_path: Path) -> Non
         (["--keep", "LICENSE/demo"], "LICENSE/demo"),
     ],
 )
-def test_bad_input(flags: list[str], word: str, tmp_path: Path) -> None:
+def test_rejects_invalid_options(flags: list[str], word: str, tmp_path: Path) -> None:
     done = command("demo", "--nodes", "2", "--keep", tmp_path / "nodes", *flags, "--json")
     assert not (tmp_path / "nodes").exists(), "it is told before a daemon is started"
     assert done.returncode == ExitStatus.BAD_INPUT, done.stderr
@@ -295,7 +294,7 @@ def test_bad_input(flags: list[str], word: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_terminal_gets_a_live_table_without_color_if_so_wished(actor: str) -> None:
+def test_live_table_honors_no_color(actor: str) -> None:
     ours, theirs = pty.openpty()
     words = [*WITH_ACTORS, "demo", "--nodes", "2", "--seconds", "60", "--target-accuracy", "1"]
     env = environment(
@@ -333,7 +332,7 @@ def _read_to_the_end(terminal: int) -> Iterator[bytes]:
         yield data
 
 
-def test_cells_have_a_place_for_what_is_not_known() -> None:
+def test_cells_show_placeholder_for_unknown_values() -> None:
     status: dict[str, Any] = {
         "state": "running",
         "peers": 3,

@@ -30,7 +30,7 @@ def until_running(directory: Path) -> None:
 
 
 @pytest.mark.long
-def test_members_go_on_without_the_banned_one_from_the_best_model(tmp_path: Path) -> None:
+def test_members_continue_from_best_model_without_banned_member(tmp_path: Path) -> None:
     settings = {"task": "digits", "mode": "auto", "shard_count": 3, "cycle_s": 0.2}
     ana = Daemon(tmp_path / "ana", **settings, shard_index=0)
     started = [ana]
@@ -42,10 +42,10 @@ def test_members_go_on_without_the_banned_one_from_the_best_model(tmp_path: Path
             for at, name in enumerate(("ben", "cem"), 1)
         ]
         _, ben, cem = started
-        for one in (ben, cem):
-            one.wait_ready()
-            one.until(lambda status: (status["test_metric"] or 0) > LEARNED)
-        ids = {one: one.status()["peer_id"] for one in started}
+        for member in (ben, cem):
+            member.wait_ready()
+            member.until(lambda status: (status["test_metric"] or 0) > LEARNED)
+        ids = {member: member.status()["peer_id"] for member in started}
         ask(ana.directory, {"do": "ban", "peer": ids[cem]})
         ana.until(lambda status: status["test_metric"] > LEARNED)
         stack.enter_context(running("renew", tmp_path / "new", "--data-dir", ana.directory))
@@ -72,7 +72,7 @@ def test_members_go_on_without_the_banned_one_from_the_best_model(tmp_path: Path
         assert state_of(ben.directory) == "running", "the old swarm goes on"
 
 
-def test_without_a_model_or_into_a_directory_in_use_nothing_is_created(tmp_path: Path) -> None:
+def test_creates_nothing_without_model_or_in_used_directory(tmp_path: Path) -> None:
     (tmp_path / "old").mkdir()
     bad_input(
         p2pnode("renew", tmp_path / "new", "--data-dir", tmp_path / "old"), "no model was saved"

@@ -84,12 +84,12 @@ def test_a_service_is_installed_started_and_removed(home: Path, systemctl: Path)
         "disable --now p2pnode.service",
         "daemon-reload",
     ]
-    assert systemctl.read_text().splitlines() == [f"--user {one}" for one in words]
+    assert systemctl.read_text().splitlines() == [f"--user {call}" for call in words]
     again = command("service", "remove", "--user", HOME=str(home))
     assert (again.returncode, "look without --user" in again.stderr) == (ExitStatus.BAD_INPUT, True)
 
 
-def test_a_service_that_doesn_t_start_is_a_failure(home: Path, systemctl: Path) -> None:
+def test_fails_if_service_does_not_start(home: Path, systemctl: Path) -> None:
     (systemctl.parent / "fails").touch()
     done = command("service", "install", "--user", "--data-dir", home, HOME=str(home))
     assert (done.returncode, "restart p2pnode.service` failed" in done.stderr) == (
@@ -98,7 +98,7 @@ def test_a_service_that_doesn_t_start_is_a_failure(home: Path, systemctl: Path) 
     )
 
 
-def test_the_machine_s_service_needs_a_python_that_all_may_use(
+def test_system_service_requires_world_readable_python(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path)
@@ -114,7 +114,7 @@ def test_the_machine_s_service_needs_a_python_that_all_may_use(
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd isn't installed here")
 @pytest.mark.parametrize("directory", ["/var/lib/p2pnode", '/srv/100 % "mine"/$HOME'])
-def test_systemd_finds_nothing_wrong_with_the_unit(tmp_path: Path, directory: str) -> None:
+def test_unit_passes_systemd_verification(tmp_path: Path, directory: str) -> None:
     path = tmp_path / service.UNIT
     path.write_text(service.unit_text(Path("/bin/sh"), Path(directory), user=False))
     done = subprocess.run(
@@ -138,13 +138,13 @@ def _command_lines() -> list[list[str]]:
     swarm = re.findall(
         r"^ +command: (\[.*\])", (ROOT / "deploy/compose.yaml").read_text(), re.MULTILINE
     )
-    lists = [json.loads(one) for one in (*image, *swarm)]
+    lists = [json.loads(text) for text in (*image, *swarm)]
     return [line.split() for line in unit] + [
         words[1:] if words[0] == "p2pnode" else words for words in lists
     ]
 
 
-def test_the_command_lines_of_deploy_are_ones_that_p2pnode_knows() -> None:
+def test_deploy_files_use_valid_command_lines() -> None:
     lines = _command_lines()
     assert len(lines) == 6, "unit, health check, image, and three nodes"
     verb: Any = typer.main.get_command(commands.application())

@@ -129,5 +129,5 @@ def close_all(started: Iterable[SupportsClose]) -> None:
     and slows every other test.
     """
     with ExitStack() as stack:
-        for one in started:
-            stack.callback(one.close)
+        for process in started:
+            stack.callback(process.close)

@@ -104,8 +104,8 @@ class Disk:
                 inode.synced = inode.found("kept", random.Random(0))
                 inode.pending = []
             case "sync directory":
-                for one in self.pending.pop(step.path, []):
-                    self._rename(self.lasting, one)
+                for write in self.pending.pop(step.path, []):
+                    self._rename(self.lasting, write)
             case "create" | "directory":
                 self._made[id(step)] = Inode() if step.kind == "create" else None
                 self._change(step, step.path)
@@ -274,7 +274,7 @@ def _log_durable(log: Log, patch: pytest.MonkeyPatch) -> None:
         original["make_directory"](directory, mode)
         log.add("directory", directory)
 
-    for name, one in (
+    for name, replacement in (
         ("open_file", open_file),
         ("put", put),
         ("sync", sync),
@@ -283,7 +283,7 @@ def _log_durable(log: Log, patch: pytest.MonkeyPatch) -> None:
         ("unlink", unlink),
         ("make_directory", make_directory),
     ):
-        patch.setattr(durable, name, one)
+        patch.setattr(durable, name, replacement)
 
 
 def reaches_sqlite(directory: Path) -> int:

@@ -141,8 +141,8 @@ class _Wrapper:
                 if flags & _OPEN_SYNCS_DIRECTORY:
                     self._fresh.add(path)
             self._paths[file] = path
-            one = c.cast(file, c.POINTER(_File)).contents
-            one.methods = c.pointer(self._wrapped(one.methods))
+            handle = c.cast(file, c.POINTER(_File)).contents
+            handle.methods = c.pointer(self._wrapped(handle.methods))
         return code
 
     def _wrapped(self, methods: Any) -> _Methods:
@@ -182,7 +182,9 @@ class _Wrapper:
             return code
 
         ours = _WRITE(on_write), _TRUNCATE(on_truncate), _SYNC(on_sync)
-        copy.write, copy.truncate, copy.sync = (c.cast(one, c.c_void_p).value for one in ours)
+        copy.write, copy.truncate, copy.sync = (
+            c.cast(callback, c.c_void_p).value for callback in ours
+        )
         self._alive += [write, truncate, sync, *ours]
         self._copies[key] = copy
         return copy

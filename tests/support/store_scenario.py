@@ -86,13 +86,13 @@ def record_of(kind: RecordKind, record: SignedRecord) -> AccessChange:
 
 def admission(us: Identity, ring: keyring.Keyring, member: PeerId) -> AccessChange:
     """The creator has let `member` in."""
-    one = ring.invite(us, (), int(time.time()) + 3600)
+    invitation = ring.invite(us, (), int(time.time()) + 3600)
     said = Admission(
         member,
-        one.invite,
+        invitation.invite,
         us.peer,
         int(time.time()),
-        sign_ticket(one.seed, ring.swarm_id, member, us.peer),
+        sign_ticket(invitation.seed, ring.swarm_id, member, us.peer),
     )
     return record_of(
         RecordKind.ADMISSION, sign_record(us, RecordKind.ADMISSION, ring.swarm_id, said)
@@ -210,8 +210,10 @@ class Told:
         for run in self.batches:
             end = run.first + run.count
             if end > below.get(run.log, 0) and not any(
-                one.log == run.log and one.first <= run.first and end <= one.first + one.count
-                for one in restored.batches
+                batch.log == run.log
+                and batch.first <= run.first
+                and end <= batch.first + batch.count
+                for batch in restored.batches
             ):
                 yield f"steps {run.first} to {end} are lost"
 

@@ -54,7 +54,7 @@ def home(tmp_path: Path) -> dict[str, str]:
 
 
 @given(st.fixed_dictionaries({}, optional=SETTINGS))
-def test_the_written_file_says_the_same(values: dict[str, Any]) -> None:
+def test_rendered_file_round_trips(values: dict[str, Any]) -> None:
     config = Config(**values)
     with tempfile.NamedTemporaryFile("w") as file:
         file.write(render_config_file(config))
@@ -67,7 +67,7 @@ def test_the_written_file_says_the_same(values: dict[str, Any]) -> None:
         {}, optional={k: v for k, v in SETTINGS.items() if k not in ("swarm", "name")}
     )
 )
-def test_the_environment_says_the_same(values: dict[str, Any]) -> None:
+def test_environment_round_trips(values: dict[str, Any]) -> None:
     environ = {
         f"P2PNODE_{config_key(key).replace('.', '_').upper()}": text_of(value)
         for key, value in values.items()
@@ -76,7 +76,7 @@ def test_the_environment_says_the_same(values: dict[str, Any]) -> None:
     assert config == Config(**values, data_dir=Path("/nonexistent/p2pnode"))
 
 
-def test_every_key_is_in_the_written_file_with_its_meaning() -> None:
+def test_rendered_file_documents_every_key() -> None:
     text = render_config_file(Config())
     assert tomllib.loads(text) == {}, "what has its default stays commented out"
     for f in fields(Config):
@@ -86,7 +86,7 @@ def test_every_key_is_in_the_written_file_with_its_meaning() -> None:
     assert tomllib.loads(text.replace("# swarm =", "swarm =")) == {"swarm": "default"}
 
 
-def test_flags_stand_above_the_environment_above_the_file(
+def test_flags_override_environment_which_overrides_file(
     tmp_path: Path, home: dict[str, str]
 ) -> None:
     directory = tmp_path / "p2pnode"
@@ -105,7 +105,7 @@ def test_flags_stand_above_the_environment_above_the_file(
     assert config.data_dir == directory
 
 
-def test_an_invitation_comes_from_a_file_the_environment_or_several_lines(
+def test_reads_invitation_from_file_environment_or_wrapped_text(
     tmp_path: Path, home: dict[str, str]
 ) -> None:
     text = encode(
@@ -145,7 +145,7 @@ def test_an_invitation_comes_from_a_file_the_environment_or_several_lines(
 
 
 @pytest.mark.parametrize("where", ["flags", "environ"])
-def test_a_task_that_was_typed_is_relative_to_the_working_directory(
+def test_task_flag_is_relative_to_working_directory(
     where: str, tmp_path: Path, home: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And stays so in the file that `init` writes, and when the last run's settings are told."""
@@ -163,7 +163,7 @@ def test_a_task_that_was_typed_is_relative_to_the_working_directory(
     assert load({"data_dir": tmp_path}, home).task == config.task
 
 
-def test_the_data_directory_is_found(tmp_path: Path) -> None:
+def test_resolves_data_directory(tmp_path: Path) -> None:
     assert default_data_dir({"HOME": "/home/a"}) == Path("/home/a/.local/share/p2pnode")
     assert default_data_dir({"HOME": "/home/a", "XDG_DATA_HOME": "/x"}) == Path("/x/p2pnode")
     assert default_data_dir({"HOME": "/home/a", "XDG_DATA_HOME": "not/absolute"}) == Path(
@@ -298,7 +298,7 @@ def test_invalid_environment_variable_is_rejected(
     assert detail in str(caught.value)
 
 
-def test_a_creator_exchanges_what_uses_all_that_is_set() -> None:
+def test_new_swarm_gets_mode_that_uses_all_settings() -> None:
     assert Config().swarm_mode().mode == "sparse"
     assert Config(byzantine_max=2).swarm_mode("models") == ("sparse", 2)
     assert Config(merge="FedAvg").swarm_mode().mode == "models"
@@ -309,7 +309,7 @@ def test_a_creator_exchanges_what_uses_all_that_is_set() -> None:
     assert "modest.trainers, models.fan_out" in str(caught.value)
 
 
-def test_variables_that_kubernetes_sets_are_nobodys_typing_error(home: dict[str, str]) -> None:
+def test_ignores_kubernetes_service_variables(home: dict[str, str]) -> None:
     service = {
         "P2PNODE_PORT": "tcp://10.0.0.1:80",
         "P2PNODE_PORT_80_TCP_ADDR": "10.0.0.1",
@@ -319,7 +319,7 @@ def test_variables_that_kubernetes_sets_are_nobodys_typing_error(home: dict[str,
 
 
 @given(st.binary(max_size=200))
-def test_whatever_the_file_holds_only_a_config_error_comes_out(
+def test_arbitrary_file_content_raises_only_config_error(
     tmp_path_factory: pytest.TempPathFactory, data: bytes
 ) -> None:
     path = tmp_path_factory.mktemp("c") / "any.toml"

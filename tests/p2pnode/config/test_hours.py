@@ -20,7 +20,7 @@ from tests.support.errors import raises
         ("12:00-00:00", (720, 1439), (0, 719)),
     ],
 )
-def test_hours_may_go_over_midnight_and_their_end_is_no_part_of_them(
+def test_hours_may_span_midnight_and_exclude_their_end(
     text: str, inside: tuple[int, ...], outside: tuple[int, ...]
 ) -> None:
     hours = Hours.parse(text)
@@ -42,10 +42,10 @@ def test_hours_may_go_over_midnight_and_their_end_is_no_part_of_them(
         "by day",
     ],
 )
-def test_what_are_no_hours_is_refused_with_a_sentence(text: str) -> None:
+def test_rejects_invalid_hours(text: str) -> None:
     with raises(ErrorCode.INVALID_VALUE, "active"):
         Config(active=text)
 
 
-def test_without_hours_a_node_always_takes_part() -> None:
+def test_node_is_always_active_by_default() -> None:
     assert Config().hours is None

@@ -147,25 +147,25 @@ def forged(body: bytes) -> str:
 
 
 @given(invitations)
-def test_it_says_what_was_said(one: Invitation) -> None:
-    text = encode(one)
+def test_round_trips(invitation: Invitation) -> None:
+    text = encode(invitation)
     assert len(text) <= CHARACTERS_MAX
     assert is_invitation(text)
-    assert decode(f" {text}\n") == one
-    without = replace(one, **NO_SECRET)
+    assert decode(f" {text}\n") == invitation
+    without = replace(invitation, **NO_SECRET)
     assert decode(encode(without)) == without
 
 
 @given(invitations, st.lists(changes, max_size=4))
-def test_it_is_found_however_it_was_pasted(
-    one: Invitation, done: list[Callable[[str], str]]
+def test_finds_invitation_however_it_was_pasted(
+    invitation: Invitation, done: list[Callable[[str], str]]
 ) -> None:
-    text = pasted = encode(one)
+    text = pasted = encode(invitation)
     for change in done:
         pasted = change(pasted)
     assert is_invitation(pasted) or pasted.startswith("/")
     assert read_join(pasted) == (text,)
-    assert decode(pasted) == one
+    assert decode(pasted) == invitation
 
 
 @pytest.mark.parametrize(
@@ -186,18 +186,18 @@ def test_it_is_found_however_it_was_pasted(
         "{0}{1}\n\n> {0}{1}{2}",
     ],
 )
-def test_words_between_its_parts_are_left_out(find_invitations: str) -> None:
+def test_ignores_words_between_fragments(pasted: str) -> None:
     text = encode(ONE)
-    assert read_join(find_invitations.format(text[:50], text[50:100], text[100:])) == (text,)
+    assert read_join(pasted.format(text[:50], text[50:100], text[100:])) == (text,)
 
 
-def test_a_pdf_joins_two_letters_into_one() -> None:
+def test_expands_pdf_ligatures() -> None:
     texts = (encode(replace(ONE, seed=number.to_bytes(16, "big"))) for number in range(10_000))
     text = next(text for text in texts if "ff" in text and "fi" in text)
     assert read_join(text.replace("ff", "\ufb00").replace("fi", "\ufb01")) == (text,)
 
 
-def test_all_invitations_of_a_text_are_found() -> None:
+def test_finds_all_invitations_in_a_text() -> None:
     first = encode(ONE)
     second = encode(replace(ONE, seed=b"another one key!"))
     assert read_join(
@@ -206,8 +206,8 @@ def test_all_invitations_of_a_text_are_found() -> None:
 
 
 @given(invitations, st.data())
-def test_any_lost_or_changed_character_is_noticed(one: Invitation, data: st.DataObject) -> None:
-    text = encode(one)
+def test_detects_any_lost_or_changed_character(invitation: Invitation, data: st.DataObject) -> None:
+    text = encode(invitation)
     at = data.draw(st.integers(len(PREFIX), len(text) - 1))
     other = data.draw(st.sampled_from(sorted(set(string.printable) - {text[at]})))
     change = data.draw(changes)
@@ -228,7 +228,7 @@ def test_any_lost_or_changed_character_is_noticed(one: Invitation, data: st.Data
 
 
 @pytest.mark.parametrize("part", [slice(1, None), slice(60, None), slice(9, 70)])
-def test_a_part_without_its_beginning_is_not_quoted(part: slice) -> None:
+def test_error_does_not_quote_fragment_without_prefix(part: slice) -> None:
     text = encode(ONE)[part]
     for wrong in ({"join": (text,)}, {"join": [text, 5]}, {"join": {text: 1}}):
         with pytest.raises(ConfigError) as caught:
@@ -237,7 +237,7 @@ def test_a_part_without_its_beginning_is_not_quoted(part: slice) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "latin-1"])
-def test_it_is_read_from_a_file(tmp_path: Path, encoding: str) -> None:
+def test_reads_invitation_from_file(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "invitation.txt"
     address = f"/ip4/192.0.2.7/tcp/4001/p2p/{peer_text(PEER)}"
     for text, found in (
@@ -250,7 +250,7 @@ def test_it_is_read_from_a_file(tmp_path: Path, encoding: str) -> None:
         assert Config(join=(f"@{file}",)).join == (found,)
 
 
-def test_a_file_that_will_not_do_has_its_sentence(tmp_path: Path) -> None:
+def test_rejects_unusable_invitation_file(tmp_path: Path) -> None:
     (tmp_path / "empty").write_bytes(b"\xff\xfe\r\0\n\0")
     (tmp_path / "film").write_bytes(bytes(FILE_BYTES_MAX + 1))
     (tmp_path / "cut").write_text(encode(ONE)[:-9])
@@ -268,7 +268,7 @@ def test_a_file_that_will_not_do_has_its_sentence(tmp_path: Path) -> None:
         Config(join=(f"@{tmp_path / 'cut'}",))
 
 
-def test_the_usual_one_is_short() -> None:
+def test_typical_invitation_is_short() -> None:
     assert 200 < len(encode(ONE)) <= 245
     assert set(encode(ONE).removeprefix(PREFIX)) <= set(ALPHABET)
     assert len(encode(replace(ONE, **NO_SECRET))) < len(encode(ONE)) - 110
@@ -278,7 +278,7 @@ def test_the_usual_one_is_short() -> None:
     )
 
 
-def test_what_doesnt_fit_is_left_out() -> None:
+def test_omits_addresses_that_do_not_fit() -> None:
     many = replace(ONE, swarm="x" * 64, addresses=(RELAY,) * 9)
     assert 1 <= len(decode(encode(many)).addresses) <= 6
     assert len(encode(many)) <= CHARACTERS_MAX
@@ -302,14 +302,14 @@ def test_what_doesnt_fit_is_left_out() -> None:
         (forged(b"\x01" * 60), ErrorCode.MALFORMED_INVITATION),
     ],
 )
-def test_every_damage_has_its_sentence(text: str, code: ErrorCode) -> None:
+def test_reports_each_kind_of_damage(text: str, code: ErrorCode) -> None:
     with raises(code) as caught:
         decode(text)
     assert "\n" not in str(caught.value)
 
 
 @given(st.binary(max_size=300))
-def test_whatever_was_forged_is_an_invitation_or_a_sentence(body: bytes) -> None:
+def test_forged_body_decodes_or_raises_config_error(body: bytes) -> None:
     for start in (b"", b"\x01\x01", b"\x01\x00" + bytes(12) + b"\x01x" + PEER + b"\x01"):
         try:
             found = decode(forged(start + body))
@@ -318,7 +318,7 @@ def test_whatever_was_forged_is_an_invitation_or_a_sentence(body: bytes) -> None
         assert decode(encode(found)) == found
 
 
-def test_time() -> None:
+def test_expires_after_clock_skew_allowance() -> None:
     check_time(ONE, ONE.expires)
     check_time(ONE, ONE.expires + SKEW_S_MAX)
     with raises(ErrorCode.EXPIRED_INVITATION) as caught:
@@ -327,7 +327,7 @@ def test_time() -> None:
     check_time(replace(ONE, **NO_SECRET), 2**40)  # it says where, nothing that gets old
 
 
-def test_where_to_go() -> None:
+def test_join_addresses_end_in_peer_id() -> None:
     assert ONE.join == (f"/ip4/192.0.2.7/tcp/4001/p2p/{peer_text(PEER)}",)
 
 

@@ -25,7 +25,7 @@ from tests.support.errors import raises
         ("1.1 GB", 1_100_000_000),
     ],
 )
-def test_sizes_people_write(text: str, size: int) -> None:
+def test_parses_si_and_iec_sizes(text: str, size: int) -> None:
     assert parse_size(text) == size
     assert parse_rate(f"{text.strip()}/s") == size
 
@@ -48,13 +48,13 @@ WRONG = (
 
 
 @pytest.mark.parametrize("text", WRONG)
-def test_anything_else_is_one_sentence(text: str) -> None:
+def test_rejects_invalid_size(text: str) -> None:
     with raises(ErrorCode.INVALID_VALUE, "data_cap"):
         parse_size(text, "data_cap")
 
 
 @pytest.mark.parametrize("text", ["200 kb", "200kbit", "10 Mb/s", "8 mbps"])
-def test_bits_are_named(text: str) -> None:
+def test_error_points_out_bits(text: str) -> None:
     with raises(ErrorCode.INVALID_VALUE, "rate") as caught:
         parse_rate(text)
     assert "bits" in str(caught.value)
@@ -71,5 +71,5 @@ def test_bits_are_named(text: str) -> None:
         (2 << 30, "2.15 GB"),
     ],
 )
-def test_sizes_to_read(size: int, text: str) -> None:
+def test_formats_sizes(size: int, text: str) -> None:
     assert format_size(size) == text

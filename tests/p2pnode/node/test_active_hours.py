@@ -37,7 +37,7 @@ class Clock:
     ("text", "begins", "ends"),
     [("08:00-18:00", (18, 0), (8, 0)), ("22:00-06:30", (6, 30), (22, 0))],
 )
-def test_rests_begin_and_end_on_the_minute(
+def test_suspends_and_resumes_on_the_minute(
     text: str, begins: tuple[int, int], ends: tuple[int, int]
 ) -> None:
     clock = Clock(12)
@@ -61,7 +61,7 @@ def test_rests_begin_and_end_on_the_minute(
     )
 
 
-async def test_a_node_rests_outside_of_its_hours_and_then_goes_on(
+async def test_node_is_suspended_outside_active_hours(
     make: Callable[..., Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(active_hours, "CHECK_INTERVAL_S", 0.05)

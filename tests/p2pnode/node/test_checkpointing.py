@@ -12,7 +12,7 @@ from tests.support.checkpoints import Desk
 from tests.support.checkpoints import desk as desk
 
 
-async def test_a_disk_that_refuses_leaves_the_checkpoint_before(
+async def test_failed_write_keeps_previous_checkpoint(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await desk.checkpoint(b"first")
@@ -35,7 +35,7 @@ async def test_a_disk_that_refuses_leaves_the_checkpoint_before(
     }
 
 
-async def test_status_says_what_it_costs(desk: Desk) -> None:
+async def test_status_reports_checkpoint_cost(desk: Desk) -> None:
     status = desk.keeper.status()
     assert (
         status.number,

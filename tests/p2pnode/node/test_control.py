@@ -47,13 +47,13 @@ async def raw(directory: Path, data: bytes) -> bytes:
         writer.close()
 
 
-async def test_a_request_is_answered_and_the_socket_is_ours_alone(directory: Path) -> None:
+async def test_answers_request_on_private_socket(directory: Path) -> None:
     assert stat.S_IMODE((directory / SOCKET_FILE).stat().st_mode) == 0o600
     assert (await ask_async(directory, {"do": "status"}))["rows"] == ["é"] * 10_000
     assert await asyncio.to_thread(ask, directory, {"do": "x"}) == {"said": "x"}
 
 
-async def test_what_goes_wrong_is_one_sentence(directory: Path) -> None:
+async def test_handler_errors_reach_client_with_their_code(directory: Path) -> None:
     with raises(ErrorCode.INVALID_REQUEST, "path") as caught:
         await ask_async(directory, {"do": "wrong"})
     assert "give the whole path" in str(caught.value)
@@ -76,7 +76,7 @@ async def test_what_goes_wrong_is_one_sentence(directory: Path) -> None:
         b"GET / HTTP/1\n",
     ],
 )
-async def test_junk_is_refused(directory: Path, junk: bytes) -> None:
+async def test_rejects_malformed_request(directory: Path, junk: bytes) -> None:
     reader, writer = await asyncio.open_unix_connection(str(directory / SOCKET_FILE))
     writer.write(junk)
     writer.write_eof()
@@ -84,11 +84,11 @@ async def test_junk_is_refused(directory: Path, junk: bytes) -> None:
     writer.close()
 
 
-async def test_an_endless_line_is_cut_off(directory: Path) -> None:
+async def test_closes_connection_on_oversized_line(directory: Path) -> None:
     assert await raw(directory, b"x" * (REQUEST_BYTES_MAX + 1)) == b""
 
 
-async def test_half_requests_take_no_more_than_their_places(directory: Path) -> None:
+async def test_limits_incomplete_requests(directory: Path) -> None:
     half = [
         await asyncio.open_unix_connection(str(directory / SOCKET_FILE)) for _ in range(CLIENTS_MAX)
     ]
@@ -105,7 +105,7 @@ async def test_half_requests_take_no_more_than_their_places(directory: Path) -> 
                 await asyncio.sleep(0)
 
 
-def test_a_start_that_waits_for_room_is_not_called_none(
+def test_reports_start_that_waits_for_disk_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(durable, "ROOM_BYTES_MIN", 1 << 62)
@@ -114,7 +114,7 @@ def test_a_start_that_waits_for_room_is_not_called_none(
     assert "full" in str(caught.value)
 
 
-async def test_nobody_there_is_not_running(tmp_path: Path) -> None:
+async def test_raises_not_running_without_daemon(tmp_path: Path) -> None:
     with raises(ErrorCode.NOT_RUNNING) as caught:
         await ask_async(tmp_path, {"do": "status"})
     assert f"p2pnode run --data-dir {tmp_path}" in str(caught.value)
@@ -127,7 +127,7 @@ async def test_nobody_there_is_not_running(tmp_path: Path) -> None:
         assert await ask_async(tmp_path, {"do": "x"}) == {"said": "x"}
 
 
-async def test_a_path_longer_than_a_socket_address(tmp_path: Path) -> None:
+async def test_works_with_path_longer_than_socket_address(tmp_path: Path) -> None:
     directory = tmp_path / ("long" * 40)
     directory.mkdir()
     async with control_server(directory, handler):

@@ -43,7 +43,7 @@ class Clock:
         return self.now
 
 
-def test_a_day_begins_with_nothing_used_and_ends_at_midnight_utc() -> None:
+def test_count_resets_at_midnight_utc() -> None:
     meter = DailyCount.resume(1000, None, NOON)
     assert meter.used(crossed=0) == 0
     assert meter.until == 20_001 * DAY_S
@@ -54,13 +54,13 @@ def test_a_day_begins_with_nothing_used_and_ends_at_midnight_utc() -> None:
     assert meter.used(crossed=620) == 120
 
 
-def test_what_was_used_comes_back_after_a_restart_on_the_same_day_only() -> None:
+def test_count_survives_restart_on_same_day_only() -> None:
     note = DailyCount.resume(1000, None, NOON).note(crossed=700)
     assert DailyCount.resume(1000, note, NOON + 60).used(crossed=50) == 750
     assert DailyCount.resume(1000, note, NOON + DAY_S).used(crossed=50) == 50
 
 
-def test_a_clock_set_back_over_midnight_begins_no_day_again() -> None:
+def test_clock_set_back_past_midnight_does_not_reset_count() -> None:
     after = 20_001 * DAY_S + 1.0
     meter = DailyCount.resume(1000, None, after)
     assert not meter.roll_over(900, after - 2)
@@ -79,12 +79,12 @@ TEXT = st.text(string.printable)  # any letter at all costs Hypothesis five seco
         st.just('{"day": 20000, "used": -5}'),
     )
 )
-def test_a_note_that_is_none_of_ours_counts_as_nothing(note: str) -> None:
+def test_ignores_invalid_saved_count(note: str) -> None:
     assert DailyCount.resume(1000, note, NOON).used(0) == 0
 
 
 @given(st.lists(st.tuples(st.integers(0, 400), st.booleans()), max_size=30))
-def test_restarts_never_raise_what_a_day_may_use(steps: list[tuple[int, bool]]) -> None:
+def test_restarts_never_raise_daily_allowance(steps: list[tuple[int, bool]]) -> None:
     """Each step: some bytes cross as far as the quota lets them, then perhaps a clean restart."""
     meter = DailyCount.resume(1000, None, NOON)
     crossed = 0
@@ -100,7 +100,7 @@ def test_restarts_never_raise_what_a_day_may_use(steps: list[tuple[int, bool]]) 
     assert used <= 1000
 
 
-def test_models_stop_before_everything_does() -> None:
+def test_models_stop_before_control_traffic() -> None:
     meter = DailyCount.resume(1000, '{"day": 20000, "used": 200}', NOON)
     assert [meter.quota.flow(crossed) for crossed in (0, 749, 750, 799, 800)] == [
         Flow.ALL,
@@ -112,15 +112,15 @@ def test_models_stop_before_everything_does() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data_cap", "said"), [("lots", "lots"), ("9 MB", "10 MB"), ("2 Gb", "bits")]
+    ("data_cap", "detail"), [("lots", "lots"), ("9 MB", "10 MB"), ("2 Gb", "bits")]
 )
-def test_budgets_that_can_t_be(data_cap: str, detail: str) -> None:
+def test_rejects_invalid_data_cap(data_cap: str, detail: str) -> None:
     with raises(ErrorCode.INVALID_VALUE, "data_cap") as caught:
         Config(data_cap=data_cap)
     assert detail in str(caught.value)
 
 
-def test_rates_and_budgets_of_a_config() -> None:
+def test_config_parses_rates_and_data_cap() -> None:
     config = Config(max_upload="200 kB", max_download="1.5MB/s", data_cap="2GiB")
     assert (config.rates.upload, config.rates.download, config.data_cap_bytes) == (
         200_000,
@@ -136,12 +136,12 @@ def test_rates_and_budgets_of_a_config() -> None:
         Config(max_upload="1 kB")
 
 
-def test_a_transport_that_counts_nothing_is_refused_with_a_sentence() -> None:
+def test_rejects_transport_without_byte_counts() -> None:
     with pytest.raises(ConfigError, match="leave data_cap out"):
         Transport.set_data_cap(None, DataCap(1, 1), lambda flow: None)  # type: ignore[arg-type]
 
 
-def test_a_rate_too_slow_for_the_model_is_said_at_the_start(
+def test_warns_about_rate_too_slow_for_model(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with caplog.at_level(logging.WARNING):
@@ -173,8 +173,8 @@ def state_of(metering: DailyDataCap) -> str:
     return str(metering.status().state)
 
 
-def flood(one: Node, two: Node) -> None:
-    for a, b in ((one, two), (two, one)):
+def flood(sender: Node, two: Node) -> None:
+    for a, b in ((sender, two), (two, sender)):
         for _ in range(8):
             a.transport.send(b.peer, CHUNK, bulk=True)
 
@@ -187,30 +187,28 @@ async def until_state(metering: DailyDataCap, wanted: str, work: object = None) 
             await asyncio.sleep(0.01)
 
 
-async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(
-    world: World, tmp_path: Path
-) -> None:
+async def test_traffic_stops_at_data_cap_and_resumes_next_day(world: World, tmp_path: Path) -> None:
     data_cap = DATA_CAP_MIN
     clock = Clock()
     fed = asyncio.Queue[BulkAllowed]()
     records = await DiskWriter.open(tmp_path / "node")
-    one = await world.node(1)
+    sender = await world.node(1)
     two = await world.node(2)
-    metering = DailyDataCap(data_cap, records, one.transport, fed.put_nowait, clock)
-    await world.link(one, two)
+    metering = DailyDataCap(data_cap, records, sender.transport, fed.put_nowait, clock)
+    await world.link(sender, two)
     running = asyncio.create_task(metering.run())
-    await until_state(metering, "no models", lambda: flood(one, two))
+    await until_state(metering, "no models", lambda: flood(sender, two))
     assert await fed.get() == BulkAllowed(False)
-    await one.next(PeerDown)
-    assert "nearly used up" in one.all(PeerDown)[0].reason
+    await sender.next(PeerDown)
+    assert "nearly used up" in sender.all(PeerDown)[0].reason
     await asyncio.sleep(0.3)
     assert BULK_SHARE * data_cap <= used_of(metering) <= 1.05 * data_cap
 
-    await world.link(two, one)  # talk goes on, models don't
+    await world.link(two, sender)  # talk goes on, models don't
     before = used_of(metering)
-    two.transport.send(one.peer, b"talk")
-    one.transport.send(two.peer, CHUNK, bulk=True)
-    await one.until(lambda: Frame(two.peer, b"talk") in one.events)
+    two.transport.send(sender.peer, b"talk")
+    sender.transport.send(two.peer, CHUNK, bulk=True)
+    await sender.until(lambda: Frame(two.peer, b"talk") in sender.events)
     await asyncio.sleep(0.3)
     assert used_of(metering) - before < len(CHUNK) / 4
 
@@ -218,15 +216,15 @@ async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(
 
     def chatter() -> None:
         for _ in range(20):
-            two.transport.send(one.peer, frame)
+            two.transport.send(sender.peer, frame)
 
     await until_state(metering, "spent", chatter)
-    await one.next(PeerDown, 2)
-    assert one.all(PeerDown)[1].reason == LinkFailure.DATA_CAP_REACHED
-    one.transport.dial(two.peer, two.transport.addresses)
-    assert (await one.next(DialFailed)).reason == LinkFailure.DATA_CAP_REACHED
+    await sender.next(PeerDown, 2)
+    assert sender.all(PeerDown)[1].reason == LinkFailure.DATA_CAP_REACHED
+    sender.transport.dial(two.peer, two.transport.addresses)
+    assert (await sender.next(DialFailed)).reason == LinkFailure.DATA_CAP_REACHED
     await two.next(PeerDown, 2)
-    two.transport.dial(one.peer, one.transport.addresses)
+    two.transport.dial(sender.peer, sender.transport.addresses)
     await two.next(DialFailed)
     await asyncio.sleep(0.2)
     assert used_of(metering) <= 1.05 * data_cap
@@ -241,9 +239,9 @@ async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(
     clock.now = 20_001 * DAY_S
     await until_state(metering, "free")
     assert used_of(metering) < 0.05 * data_cap
-    await world.link(one, two)
-    one.transport.send(two.peer, CHUNK, bulk=True)
-    await two.until(lambda: Frame(one.peer, CHUNK) in two.events)
+    await world.link(sender, two)
+    sender.transport.send(two.peer, CHUNK, bulk=True)
+    await two.until(lambda: Frame(sender.peer, CHUNK) in two.events)
     again.cancel()
     while fed.qsize() > 1:
         fed.get_nowait()
@@ -251,19 +249,17 @@ async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(
     await records.close()
 
 
-async def test_what_several_peers_have_under_way_fits_into_the_reserve(
-    world: World, tmp_path: Path
-) -> None:
+async def test_in_flight_chunks_fit_into_reserve(world: World, tmp_path: Path) -> None:
     records = await DiskWriter.open(tmp_path / "node")
-    one = await world.node(1)
-    metering = DailyDataCap(DATA_CAP_MIN, records, one.transport, lambda event: None, Clock())
+    sender = await world.node(1)
+    metering = DailyDataCap(DATA_CAP_MIN, records, sender.transport, lambda event: None, Clock())
     others = [await world.node(number) for number in (2, 3, 4, 5)]
     for other in others:
-        await world.link(one, other)
+        await world.link(sender, other)
 
     def crowd() -> None:
         for other in others:
-            flood(one, other)
+            flood(sender, other)
 
     await until_state(metering, "no models", crowd)
     await asyncio.sleep(0.5)
@@ -272,17 +268,17 @@ async def test_what_several_peers_have_under_way_fits_into_the_reserve(
     await records.close()
 
 
-async def test_a_node_that_was_spent_stays_so_after_a_restart(world: World, tmp_path: Path) -> None:
+async def test_exhausted_data_cap_survives_restart(world: World, tmp_path: Path) -> None:
     records = await DiskWriter.open(tmp_path / "node")
     records.store.put_note(NOTE, json.dumps({"day": 20_000, "used": 2 * DATA_CAP_MIN}))
-    one = await world.node(1)
+    sender = await world.node(1)
     two = await world.node(2)
     fed: asyncio.Queue[BulkAllowed] = asyncio.Queue()
-    metering = DailyDataCap(DATA_CAP_MIN, records, one.transport, fed.put_nowait, Clock())
+    metering = DailyDataCap(DATA_CAP_MIN, records, sender.transport, fed.put_nowait, Clock())
     await until_state(metering, "spent")
-    two.transport.dial(one.peer, one.transport.addresses)
+    two.transport.dial(sender.peer, sender.transport.addresses)
     await two.next(DialFailed)
-    assert one.all(PeerUp) == []
+    assert sender.all(PeerUp) == []
     running = asyncio.create_task(metering.run())
     await asyncio.sleep(0.05)
     assert fed.qsize() >= 1
@@ -290,16 +286,18 @@ async def test_a_node_that_was_spent_stays_so_after_a_restart(world: World, tmp_
     await records.close()
 
 
-async def test_the_count_is_on_the_disk_within_seconds(
+async def test_saves_count_within_seconds(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(metering_module, "SAVE_S", 0.05)
     records = await DiskWriter.open(tmp_path / "node")
-    one, two = await world.pair()
-    metering = DailyDataCap(10 * DATA_CAP_MIN, records, one.transport, lambda event: None, Clock())
+    sender, two = await world.pair()
+    metering = DailyDataCap(
+        10 * DATA_CAP_MIN, records, sender.transport, lambda event: None, Clock()
+    )
     running = asyncio.create_task(metering.run())
     for _ in range(4):
-        one.transport.send(two.peer, CHUNK, bulk=True)
+        sender.transport.send(two.peer, CHUNK, bulk=True)
     await two.next(Frame, 4)
     kept = {"used": 0}
     async with asyncio.timeout(COME_S):

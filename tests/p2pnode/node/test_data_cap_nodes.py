@@ -41,7 +41,7 @@ def data_cap(node: Node) -> DataCapStatus:
 
 
 @pytest.mark.long
-async def test_a_day_s_budget_is_used_and_held(
+async def test_nodes_stay_within_daily_data_cap(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
     metered = Config(**SETTINGS, data_dir=tmp_path / "a", data_cap="10 MB")
@@ -83,7 +83,7 @@ async def test_a_day_s_budget_is_used_and_held(
 
 @pytest.mark.long
 @pytest.mark.parametrize("slow", ["max_upload", "max_download"])
-async def test_nodes_learn_over_a_slow_line_and_nobody_is_blamed(tmp_path: Path, slow: str) -> None:
+async def test_slow_link_causes_no_penalties(tmp_path: Path, slow: str) -> None:
     """400 kB at 300 kB/s: a model takes seconds, a round trip doesn't."""
     a = Node(
         Config(**SETTINGS, data_dir=tmp_path / "a", **{slow: "300 kB"}),

@@ -45,7 +45,7 @@ Make = Callable[..., Node]
 
 
 @pytest.mark.long
-def test_who_reads_the_log_too_slowly_stops_no_daemon(tmp_path: Path) -> None:
+def test_blocked_log_reader_does_not_stall_daemon(tmp_path: Path) -> None:
     """As a terminal after Ctrl-S, `| less`, or an ssh link that hangs."""
     unread, stderr = os.pipe()
     os.set_blocking(stderr, False)
@@ -75,14 +75,14 @@ def test_who_reads_the_log_too_slowly_stops_no_daemon(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_gradients_in_a_row_leave_time_for_tests_and_checkpoints(make: Make) -> None:
+async def test_continuous_rounds_leave_time_for_evaluations_and_checkpoints(make: Make) -> None:
     """Each round takes longer than `cycle_s`, so the next job is always there when one is done."""
     async with make("a", mode="scalars", cycle_s=0.0, local_steps=200, shard_count=1) as node:
         await until(lambda: (node.status().checkpoint.number or 0) >= 2)
 
 
 @pytest.mark.long
-async def test_an_exception_that_nobody_expected_ends_no_learning(
+async def test_unexpected_exception_does_not_stop_training(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     commit = CheckpointWriter.commit
@@ -101,7 +101,7 @@ async def test_an_exception_that_nobody_expected_ends_no_learning(
         await until(lambda: node.report().age > age + 40)
 
 
-async def test_a_model_is_written_though_nothing_can_be_learned(
+async def test_saves_model_although_every_round_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where the data has vanished, say, and each step fails: the model is what its owner wants to
@@ -144,7 +144,7 @@ async def test_a_model_is_written_though_nothing_can_be_learned(
 
 
 @pytest.mark.long
-async def test_places_that_vanish_are_not_needed(
+async def test_survives_removal_of_working_and_temporary_directories(
     make: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here = tmp_path / "here"
@@ -160,7 +160,7 @@ async def test_places_that_vanish_are_not_needed(
         await until(lambda: node.report().age > age + 40)
 
 
-async def test_what_a_task_started_dies_with_its_process(tmp_path: Path) -> None:
+async def test_task_subprocesses_die_with_training_process(tmp_path: Path) -> None:
     """As data loaders do."""
     task = tmp_path / "task.py"
     helper = tmp_path / "helper"
@@ -184,7 +184,7 @@ def begin():
 
 
 @pytest.mark.long
-async def test_whoever_stops_it_waits_for_the_end_even_when_cancelled(make: Make) -> None:
+async def test_stop_completes_even_if_caller_is_canceled(make: Make) -> None:
     node = make("a")
     await node.start()
     first = asyncio.create_task(node.stop())
@@ -200,7 +200,7 @@ async def test_whoever_stops_it_waits_for_the_end_even_when_cancelled(make: Make
 
 
 @pytest.mark.long
-async def test_a_start_that_is_cancelled_lets_go_of_the_directory(make: Make) -> None:
+async def test_cancellation_during_start_releases_directory(make: Make) -> None:
     starting = asyncio.create_task(make("a").start())
     await asyncio.sleep(0.001)
     starting.cancel()
@@ -210,7 +210,9 @@ async def test_a_start_that_is_cancelled_lets_go_of_the_directory(make: Make) ->
         assert node.state == "running"
 
 
-async def test_a_start_that_is_cancelled_twice_lets_go_too(make: Make, tmp_path: Path) -> None:
+async def test_repeated_cancellation_during_start_releases_directory(
+    make: Make, tmp_path: Path
+) -> None:
     """By a deadline, say, and then by Ctrl-C, while it is still cleaning up."""
     starting = asyncio.create_task(make("a", process=True).start())
     await asyncio.sleep(0.3)  # the training process is being born
@@ -222,7 +224,7 @@ async def test_a_start_that_is_cancelled_twice_lets_go_too(make: Make, tmp_path:
     Lock(tmp_path / "a").release()
 
 
-async def test_who_stops_a_node_that_is_starting_ends_it(make: Make, tmp_path: Path) -> None:
+async def test_stop_aborts_startup(make: Make, tmp_path: Path) -> None:
     node = make("a", process=True)
     starting = asyncio.create_task(node.start())
     await asyncio.sleep(0.1)
@@ -233,7 +235,7 @@ async def test_who_stops_a_node_that_is_starting_ends_it(make: Make, tmp_path: P
     Lock(tmp_path / "a").release()
 
 
-async def test_a_transport_that_cannot_hold_a_budget_is_stopped(tmp_path: Path) -> None:
+async def test_stops_transport_that_cannot_enforce_data_cap(tmp_path: Path) -> None:
     class Uncounted(MemoryTransport):
         set_data_cap = Transport.set_data_cap  # somebody's own, who left that out
 
@@ -244,7 +246,7 @@ async def test_a_transport_that_cannot_hold_a_budget_is_stopped(tmp_path: Path) 
     assert not transport.listening
 
 
-async def test_a_daemon_outlives_its_terminal_when_it_was_told_to() -> None:
+async def test_daemon_ignores_sighup_under_nohup() -> None:
     """As `nohup p2pnode run &` has it."""
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
@@ -261,7 +263,7 @@ async def test_a_daemon_outlives_its_terminal_when_it_was_told_to() -> None:
 
 
 @pytest.mark.long
-async def test_nobody_waits_for_a_node_that_is_gone(make: Make, tmp_path: Path) -> None:
+async def test_save_does_not_hang_after_stop(make: Make, tmp_path: Path) -> None:
     async def read(node: Node) -> list[Any]:
         return [report async for report in node.reports()]
 
@@ -285,7 +287,7 @@ async def test_nobody_waits_for_a_node_that_is_gone(make: Make, tmp_path: Path) 
     assert ended is None or "stopped" in str(ended), "it was written before the end, or won't be"
 
 
-async def test_modules_are_found_though_a_path_is_no_text(
+async def test_tolerates_non_string_entries_in_sys_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "path", [*sys.path, tmp_path])  # Python itself passes over it
@@ -294,7 +296,7 @@ async def test_modules_are_found_though_a_path_is_no_text(
     await trainer.stop()
 
 
-async def test_a_core_that_fails_all_the_time_leaves_time_for_others(
+async def test_failing_core_does_not_starve_event_loop(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with make("a") as node:
@@ -308,7 +310,7 @@ async def test_a_core_that_fails_all_the_time_leaves_time_for_others(
             assert node.status().errors < errors + 10
 
 
-async def test_a_model_that_cannot_be_read_once_blocks_no_peer(
+async def test_read_error_does_not_block_later_uploads(
     link: Any,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -323,7 +325,7 @@ async def test_a_model_that_cannot_be_read_once_blocks_no_peer(
     assert [type(message) for message in reader.messages] == [Gone, Chunk, Chunk]
 
 
-async def test_a_control_socket_that_is_cancelled_leaves_no_file(tmp_path: Path) -> None:
+async def test_canceled_control_server_removes_socket(tmp_path: Path) -> None:
     starting = asyncio.create_task(
         control_server(tmp_path, lambda request: asyncio.sleep(0, {})).__aenter__()
     )
@@ -333,7 +335,7 @@ async def test_a_control_socket_that_is_cancelled_leaves_no_file(tmp_path: Path)
     assert not (tmp_path / SOCKET_FILE).exists()
 
 
-def test_a_program_does_not_wait_for_what_is_still_being_imported(tmp_path: Path) -> None:
+def test_exit_does_not_wait_for_background_import(tmp_path: Path) -> None:
     (tmp_path / "heavy.py").write_text("import threading; threading.Event().wait()")
     program = f"""
 import asyncio, sys

@@ -71,7 +71,7 @@ def steps_of(directory: Path, seconds: float = START_S) -> int:
 
 @pytest.mark.long
 @pytest.mark.timeout(120 + 30 * KILLS)
-def test_a_daemon_killed_at_any_moment_loses_nothing_that_a_peer_has(
+def test_killed_daemon_recovers_entries_from_peer(
     daemon: Callable[..., Daemon],
 ) -> None:
     rng = random.Random(KILLS)
@@ -94,17 +94,21 @@ def test_a_daemon_killed_at_any_moment_loses_nothing_that_a_peer_has(
     last = daemon("victim", join=[address], shard_index=1)
     last.wait_ready()
     last.until(lambda status: status["ledger"]["own_steps"] > held)
-    for one in (peer, last):
-        assert json.loads(command("pause", "--data-dir", one.directory, "--json").stdout) == {
+    for running in (peer, last):
+        assert json.loads(command("pause", "--data-dir", running.directory, "--json").stdout) == {
             "paused": True
         }
     ends = [
-        one.until(lambda status: status["ledger"]["settled"] and status["ledger"]["authors"] == 2)
-        for one in (peer, last)
+        running.until(
+            lambda status: status["ledger"]["settled"] and status["ledger"]["authors"] == 2
+        )
+        for running in (peer, last)
     ]
     while len({end["state_digest"] for end in ends}) > 1:
         time.sleep(0.05)
-        ends = [one.until(lambda status: status["ledger"]["settled"]) for one in (peer, last)]
+        ends = [
+            running.until(lambda status: status["ledger"]["settled"]) for running in (peer, last)
+        ]
     assert [end["ledger"]["forked"] for end in ends] == [[], []]
     assert len({end["ledger_digest"] for end in ends}) == 1
     steps = ends[1]["ledger"]["own_steps"]

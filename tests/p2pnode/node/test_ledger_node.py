@@ -84,9 +84,9 @@ async def together(*nodes: Node) -> AsyncIterator[None]:
 def same(nodes: Sequence[Node]) -> bool:
     """Whether all are at rest with the same gradients and the same bits."""
     said = [node.status() for node in nodes]
-    quiet = all(one.ledger.settled and one.ledger.evaluated for one in said)
+    quiet = all(report.ledger.settled and report.ledger.evaluated for report in said)
     return quiet and all(
-        len({getattr(one, key) for one in said}) == 1
+        len({getattr(report, key) for report in said}) == 1
         for key in ("state_digest", "ledger_digest", "test_loss")
     )
 
@@ -126,7 +126,6 @@ async def settle(nodes: Sequence[Node]) -> None:
 async def test_nodes_learn_by_sparse_updates_and_end_with_the_same_bits(
     make: Callable[..., Node], tmp_path: Path
 ) -> None:
-    """8 s."""
     sparse = {"mode": "sparse", "cycle_s": 0.0}
     a = make("a", **sparse)
     b = make("b", shard_index=1, **sparse)
@@ -171,7 +170,7 @@ async def test_nodes_learn_an_adapter_by_dense_entries_and_end_with_the_same_bit
     )
 
 
-async def test_what_was_never_said_survives_a_clean_stop(make: Callable[..., Node]) -> None:
+async def test_unpublished_progress_survives_clean_stop(make: Callable[..., Node]) -> None:
     """A lone node's entries are nowhere else. 0.3 s."""
     quiet = {"batch_entries": 1024, "batch_wait_s": 60.0}
     async with make("a", **quiet) as a:
@@ -181,7 +180,7 @@ async def test_what_was_never_said_survives_a_clean_stop(make: Callable[..., Nod
         assert a.status().ledger_entries >= made
 
 
-async def test_who_learns_no_more_tests_the_model_at_once_however_long_that_takes(
+async def test_idle_node_evaluates_promptly(
     make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While a node learns, tests may take a tenth of its time. 3 s."""
@@ -201,7 +200,7 @@ async def test_who_learns_no_more_tests_the_model_at_once_however_long_that_take
 
 @pytest.mark.long
 @pytest.mark.parametrize(("mode", "process"), [("scalars", True), ("sparse", False)])
-async def test_a_snapshot_serves_newcomers_restarts_and_new_training_processes(
+async def test_ledger_checkpoint_serves_newcomers_restarts_and_new_trainers(
     make: Callable[..., Node],
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
@@ -235,12 +234,12 @@ async def test_a_snapshot_serves_newcomers_restarts_and_new_training_processes(
                 )
                 await settle((a, b, late))
                 said = [node.status() for node in (a, b, late)]
-                assert {one.ledger.authors for one in said} == {3}
-                entries = sum(one.ledger.own_steps for one in said)
-                assert {one.ledger_entries for one in said} == {entries}, (
+                assert {report.ledger.authors for report in said} == {3}
+                entries = sum(report.ledger.own_steps for report in said)
+                assert {report.ledger_entries for report in said} == {entries}, (
                     "nothing that anybody measured is lost"
                 )
-                assert all(one.bytes_per_gradient is not None for one in said)
+                assert all(report.bytes_per_gradient is not None for report in said)
             rows = a.status().ledger
         async with make("a", **quick) as a:
             a.pause(True)
@@ -268,7 +267,7 @@ async def test_a_snapshot_serves_newcomers_restarts_and_new_training_processes(
 
 
 @pytest.mark.long
-async def test_who_lost_its_database_or_had_an_old_one_restored_goes_on_at_once(
+async def test_resumes_after_losing_or_restoring_database(
     make: Callable[..., Node], tmp_path: Path
 ) -> None:
     """Each start signs in a log of its own, so it needs to remember nothing."""
@@ -294,7 +293,7 @@ async def test_who_lost_its_database_or_had_an_old_one_restored_goes_on_at_once(
 
 
 @pytest.mark.long
-async def test_a_disk_that_refuses_is_a_state_and_what_it_alters_is_left_out(
+async def test_reports_disk_failure_and_skips_corrupted_entries(
     make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pnode.node.ledger_writer.WAIT_S", 0.1)
@@ -324,7 +323,9 @@ async def test_a_disk_that_refuses_is_a_state_and_what_it_alters_is_left_out(
         assert again.status().ledger.authors == 1
 
 
-async def test_strangers_by_recipe_or_protocol_refuse_each_other(make: Callable[..., Node]) -> None:
+async def test_nodes_with_different_recipe_or_mode_refuse_each_other(
+    make: Callable[..., Node],
+) -> None:
     a = make("a")
     b = make("b", make_wide_task)
     c = make("c", mode="models")
@@ -358,7 +359,7 @@ TASKS = [
 
 
 @pytest.mark.parametrize(("task", "mode"), TASKS)
-async def test_a_creator_exchanges_what_its_task_does_well(
+async def test_creator_chooses_mode_that_suits_its_task(
     make: Callable[..., Node], tmp_path: Path, task: Callable[[Shard], Task], mode: str
 ) -> None:
     for times in (1, 2):

@@ -27,14 +27,14 @@ async def test_nodes_take_turns_and_all_learn(make: Callable[..., Node]) -> None
 
         def good() -> bool:
             every = [node.status() for node in nodes]
-            parts = [one.participation for one in every]
+            parts = [report.participation for report in every]
             doing.update(part.activity for part in parts)
             took_part = all(
-                part.trained and one.merges for part, one in zip(parts, every, strict=True)
+                part.trained and report.merges for part, report in zip(parts, every, strict=True)
             )
             return (
                 took_part
-                and all((one.test_accuracy or 0) > 0.9 for one in every)
+                and all((report.test_accuracy or 0) > 0.9 for report in every)
                 and "resting" in doing
             )
 
@@ -45,7 +45,7 @@ async def test_nodes_take_turns_and_all_learn(make: Callable[..., Node]) -> None
     assert all(node.status().errors == 0 and not node.status().faults for node in nodes)
 
 
-async def test_who_learns_by_gossip_is_refused_with_a_sentence(make: Callable[..., Node]) -> None:
+async def test_gossip_node_is_refused_by_modest_swarm(make: Callable[..., Node]) -> None:
     a = make("a", mode="modest")
     b = make("b")
     async with a, b:

@@ -93,7 +93,7 @@ async def test_doctor_sends_full_sized_packets(
     async with member(hello(), listen="/ip4/10.7.0.1/tcp/0") as address:
         findings = await examine(directory, config_of(directory), [address])
     says(named(findings, "peer"), level, words)
-    untested = [one.text for one in findings if one.id == "untested"]
+    untested = [finding.text for finding in findings if finding.id == "untested"]
     assert len(untested) == (level is Level.OK)
     assert "packets" not in "".join(untested)
 
@@ -113,7 +113,7 @@ def test_nodes_with_ipv6_only_meet_also_after_a_restart(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @in_namespace
-def test_a_local_name_is_resolved_and_what_cannot_be_dialed_is_named(tmp_path: Path) -> None:
+def test_resolves_local_name_and_reports_undialable_address(tmp_path: Path) -> None:
     wire("172.17.0.2/16")
     others = [
         f"/dns4/nobody.invalid/tcp/4001/p2p/{NOBODY}",
@@ -133,7 +133,7 @@ def test_a_local_name_is_resolved_and_what_cannot_be_dialed_is_named(tmp_path: P
             "/ip4/0.0.0.0/tcp/4002",
             "--join",
             line,
-            *(f"--join={one}" for one in others),
+            *(f"--join={target}" for target in others),
         ),
     ):
         wait_for(
@@ -160,7 +160,7 @@ async def test_doctor_lists_what_it_has_not_tested(tmp_path: Path) -> None:
     )
 
 
-async def test_a_machine_that_has_slept_blames_no_peer(
+async def test_system_sleep_causes_no_penalties(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     slept = [0.0]

@@ -86,7 +86,7 @@ async def test_two_nodes_in_one_process_learn_from_each_other(
 
 
 @pytest.mark.long
-async def test_a_node_goes_on_from_where_it_stopped(make: Callable[..., Node]) -> None:
+async def test_resumes_after_stop(make: Callable[..., Node]) -> None:
     async with make("a") as node:
         await until(lambda: node.report().age >= 60)
         peer_id = node.peer_id
@@ -105,7 +105,7 @@ async def test_a_node_goes_on_from_where_it_stopped(make: Callable[..., Node]) -
 
 
 @pytest.mark.long
-async def test_a_remembered_peer_is_recreate_without_being_told(make: Callable[..., Node]) -> None:
+async def test_reconnects_to_remembered_peer(make: Callable[..., Node]) -> None:
     a = make("a")
     b = make("b")
     async with a:
@@ -127,7 +127,7 @@ async def test_a_remembered_peer_is_recreate_without_being_told(make: Callable[.
     ],
     ids=["swarm", "schema", "encoding"],
 )
-async def test_strangers_refuse_each_other_with_a_sentence_and_keep_running(
+async def test_incompatible_nodes_refuse_each_other_and_keep_running(
     make: Callable[..., Node], caplog: pytest.LogCaptureFixture, other: dict[str, Any], why: str
 ) -> None:
     caplog.set_level(logging.INFO, "p2pnode")
@@ -154,7 +154,7 @@ async def test_strangers_refuse_each_other_with_a_sentence_and_keep_running(
         assert (a.status().faults, b.status().faults) == ({}, {})
 
 
-async def test_a_peer_that_talks_nonsense_is_named_and_shut_out(
+async def test_logs_and_disconnects_peer_that_sends_garbage(
     make: Callable[..., Node], network: MemoryNetwork, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING, "p2pnode")
@@ -207,7 +207,7 @@ async def test_two_nodes_in_one_process_over_libp2p(
     assert capfd.readouterr() == ("", ""), "a library prints nothing"
 
 
-async def test_a_task_that_always_fails_is_a_state_and_the_node_stays_in_the_swarm(
+async def test_stays_in_swarm_and_reports_task_that_always_fails(
     make: Callable[..., Node],
 ) -> None:
     a = make("a", make_failing_task)
@@ -220,7 +220,7 @@ async def test_a_task_that_always_fails_is_a_state_and_the_node_stays_in_the_swa
     assert a.status().errors == 0
 
 
-async def test_a_model_is_exported(make: Callable[..., Node], tmp_path: Path) -> None:
+async def test_exports_model(make: Callable[..., Node], tmp_path: Path) -> None:
     from safetensors import safe_open
 
     async with make("a") as node:
@@ -233,7 +233,7 @@ async def test_a_model_is_exported(make: Callable[..., Node], tmp_path: Path) ->
         assert {"age", "sequence", "steps", "schema"} <= set(file.metadata())
 
 
-async def test_a_start_that_fails_leaves_nothing_behind(
+async def test_failed_start_leaves_nothing_behind(
     make: Callable[..., Node], tmp_path: Path
 ) -> None:
     with pytest.raises(ConfigError, match="no_such_task"):
@@ -249,7 +249,7 @@ async def test_a_start_that_fails_leaves_nothing_behind(
         await node.join("/ip4/192.0.2.1/tcp/1")
 
 
-async def test_a_reader_that_is_slow_misses_the_oldest_and_ends_with_the_node(
+async def test_slow_report_reader_misses_oldest_and_ends_with_node(
     make: Callable[..., Node],
 ) -> None:
     node = make("a", evaluate_every_s=0.1)
@@ -264,7 +264,7 @@ async def test_a_reader_that_is_slow_misses_the_oldest_and_ends_with_the_node(
     assert [report async for report in node.reports()] == []
 
 
-async def test_a_model_above_the_limits_is_refused_at_the_start(
+async def test_rejects_model_above_limits(
     make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(PRESETS, "edge", replace(EDGE, model_bytes_max=64))
@@ -274,7 +274,7 @@ async def test_a_model_above_the_limits_is_refused_at_the_start(
     assert node.state == "stopped"
 
 
-async def test_an_address_with_our_own_identity_elsewhere_may_be_a_copy_of_us(
+async def test_warns_about_own_identity_at_another_address(
     make: Callable[..., Node], caplog: pytest.LogCaptureFixture
 ) -> None:
     """Somebody copied a directory and starts the copy with the first one's invitation: it never met
@@ -287,7 +287,7 @@ async def test_an_address_with_our_own_identity_elsewhere_may_be_a_copy_of_us(
         assert "data directory was copied" in caplog.text
 
 
-async def test_tests_and_merges_are_in_the_history_and_the_log(
+async def test_records_evaluations_and_merges_in_history_and_log(
     make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "p2pnode.node.learning_log")
@@ -344,19 +344,19 @@ async def test_any_member_can_describe_the_swarm(
     async with a, b, c:
         for node in (b, c):
             await node.join(a.addresses[0])
-        await until(lambda: [one.name for one in b.status().members] == ["b", "a"])
+        await until(lambda: [member.name for member in b.status().members] == ["b", "a"])
         await until(lambda: b.status().members[1].value is not None)
         this, other = b.status().members
         assert (this.id, this.seconds_ago, other.id) == (b.peer_id, 0, a.peer_id)
         assert a.peer_id in this.links
         assert other.metric == "accuracy"
         assert 0 <= other.value <= 1
-        assert [one.name for one in c.status().members] == ["c"], "who tells nothing hears nothing"
+        assert [member.name for member in c.status().members] == ["c"], (
+            "who tells nothing hears nothing"
+        )
 
 
-async def test_the_best_model_is_kept_beside_the_newest(
-    make: Callable[..., Node], tmp_path: Path
-) -> None:
+async def test_keeps_best_model_beside_newest(make: Callable[..., Node], tmp_path: Path) -> None:
     node = make("a")
     place = tmp_path / "a" / "best.safetensors"
     place.mkdir(parents=True, mode=0o700)

@@ -59,13 +59,14 @@ def until_status(daemon: Daemon, condition: Callable[[NodeStatus], bool]) -> Nod
 
 
 def count_steps(status: NodeStatus) -> int:
-    return sum(one.steps for one in status.privacy.history)
+    return sum(entry.steps for entry in status.privacy.history)
 
 
 @pytest.mark.parametrize(
-    "mode", ["sparse", *(pytest.param(one, marks=pytest.mark.long) for one in ("models", "modest"))]
+    "mode",
+    ["sparse", *(pytest.param(mode, marks=pytest.mark.long) for mode in ("models", "modest"))],
 )
-async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
+async def test_only_receives_after_privacy_budget_is_spent(
     mode: str,
     make: Callable[..., Node],
     monkeypatch: pytest.MonkeyPatch,
@@ -82,7 +83,7 @@ async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
         return send(transport, peer, data, **how)
 
     def updates() -> int:
-        offers = {one.offer.sequence for one in said if isinstance(one, SignedOffer)}
+        offers = {message.offer.sequence for message in said if isinstance(message, SignedOffer)}
         return ours.status().ledger.own_steps if mode == "sparse" else len(offers)
 
     monkeypatch.setattr(MemoryTransport, "send", overheard)
@@ -118,8 +119,8 @@ async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
         None,
     )
     assert not (Path(status.data_dir) / "best.safetensors").exists()
-    assert {one.classes for one in said if isinstance(one, Hello)} == {b""}
-    assert {one.offer.samples for one in said if isinstance(one, SignedOffer)} <= {512}
+    assert {message.classes for message in said if isinstance(message, Hello)} == {b""}
+    assert {message.offer.samples for message in said if isinstance(message, SignedOffer)} <= {512}
 
 
 @pytest.mark.long
@@ -140,7 +141,7 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
             )
             status = until_status(clinic, lambda status: count_steps(status) >= steps)
             clinic.end(end)
-            history = [(one.rate, one.noise, one.steps) for one in status.privacy.history]
+            history = [(entry.rate, entry.noise, entry.steps) for entry in status.privacy.history]
             assert status.privacy.epsilon == pytest.approx(by_dp_accounting(*history))
             print(
                 f"{status.steps} steps in the model, {history}: epsilon "
@@ -218,7 +219,7 @@ def test_after_renew_only_the_new_node_spends_the_budget(mode: str, tmp_path: Pa
 
 
 @pytest.mark.parametrize(("least", "warns"), [({}, True), ({"samples_min": 31}, False)])
-async def test_few_samples_get_a_warning(
+async def test_warns_about_few_samples(
     least: dict[str, int], warns: bool, make: Callable[..., Node], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with make("farm", few_digits, **least):
@@ -252,7 +253,7 @@ def test_file_variable_and_flags_give_the_same_budget(tmp_path: Path) -> None:
         {"epsilon": 8, "steps": 1.5},
     ],
 )
-def test_a_wrong_budget_is_refused(given: Any) -> None:
+def test_rejects_invalid_privacy_budget(given: Any) -> None:
     with pytest.raises(ConfigError) as caught:
         Config(private=given)
     assert caught.value.code in (ErrorCode.INVALID_VALUE, ErrorCode.UNKNOWN_NAME)

@@ -29,7 +29,7 @@ from tests.support.waiting import until
         ),
     ],
 )
-async def test_a_node_goes_on_from_a_released_directory(
+async def test_resumes_from_directory_of_earlier_release(
     tmp_path: Path, release: str, mode: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     directory = tmp_path / mode

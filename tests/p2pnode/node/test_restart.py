@@ -72,7 +72,7 @@ def room(node: Node, size: int) -> None:
     )
 
 
-async def test_checkpoints_are_made_by_work_and_what_they_cost_is_told(
+async def test_writes_checkpoints_by_steps_and_reports_cost(
     make: Callable[..., Node], tmp_path: Path
 ) -> None:
     settings = {"checkpoint_every_s": 86_400, "checkpoint_every_steps": 40}
@@ -119,7 +119,7 @@ def test_checkpoints_take_no_more_than_a_tenth_of_the_time(monkeypatch: pytest.M
 
 
 @pytest.mark.long
-async def test_a_training_process_that_hangs_costs_seconds_and_no_peer(
+async def test_recovers_from_hung_training_process_without_losing_peers(
     make: Callable[..., Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(p2pnode.training.watchdog, "MIN_TIMEOUT_S", 1.0)
@@ -146,7 +146,7 @@ async def test_a_training_process_that_hangs_costs_seconds_and_no_peer(
 
 
 @pytest.mark.long
-async def test_a_disk_without_room_for_models_is_a_state_and_learning_goes_on(
+async def test_keeps_training_and_reports_failure_when_disk_is_full(
     make: Callable[..., Node],
 ) -> None:
     async with make("a", make_large_task, process=True, evaluate_every_s=0.1) as node:

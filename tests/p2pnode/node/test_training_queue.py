@@ -99,7 +99,7 @@ class FailingTrainer(RandomModelTrainer):
         return await super().ask(request)
 
 
-async def test_a_model_is_written_at_once_while_learning_fails(
+async def test_saves_model_promptly_while_training_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Between two attempts there is up to a minute, and `p2pnode export` waited for that long."""
@@ -124,7 +124,7 @@ class SlowToEnd(RandomModelTrainer):
         return result
 
 
-async def test_a_large_model_that_was_never_handed_over_gets_the_time_for_it_at_the_end(
+async def test_stop_waits_for_first_publication_of_large_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else a short run of one is lost as a whole."""
@@ -152,7 +152,7 @@ class SlowSteps(RandomModelTrainer):
         return TrainedLocally(request.first, b"entry", 1.0, 0.2, steps=request.first + 1)
 
 
-async def test_the_end_waits_for_a_step_that_takes_long_where_entries_are_exchanged_too(
+async def test_stop_waits_for_slow_step_in_ledger_mode(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(training_queue, "SETTLE_S_MIN", 0.1)
@@ -166,7 +166,7 @@ async def test_the_end_waits_for_a_step_that_takes_long_where_entries_are_exchan
     running.cancel()
 
 
-async def test_rounds_of_a_large_model_are_long_enough_from_the_second_on(
+async def test_large_model_gets_long_rounds_from_second_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     trainer = LargeModelTrainer(tmp_path)
@@ -193,7 +193,7 @@ async def test_rounds_of_a_large_model_are_long_enough_from_the_second_on(
 
 
 @pytest.mark.parametrize(("loss_after_merges", "steps"), [(0.49, 80), (0.6, 20)])
-def test_rounds_of_a_small_model_are_long_only_while_merges_take_nothing_back(
+def test_small_model_gets_long_rounds_only_while_merges_are_harmless(
     loss_after_merges: float, steps: int
 ) -> None:
     length = RoundLength()
@@ -207,9 +207,7 @@ def test_rounds_of_a_small_model_are_long_only_while_merges_take_nothing_back(
 
 
 @pytest.mark.parametrize(("limits", "hourly"), [("laptop", 0.4e9), ("edge", 0.2e9)])
-def test_checkpoints_spare_the_disk_and_a_power_cut_costs_an_hour_at_most(
-    limits: str, hourly: float
-) -> None:
+def test_checkpoint_interval_limits_disk_wear_and_loss(limits: str, hourly: float) -> None:
     config = Config(limits=limits)
     assert checkpoint_interval_s(config, 53_000) == 60, "digits"
     for size in (1_000_000, 100_000_000, 2_000_000_000):

@@ -25,7 +25,7 @@ from tests.support.uploads import CHUNKS, Reader, settle
 from tests.support.uploads import link as link
 
 
-async def test_what_a_full_queue_refuses_is_sent_later_in_order(
+async def test_resends_refused_chunks_in_order(
     link: tuple[Uploads, MemoryTransport, Reader, Tree],
 ) -> None:
     uploads, theirs, reader, tree = link
@@ -41,7 +41,7 @@ async def test_what_a_full_queue_refuses_is_sent_later_in_order(
     assert uploads.dropped == 0
 
 
-async def test_wants_that_wait_are_bounded_and_die_with_the_link(
+async def test_pending_requests_are_bounded_and_dropped_with_link(
     link: tuple[Uploads, MemoryTransport, Reader, Tree],
 ) -> None:
     uploads, theirs, _, tree = link
@@ -52,7 +52,7 @@ async def test_wants_that_wait_are_bounded_and_die_with_the_link(
     assert not uploads._waiting
 
 
-async def test_where_uploads_are_slow_few_are_served_at_a_time(
+async def test_limits_concurrent_peers_on_slow_upload(
     link: tuple[Uploads, MemoryTransport, Reader, Tree],
 ) -> None:
     uploads, theirs, reader, tree = link
@@ -77,7 +77,7 @@ async def test_where_uploads_are_slow_few_are_served_at_a_time(
     assert isinstance(reader.messages[-1], Chunk)
 
 
-async def test_who_waits_for_chunks_on_a_slow_line_keeps_its_seat(
+async def test_peer_keeps_slot_while_its_chunks_are_queued(
     link: tuple[Uploads, MemoryTransport, Reader, Tree],
 ) -> None:
     """All that it asked for is queued at once and takes minutes: were all served beside it, no
@@ -101,7 +101,7 @@ async def test_who_waits_for_chunks_on_a_slow_line_keeps_its_seat(
     assert late.messages == [Gone(tree.digest)] * 3
 
 
-async def test_the_port_of_last_time_comes_back_unless_it_is_taken(
+async def test_reuses_last_port_unless_taken(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = Config(data_dir=tmp_path / "node", listen=("/ip4/127.0.0.1/tcp/0",))
@@ -132,7 +132,7 @@ async def test_the_port_of_last_time_comes_back_unless_it_is_taken(
     store.close()
 
 
-def test_the_address_to_paste_is_not_this_machine_s_own() -> None:
+def test_join_address_is_not_loopback() -> None:
     assert (
         best_address(("/ip4/127.0.0.1/tcp/1/p2p/x", "/ip4/192.0.2.1/tcp/1/p2p/x"))
         == "/ip4/192.0.2.1/tcp/1/p2p/x"

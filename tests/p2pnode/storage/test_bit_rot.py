@@ -139,7 +139,7 @@ def view(directory: Path) -> tuple[View, list[str]]:
             "model": sha256(store.checkpoints.path(newest.number).read_bytes()).digest()
             if newest
             else b"",
-            "halves": {(one.signed, one.chunks) for one in memory.partials},
+            "halves": {(download.signed, download.chunks) for download in memory.partials},
         }
         return found, store.warnings
     finally:
@@ -164,7 +164,7 @@ def fate(
             else "altered"
         )
     same = all(found[name] == whole[name] for name in (*sets, "checkpoint"))
-    if [one for one in warnings if one not in quiet]:
+    if [warning for warning in warnings if warning not in quiet]:
         return "noticed"
     if same:
         return "no effect"
@@ -209,9 +209,11 @@ def test_a_flipped_bit_is_noticed_or_has_no_effect(tmp_path: Path, quick: Path, 
                 fate(whole, models, place, quiet, may_forget=name.startswith(STATE_FILE))
             ] += 1
             shutil.rmtree(place)
-    total = sum((one for one in fates.values()), Counter[str]())
+    total = sum((counts for counts in fates.values()), Counter[str]())
     wrong = {
-        name: one for name, one in fates.items() if any(fate.startswith("WRONG") for fate in one)
+        name: counts
+        for name, counts in fates.items()
+        if any(fate.startswith("WRONG") for fate in counts)
     }
     bad = sum(count for fate, count in total.items() if fate.startswith("WRONG"))
     tally(
@@ -224,8 +226,8 @@ def test_a_flipped_bit_is_noticed_or_has_no_effect(tmp_path: Path, quick: Path, 
         no_effect=total["no effect"],
         forgotten=total["forgotten"],
         altered=total["altered"],
-        files={name: dict(one) for name, one in fates.items()},
+        files={name: dict(counts) for name, counts in fates.items()},
     )
-    print({name: dict(one) for name, one in fates.items()})
+    print({name: dict(counts) for name, counts in fates.items()})
     assert not wrong, wrong
     assert total["noticed"] > total["no effect"] / 2

@@ -87,13 +87,13 @@ def points(count: int) -> Iterator[tuple[int, int]]:
         )
 
 
-def test_sqlite_is_logged_too(tmp_path: Path) -> None:
+def test_records_sqlite_writes(tmp_path: Path) -> None:
     assert reaches_sqlite(tmp_path) > 10
 
 
 @pytest.mark.timeout(4 * 3600 if SEEDS else 300)
 @pytest.mark.parametrize(("begin", "life"), [(fresh, both_days), (damaged, fixed)])
-def test_the_last_good_state_opens_wherever_the_power_is_cut(
+def test_recovers_last_good_state_after_any_power_cut(
     tmp_path: Path, quick: Path, begin: Callable[[Path], None], life: Callable[[Path, Ack], Store]
 ) -> None:
     base = tmp_path / "node"

@@ -36,7 +36,7 @@ def content(directory: Path) -> dict[str, list[tuple[object, ...]]]:
         }
 
 
-def test_who_may_come_in_survives_damage_elsewhere(tmp_path: Path) -> None:
+def test_membership_survives_damage_to_other_tables(tmp_path: Path) -> None:
     path = filled(tmp_path / "node")
     before = content(path.parent)
     with closing(sqlite3.connect(path)) as db:
@@ -55,7 +55,7 @@ def test_who_may_come_in_survives_damage_elsewhere(tmp_path: Path) -> None:
     assert (path.parent / f"{STATE_FILE}.unreadable-1").read_bytes() == data
 
 
-def test_what_cannot_be_read_is_named(tmp_path: Path) -> None:
+def test_warning_names_unreadable_tables(tmp_path: Path) -> None:
     path = filled(tmp_path / "node")
     path.write_bytes(b"x" * PAGE_BYTES + path.read_bytes()[PAGE_BYTES:])
     warnings: list[str] = []
@@ -66,7 +66,7 @@ def test_what_cannot_be_read_is_named(tmp_path: Path) -> None:
     assert not any(content(path.parent).values())
 
 
-def test_a_row_that_would_end_a_start_is_damage(tmp_path: Path) -> None:
+def test_invalid_row_counts_as_damage(tmp_path: Path) -> None:
     path = filled(tmp_path / "node")
     with closing(sqlite3.connect(path)) as db, db:
         db.execute("PRAGMA ignore_check_constraints = ON")
@@ -77,7 +77,7 @@ def test_a_row_that_would_end_a_start_is_damage(tmp_path: Path) -> None:
     assert len(content(path.parent)["records"]) == 59
 
 
-def test_the_log_of_a_damaged_database_never_meets_the_new_one(tmp_path: Path) -> None:
+def test_old_write_ahead_log_is_not_applied_to_new_database(tmp_path: Path) -> None:
     directory = tmp_path / "node"
     directory.mkdir()
     db = open_state(directory, [])
@@ -95,10 +95,10 @@ def test_the_log_of_a_damaged_database_never_meets_the_new_one(tmp_path: Path) -
     open_state(copy, warnings).close()
     assert "was damaged" in warnings[0]
     assert content(copy)["allowed"] == []
-    assert f"{STATE_FILE}-wal" not in [one.name for one in copy.iterdir()]
+    assert f"{STATE_FILE}-wal" not in [entry.name for entry in copy.iterdir()]
 
 
-def test_a_disk_that_is_read_only_is_one_sentence(tmp_path: Path) -> None:
+def test_read_only_disk_raises_config_error(tmp_path: Path) -> None:
     (tmp_path / STATE_FILE).mkdir()
     with raises(ErrorCode.UNUSABLE_DATA_DIR) as caught:
         open_state(tmp_path, [])

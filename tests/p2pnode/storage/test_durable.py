@@ -31,9 +31,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return done
 
 
-def test_a_whole_file_is_synced_before_its_name_and_the_name_after(
-    tmp_path: Path, steps: list[str]
-) -> None:
+def test_syncs_file_before_rename_and_directory_after(tmp_path: Path, steps: list[str]) -> None:
     durable.write_atomically(
         tmp_path / "file",
         (make(b) for make, b in ((bytes, b"one"), (bytearray, b"two"), (memoryview, b"three"))),
@@ -57,13 +55,13 @@ def test_a_failed_write_leaves_the_old_file_and_nothing_else(tmp_path: Path) -> 
     assert os.listdir(tmp_path) == ["file"]
 
 
-def test_what_a_killed_writer_left_is_in_nobodys_way(tmp_path: Path) -> None:
+def test_overwrites_temporary_file_of_killed_writer(tmp_path: Path) -> None:
     durable.temporary_path(tmp_path / "file").write_bytes(b"much more than what is written now")
     durable.write_atomically(tmp_path / "file", b"new")
     assert (tmp_path / "file").read_bytes() == b"new"
 
 
-def test_others_may_write_under_a_temporary_name(tmp_path: Path, steps: list[str]) -> None:
+def test_replacing_commits_file_written_by_caller(tmp_path: Path, steps: list[str]) -> None:
     with durable.replacing(tmp_path / "file") as temporary:
         temporary.write_bytes(b"by somebody else")
     assert (tmp_path / "file").read_bytes() == b"by somebody else"

@@ -59,7 +59,7 @@ def with_a_flipped_bit(directory: Path) -> None:
 # --- models of peers ------------------------------------------------------------------------------
 
 
-def test_a_chunk_that_was_written_in_part_is_not_there(tmp_path: Path) -> None:
+def test_partly_written_chunk_does_not_count(tmp_path: Path) -> None:
     """A nearly full disk takes a part of a write, and says nothing."""
     data, tree = model(1000, seed=1)
     blobs = Blobs(tmp_path / "blobs", 1 << 30)
@@ -76,7 +76,7 @@ def test_a_chunk_that_was_written_in_part_is_not_there(tmp_path: Path) -> None:
     assert not blobs.has(tree.digest)
 
 
-def test_a_full_disk_is_not_well_because_something_was_discarded() -> None:
+def test_discard_does_not_clear_disk_failure() -> None:
     parts: Any = SimpleNamespace(
         blobs=SimpleNamespace(write=full_disk, discard=lambda digest: None)
     )
@@ -89,7 +89,7 @@ def test_a_full_disk_is_not_well_because_something_was_discarded() -> None:
 # --- checkpoints ----------------------------------------------------------------------------------
 
 
-async def test_a_checkpoint_that_does_not_count_leaves_no_file(
+async def test_failed_commit_leaves_no_file(
     desk: Desk,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -105,7 +105,7 @@ async def test_a_checkpoint_that_does_not_count_leaves_no_file(
 # --- the state ------------------------------------------------------------------------------------
 
 
-async def test_one_success_does_not_hide_what_still_fails(tmp_path: Path) -> None:
+async def test_success_does_not_hide_another_failing_write(tmp_path: Path) -> None:
     opened = await DiskWriter.open(tmp_path / "node")
     stuck = asyncio.create_task(opened.retry_until_written(full_disk))
     await asyncio.sleep(0.1)
@@ -117,9 +117,7 @@ async def test_one_success_does_not_hide_what_still_fails(tmp_path: Path) -> Non
     assert state.startswith("failing")
 
 
-async def test_who_was_banned_last_is_not_let_in_after_a_restart(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_last_ban_survives_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_writer, "RETRY_S_MIN", 0.05)
     opened = await DiskWriter.open(tmp_path / "node")
     stranger = Identity(b"x" * 32).peer
@@ -138,7 +136,7 @@ async def test_who_was_banned_last_is_not_let_in_after_a_restart(
     assert stranger not in allowed
 
 
-async def test_a_start_that_was_given_up_lets_go_of_the_directory(
+async def test_canceled_start_releases_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read = store_module.load_seed
@@ -159,7 +157,7 @@ async def test_a_start_that_was_given_up_lets_go_of_the_directory(
             await asyncio.sleep(0.1)
 
 
-def test_a_damaged_database_is_put_aside_once(
+def test_quarantines_damaged_database_only_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However often there is no room for another."""
@@ -179,7 +177,7 @@ def with_a_bug(shard: Any) -> Any:
 
 
 @pytest.mark.long
-async def test_what_was_fixed_is_said_though_the_node_does_not_start(
+async def test_logs_repairs_even_if_start_fails(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with_a_flipped_bit(tmp_path / "node")
@@ -194,7 +192,7 @@ async def test_what_was_fixed_is_said_though_the_node_does_not_start(
 # --- the ledger -----------------------------------------------------------------------------------
 
 
-def test_after_a_restart_the_earliest_lie_is_told(tmp_path: Path) -> None:
+def test_keeps_earliest_equivocation_proof_across_restart(tmp_path: Path) -> None:
     """A later one voids less: who hears of that alone never comes to the same ledger."""
     ledger = ledger_of(batch(2, 0, 1000))
     proofs = []
@@ -207,7 +205,7 @@ def test_after_a_restart_the_earliest_lie_is_told(tmp_path: Path) -> None:
     assert reopened(tmp_path / "node").proofs == ledger.proofs
 
 
-def test_runs_that_overlap_take_no_more_room_than_in_memory(tmp_path: Path) -> None:
+def test_overlapping_batches_do_not_accumulate(tmp_path: Path) -> None:
     """Else a member who adds one entry at a time to a signed run of 1,024 fills the disk."""
     ledger = ledger_of()
     store = Store(tmp_path / "node")
@@ -221,7 +219,7 @@ def test_runs_that_overlap_take_no_more_room_than_in_memory(tmp_path: Path) -> N
     assert ledger_of(*restored.batches).digest == ledger.digest
 
 
-def test_the_snapshot_that_the_database_names_stays(tmp_path: Path) -> None:
+def test_keeps_ledger_checkpoint_named_in_database(tmp_path: Path) -> None:
     """However many were made since: some are thrown away, and a trim may wait for room."""
     store = Store(tmp_path / "node")
     node = full(tmp_path / "node")
@@ -245,7 +243,7 @@ def test_the_snapshot_that_the_database_names_stays(tmp_path: Path) -> None:
 # --- learning -------------------------------------------------------------------------------------
 
 
-async def test_a_test_that_finds_no_process_does_not_end_learning() -> None:
+async def test_failed_evaluation_does_not_stop_training() -> None:
     """A child that died is replaced; for that a socket and a temporary file are needed."""
 
     async def ask(request: Request[Any]) -> Any:

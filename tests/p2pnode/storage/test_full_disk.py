@@ -77,7 +77,7 @@ def lived(directory: Path, failing: range) -> tuple[list[str], int, int]:
 
 @pytest.mark.long
 @pytest.mark.timeout(4 * 3600 if SEEDS else 300)
-def test_a_disk_that_fails_for_a_while_costs_nothing(quick: Path) -> None:
+def test_temporary_disk_failure_loses_nothing(quick: Path) -> None:
     _, met, steps = lived(quick / "whole", range(0))
     assert met == 0
     rng = random.Random(6)
@@ -89,10 +89,10 @@ def test_a_disk_that_fails_for_a_while_costs_nothing(quick: Path) -> None:
         wrong, met, _ = lived(quick / "node", range(step, step + lasts))
         shutil.rmtree(quick / "node")
         errors += met
-        found += [f"{lasts} steps from {step} on: {one}" for one in wrong]
+        found += [f"{lasts} steps from {step} on: {problem}" for problem in wrong]
     tally(
         "disk full",
-        len({one.partition(":")[0] for one in found}),
+        len({problem.partition(":")[0] for problem in found}),
         len(places),
         seeds=SEEDS or 1,
         errors=errors,
@@ -132,7 +132,7 @@ def fill(directory: Path, name: str) -> None:
                 continue
 
 
-def test_a_store_on_a_full_disk_keeps_what_it_has_and_goes_on(small: Path) -> None:
+def test_store_survives_full_disk(small: Path) -> None:
     directory = small / "node"
     told = Told()
     directory.mkdir(mode=0o700)
@@ -156,7 +156,7 @@ def test_a_store_on_a_full_disk_keeps_what_it_has_and_goes_on(small: Path) -> No
     assert told.faults(directory) == []
 
 
-def test_a_disk_that_can_only_be_read_is_one_sentence(small: Path) -> None:
+def test_read_only_disk_raises_one_line_error(small: Path) -> None:
     directory = small / "node"
     told = Told()
     directory.mkdir(mode=0o700)

@@ -40,7 +40,7 @@ def checkpoint(
     """Written as the training process and the keeper do."""
     number, path = store.checkpoints.next()
     path.write_bytes(content)
-    one = Checkpoint(
+    committed = Checkpoint(
         number,
         sha256(content).digest(),
         len(content),
@@ -51,9 +51,9 @@ def checkpoint(
         time.time(),
         encode_saved_state(memory or SavedState()),
     )
-    one = replace(one, **more)  # type: ignore[arg-type]
-    store.checkpoints.commit(one)
-    return one
+    committed = replace(committed, **more)  # type: ignore[arg-type]
+    store.checkpoints.commit(committed)
+    return committed
 
 
 def recovered(store: Store, blobs: Blobs) -> SavedState:
@@ -66,7 +66,7 @@ def opened(directory: Path) -> Store:
     return store
 
 
-def test_the_newest_two_are_kept_and_the_newest_counts(directory: Path) -> None:
+def test_keeps_two_checkpoints_and_resumes_from_newest(directory: Path) -> None:
     store = Store(directory)
     assert store.checkpoints.newest is None
     last = [checkpoint(store, b"content %d" % n) for n in range(5)][-1]
@@ -86,7 +86,7 @@ def test_the_newest_two_are_kept_and_the_newest_counts(directory: Path) -> None:
     ]
 
 
-def test_who_moves_the_directory_of_checkpoints_away_starts_again(directory: Path) -> None:
+def test_starts_over_without_checkpoint_directory(directory: Path) -> None:
     """As the learner advises after a change of layers; one file alone would uncover the one
     before.
     """
@@ -112,7 +112,7 @@ def cut(path: Path) -> None:
     ("damage", "why"),
     [(flip, "SHA-256"), (cut, "3 bytes instead of 9"), (Path.unlink, "No such file")],
 )
-def test_an_unreadable_checkpoint_gives_way_to_the_one_before(
+def test_falls_back_to_previous_checkpoint(
     directory: Path, damage: Callable[[Path], None], why: str
 ) -> None:
     store = Store(directory)
@@ -130,7 +130,7 @@ def test_an_unreadable_checkpoint_gives_way_to_the_one_before(
     assert opened(directory).warnings == []
 
 
-def test_when_none_can_be_read_learning_starts_again_and_says_so(directory: Path) -> None:
+def test_warns_and_starts_over_if_all_checkpoints_are_damaged(directory: Path) -> None:
     store = Store(directory)
     for content in (b"content 1", b"content 2"):
         flip(store.checkpoints.path(checkpoint(store, content).number))
@@ -141,7 +141,7 @@ def test_when_none_can_be_read_learning_starts_again_and_says_so(directory: Path
     assert len(list(store.checkpoints.directory.glob("*.unreadable-*"))) == 2, "they are kept"
 
 
-def test_a_file_without_a_row_or_note_does_not_count(directory: Path) -> None:
+def test_ignores_uncommitted_checkpoint(directory: Path) -> None:
     store = Store(directory)
     first = checkpoint(store, b"content 1")
     _, path = store.checkpoints.next()
@@ -151,7 +151,7 @@ def test_a_file_without_a_row_or_note_does_not_count(directory: Path) -> None:
     assert not path.exists()
 
 
-def test_without_the_database_learning_goes_on(directory: Path) -> None:
+def test_resumes_without_database(directory: Path) -> None:
     store = Store(directory)
     before = checkpoint(store, b"content 1")
     newest = checkpoint(store, b"content 2")
@@ -169,7 +169,7 @@ def test_without_the_database_learning_goes_on(directory: Path) -> None:
     assert store.checkpoints.path(2).exists(), "a person may still want it"
 
 
-def test_the_model_of_a_stopped_node_is_exported_from_the_newest_that_is_sound(
+def test_exports_newest_intact_checkpoint(
     directory: Path,
 ) -> None:
     store = Store(directory)
@@ -214,7 +214,7 @@ def test_partial_model_ages_by_the_downtime_but_never_gets_younger(
     assert age_s <= partial.age_s < age_s + 60
 
 
-def test_of_half_a_model_the_chunks_that_are_whole_come_back(directory: Path) -> None:
+def test_restores_intact_chunks_of_partial_download(directory: Path) -> None:
     size = 4 * CHUNK_BYTES + 7
     data, tree = model(size)
     store = Store(directory)
@@ -236,7 +236,7 @@ def test_of_half_a_model_the_chunks_that_are_whole_come_back(directory: Path) ->
         file.write(b"torn")
     blobs = Blobs(directory / "blobs", 1 << 30)
     memory = recovered(opened(directory), blobs)
-    assert [one.chunks for one in memory.partials] == [(1, 4)]
+    assert [download.chunks for download in memory.partials] == [(1, 4)]
     assert not (blobs.directory / "rubbish").exists()
     for index in (0, 2, 3):
         blobs.write(tree.digest, size, index * CHUNK_BYTES, piece(index), tree.levels[0][index])
@@ -247,7 +247,7 @@ def test_of_half_a_model_the_chunks_that_are_whole_come_back(directory: Path) ->
 
 
 @pytest.mark.parametrize("damage", ["part", "leaves", "both"])
-def test_a_half_without_its_bytes_is_no_half(directory: Path, damage: str) -> None:
+def test_drops_partial_download_without_its_file(directory: Path, damage: str) -> None:
     size = 3 * CHUNK_BYTES
     data, tree = model(size)
     blobs = Blobs(directory, 1 << 30)

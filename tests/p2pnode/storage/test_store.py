@@ -36,7 +36,7 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path / "node"
 
 
-def test_modes_are_tight_and_the_identity_stays(directory: Path) -> None:
+def test_permissions_are_strict_and_identity_persists(directory: Path) -> None:
     store = Store(directory)
     seed = store.seed
     store.close()
@@ -48,7 +48,7 @@ def test_modes_are_tight_and_the_identity_stays(directory: Path) -> None:
     store.close()
 
 
-def test_a_key_that_others_can_read_is_refused(directory: Path) -> None:
+def test_rejects_key_readable_by_others(directory: Path) -> None:
     Store(directory).close()
     (directory / KEY_FILE).chmod(0o640)
     with raises(ErrorCode.INSECURE_PERMISSIONS, str(directory / "identity.key")):
@@ -57,7 +57,7 @@ def test_a_key_that_others_can_read_is_refused(directory: Path) -> None:
     Store(directory).close()  # the refusal let go of the lock
 
 
-def test_a_damaged_key_and_a_directory_others_may_write_in_are_refused(directory: Path) -> None:
+def test_rejects_damaged_key_and_directory_writable_by_others(directory: Path) -> None:
     Store(directory).close()
     (directory / KEY_FILE).write_bytes(b"short")
     with raises(ErrorCode.DAMAGED_IDENTITY) as caught:
@@ -69,7 +69,7 @@ def test_a_damaged_key_and_a_directory_others_may_write_in_are_refused(directory
     assert "chmod 700" in str(caught.value)
 
 
-def test_a_directory_that_cannot_be_made_is_one_sentence(tmp_path: Path) -> None:
+def test_rejects_directory_that_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with raises(ErrorCode.UNUSABLE_DATA_DIR) as caught:
         Store(tmp_path / "file" / "below")
@@ -92,7 +92,7 @@ def test_two_nodes_never_share_a_directory(directory: Path) -> None:
     assert (directory / LOCK_FILE).exists()
 
 
-def test_remembered_peers_are_bounded_and_the_latest_come_first(directory: Path) -> None:
+def test_remembered_peers_are_bounded_and_most_recent_first(directory: Path) -> None:
     store = Store(directory)
     everybody = [
         Contact(PeerId(n.to_bytes(32, "big")), (f"/ip4/192.0.2.1/tcp/{n}",))
@@ -107,7 +107,7 @@ def test_remembered_peers_are_bounded_and_the_latest_come_first(directory: Path)
     store.close()
 
 
-def test_when_and_how_a_peer_was_last_reached_outlives_its_silence(directory: Path) -> None:
+def test_remembers_last_link_of_disconnected_peer(directory: Path) -> None:
     near, far, never = (PeerId(bytes([n]) * 32) for n in (1, 2, 3))
     everybody = [
         Contact(peer, (f"/ip4/192.0.2.{n}/tcp/1",)) for n, peer in enumerate((never, near, far))
@@ -131,7 +131,7 @@ def test_when_and_how_a_peer_was_last_reached_outlives_its_silence(directory: Pa
     store.close()
 
 
-def test_records_of_members_are_bounded_and_none_that_counts_is_forgotten(
+def test_pruning_keeps_valid_membership_records(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pnode.storage.store.RECORDS_MAX", 5)
@@ -150,7 +150,7 @@ def test_records_of_members_are_bounded_and_none_that_counts_is_forgotten(
     store.close()
 
 
-def test_a_damaged_state_is_put_aside_and_learning_goes_on(directory: Path) -> None:
+def test_quarantines_damaged_database(directory: Path) -> None:
     store = Store(directory)
     checkpoint(store, lambda *_: None)
     newest = store.checkpoints.newest
@@ -165,7 +165,7 @@ def test_a_damaged_state_is_put_aside_and_learning_goes_on(directory: Path) -> N
     assert (directory / f"{STATE_FILE}.unreadable-1").read_bytes() == damaged
 
 
-def test_a_state_of_a_newer_version_is_refused(directory: Path) -> None:
+def test_rejects_database_of_newer_version(directory: Path) -> None:
     Store(directory).close()
     with sqlite3.connect(directory / STATE_FILE) as db:
         db.execute("PRAGMA user_version = 99")
@@ -178,7 +178,7 @@ def test_a_state_of_a_newer_version_is_refused(directory: Path) -> None:
 # --- blobs ----------------------------------------------------------------------------------------
 
 
-def test_a_blob_goes_from_one_node_to_another_in_any_order(tmp_path: Path) -> None:
+def test_transfers_blob_chunks_in_any_order(tmp_path: Path) -> None:
     data = random.Random(2).randbytes(3 * CHUNK_BYTES + 5)
     tree = Tree.of(data)
     sender = Blobs(tmp_path / "a", 0)
@@ -208,7 +208,7 @@ def test_a_blob_goes_from_one_node_to_another_in_any_order(tmp_path: Path) -> No
         assert made is None
 
 
-def test_a_fetched_blob_is_served_as_our_own(tmp_path: Path) -> None:
+def test_serves_fetched_blob(tmp_path: Path) -> None:
     receiver = Blobs(tmp_path / "b", 1 << 30)
     receiver.clear()
     data = bytes(range(256)) * (CHUNK_BYTES // 256) + b"the rest"
@@ -229,7 +229,7 @@ def test_a_fetched_blob_is_served_as_our_own(tmp_path: Path) -> None:
         assert made is None
 
 
-def test_a_discarded_blob_leaves_no_file_and_takes_no_room(tmp_path: Path) -> None:
+def test_discarding_blob_frees_files_and_space(tmp_path: Path) -> None:
     blobs = Blobs(tmp_path / "b", 3 * CHUNK_BYTES)
     blobs.clear()
     content = b"x" * (CHUNK_BYTES + 1)
@@ -246,7 +246,7 @@ def test_a_discarded_blob_leaves_no_file_and_takes_no_room(tmp_path: Path) -> No
     assert (blobs.bytes_held, list((tmp_path / "b").iterdir())) == (0, [])
 
 
-def test_blobs_of_peers_stay_within_their_bound(tmp_path: Path) -> None:
+def test_limits_total_size_of_fetched_blobs(tmp_path: Path) -> None:
     blobs = Blobs(tmp_path / "b", CHUNK_BYTES * 2)
     blobs.clear()
     first = Digest(b"1" * 32)
@@ -261,13 +261,13 @@ def test_blobs_of_peers_stay_within_their_bound(tmp_path: Path) -> None:
     assert list((tmp_path / "b").iterdir()) == []
 
 
-def test_an_identity_follows_from_the_seed(directory: Path) -> None:
+def test_derives_identity_from_seed(directory: Path) -> None:
     store = Store(directory)
     assert Identity(store.seed).peer == Identity(bytes(store.seed)).peer
     store.close()
 
 
-def test_a_file_system_without_locks_is_used_with_a_warning(
+def test_warns_about_file_system_without_locks(
     directory: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def flock(file: int, how: int) -> None:
@@ -291,7 +291,7 @@ def test_a_file_system_without_locks_is_used_with_a_warning(
     Store(directory).close()  # the socket of a node that has died
 
 
-def test_a_node_without_its_control_socket_is_named(directory: Path) -> None:
+def test_reports_running_node_without_control_socket(directory: Path) -> None:
     with pytest.raises(NotRunning, match="no daemon runs"):
         ask(directory, {"do": "status"})
     store = Store(directory)
@@ -301,7 +301,7 @@ def test_a_node_without_its_control_socket_is_named(directory: Path) -> None:
     store.close()
 
 
-def test_a_file_system_without_access_rights_is_named(
+def test_rejects_file_system_without_permissions(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory.mkdir(mode=0o777)

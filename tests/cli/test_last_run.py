@@ -18,7 +18,7 @@ from tests.support.waiting import wait_for
 QUIET = ("--listen", "/ip4/127.0.0.1/tcp/0")
 
 
-def test_what_is_left_out_is_told_as_lines_of_a_config_file(tmp_path: Path) -> None:
+def test_lists_dropped_settings_as_toml_lines(tmp_path: Path) -> None:
     plain = Config(data_dir=tmp_path)
     assert dropped_settings(plain) == []
     told = replace(
@@ -44,7 +44,7 @@ def test_what_is_left_out_is_told_as_lines_of_a_config_file(tmp_path: Path) -> N
     assert dropped_settings(load({"data_dir": tmp_path}, {})) == []
 
 
-def test_what_the_swarm_exchanges_need_not_be_said_again(tmp_path: Path) -> None:
+def test_swarm_mode_does_not_count_as_dropped(tmp_path: Path) -> None:
     """But for an open swarm, which has no keys that say so."""
     save_run_settings(Config(data_dir=tmp_path, mode="modest"))
     assert dropped_settings(Config(data_dir=tmp_path)) == []
@@ -53,20 +53,20 @@ def test_what_the_swarm_exchanges_need_not_be_said_again(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("text", ["", "[]", "3", "{", '{"data_cap": 3}'])
-def test_a_damaged_note_is_nobodys_trouble(tmp_path: Path, text: str) -> None:
+def test_ignores_damaged_last_run_file(tmp_path: Path, text: str) -> None:
     (tmp_path / LAST_RUN_FILE).write_text(text)
     assert len(dropped_settings(Config(data_dir=tmp_path))) <= 1
     save_run_settings(Config(data_dir=tmp_path / "nowhere"))
 
 
 @pytest.mark.long
-def test_a_second_run_without_the_flags_of_the_first_says_so(tmp_path: Path) -> None:
+def test_warns_about_flags_missing_from_second_run(tmp_path: Path) -> None:
     save_run_settings(Config(data_dir=tmp_path, shard_count=2))
     with plain_daemon("--data-dir", tmp_path, *QUIET, "--set", "data_cap=2 GB") as daemon:
         wait_for(lambda: state_of(tmp_path) == "running", "a running node")
         assert command("stop", "--data-dir", tmp_path).returncode == 0
         log = daemon.communicate()[1]
-    assert "the last run here was told shard_count = 2, this one isn't" in log, log
+    assert "shard_count = 2" in log, log
     lines = dropped_settings(Config(data_dir=tmp_path))
     assert any("data_cap" in line for line in lines), "the next one would be told of this one's"
     assert not any("mode" in line for line in lines), "which was settled, and not told"

@@ -76,7 +76,7 @@ def ended_process() -> int:
 # --- files in the way -----------------------------------------------------------------------------
 
 
-def test_an_export_replaces_an_earlier_one_and_nothing_else(alice: Path, tmp_path: Path) -> None:
+def test_export_overwrites_only_earlier_exports(alice: Path, tmp_path: Path) -> None:
     thesis = tmp_path / "thesis.txt"
     out = tmp_path / "model.safetensors"
     thesis.write_text("years of work\n" * 100)
@@ -99,7 +99,7 @@ def test_an_export_replaces_an_earlier_one_and_nothing_else(alice: Path, tmp_pat
 
 
 @pytest.mark.parametrize("text", ['swrm = "greenhouse"\n', "models.fan_out = 0\n", "swarm = \n"])
-def test_a_typo_in_the_config_keeps_nobody_from_a_running_node(alice: Path, text: str) -> None:
+def test_commands_reach_running_node_despite_invalid_config(alice: Path, text: str) -> None:
     """With a daemon's end of the socket alone: what is asked comes through, whatever the config
     says.
     """
@@ -124,7 +124,7 @@ def test_a_typo_in_the_config_keeps_nobody_from_a_running_node(alice: Path, text
     assert list(dict.fromkeys(asked)) == ["status", "peers", "came_with", "ban", "stop"]
 
 
-def test_a_stop_that_could_not_save_is_no_success(alice: Path) -> None:
+def test_stop_fails_if_model_was_not_saved(alice: Path) -> None:
     """As on a full disk: alice's checkpoint is from long before."""
 
     async def answer(request: dict[str, Any]) -> dict[str, Any]:
@@ -136,7 +136,7 @@ def test_a_stop_that_could_not_save_is_no_success(alice: Path) -> None:
     assert "stopped without a last checkpoint" in done.stderr + done.stdout
 
 
-def test_a_creator_at_rest_invites_so_many_and_bans(alice: Path) -> None:
+def test_stopped_creator_can_invite_and_ban(alice: Path) -> None:
     create_swarm_ahead(alice, "greenhouse", MODELS_MODE)
     bad_input(
         command("invite", "--data-dir", alice, "--uses", "0"),
@@ -153,7 +153,7 @@ def test_a_creator_at_rest_invites_so_many_and_bans(alice: Path) -> None:
     )
 
 
-def test_what_is_no_peer_id_is_bad_input(alice: Path) -> None:
+def test_rejects_invalid_peer_id(alice: Path) -> None:
     bad_input(
         command("peers", "ban", "abc", "--data-dir", alice),
         "'abc' is no member's name and no peer id",
@@ -161,7 +161,7 @@ def test_what_is_no_peer_id_is_bad_input(alice: Path) -> None:
     )
 
 
-def test_a_dot_is_the_directory_one_is_in(alice: Path, tmp_path: Path) -> None:
+def test_dot_means_working_directory(alice: Path, tmp_path: Path) -> None:
     done = command("init", "--data-dir", ".", cwd=alice, XDG_DATA_HOME=str(tmp_path))
     assert done.returncode == ExitStatus.OK, done.stderr
     assert (alice / "identity.key").is_file()
@@ -184,7 +184,7 @@ AS_SCRIPT = ("-c", "import sys; from p2pnode.cli.main import main; sys.exit(main
         (AS_MODULE, signal.SIGINT, "run", ExitStatus.OK),  # a daemon's normal end, however early
     ],
 )
-def test_a_command_can_be_stopped_while_it_is_loaded(
+def test_ctrl_c_works_during_imports(
     start: tuple[str, str], number: int, verb: str, status: ExitStatus
 ) -> None:
     env = environment(PYTHONPROFILEIMPORTTIME="1")  # says on stderr what has been imported
@@ -201,7 +201,7 @@ def test_a_command_can_be_stopped_while_it_is_loaded(
 # --- two nodes on one machine ---------------------------------------------------------------------
 
 
-def test_the_id_of_a_peer_can_be_copied_from_an_ordinary_terminal(alice: Path) -> None:
+def test_peer_ids_are_not_wrapped_on_narrow_terminal(alice: Path) -> None:
     peer = {
         "peer_id": SOMEBODY,
         "address": f"/ip4/192.0.2.1/tcp/4001/p2p/{SOMEBODY}",
@@ -228,7 +228,7 @@ def test_the_id_of_a_peer_can_be_copied_from_an_ordinary_terminal(alice: Path) -
     assert max(map(len, lines)) <= 80
 
 
-def test_each_hint_leads_to_the_node_that_it_is_about(tmp_path: Path) -> None:
+def test_hints_name_the_right_data_directory(tmp_path: Path) -> None:
     """Without the directory it would start, stop or ask the one in the home directory."""
     done = command("init", "--data-dir", "my alice", cwd=tmp_path)
     assert "start the node with `p2pnode run --data-dir 'my alice'`" in done.stderr
@@ -244,7 +244,7 @@ def test_each_hint_leads_to_the_node_that_it_is_about(tmp_path: Path) -> None:
     lock.release()
 
 
-def test_init_makes_the_node_that_run_starts(tmp_path: Path) -> None:
+def test_run_starts_node_created_by_init(tmp_path: Path) -> None:
     usual = {"XDG_DATA_HOME": str(tmp_path), "HOME": str(tmp_path)}
     named = {"P2PNODE_DATA_DIR": str(tmp_path / "alice")}
     done = command("init", **usual)

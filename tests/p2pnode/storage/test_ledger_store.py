@@ -33,7 +33,7 @@ def test_a_fresh_directory_has_an_empty_ledger(directory: Path) -> None:
     assert reopened(directory) == SavedLedger()
 
 
-def test_runs_and_proofs_come_back_as_they_were(directory: Path) -> None:
+def test_batches_and_proofs_round_trip(directory: Path) -> None:
     batches = [run_of(OTHER, 0, 256), run_of(OTHER, 200, 76), run_of(OTHER, 270, 100)]
     proof = EquivocationProof(run_of(OTHER, 0, 5), run_of(OTHER, 0, 9, b"y" * 64, fill=8))
     wrote(directory, *batches, proofs=(proof, proof))
@@ -45,7 +45,7 @@ def test_runs_and_proofs_come_back_as_they_were(directory: Path) -> None:
     )
 
 
-def test_a_trim_leaves_the_tail_and_says_what_stands_for_the_rest(directory: Path) -> None:
+def test_trim_keeps_tail_and_records_checkpoint(directory: Path) -> None:
     store = Store(directory)
     store.ledger.load(SCOPE)
     store.ledger.log(
@@ -72,7 +72,7 @@ def test_a_trim_leaves_the_tail_and_says_what_stands_for_the_rest(directory: Pat
     assert restored.ledger_checkpoint == LEDGER_CHECKPOINT
 
 
-def test_a_trim_forgets_the_runs_of_joined_logs(directory: Path) -> None:
+def test_trim_removes_batches_of_joined_logs(directory: Path) -> None:
     wrote(
         directory,
         run_of(OTHER, 0, 9),
@@ -89,7 +89,7 @@ def test_a_trim_forgets_the_runs_of_joined_logs(directory: Path) -> None:
     }
 
 
-def test_a_directory_keeps_one_ledger(directory: Path) -> None:
+def test_rejects_ledger_of_another_scope(directory: Path) -> None:
     wrote(directory, run_of(OTHER, 0, 1))
     store = Store(directory)
     with raises(ErrorCode.LEDGER_MISMATCH):
@@ -107,14 +107,14 @@ class Slow(LedgerStore):
 
     def log(self, batch: Sequence[AppendLedger]) -> None:
         super().log(batch)
-        self.written.append([run.first for one in batch for run in one.batches])
+        self.written.append([run.first for effect in batch for run in effect.batches])
 
     def trim(self, vector: tuple[PrefixHash, ...], ledger_checkpoint: tuple[Digest, int]) -> None:
         super().trim(vector, ledger_checkpoint)
         self.written.append("trim")
 
 
-async def test_what_comes_within_a_minute_is_written_together(
+async def test_groups_writes_within_a_minute(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     records = await DiskWriter.open(directory)

@@ -22,7 +22,7 @@ def started(directory: Path) -> int:
         store.close()
 
 
-def test_each_start_is_above_the_last_whatever_the_clock_says(
+def test_start_number_increases_regardless_of_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = tmp_path / "node"
