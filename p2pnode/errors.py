@@ -78,7 +78,16 @@ class ErrorCode(StrEnum):
     NEWER_VERSION = "newer-version"  # An invitation or a file is from a newer p2pnode.
 
     # Tasks and their data
-    TODO_1 = "todo-1"  # Replace this line with the codes of this section.
+    TASK_NOT_FOUND = "task-not-found"
+    TASK_NOT_IMPORTABLE = "task-not-importable"  # A lambda or a nested function.
+    TASK_FAILED = "task-failed"  # The task's file or function raised an exception.
+    INVALID_TASK = "invalid-task"  # The subject is the field of `Task`.
+    TASK_DATA_MISMATCH = "task-data-mismatch"  # The model or the loss fails on the data.
+    REWARD_FAILED = "reward-failed"
+    CANNOT_SPLIT_DATA = "cannot-split-data"
+    DOWNLOAD_FAILED = "download-failed"
+    DAMAGED_DOWNLOAD = "damaged-download"  # A data set's or a model's file has a wrong checksum.
+    DEVICE_UNAVAILABLE = "device-unavailable"
 
     # Training
     TRIAL_FAILED = "trial-failed"  # The task's first training step or evaluation failed.

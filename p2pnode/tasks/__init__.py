@@ -1,5 +1,4 @@
-"""Tasks that nodes train: the user's own, loaded and checked, and the built-in ones with their
-data.
+"""The `Task` interface, the built-in tasks, and loading, validation and evaluation of tasks.
 
-Importing the package loads no torch.
+Importing this package does not load torch.
 """

@@ -1,7 +1,7 @@
-"""Names of a task's classes, in the order of their numbers.
+"""Find the names of a task's classes, ordered by class index.
 
-Owns where they are looked for: in the task, in its data set as torchvision has them, or in the
-model's config as Hugging Face has them.
+They come from the task, from its data set (as in torchvision), or from the model's config (as in
+transformers).
 """
 
 from __future__ import annotations
@@ -12,56 +12,62 @@ from typing import Any
 
 from torch import nn
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.tasks.task import Task
 
-UNNAMED = re.compile(r"LABEL_\d+")  # transformers' names for unnamed classes
+PLACEHOLDER_NAME = re.compile(r"LABEL_\d+")  # What transformers calls an unnamed class.
 
 
 def class_names(task: Task) -> tuple[str, ...]:
-    """Return the names of `task`'s classes; none if they aren't known.
+    """Return the names of the task's classes, or an empty tuple if they are unknown.
 
-    Raises ConfigError for `classes` that aren't names.
+    Raises:
+        ConfigError: `Task.classes` is not a list of names.
     """
     if task.classes is not None:
-        names = (
-            [*task.classes]
-            if isinstance(task.classes, Sequence) and not isinstance(task.classes, str)
-            else None
-        )
-        if names is None or not _are_names(names := [str(name) for name in names]):
-            said = ascii(task.classes)[:60]
-            raise ConfigError(
-                f"the task's classes are {said}; list their names by number: classes=['cat', 'dog']"
-            )
-        return tuple(names)
+        return _declared_names(task.classes)
     data: Any = task.train_data
-    while not hasattr(data, "classes") and hasattr(data, "dataset"):  # torch.utils.data.Subset
+    while not hasattr(data, "classes") and hasattr(data, "dataset"):  # Unwrap a `Subset`.
         data = data.dataset
-    found: Any = getattr(data, "classes", None)
-    return tuple(found) if _are_names(found) else names_in_config(task.model)
+    names: Any = getattr(data, "classes", None)
+    return tuple(names) if _are_names(names) else names_in_config(task.model)
+
+
+def _declared_names(classes: object) -> tuple[str, ...]:
+    if isinstance(classes, Sequence) and not isinstance(classes, str):
+        names = tuple(str(name) for name in classes)
+        if _are_names(names):
+            return names
+    raise ConfigError(
+        f"the task's classes are {ascii(classes)[:60]}; list their names by number: "
+        "classes=['cat', 'dog']",
+        code=ErrorCode.INVALID_TASK,
+        subject="classes",
+    )
 
 
 def names_in_config(model: nn.Module) -> tuple[str, ...]:
-    """Return the class names in the config of a transformers model; none without such a config, or
-    without names.
-    """
-    named = getattr(getattr(model, "config", None), "id2label", None)
-    if not isinstance(named, Mapping) or sorted(named) != list(range(len(named))):
+    """Return the class names in a transformers model's config, or an empty tuple."""
+    id2label = getattr(getattr(model, "config", None), "id2label", None)
+    if not isinstance(id2label, Mapping) or sorted(id2label) != list(range(len(id2label))):
         return ()
-    names = [named[number] for number in range(len(named))]
-    return tuple(names) if _are_names(names) and not all(map(UNNAMED.fullmatch, names)) else ()
+    names = [id2label[index] for index in range(len(id2label))]
+    return (
+        tuple(names)
+        if _are_names(names) and not all(map(PLACEHOLDER_NAME.fullmatch, names))
+        else ()
+    )
 
 
-def _are_names(found: object) -> bool:
-    """Return True if `found` is a sequence of texts that can be encoded as UTF-8."""
+def _are_names(value: object) -> bool:
+    """Return True if `value` is a sequence of strings that can be encoded as UTF-8."""
     if (
-        not isinstance(found, Sequence)
-        or isinstance(found, str)
-        or not all(isinstance(name, str) for name in found)
+        not isinstance(value, Sequence)
+        or isinstance(value, str)
+        or not all(isinstance(name, str) for name in value)
     ):
         return False
     try:
-        return bool("".join(found).encode()) or not found
+        return not value or bool("".join(value).encode())
     except UnicodeEncodeError:
         return False

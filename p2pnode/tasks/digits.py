@@ -1,10 +1,11 @@
-"""Task `digits`: 1,797 handwritten digits of 8 x 8 pixels, small enough to be part of the package.
+"""The task `digits`: 1,797 handwritten digits of 8 x 8 pixels, small enough to ship in the package.
 
-Owns the network and its training recipe. Data: `digits.safetensors`, images (1797, 8, 8) uint8 from
-0 to 16 and labels; the first 1,437 are for training, the last 360 for testing (stratified, fixed).
+`digits.safetensors` holds the images, uint8 from 0 to 16 with shape (1797, 8, 8), and their labels.
+The first 1,437 are for training and the last 360 for testing (a fixed, stratified split).
+
 Source: "Optical Recognition of Handwritten Digits", E. Alpaydin and C. Kaynak, UCI Machine Learning
-Repository 1998, doi 10.24432/C50P49, its test part as also shipped by scikit-learn's `load_digits`;
-license CC BY 4.0 (`digits.LICENSE`).
+Repository 1998, doi 10.24432/C50P49. This is its test part, as in scikit-learn's `load_digits`.
+License: CC BY 4.0 (`digits.LICENSE`).
 """
 
 from __future__ import annotations
@@ -21,40 +22,38 @@ from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.task import Shard, Task
 
 TRAIN_SAMPLES = 1437
-# of the training images
+# Measured on the training images.
 PIXEL_MEAN = 4.88
 PIXEL_DEVIATION = 6.02
-# Clipping at about the median |gradient| of a start keeps the heavy tail of projected gradients
-# from ruining the model. At this rate 4 to 8 nodes of Dirichlet 0.3 learn steadily, though each is
-# up to about 80 of the others' steps behind.
+# Clipping at about the initial median |gradient| keeps the heavy tail of the projected gradients
+# from ruining the model. At this rate, 4 to 8 nodes (Dirichlet 0.3) learn steadily, although each
+# lags up to about 80 steps behind the others.
 SCALARS = Recipe(lr=0.001, epsilon=0.01, scale=2.0)
 
 
 @cache
 def _data() -> tuple[Tensor, Tensor]:
-    """Return all images (1797, 64), normalised, and their labels (1797,)."""
+    """Return the normalized images, with shape (1797, 64), and their labels."""
     stored = load(resources.files("p2pnode.tasks").joinpath("digits.safetensors").read_bytes())
-    return (stored["images"].flatten(1).float() - PIXEL_MEAN) / PIXEL_DEVIATION, stored[
-        "labels"
-    ].long()
+    images = (stored["images"].flatten(1).float() - PIXEL_MEAN) / PIXEL_DEVIATION
+    return images, stored["labels"].long()
 
 
 def digits(shard: Shard) -> Task:
-    """Make the task: this shard of the training images, all test images, and an MLP 64-64-10
-    trained by SGD with momentum.
+    """Return a task for this shard of the digits: a 64-64-10 MLP, trained by SGD with momentum.
 
-    The recipe was chosen among 20 (hidden layers, learning rate, momentum, batch size): with it,
-    nodes that exchange models learn fastest (four nodes, Dirichlet 0.3, pairwise merges every 20
-    steps, 24 partitions).
+    Of 20 combinations of hidden layers, learning rate, momentum and batch size, this one learns
+    fastest in `models` mode (four nodes, Dirichlet 0.3, pairwise merges every 20 steps, 24
+    partitions).
     """
     images, labels = _data()
-    mine = torch.from_numpy(shard.split(labels[:TRAIN_SAMPLES].numpy()))
+    indices = torch.from_numpy(shard.split(labels[:TRAIN_SAMPLES].numpy()))
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     return Task(
         model=model,
-        train_data=(images[mine], labels[mine]),
+        train_data=(images[indices], labels[indices]),
         test_data=(images[TRAIN_SAMPLES:], labels[TRAIN_SAMPLES:]),
-        loss=BalancedCrossEntropy(labels[mine]),
+        loss=BalancedCrossEntropy(labels[indices]),
         optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.2, momentum=0.9),
         batch_size=32,
         scalars=SCALARS,

@@ -1,7 +1,6 @@
-"""Evaluation of models: mean loss and metric over samples, for daemon and simulator alike.
+"""Evaluate models: the mean loss and metric over samples, for both the daemon and the simulator.
 
-Owns the order of evaluation, the definition of accuracy, and the choice of samples that a merged
-model is judged by. Must never change a parameter, nor hold more than a batch.
+Evaluation leaves the parameters unchanged, and holds only one batch in memory at a time.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import Model, state_of
 from p2pnode.tasks.partition import Indices
 from p2pnode.tasks.running_statistics import remember
@@ -22,11 +21,11 @@ from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model
 from p2pnode.tasks.task import Metric, Task
 from p2pnode.tasks.user_errors import failure_location
 
-VALIDATION_SAMPLES_MAX = 256  # of the local training data, for the gate: a few milliseconds
+VALIDATION_SAMPLES_MAX = 256  # For the validation check of a merge, which then takes milliseconds.
 
 PRECISIONS = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
-Score = tuple[float, float | None]  # mean loss and metric; None where the task has no metric
+Score = tuple[float, float | None]  # The mean loss, and the metric if the task has one.
 
 
 def evaluate(
@@ -38,53 +37,59 @@ def evaluate(
     *,
     with_losses: bool = True,
 ) -> list[Score]:
-    """Return the scores of one or more models over all `samples`. `outputs`: returns the outputs of
-    all models for a batch, in a fixed order.
+    """Return the scores of one or more models over all `samples`.
 
-    `beat` is called after each batch. `complain` is called when the metric fails for a model, which
-    then has none. `with_losses`: compute losses; else they are zero.
+    Args:
+        task: Provides the loss, the metric and the batch size.
+        outputs: Returns the outputs of all models for a batch of inputs, in a fixed order.
+        samples: The data to evaluate on.
+        beat: Called after each batch.
+        complain: Called with a message if the metric fails. That model's metric is then None.
+        with_losses: If False, losses are not computed and are reported as zero.
     """
     metric = resolve_metric(task)
-    losses = dict[int, float]()
-    sums = dict[int, float | None]()
-    counted = 0
-    for inputs, targets, count in samples.batches(evaluation_batch(task)):
-        for index, out in enumerate(outputs(inputs)):
-            loss = float(task.loss(out, targets)) if with_losses else 0.0
-            losses[index] = losses.get(index, 0.0) + loss * count
-            before = sums.get(index, 0.0)
-            if before is None:
-                continue
-            sums[index] = None
-            try:
-                value = metric.function(out, targets)
-            except Exception as error:  # such as an AUC for a batch of one class
-                complain(f"the metric failed {failure_location(error)}")
-                continue
-            if value is None:
-                continue
-            if math.isnan(value):
-                complain("the metric of a batch is not a number (NaN)")
-            else:
-                sums[index] = before + float(value) * count
-        counted += count
+    loss_sums: dict[int, float] = {}
+    metric_sums: dict[int, float | None] = {}
+    num_samples = 0
+    for inputs, targets, size in samples.batches(evaluation_batch(task)):
+        for index, output in enumerate(outputs(inputs)):
+            loss = float(task.loss(output, targets)) if with_losses else 0.0
+            loss_sums[index] = loss_sums.get(index, 0.0) + loss * size
+            total = metric_sums.get(index, 0.0)
+            if total is not None:
+                value = _batch_metric(metric, output, targets, complain)
+                metric_sums[index] = None if value is None else total + value * size
+        num_samples += size
         beat()
-    return [
-        (
-            losses[index] / counted,
-            None if total is None else finalize_metric(metric, total / counted),
-        )
-        for index, total in sums.items()
-    ]
+
+    scores: list[Score] = []
+    for index, total in metric_sums.items():
+        value = None if total is None else finalize_metric(metric, total / num_samples)
+        scores.append((loss_sums[index] / num_samples, value))
+    return scores
+
+
+def _batch_metric(
+    metric: Metric, outputs: object, targets: object, complain: Callable[[str], None]
+) -> float | None:
+    try:
+        value = metric.function(outputs, targets)
+    except Exception as error:  # For example, the AUC of a batch with a single class.
+        complain(f"the metric failed {failure_location(error)}")
+        return None
+    if value is None:
+        return None
+    if math.isnan(value):
+        complain("the metric of a batch is not a number (NaN)")
+        return None
+    return float(value)
 
 
 def finalize_metric(metric: Metric, mean: float) -> float:
-    """Return the metric over all test data, given the mean of its batches; infinite where that is
-    too large for a float.
-    """
+    """Convert the mean over all batches to the metric's value. An overflow yields infinity."""
     try:
         return (metric.of_mean or float)(mean)
-    except OverflowError:  # the perplexity of a model that has diverged
+    except OverflowError:  # The perplexity of a diverged model.
         return math.inf
 
 
@@ -95,7 +100,7 @@ def evaluate_module(
     beat: Callable[[], None] = lambda: None,
     complain: Callable[[str], None] = lambda text: None,
 ) -> Score:
-    """Return the score of one model."""
+    """Return the score of one model. See `evaluate` for the arguments."""
     with evaluating(model), autocast(task, samples.device):
         [score] = evaluate(
             task, lambda inputs: [call_model(model, inputs)], samples, beat, complain
@@ -104,35 +109,44 @@ def evaluate_module(
 
 
 def autocast(task: Task, device: torch.device) -> torch.autocast:
-    """Return a context in which forward passes and losses have the task's precision."""
+    """Return a context in which forward passes and losses use the task's precision."""
     return torch.autocast(
         device.type, PRECISIONS.get(task.precision or ""), enabled=task.precision is not None
     )
 
 
 def resolve_device(name: str) -> torch.device:
-    """Return the device for the setting `device`: auto, cpu or cuda. Raises ConfigError."""
+    """Return the device for the setting `device`: auto, cpu or cuda.
+
+    Raises:
+        ConfigError: The device is unknown or unavailable.
+    """
     if name == "auto":
         return torch.device("cuda" if torch.cuda.is_available() else "cpu")
     if name == "cuda" and not torch.cuda.is_available():
-        raise ConfigError("device is 'cuda' but torch finds no CUDA device; use 'auto' or 'cpu'.")
+        raise ConfigError(
+            "device is 'cuda' but torch finds no CUDA device; use 'auto' or 'cpu'",
+            code=ErrorCode.DEVICE_UNAVAILABLE,
+            subject="device",
+        )
     if name not in ("cpu", "cuda"):
-        raise ConfigError(f"device is '{name}'; use 'auto', 'cpu' or 'cuda'.")
+        raise ConfigError(
+            f"device is '{name}'; use 'auto', 'cpu' or 'cuda'",
+            code=ErrorCode.UNKNOWN_NAME,
+            subject="device",
+        )
     return torch.device(name)
 
 
 def placed(task: Task, device: torch.device) -> nn.Module:
-    """Move the task's model to `device`, and its loss, which may hold weights of classes.
-
-    Return the model.
-    """
+    """Move the task's model and its loss, which may hold class weights, and return the model."""
     if isinstance(task.loss, nn.Module):
         task.loss.to(device)
     return task.model.to(device)
 
 
 def model_device(model: nn.Module) -> torch.device:
-    """Return the device of the model's parameters; the CPU if it has none."""
+    """Return the device of the model's parameters, or the CPU if it has none."""
     return next((value.device for value in model.parameters()), torch.device("cpu"))
 
 
@@ -153,60 +167,55 @@ def find_nonfinite_samples(
     indices: Iterable[int],
     beat: Callable[[], None] = lambda: None,
 ) -> dict[int, str]:
-    """Return the samples whose loss alone isn't finite, with the reason.
+    """Return the samples whose individual loss is not finite, with a description of each.
 
-    Empty if most aren't: then the model is at fault.
+    If that applies to most samples, the model is at fault and the result is empty.
     """
     indices = list(indices)
-    found = dict[int, str]()
+    problems = dict[int, str]()
     with evaluating(model), autocast(task, model_device(model)):
         for index in indices:
             try:
                 inputs, targets, _ = samples.take([index])
             except SampleError:
-                continue  # its fault is known already
+                continue  # Already recorded in `samples.unreadable`.
             loss = float(task.loss(call_model(model, inputs), targets))
             if not math.isfinite(loss):
-                found[index] = f"has a loss of {loss}"
+                problems[index] = f"has a loss of {loss}"
             beat()
-    return found if 2 * len(found) <= len(indices) else {}
+    return problems if 2 * len(problems) <= len(indices) else {}
 
 
 def evaluation_batch(task: Task) -> int:
-    """Return the number of samples in a batch where no gradient is needed."""
+    """Return the batch size for forward passes without gradients."""
     return task.eval_batch_size or task.batch_size
 
 
 def resolve_metric(task: Task) -> Metric:
-    """Return the task's metric, by default the accuracy.
-
-    A plain function's metric has the function's name.
-    """
+    """Return the task's metric. The default is accuracy, and a function provides its own name."""
     if isinstance(task.metric, Metric):
         return task.metric
     if task.metric is None:
-        return Metric(accuracy, "accuracy", percent=True)  # type: ignore[arg-type]  # None if targets aren't classes
-    name = (
-        getattr(task.metric, "__name__", "metric")
-        .strip("<>")
-        .replace("lambda", "metric")
-        .replace("_", " ")
-    )
+        # Unlike a user's metric, `accuracy` returns None if the targets are not classes.
+        return Metric(accuracy, "accuracy", percent=True)  # type: ignore[arg-type]
+    name = getattr(task.metric, "__name__", "metric")
+    name = name.strip("<>").replace("lambda", "metric").replace("_", " ")
     return Metric(task.metric, name, percent="accuracy" in name)
 
 
 def validation_indices(
     count: int, rng: np.random.Generator, most: int = VALIDATION_SAMPLES_MAX
 ) -> Indices:
-    """Draw, of `count` local training samples, those that judge merged models: at random, since
-    data may be sorted by class.
+    """Draw the training samples on which merges are validated.
+
+    They are drawn at random, because the data may be sorted by class.
     """
     return np.sort(rng.permutation(count)[: min(most, VALIDATION_SAMPLES_MAX)])
 
 
 @contextmanager
 def evaluating(model: nn.Module) -> Iterator[None]:
-    """Put the model into evaluation mode, without autograd in this context."""
+    """Put the model into evaluation mode, and disable autograd in this context."""
     model.eval()
     with torch.no_grad():
         yield
@@ -214,10 +223,7 @@ def evaluating(model: nn.Module) -> Iterator[None]:
 
 @contextmanager
 def holding(model: nn.Module, state: Model) -> Iterator[None]:
-    """Give `model` these values while the block runs.
-
-    A buffer whose shape follows the last batch keeps its own.
-    """
+    """Temporarily load `state` into `model`. Buffers whose shape differs are left unchanged."""
     live = {
         name: value
         for name, value in state_of(model, state).items()
@@ -233,9 +239,7 @@ def holding(model: nn.Module, state: Model) -> Iterator[None]:
 
 
 def make_forward(model: nn.Module, inputs: object) -> Callable[[Model], object]:
-    """Return a function that computes `model`'s outputs for `inputs` with other values in its
-    tensors, and restores them.
-    """
+    """Return a function that computes the outputs for `inputs` under temporarily loaded weights."""
 
     def outputs(state: Model) -> object:
         with evaluating(model), holding(model, state):
@@ -245,39 +249,30 @@ def make_forward(model: nn.Module, inputs: object) -> Callable[[Model], object]:
 
 
 def accuracy(outputs: object, targets: object) -> Tensor | None:
-    """Return the share of right answers; None if targets aren't class numbers, or outputs haven't
-    one value for each class.
+    """Return the fraction of correct predictions, or None if this is not a classification.
 
-    Classes are in dimension 1, as in torch's losses, or in the last, as in language models. Hugging
-    Face's classifiers return a dict with them as `logits`. Its language models do too, but their
-    logits may be shifted or not, so they have no accuracy here.
+    The classes may be in dimension 1, as in torch's losses, or in the last dimension, as in
+    language models. The `logits` of a Hugging Face classifier are recognized. Those of its language
+    models are not, because they may or may not be shifted.
     """
-    if (
-        isinstance(outputs, dict)
-        and isinstance(logits := outputs.get("logits"), Tensor)
-        and logits.dim() == 2
-    ):
+    logits = outputs.get("logits") if isinstance(outputs, dict) else None
+    if isinstance(logits, Tensor) and logits.dim() == 2:
         outputs = logits
-    if (
-        not (isinstance(outputs, Tensor) and isinstance(targets, Tensor))
-        or outputs.dim() != targets.dim() + 1
-    ):
+    if not isinstance(outputs, Tensor) or not isinstance(targets, Tensor):
         return None
-    if (
-        targets.is_floating_point()
-        or targets.is_complex()
-        or targets.dtype == torch.bool
-        or not outputs.is_floating_point()
-    ):
+    if outputs.dim() != targets.dim() + 1 or not outputs.is_floating_point():
         return None
-    dims = [
+    if targets.is_floating_point() or targets.is_complex() or targets.dtype == torch.bool:
+        return None
+    class_dims = [
         dim
         for dim in sorted({1, outputs.dim() - 1})
         if outputs.shape[:dim] + outputs.shape[dim + 1 :] == targets.shape
     ]
-    if len(dims) != 1:  # as many classes as words in a sentence: the two dimensions look the same
+    if len(class_dims) != 1:  # Ambiguous if the sequence length equals the number of classes.
         return None
-    right = outputs.argmax(dims[0]) == targets
-    # A loss ignores labels that are no class, such as -100 or 255.
-    known = (targets >= 0) & (targets < outputs.shape[dims[0]])
-    return (right & known).sum() / known.sum().clamp(min=1)
+    [class_dim] = class_dims
+    is_correct = outputs.argmax(class_dim) == targets
+    # A loss ignores labels outside the range of classes, such as -100 or 255.
+    is_labeled = (targets >= 0) & (targets < outputs.shape[class_dim])
+    return (is_correct & is_labeled).sum() / is_labeled.sum().clamp(min=1)

@@ -1,8 +1,7 @@
-"""Hints on the likely fault where a model or a loss doesn't take a batch, and on its remedy:
-torch's own messages seldom name them.
+"""Suggest the cause and the remedy when a model or a loss fails on a batch.
 
-Owns those sentences; each begins with a semicolon, since it continues an error's text. Must never
-decide what is refused: it is called only after a failure.
+torch's own messages seldom name them. A hint continues an error message, so it starts with a
+semicolon, or is empty. Hints are computed only after a failure, and never decide what is rejected.
 """
 
 from __future__ import annotations
@@ -17,38 +16,34 @@ from p2pnode.tasks.samples import Batch, leaves, tensors_in
 
 
 def failure_hint(model: nn.Module, outputs: Any, batch: Batch, *, is_training: bool = True) -> str:
-    """Return the likely cause of an error of `model` (`outputs` is None) or else of the loss; empty
-    if it isn't known.
-    """
+    """Return a hint for a failure of `model` (if `outputs` is None) or of the loss."""
     if is_training and batch.size == 1:
         return (
-            "; the batch has one sample, and normalisation layers want two: give more samples, or "
+            "; the batch has one sample, and normalization layers need two: give more samples, or "
             "a larger batch_size"
         )
     return (
-        _of_inputs(model, batch.inputs) if outputs is None else _of_targets(outputs, batch.targets)
+        _inputs_hint(model, batch.inputs)
+        if outputs is None
+        else _targets_hint(outputs, batch.targets)
     )
 
 
 def label_range_hint(outputs: Any, targets: Any) -> str:
-    """Return the fault of labels that are higher than the outputs have classes; empty if there are
-    none.
-    """
-    return (
-        ""
-        if (labels := _labels(outputs, targets)) is None or labels[1] < outputs.shape[1]
-        else _range(*labels, outputs)
-    )
+    """Return a hint if a label exceeds the number of classes in `outputs`."""
+    labels = _label_range(outputs, targets)
+    if labels is None:
+        return ""
+    low, high = labels
+    return _range_hint(low, high, outputs) if high >= outputs.shape[1] else ""
 
 
 def nonfinite_loss_hint(batch: Batch) -> str:
-    """Return why no loss of this batch can be finite, if inputs or targets are at fault; else
-    empty.
-    """
-    for what, value in (("inputs", batch.inputs), ("targets", batch.targets)):
+    """Return a hint if the inputs or targets explain why the batch's loss is not finite."""
+    for role, value in (("inputs", batch.inputs), ("targets", batch.targets)):
         if any(not part.isfinite().all() for part in tensors_in(value)):
             return (
-                f"; {what} have values that aren't finite: leave those samples out, or have the "
+                f"; {role} have values that aren't finite: leave those samples out, or have the "
                 "loss pass them over"
             )
     targets = [part for part in tensors_in(batch.targets) if part.dtype == torch.long]
@@ -60,76 +55,79 @@ def nonfinite_loss_hint(batch: Batch) -> str:
     return ""
 
 
-def _of_inputs(model: nn.Module, inputs: Any) -> str:
-    known = {value.dtype for value in model.parameters() if value.is_floating_point()}
-    rows = [
+def _inputs_hint(model: nn.Module, inputs: Any) -> str:
+    dtypes = {value.dtype for value in model.parameters() if value.is_floating_point()}
+    vocabulary_sizes = [
         layer.num_embeddings
         for layer in model.modules()
         if isinstance(layer, nn.Embedding | nn.EmbeddingBag)
     ]
     for part in tensors_in(inputs):
-        if rows and not part.is_floating_point():
-            if part.numel() and int(part.max()) >= min(rows):
+        if vocabulary_sizes and not part.is_floating_point():
+            if part.numel() and int(part.max()) >= min(vocabulary_sizes):
                 return (
-                    f"; inputs go up to {int(part.max())}, and an embedding has {min(rows)} rows: "
-                    f"0 to {min(rows) - 1}"
+                    f"; inputs go up to {int(part.max())}, and an embedding has "
+                    f"{min(vocabulary_sizes)} rows: 0 to {min(vocabulary_sizes) - 1}"
                 )
-        elif known and part.dtype not in known:
-            wanted = min(known, key=str)
-            remedy = "inputs / 255" if part.dtype == torch.uint8 else f"inputs.to({wanted})"
+        elif dtypes and part.dtype not in dtypes:
+            expected = min(dtypes, key=str)
+            remedy = "inputs / 255" if part.dtype == torch.uint8 else f"inputs.to({expected})"
             return (
-                f"; inputs are {_dtype(part)}, and the model's parameters "
-                f"{str(wanted).removeprefix('torch.')}: give {remedy}"
+                f"; inputs are {_dtype_name(part)}, and the model's parameters "
+                f"{str(expected).removeprefix('torch.')}: give {remedy}"
             )
-    return f"; {found}" if (found := _listed("inputs", inputs)) else ""
+    description = _describe_tensors("inputs", inputs)
+    return f"; {description}" if description else ""
 
 
-def _of_targets(outputs: Any, targets: Any) -> str:
+def _targets_hint(outputs: Any, targets: Any) -> str:
     if any(isinstance(leaf, str) for leaf in leaves(targets)):
         return "; targets are text: give numbers"
     if not isinstance(outputs, Tensor):
-        parts = f" of {', '.join(map(str, outputs))}" if isinstance(outputs, Mapping) else ""
-        example = (
-            ", such as outputs['logits']"
-            if isinstance(outputs, Mapping) and "logits" in outputs
-            else ""
-        )
-        return (
-            f"; the model returns a {type(outputs).__name__}{parts}: have the loss take what it "
-            f"needs of that{example}"
-        )
+        return _structured_outputs_hint(outputs)
     if not isinstance(targets, Tensor):
         return (
             f"; targets are a {type(targets).__name__} of tensors: have each sample's target be "
             "one array"
         )
-    labels = _labels(outputs, targets)
-    if (
-        labels is not None
-        and outputs.shape[1] > 1
-        and not 0 <= labels[0] <= labels[1] < outputs.shape[1]
-    ):
-        return _range(*labels, outputs)
-    remedy = ""
-    (first, *more) = tuple(outputs.shape) or (1,)
+    labels = _label_range(outputs, targets)
+    if labels is not None and outputs.shape[1] > 1:
+        low, high = labels
+        if low < 0 or high >= outputs.shape[1]:
+            return _range_hint(low, high, outputs)
+    hint = f"; {_describe_tensors('outputs', outputs)}, {_describe_tensors('targets', targets)}"
+    conversion = _suggest_conversion(outputs, targets)
+    return f"{hint}: give {conversion}" if conversion else hint
+
+
+def _structured_outputs_hint(outputs: Any) -> str:
+    description = type(outputs).__name__
+    remedy = "have the loss take what it needs of that"
+    if isinstance(outputs, Mapping):
+        description += f" of {', '.join(map(str, outputs))}"
+        if "logits" in outputs:
+            remedy += ", such as outputs['logits']"
+    return f"; the model returns a {description}: {remedy}"
+
+
+def _suggest_conversion(outputs: Tensor, targets: Tensor) -> str:
     cast = "" if outputs.dtype == targets.dtype else f".to({outputs.dtype})"
     if outputs.shape == targets.shape:
-        remedy = cast and f"targets{cast}"
-    elif outputs.shape == (*targets.shape, 1):
-        remedy = f"targets.unsqueeze(-1){cast}, or the model an output for each class"
-    elif more and targets.shape == (first, 1, *more[1:]):
-        remedy = "targets.squeeze(1).long(), the numbers of classes"
-    elif more and targets.shape == (first, *more[1:]) and targets.dtype != torch.long:
-        remedy = "targets.long(), the numbers of classes"
-    return f"; {_listed('outputs', outputs)}, {_listed('targets', targets)}" + (
-        f": give {remedy}" if remedy else ""
-    )
+        return f"targets{cast}" if cast else ""
+    if outputs.shape == (*targets.shape, 1):
+        return f"targets.unsqueeze(-1){cast}, or the model an output for each class"
+    if outputs.dim() < 2:
+        return ""
+    batch_size, _, *extra_dims = outputs.shape
+    if targets.shape == (batch_size, 1, *extra_dims):
+        return "targets.squeeze(1).long(), the numbers of classes"
+    if targets.shape == (batch_size, *extra_dims) and targets.dtype != torch.long:
+        return "targets.long(), the numbers of classes"
+    return ""
 
 
-def _labels(outputs: Any, targets: Any) -> tuple[int, int] | None:
-    """Return the lowest and the highest label, where targets are class numbers and `outputs` has a
-    value for each class.
-    """
+def _label_range(outputs: Any, targets: Any) -> tuple[int, int] | None:
+    """Return the lowest and highest label, or None if this is not a classification."""
     if (
         not (isinstance(outputs, Tensor) and isinstance(targets, Tensor))
         or outputs.dim() != targets.dim() + 1
@@ -142,7 +140,7 @@ def _labels(outputs: Any, targets: Any) -> tuple[int, int] | None:
     return int(targets.min()), int(targets.max())
 
 
-def _range(low: int, high: int, outputs: Tensor) -> str:
+def _range_hint(low: int, high: int, outputs: Tensor) -> str:
     classes = outputs.shape[1]
     return (
         f"; labels go from {low} to {high}, but the model's {classes} outputs stand for the "
@@ -150,11 +148,11 @@ def _range(low: int, high: int, outputs: Tensor) -> str:
     )
 
 
-def _listed(what: str, value: Any) -> str:
-    """Return `inputs are float32 of shape (2, 8)`; empty for a value without tensors."""
-    parts = [f"{_dtype(part)} of shape {tuple(part.shape)}" for part in tensors_in(value)]
-    return f"{what} are {' and '.join(parts)}" if parts else ""
+def _describe_tensors(role: str, value: Any) -> str:
+    """Return a phrase such as `inputs are float32 of shape (2, 8)`, or nothing without tensors."""
+    parts = [f"{_dtype_name(part)} of shape {tuple(part.shape)}" for part in tensors_in(value)]
+    return f"{role} are {' and '.join(parts)}" if parts else ""
 
 
-def _dtype(value: Tensor) -> str:
+def _dtype_name(value: Tensor) -> str:
     return str(value.dtype).removeprefix("torch.")

@@ -1,18 +1,21 @@
-"""Partition of the samples among nodes: the same on every node, from the seed alone.
+"""Partition a data set among nodes.
 
-Owns the ways to divide data among nodes. Must never depend on anything but its arguments, since
-every node computes the whole partition and takes its own part, without a message to others.
+Each node computes the whole partition and takes its own part, without any communication. The result
+must therefore depend on nothing but the arguments.
 
-Sources. Dirichlet label skew: Hsu, Qi, Brown 2019 (arXiv 1909.06335), as in flwr-datasets, p2pfl
-and gossipy: every label's samples are divided among the nodes in proportions drawn from Dir(alpha).
-The smaller alpha, the fewer labels a node sees; alpha towards infinity gives every node the same
-mixture. Sizes drawn from Dir(alpha), and a fixed number of classes a node: Li et al. 2022 (arXiv
-2102.02079); the latter is also called pathological (McMahan et al. 2017, arXiv 1602.05629). Natural
-owners: LEAF (Caldas et al. 2018, arXiv 1812.01097).
+Sources:
+
+* Dirichlet label skew: Hsu, Qi and Brown 2019 (arXiv 1909.06335), as in flwr-datasets, p2pfl and
+  gossipy. Each label's samples are divided in proportions drawn from Dir(alpha). The smaller alpha
+  is, the fewer labels a node sees; as it grows, all nodes approach the same mixture.
+* Sizes drawn from Dir(alpha), and a fixed number of classes per node: Li et al. 2022 (arXiv
+  2102.02079). McMahan et al. 2017 (arXiv 1602.05629) call the latter pathological.
+* Natural owners: LEAF (Caldas et al. 2018, arXiv 1812.01097).
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
@@ -21,197 +24,200 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 
 Indices = NDArray[np.int64]
 
-# A node with less can't even validate a merge (guess); fewer when data is short, see `partition`.
-SHARD_SAMPLES_MIN = 10
-# Then the smallest parts are topped up: with many nodes no draw may ever give each its minimum.
-DRAWS_MAX = 100
+SHARD_SAMPLES_MIN = 10  # A node needs this many to validate a merge. Not tuned.
+# With many nodes, no draw may give each its minimum. After this many, small parts are topped up.
+MAX_DRAWS = 100
 
+SPLITS = (
+    "labels",  # Dirichlet over labels, or IID.
+    "sizes",  # Dirichlet over sizes, otherwise IID.
+    "classes",  # A fixed number of classes per node.
+    "owners",  # Whole owners, such as writers or sensors.
+    "times",  # One period per node; the first node has the oldest.
+)
 
-# Ways to divide data: Dirichlet over labels, or IID · Dirichlet over sizes, IID otherwise · a
-# number of classes for each node · whole owners, such as writers or sensors · a period of its own
-# for each node, the first has the oldest
-SPLITS = ("labels", "sizes", "classes", "owners", "times")
-
-# Divisions made so far, by way, number of nodes, seed and other arguments; each with its labels,
-# owners or times
-_shared: dict[tuple[object, ...], tuple[NDArray[Any], list[Indices]]] | None = None
+# The input values and the resulting parts, keyed by the function and its other arguments.
+_cache: dict[tuple[object, ...], tuple[NDArray[Any], list[Indices]]] | None = None
 
 
 @contextmanager
 def cache_partitions() -> Iterator[None]:
-    """Share divisions among the nodes of one process in this context: the same data are divided
-    once.
-    """
-    global _shared
-    before = _shared
-    _shared = {}
+    """Compute each partition only once in this context, for all nodes of a simulation."""
+    global _cache
+    previous = _cache
+    _cache = {}
     try:
         yield
     finally:
-        _shared = before
+        _cache = previous
 
 
-def _once_for_all(divide: Callable[..., list[Indices]]) -> Callable[..., list[Indices]]:
-    """Make `divide` take any array of values, and return the same list as before where nodes share
-    it.
-    """
+def _cached(divide: Callable[..., list[Indices]]) -> Callable[..., list[Indices]]:
+    """Flatten the first argument of `divide`, and reuse its results inside `cache_partitions`."""
 
     @wraps(divide)
-    def divided(values: ArrayLike, *given: object) -> list[Indices]:
+    def wrapper(values: ArrayLike, *args: object) -> list[Indices]:
         flat = np.asarray(values).reshape(-1)
-        way = (divide, *given)
-        if _shared is None:
-            return divide(flat, *given)
-        known = _shared.get(way)
-        if known is None or not np.array_equal(known[0], flat):
-            known = _shared[way] = flat.copy(), divide(flat, *given)
-        return known[1]
+        if _cache is None:
+            return divide(flat, *args)
+        key = (divide, *args)
+        if key not in _cache or not np.array_equal(_cache[key][0], flat):
+            _cache[key] = (flat.copy(), divide(flat, *args))
+        _, parts = _cache[key]
+        return parts
 
-    return divided
+    return wrapper
 
 
-@_once_for_all
+@_cached
 def partition(labels: Indices, count: int, seed: int, alpha: float | None) -> list[Indices]:
-    """Divide the indices of `labels` (one integer a sample) among `count` nodes; each part is
-    sorted.
+    """Divide the sample indices among `count` nodes, and return each node's sorted indices.
 
-    `alpha` None divides evenly at random. Otherwise Dirichlet(alpha) over labels, where each node
-    gets at least `SHARD_SAMPLES_MIN` samples, or half of an even share where that is less. Raises
-    ConfigError when there are fewer samples than nodes.
+    Args:
+        labels: One integer per sample.
+        count: Number of nodes.
+        seed: The seed that all nodes share.
+        alpha: The Dirichlet concentration, or None for even, random parts. Each node gets at least
+            `SHARD_SAMPLES_MIN` samples, or half of an even share if that is less.
+
+    Raises:
+        ConfigError: There are fewer samples than nodes.
     """
     if len(labels) < count:
         raise ConfigError(
             f"{len(labels)} samples can't be divided among {count} nodes; use fewer nodes or more "
-            "data."
+            "data",
+            code=ErrorCode.CANNOT_SPLIT_DATA,
         )
     rng = np.random.default_rng([seed, count])
     if alpha is None:
         return [np.sort(part) for part in np.array_split(rng.permutation(len(labels)), count)]
-    least = max(1, min(SHARD_SAMPLES_MIN, len(labels) // (2 * count)))
+    min_size = max(1, min(SHARD_SAMPLES_MIN, len(labels) // (2 * count)))
     values, sizes = np.unique(labels, return_counts=True)
-    cuts = _draw_cuts(sizes, count, alpha, least, rng)
+    cuts = _draw_cuts(sizes, count, alpha, min_size, rng)
     pieces = [
         np.split(rng.permutation(np.flatnonzero(labels == value)), cut)
         for value, cut in zip(values, cuts, strict=True)
     ]
-    return [
-        np.sort(part)
-        for part in _top_up(
-            [np.concatenate(mine) for mine in zip(*pieces, strict=True)], least, rng
-        )
-    ]
+    parts = [np.concatenate(node_pieces) for node_pieces in zip(*pieces, strict=True)]
+    return [np.sort(part) for part in _top_up(parts, min_size, rng)]
 
 
 def _draw_cuts(
-    sizes: Indices, count: int, alpha: float, least: int, rng: np.random.Generator
+    sizes: Indices, count: int, alpha: float, min_size: int, rng: np.random.Generator
 ) -> Indices:
-    """Return the cuts of each label's samples: integers of shape (labels, count - 1).
+    """Return the split points of each label's samples, with shape (labels, count - 1).
 
-    Redrawn until every node has `least`.
+    The draw is repeated until every node has `min_size` samples, at most `MAX_DRAWS` times.
     """
-    for _ in range(DRAWS_MAX):
+    for _ in range(MAX_DRAWS):
         shares = rng.dirichlet(np.full(count, alpha), size=len(sizes))
         cuts = np.rint(np.cumsum(shares, axis=1) * sizes[:, None]).astype(np.int64)
-        cuts[:, -1] = sizes  # the last sum may be slightly below one
-        if np.diff(cuts, axis=1, prepend=0).sum(axis=0).min() >= least:
+        cuts[:, -1] = sizes  # The shares may add up to slightly less than 1.
+        if np.diff(cuts, axis=1, prepend=0).sum(axis=0).min() >= min_size:
             break
     return cuts[:, :-1]
 
 
-def _top_up(parts: list[Indices], least: int, rng: np.random.Generator) -> list[Indices]:
-    """Move random samples from the largest part to those below `least`; parts stay complete and
-    disjoint.
-    """
+def _top_up(parts: list[Indices], min_size: int, rng: np.random.Generator) -> list[Indices]:
+    """Move random samples from the largest part to the parts that are below `min_size`."""
     sizes = np.array([len(part) for part in parts])
-    for poor in range(len(parts)):
-        while sizes[poor] < least:
-            rich = sizes.argmax()
-            given = min(least - sizes[poor], sizes[rich] - least)
-            shuffled = rng.permutation(parts[rich])
-            parts[poor] = np.concatenate([parts[poor], shuffled[:given]])
-            parts[rich] = shuffled[given:]
-            sizes[poor] += given
-            sizes[rich] -= given
+    for small in range(len(parts)):
+        while sizes[small] < min_size:
+            largest = sizes.argmax()
+            num_moved = min(min_size - sizes[small], sizes[largest] - min_size)
+            shuffled = rng.permutation(parts[largest])
+            parts[small] = np.concatenate([parts[small], shuffled[:num_moved]])
+            parts[largest] = shuffled[num_moved:]
+            sizes[small] += num_moved
+            sizes[largest] -= num_moved
     return parts
 
 
-@_once_for_all
-def by_classes(labels: NDArray[Any], count: int, seed: int, each: int) -> list[Indices]:
-    """Return parts with samples of `each` labels; a label's samples are divided evenly among the
-    nodes that have it.
+@_cached
+def by_classes(labels: NDArray[Any], count: int, seed: int, per_node: int) -> list[Indices]:
+    """Give each node `per_node` classes. The nodes that have a class divide its samples evenly.
 
-    Raises ConfigError when there aren't so many labels, or a label would have no node.
+    Raises:
+        ConfigError: There are too few classes, or a class would be left without a node.
     """
-    values, found = np.unique(labels, return_inverse=True)
-    if not 0 < each <= len(values) <= each * count:
-        least = -(-len(values) // count)
+    classes, class_indices = np.unique(labels, return_inverse=True)
+    if not 0 < per_node <= len(classes) <= per_node * count:
         raise ConfigError(
-            f"{count} nodes with {each} of {len(values)} classes each can't hold all data; give "
-            f"them {least} to {len(values)}."
+            f"{count} nodes with {per_node} of {len(classes)} classes each can't hold all data; "
+            f"give them {math.ceil(len(classes) / count)} to {len(classes)}",
+            code=ErrorCode.CANNOT_SPLIT_DATA,
+            subject="classes",
         )
-    rng = np.random.default_rng([seed, count, each])
-    deck = list[int]()
-    parts = [list[Indices]() for _ in range(count)]
-    holders: list[list[int]] = [[] for _ in values]
+    rng = np.random.default_rng([seed, count, per_node])
+    holders = _deal_classes(len(classes), count, per_node, rng)
+    pieces: list[list[Indices]] = [[] for _ in range(count)]
+    for label, nodes in enumerate(holders):
+        samples = rng.permutation(np.flatnonzero(class_indices == label))
+        for node, piece in zip(nodes, np.array_split(samples, len(nodes)), strict=True):
+            pieces[node].append(piece)
+    return _require_nonempty([np.sort(np.concatenate(node_pieces)) for node_pieces in pieces])
+
+
+def _deal_classes(
+    num_classes: int, count: int, per_node: int, rng: np.random.Generator
+) -> list[list[int]]:
+    """Deal the classes from shuffled decks, and return the nodes that hold each class."""
+    deck: list[int] = []
+    holders: list[list[int]] = [[] for _ in range(num_classes)]
     for node in range(count):
-        for _ in range(each):
-            if all(holders[one][-1:] == [node] for one in deck):  # the node has all of them already
-                deck += rng.permutation(len(values)).tolist()
-            holders[
-                deck.pop(next(at for at, one in enumerate(deck) if holders[one][-1:] != [node]))
-            ].append(node)
-    for value, nodes in enumerate(holders):
-        for node, piece in zip(
-            nodes,
-            np.array_split(rng.permutation(np.flatnonzero(found == value)), len(nodes)),
-            strict=True,
-        ):
-            parts[node].append(piece)
-    return _none_empty([np.sort(np.concatenate(mine)) for mine in parts])
+        hand: set[int] = set()
+        for _ in range(per_node):
+            if hand.issuperset(deck):
+                deck += rng.permutation(num_classes).tolist()
+            label = next(label for label in deck if label not in hand)
+            deck.remove(label)
+            hand.add(label)
+            holders[label].append(node)
+    return holders
 
 
-@_once_for_all
+@_cached
 def by_owners(owners: NDArray[Any], count: int, seed: int) -> list[Indices]:
-    """Return parts with all samples of equally many owners.
+    """Give each node all samples of an equal number of owners.
 
-    Raises ConfigError when there are fewer owners than nodes.
+    Raises:
+        ConfigError: There are fewer owners than nodes.
     """
-    _, found = np.unique(owners, return_inverse=True)
-    there = int(found.max(initial=-1)) + 1
-    if there < count:
+    _, owner_indices = np.unique(owners, return_inverse=True)
+    num_owners = int(owner_indices.max(initial=-1)) + 1
+    if num_owners < count:
         raise ConfigError(
-            f"the data have {there} owners, too few for {count} nodes; use fewer nodes."
+            f"the data have {num_owners} owners, too few for {count} nodes; use fewer nodes",
+            code=ErrorCode.CANNOT_SPLIT_DATA,
+            subject="owners",
         )
-    holder = np.empty(there, np.int64)
-    for node, mine in enumerate(
-        np.array_split(np.random.default_rng([seed, count]).permutation(there), count)
-    ):
-        holder[mine] = node
-    mine = holder[found]
-    return np.split(
-        np.argsort(mine, kind="stable"), np.cumsum(np.bincount(mine, minlength=count))[:-1]
-    )
+    shuffled = np.random.default_rng([seed, count]).permutation(num_owners)
+    node_by_owner = np.empty(num_owners, np.int64)
+    for node, group in enumerate(np.array_split(shuffled, count)):
+        node_by_owner[group] = node
+    node_by_sample = node_by_owner[owner_indices]
+    sizes = np.bincount(node_by_sample, minlength=count)
+    return np.split(np.argsort(node_by_sample, kind="stable"), np.cumsum(sizes)[:-1])
 
 
-@_once_for_all
+@_cached
 def by_times(times: NDArray[Any], count: int) -> list[Indices]:
-    """Return parts of equal size, each with a period of its own: the first has the oldest samples.
-
-    Raises ConfigError.
-    """
-    return _none_empty(
+    """Return parts of equal size that cover consecutive periods, the oldest first."""
+    return _require_nonempty(
         [np.sort(part) for part in np.array_split(np.argsort(times, kind="stable"), count)]
     )
 
 
-def _none_empty(parts: list[Indices]) -> list[Indices]:
+def _require_nonempty(parts: list[Indices]) -> list[Indices]:
     if not all(map(len, parts)):
         raise ConfigError(
             f"{sum(map(len, parts))} samples leave some of {len(parts)} nodes without any; use "
-            "fewer nodes."
+            "fewer nodes",
+            code=ErrorCode.CANNOT_SPLIT_DATA,
         )
     return parts

@@ -1,9 +1,8 @@
-"""Samples of a task as batches on a device, from data in any form.
+"""Turn a task's data, in any supported form, into batches on a device.
 
-Owns the access to samples and their order, which can be resumed at a position. Must never change
-the user's data, nor read more of a Dataset than the batch needs (a Dataset may be larger than
-memory, or augment at every access). A sample that can't be read ends nothing: it is left out of its
-batch, and named in `unreadable`.
+The user's data is never modified. A `Dataset` is read only as far as a batch requires, because it
+may be larger than memory or augment on every access. An unreadable sample does not stop training:
+it is left out of its batch and recorded in `Samples.unreadable`.
 """
 
 from __future__ import annotations
@@ -24,46 +23,54 @@ from p2pnode.tasks.user_errors import failure_location
 if TYPE_CHECKING:
     from p2pnode.tasks.task import Data, Task
 
-# Tensors up to this size are kept on the device; larger ones are copied batch by batch (guess).
+# Data up to this size is kept on the device; larger data is copied batch by batch. Not tuned.
 DEVICE_BYTES_MAX = 1 << 30
-# Of a batch's samples that have one shape: the others are mistakes, not the data's nature.
-USUAL_SHARE_MIN = 0.9
-FAULTS_MAX = 100  # samples whose fault is remembered
+# If this fraction of a batch has the same shape, the remaining samples are treated as mistakes.
+MIN_USUAL_SHAPE_FRACTION = 0.9
+FAULTS_MAX = 100  # Number of faulty samples that are recorded.
 
 Indices = Sequence[int] | NDArray[np.int64]
-Numbered = list[tuple[int, Any]]  # samples, each after its index
+_IndexedSamples = list[tuple[int, Any]]  # Pairs of an index and its sample.
 
 
 class SampleError(ValueError):
-    """Fault of data that can't be made a batch; the text names the sample and the reason."""
+    """Samples cannot be combined into a batch. The message names the sample and the reason."""
 
 
 class Batch(NamedTuple):
-    """Batch of `size` samples: the model's inputs, and the targets for the loss."""
+    """The model's inputs and the loss's targets for `size` samples."""
 
     inputs: Any
     targets: Any
     size: int
 
 
-class _Read(NamedTuple):
-    """Batch of a worker, still on the CPU; with the faults of unreadable samples by index, and why
-    there is no batch.
+class _ReadResult(NamedTuple):
+    """A batch that is still on the CPU, or the reason why there is none.
+
+    Attributes:
+        faults: What is wrong with each unreadable sample, by index.
     """
 
     pair: tuple[Any, Any] | None
     size: int
     faults: dict[int, str]
-    why: str = ""
+    reason: str = ""
 
 
 class Samples:
-    """Pairs of inputs and targets, by index, as batches on `device`.
+    """Indexed pairs of inputs and targets, served as batches on a device.
 
-    `collate` makes a list of samples a pair (inputs, targets); None: torch's `default_collate`.
-    `workers`: processes that read a Dataset ahead. `unreadable`: samples that couldn't be read so
-    far, and why. `left_out`: samples that were found to be useless, and why: `batches` and `kept`
-    skip them.
+    Args:
+        data: A pair of tensors or of nested tensors, or a map-style `Dataset`.
+        device: Where batches are placed.
+        collate: Combines a list of samples into (inputs, targets). Defaults to `default_collate`.
+        workers: Number of processes that prefetch from a `Dataset`.
+
+    Attributes:
+        unreadable: The samples that could not be read so far, with the reason for each.
+        left_out: The samples that `batches` and `kept` skip, with the reason for each.
+        is_whole: True if the data is held in tensors, not in a `Dataset`.
     """
 
     def __init__(
@@ -73,18 +80,18 @@ class Samples:
         collate: Callable[[list[Any]], tuple[Any, Any]] | None = None,
         workers: int = 0,
     ) -> None:
-        # Not a subclass, which may augment.
+        # The exact type only, because a subclass may augment.
         if type(data) is TensorDataset and len(data.tensors) == 2 and collate is None:
             data = (data.tensors[0], data.tensors[1])
         self.device = device
         self.workers = workers
         self.unreadable: dict[int, str] = {}
         self.left_out: dict[int, str] = {}
-        self.is_whole = isinstance(data, tuple)  # tensors, not a Dataset
+        self.is_whole = isinstance(data, tuple)
         self._data: Any = detached(data) if isinstance(data, tuple) else data
         if self.is_whole and sum(part.nbytes for part in tensors_in(data)) <= DEVICE_BYTES_MAX:
             self._data = moved(self._data, device)
-        self._reader = _Reader(self._data, collate)  # of a Dataset
+        self._reader = _Reader(self._data, collate)
 
     @classmethod
     def of(cls, task: Task, field: str, device: torch.device) -> Samples:
@@ -92,66 +99,70 @@ class Samples:
         return cls(getattr(task, field), device, task.collate, task.workers)
 
     def __len__(self) -> int:
-        """Return the present number of samples: a Dataset may grow."""
+        """Return the current number of samples. A `Dataset` may grow."""
         return len(next(tensors_in(self._data[1])) if self.is_whole else self._data)
 
     def take(self, indices: Indices) -> Batch:
         """Return the samples at `indices` as one batch.
 
-        Raises SampleError when none can be read, or they fit no batch.
+        Raises:
+            SampleError: No sample is readable, or the samples cannot be combined.
         """
         if self.is_whole:
             at = torch.as_tensor(np.asarray(indices), device=next(tensors_in(self._data)).device)
             return self._on_device(map_tensors(self._data, lambda value: value[at]), len(at))
-        return self._placed(self._reader[indices])
+        return self._accept(self._reader[indices])
 
     def stream(self, order: Iterable[Indices]) -> Iterator[Batch]:
-        """Yield the batches of `order`, read ahead by the workers if there are any."""
+        """Yield the batches of `order`, prefetched by the workers if there are any."""
         if self.is_whole or not self.workers:
             yield from map(self.take, order)
-        else:  # each "sample" of the loader is a whole batch
-            loader: DataLoader[_Read] = DataLoader(
+        else:  # Each "sample" of the loader is a whole batch.
+            loader: DataLoader[_ReadResult] = DataLoader(
                 self._reader,  # type: ignore[arg-type]
                 batch_size=None,
                 sampler=order,
                 num_workers=self.workers,
             )
-            yield from map(self._placed, loader)
+            yield from map(self._accept, loader)
 
     def kept(self, indices: Indices) -> list[int]:
-        """Return those of `indices` that aren't left out."""
+        """Return the `indices` that are not in `left_out`."""
         return [index for index in map(int, indices) if index not in self.left_out]
 
     @property
     def trouble(self) -> str:
-        """Report for people of samples that aren't used; empty if there are none."""
+        """A message about the samples that are not used. Empty if there are none."""
         faults = {**self.unreadable, **self.left_out}
         if not faults:
             return ""
-        index, why = next(iter(faults.items()))
-        return f"sample {index} isn't used: it {why}" + (
-            f" (and {len(faults) - 1} more like it)" if len(faults) > 1 else ""
-        )
+        index, reason = next(iter(faults.items()))
+        message = f"sample {index} isn't used: it {reason}"
+        if len(faults) > 1:
+            message += f" (and {len(faults) - 1} more like it)"
+        return message
 
     def readable(self, order: Iterable[Indices]) -> Iterator[Batch]:
-        """Yield the batches of `order`, except those without a readable sample.
+        """Yield the batches of `order`, skipping those without a readable sample.
 
-        Raises SampleError when no batch has one.
+        Raises:
+            SampleError: No batch is readable.
         """
-        found = False
-        why = SampleError("there are no samples")
+        any_readable = False
+        last_error = SampleError("there are no samples")
         for indices in order:
             try:
                 yield self.take(indices)
-                found = True
+                any_readable = True
             except SampleError as error:
-                why = error
-        if not found:
-            raise why
+                last_error = error
+        if not any_readable:
+            raise last_error
 
     def batches(self, size: int) -> Iterator[Batch]:
-        """Yield all samples once, in order, `size` at a time, except useless ones; tensors are
-        sliced, not copied.
+        """Yield all samples in order, except those in `left_out`.
+
+        Tensors are sliced, not copied.
         """
         count = len(self)
         spans = [range(first, min(first + size, count)) for first in range(0, count, size)]
@@ -162,27 +173,27 @@ class Samples:
             part = map_tensors(self._data, lambda value, at=span: value[at.start : at.stop])  # type: ignore[misc]
             yield self._on_device(part, len(span))
 
-    def _placed(self, read: _Read) -> Batch:
-        for index, why in read.faults.items():
+    def _accept(self, result: _ReadResult) -> Batch:
+        for index, reason in result.faults.items():
             if len(self.unreadable) < FAULTS_MAX:
-                self.unreadable[index] = why
-        if read.pair is None:
-            raise SampleError(read.why)
-        return self._on_device(read.pair, read.size)
+                self.unreadable[index] = reason
+        if result.pair is None:
+            raise SampleError(result.reason)
+        return self._on_device(result.pair, result.size)
 
     def _on_device(self, pair: tuple[Any, Any], size: int) -> Batch:
         return Batch(moved(pair[0], self.device), moved(pair[1], self.device), size)
 
 
 class _Reader:
-    """Reader of a Dataset's batches, here or in a worker process."""
+    """Reads and collates batches of a `Dataset`, in this process or in a worker."""
 
     def __init__(self, data: Any, collate: Callable[[list[Any]], tuple[Any, Any]] | None) -> None:
         self.data = data
         self._collate = collate
 
-    def __getitem__(self, indices: Indices) -> _Read:
-        samples = Numbered()
+    def __getitem__(self, indices: Indices) -> _ReadResult:
+        samples = _IndexedSamples()
         faults = dict[int, str]()
         for index in map(int, indices):
             try:
@@ -190,56 +201,54 @@ class _Reader:
             except Exception as error:
                 faults[index] = f"can't be read: failed {failure_location(error)}"
         if not samples:
-            index, why = next(iter(faults.items()))
-            return _Read(None, 0, faults, f"sample {index} {why}")
+            index, reason = next(iter(faults.items()))
+            return _ReadResult(None, 0, faults, f"sample {index} {reason}")
         if self._collate is None:
-            faults |= _odd_ones(samples)
+            faults |= _find_shape_outliers(samples)
             samples = [(index, sample) for index, sample in samples if index not in faults]
         try:
-            return _Read(detached(self._collated(samples)), len(samples), faults)
+            return _ReadResult(detached(self._collate_samples(samples)), len(samples), faults)
         except SampleError as error:
-            # As text: an error raised in a worker arrives with the worker's traceback for a
-            # message.
-            return _Read(None, 0, faults, str(error))
+            # Return text: an exception from a worker would have the traceback as its message.
+            return _ReadResult(None, 0, faults, str(error))
 
-    def _collated(self, numbered: Numbered) -> tuple[Any, Any]:
-        samples = [sample for _, sample in numbered]
+    def _collate_samples(self, indexed: _IndexedSamples) -> tuple[Any, Any]:
+        samples = [sample for _, sample in indexed]
         if self._collate is not None:
             try:
-                found = self._collate(samples)
+                batch = self._collate(samples)
             except Exception as error:
                 raise SampleError(f"collate failed {failure_location(error)}") from error
-            return _pair(found, "collate returns")
-        _pair(samples[0], f"sample {numbered[0][0]} is")
+            return _as_pair(batch, "collate returns")
+        _as_pair(samples[0], f"sample {indexed[0][0]} is")
         try:
-            return _pair(default_collate(samples), "torch's default_collate returns")
+            return _as_pair(default_collate(samples), "torch's default_collate returns")
         except (RuntimeError, TypeError, ValueError) as error:
             raise SampleError(
-                _why_uneven(numbered) or f"samples fit no batch: {first_line(error)}"
+                _describe_shape_mismatch(indexed) or f"samples fit no batch: {first_line(error)}"
             ) from error
 
 
-def _pair(found: Any, what: str) -> tuple[Any, Any]:
-    if isinstance(found, tuple | list) and len(found) == 2:
-        return found[0], found[1]
-    form = type(found).__name__ + (f" of {len(found)}" if isinstance(found, tuple | list) else "")
+def _as_pair(value: Any, source: str) -> tuple[Any, Any]:
+    if isinstance(value, tuple | list) and len(value) == 2:
+        return value[0], value[1]
+    form = type(value).__name__
+    if isinstance(value, tuple | list):
+        form += f" of {len(value)}"
     raise SampleError(
-        f"{what} {form}, not a pair (inputs, target); return pairs, or give Task a collate that "
+        f"{source} {form}, not a pair (inputs, target); return pairs, or give Task a collate that "
         "makes them"
     )
 
 
-def _odd_ones(samples: Numbered) -> dict[int, str]:
-    """Return samples of another shape than nearly all others, with their faults.
-
-    Empty where lengths just differ.
-    """
+def _find_shape_outliers(samples: _IndexedSamples) -> dict[int, str]:
+    """Describe the samples whose shape differs from that of nearly all others, by index."""
     shapes = [_shapes(sample) for _, sample in samples]
     [(usual, count)] = Counter(shapes).most_common(1)
-    if count < USUAL_SHARE_MIN * len(shapes):
+    if count < MIN_USUAL_SHAPE_FRACTION * len(shapes):
         return {}
     return {
-        index: f"has shapes {_listed(shape)} where others have {_listed(usual)}"
+        index: f"has shapes {_format_shapes(shape)} where others have {_format_shapes(usual)}"
         for (index, _), shape in zip(samples, shapes, strict=True)
         if shape != usual
     }
@@ -249,14 +258,12 @@ def _shapes(sample: Any) -> tuple[tuple[int, ...], ...]:
     return tuple(tuple(np.shape(value)) for value in leaves(sample))
 
 
-def _listed(shapes: tuple[tuple[int, ...], ...]) -> str:
+def _format_shapes(shapes: tuple[tuple[int, ...], ...]) -> str:
     return " and ".join(map(str, shapes))
 
 
-def _why_uneven(samples: Numbered) -> str:
-    """Return which two samples can't be in one tensor; empty when their shapes aren't the
-    reason.
-    """
+def _describe_shape_mismatch(samples: _IndexedSamples) -> str:
+    """Name two samples whose shapes differ, or return nothing if all shapes match."""
     for index, sample in samples:
         for first, shape in zip(_shapes(samples[0][1]), _shapes(sample), strict=False):
             if shape != first:
@@ -268,60 +275,51 @@ def _why_uneven(samples: Numbered) -> str:
     return ""
 
 
-# --- inputs and targets of any structure ----------------------------------------------------------
+# Nested inputs and targets
 
 
 def call_model(model: nn.Module | Callable[..., Any], inputs: Any) -> Any:
-    """Return `model`'s outputs for a batch's inputs: a dict is passed by names, a tuple or list by
-    position.
-    """
+    """Call `model` with a batch's inputs: a dict by keyword, and a tuple or list by position."""
     args, kwargs = arguments(inputs)
     return model(*args, **kwargs)
 
 
 def arguments(inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return `inputs` as positional and named arguments for a model.
-
-    A list of texts is one argument.
-    """
+    """Return `inputs` as positional and keyword arguments. A list of strings is one argument."""
     if isinstance(inputs, Mapping):
         return (), dict(inputs)
-    several = type(inputs) in (tuple, list) and not all(isinstance(part, str) for part in inputs)
-    return (tuple(inputs), {}) if several else ((inputs,), {})
+    is_several = type(inputs) in (tuple, list) and not all(isinstance(part, str) for part in inputs)
+    return (tuple(inputs), {}) if is_several else ((inputs,), {})
 
 
 def moved(value: Any, device: torch.device) -> Any:
     """Return `value` with every tensor in it on `device`."""
     if not isinstance(value, tuple | list | dict) and hasattr(value, "to"):
-        return value.to(device)  # a tensor, or another library's batch
+        return value.to(device)  # A tensor, or another library's batch.
     return map_tensors(value, lambda tensor: tensor.to(device))
 
 
 def detached(pair: tuple[Any, Any]) -> tuple[Any, Any]:
-    """Return `pair` without its autograd graph: a second step would go through the graph again, and
-    fail.
-    """
+    """Detach `pair` from its autograd graph, through which a second backward pass would fail."""
     return map_tensors(pair[0], Tensor.detach), map_tensors(pair[1], Tensor.detach)
 
 
-def map_tensors(value: Any, change: Callable[[Tensor], Tensor]) -> Any:
-    """Return `value`, a tensor or a structure of tuples, lists and dicts, with `change` applied to
-    each tensor in it.
-    """
+def map_tensors(value: Any, function: Callable[[Tensor], Tensor]) -> Any:
+    """Apply `function` to every tensor in a nested structure of tuples, lists and dicts."""
     match value:
         case Tensor():
-            return change(value)
+            return function(value)
         case dict():
-            return {key: map_tensors(part, change) for key, part in value.items()}
+            return {key: map_tensors(part, function) for key, part in value.items()}
         case tuple() if hasattr(value, "_fields"):
-            return type(value)(*(map_tensors(part, change) for part in value))
+            return type(value)(*(map_tensors(part, function) for part in value))
         case tuple() | list():
-            return type(value)(map_tensors(part, change) for part in value)
+            return type(value)(map_tensors(part, function) for part in value)
     return value
 
 
 def leaves(value: Any) -> Iterator[Any]:
-    """Yield the values within `value` that are neither tuple, list nor dict, in order."""
+    """Yield the leaves of a nested structure of tuples, lists and dicts, in order."""
     if isinstance(value, dict | tuple | list):
         for part in value.values() if isinstance(value, dict) else value:
             yield from leaves(part)
@@ -334,29 +332,31 @@ def tensors_in(value: Any) -> Iterator[Tensor]:
     return (leaf for leaf in leaves(value) if isinstance(leaf, Tensor))
 
 
-# --- their order ----------------------------------------------------------------------------------
+# Sample order
 
-Position = dict[str, Any]  # position in an order of samples, as JSON types
+Position = dict[str, Any]
 
 
 class Shuffled:
-    """Indices of batches without end, in epochs of fresh random order.
+    """An endless, resumable iterator over batches of indices, reshuffled for each epoch.
 
-    Can be resumed at a position, in another process too.
-
-    `count`: of samples; a function is called at each epoch. Each batch has min(size, count)
-    indices. The incomplete batch at an epoch's end is left out, as BatchNorm needs more than one
+    The incomplete batch at the end of an epoch is dropped, because BatchNorm needs more than one
     sample.
+
+    Args:
+        count: Number of samples, or a function that is called at the start of each epoch.
+        size: The batch size. A batch is smaller if there are fewer samples.
+        rng: The source of the random order.
     """
 
     def __init__(self, count: int | Callable[[], int], size: int, rng: np.random.Generator) -> None:
-        self._counted = count if callable(count) else lambda: count
+        self._count_samples = count if callable(count) else lambda: count
         self._size_max = size
         self._rng = rng
-        self._count = self._counted()  # in this epoch
-        self._before: Position = {}  # the generator as it was before this epoch's order was drawn
+        self._count = self._count_samples()  # In this epoch.
+        self._epoch_rng_state: Position = {}
         self._order: NDArray[np.int64] | None = None
-        self._at = 0
+        self._offset = 0
 
     @property
     def _size(self) -> int:
@@ -364,50 +364,50 @@ class Shuffled:
 
     @property
     def at_end(self) -> bool:
-        """Return True if the next batch begins another epoch."""
-        return self._order is None or self._at + self._size > self._count
+        """True if the next batch starts a new epoch."""
+        return self._order is None or self._offset + self._size > self._count
 
     def __iter__(self) -> Shuffled:
         return self
 
     def __next__(self) -> NDArray[np.int64]:
         if self.at_end:
-            self._count = max(1, self._counted())
-            self._begin()
-        self._at += self._size
-        return self._order[self._at - self._size : self._at]  # type: ignore[index]
+            self._count = max(1, self._count_samples())
+            self._start_epoch()
+        self._offset += self._size
+        return self._order[self._offset - self._size : self._offset]  # type: ignore[index]
 
-    def _begin(self) -> None:
-        self._before = dict(self._rng.bit_generator.state)
+    def _start_epoch(self) -> None:
+        self._epoch_rng_state = dict(self._rng.bit_generator.state)
         self._order = self._rng.permutation(self._count)
-        self._at = 0
+        self._offset = 0
 
     def position(self) -> Position:
-        """Return the position: the generator before this epoch, and the place in it (None: no epoch
-        has begun).
-        """
-        begun = self._order is not None
-        rng = self._before if begun else dict(self._rng.bit_generator.state)
+        """Return the JSON-serializable position. Its `at` is None before the first epoch."""
+        has_started = self._order is not None
+        rng = self._epoch_rng_state if has_started else dict(self._rng.bit_generator.state)
         return {
             "count": self._count,
             "size": self._size,
             "rng": rng,
-            "at": self._at if begun else None,
+            "at": self._offset if has_started else None,
         }
 
     def go_to(self, position: Position) -> bool:
-        """Go on from `position`.
+        """Resume from `position`. If samples were added, the current epoch continues without them.
 
-        Return False if batches have another size now, or samples are missing. Raises ValueError.
+        Returns:
+            False if the batch size has changed or samples are missing.
 
-        If there are more samples than then, the epoch goes on with those that it began with.
+        Raises:
+            ValueError: `position` is malformed.
         """
         try:
             count = position["count"]
             at = position["at"]
             if (
                 not isinstance(count, int)
-                or not 0 < count <= self._counted()
+                or not 0 < count <= self._count_samples()
                 or position["size"] != min(self._size_max, count)
             ):
                 return False
@@ -417,8 +417,8 @@ class Shuffled:
                 if not (isinstance(at, int) and 0 <= at <= count):
                     raise ValueError(f"place {at!r} of {count}")
                 self._count = count
-                self._begin()
-                self._at = at
+                self._start_epoch()
+                self._offset = at
         except (KeyError, TypeError) as error:
             raise ValueError(f"no position in an order of samples: {error}") from None
         return True

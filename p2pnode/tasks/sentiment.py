@@ -29,7 +29,7 @@ from torch.utils.data import Dataset
 
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.tasks.balanced import BalancedCrossEntropy
-from p2pnode.tasks.images import fetch_file
+from p2pnode.tasks.downloads import fetch_file
 from p2pnode.tasks.minilm import (
     LAYERS,
     TOKENS_MAX,
@@ -150,7 +150,7 @@ def reviews() -> tuple[list[str], Tensor]:
     labels = []
     for label, kind in enumerate(("neg", "pos")):
         name = f"text/rt-polarity.{kind}"
-        content = fetch_file(name, _SOURCE + f"rt-polarity.{kind}", _SHA256[name], packed=False)
+        content = fetch_file(name, _SOURCE + f"rt-polarity.{kind}", _SHA256[name], gzipped=False)
         lines = content.decode().strip().split("\n")
         texts += [line.strip() for line in lines]
         labels += [label] * len(lines)

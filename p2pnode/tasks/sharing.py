@@ -1,10 +1,11 @@
-"""Choice of the tensors that peers get: the trained ones, without those that a task doesn't share.
+"""Choose the tensors that are shared with peers: the trained ones, unless `Task.share` excludes
+them.
 
-Owns that choice. Running statistics are measured, constants are the same everywhere, and frozen
-parameters are in the schema's digest: none of them is ever sent.
+Running statistics are measured locally, constants are equal on all nodes, and frozen parameters are
+covered by the schema's digest, so none of these is ever sent.
 
-Idea: partial model personalisation (Pillutla et al. 2022, arXiv 2204.03809); parameter-efficient
-fine-tuning, whose base stays.
+Sources: partial model personalization (Pillutla et al. 2022, arXiv 2204.03809), and
+parameter-efficient fine-tuning.
 """
 
 from __future__ import annotations
@@ -12,17 +13,20 @@ from __future__ import annotations
 import difflib
 from collections.abc import Collection
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import Schema, frozen_digest, parameters_of, schema_of
 from p2pnode.tasks.task import Task
 
 
 def shared_names(task: Task, learned: Collection[str] = ()) -> frozenset[str]:
-    """Return the names of the tensors that peers get.
+    """Return the names of the tensors that are shared with peers.
 
-    `learned`: buffers that training changes, such as codebooks.
+    Args:
+        task: The task.
+        learned: Names of buffers that training changes, such as codebooks.
 
-    Raises ConfigError when `Task.share` names no tensor, or an unknown one.
+    Raises:
+        ConfigError: `Task.share` selects no tensor, or an unknown one.
     """
     parameters = parameters_of(task.model)
     trained = {name for name, value in parameters.items() if value.requires_grad} | set(learned)
@@ -33,27 +37,36 @@ def shared_names(task: Task, learned: Collection[str] = ()) -> frozenset[str]:
     else:
         chosen = {task.share} if isinstance(task.share, str) else set(task.share)
         if unknown := sorted(chosen - trained):
-            near = difflib.get_close_matches(unknown[0], trained, 1) or sorted(trained)[:1]
+            similar = difflib.get_close_matches(unknown[0], trained, 1) or sorted(trained)[:1]
             raise ConfigError(
                 f"share names '{unknown[0]}', which isn't trained; name parameters such as "
-                f"'{near[0]}'."
+                f"'{similar[0]}'",
+                code=ErrorCode.INVALID_TASK,
+                subject="share",
             )
-    home = {id(parameters[name]) for name in trained - chosen if name in parameters}
-    # Tied tensors stay under all their names.
-    chosen = {name for name in chosen if id(parameters.get(name)) not in home}
+    local_ids = {id(parameters[name]) for name in trained - chosen if name in parameters}
+    # A tied tensor stays local under all of its names.
+    chosen = {name for name in chosen if id(parameters.get(name)) not in local_ids}
     if not chosen:
         raise ConfigError(
-            "share leaves nothing to exchange; have it choose some of the trained parameters."
+            "share leaves nothing to exchange; have it choose some of the trained parameters",
+            code=ErrorCode.INVALID_TASK,
+            subject="share",
         )
     return frozenset(chosen)
 
 
 def shared_schema(task: Task, learned: Collection[str] = (), base: bytes | None = None) -> Schema:
-    """Return the schema of the tensors that peers get.
+    """Return the schema of the tensors that are shared with peers.
 
-    `base`: the digest of the frozen parameters, if it is known.
+    Args:
+        task: The task.
+        learned: Names of buffers that training changes.
+        base: The digest of the frozen parameters, if it is already known.
 
-    Raises ConfigError, and ModelError for tensors that can't be exchanged.
+    Raises:
+        ConfigError: `Task.share` is invalid.
+        ModelError: A tensor cannot be exchanged.
     """
     return schema_of(
         task.model, shared_names(task, learned), frozen_digest(task.model) if base is None else base

@@ -1,7 +1,7 @@
-"""Interface of a user's task: `Task`, and the `Shard` of the data that its function is given.
+"""The interface for user-defined tasks: `Task`, `Metric`, and the `Shard` that a task function
+receives.
 
-Owns the two and no loading: see `loading.py`. Imports no torch, since the node's process imports
-them too.
+This module does not import torch, because the node's process imports it too.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from p2pnode.config.privacy import Private
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.tasks.partition import SPLITS, Indices, by_classes, by_owners, by_times, partition
 
@@ -32,13 +32,20 @@ TaskFunction = Callable[["Shard"], "Task"]
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """Part of the data for one node: part `index` of `count`, from a `seed` that all nodes of the
-    swarm share.
+    """Identifies one node's part of a data set. A task function receives it as its argument.
 
-    `by`: how data are divided, one of `partition.SPLITS`. `alpha`: Dirichlet concentration of
-    labels, or of sizes; None for IID parts. `classes`: number of classes for each node, where data
-    are divided by classes. `rng` differs between nodes and is the same each time a shard is
-    constructed. Raises ConfigError when the numbers don't fit together.
+    Attributes:
+        index: This node's part, from 0 to `count - 1`.
+        count: Number of parts.
+        seed: The seed of the partition. All nodes of a swarm use the same one.
+        alpha: The Dirichlet concentration of labels or sizes, or None for IID parts.
+        by: How the data is divided: "labels", "sizes", "classes", "owners" or "times".
+        classes: Number of classes per node, if `by` is "classes".
+        rng: A reproducible generator that differs from node to node.
+        splits: The total number of samples in each call of `split` so far.
+
+    Raises:
+        ConfigError: An attribute is out of range.
     """
 
     index: int = 0
@@ -48,47 +55,64 @@ class Shard:
     by: str = "labels"
     classes: int = 2
     rng: np.random.Generator = field(init=False, repr=False, compare=False)
-    # Number of samples, for each `split`.
     splits: list[int] = field(init=False, repr=False, compare=False, default_factory=list)
 
     def __post_init__(self) -> None:
         if not 0 <= self.index < self.count:
             raise ConfigError(
                 f"shard {self.index} of {self.count} doesn't exist; count from 0 to "
-                f"{self.count - 1}."
+                f"{self.count - 1}",
+                code=ErrorCode.INVALID_VALUE,
+                subject="index",
             )
         if self.seed < 0:
-            raise ConfigError(f"the data seed must be zero or more, not {self.seed}.")
+            raise ConfigError(
+                f"the data seed must be zero or more, not {self.seed}",
+                code=ErrorCode.INVALID_VALUE,
+                subject="seed",
+            )
         if self.alpha is not None and not (math.isfinite(self.alpha) and self.alpha > 0):
             raise ConfigError(
                 f"the Dirichlet alpha must be above zero, not {self.alpha}; leave it out for IID "
-                "shards."
+                "shards",
+                code=ErrorCode.INVALID_VALUE,
+                subject="alpha",
             )
         if self.by not in SPLITS:
             raise ConfigError(
-                f"data can't be divided by '{self.by}'; take one of {', '.join(SPLITS)}."
+                f"data can't be divided by '{self.by}'; choose one of {', '.join(SPLITS)}",
+                code=ErrorCode.UNKNOWN_NAME,
+                subject="by",
             )
         object.__setattr__(self, "rng", np.random.default_rng([self.seed, self.index, 1]))
 
     def split(
         self, labels: ArrayLike, owners: ArrayLike | None = None, times: ArrayLike | None = None
     ) -> Indices:
-        """Return the indices of this node's samples, sorted, given the labels of all samples (one
-        integer each).
+        """Return the sorted indices of this node's samples.
 
-        `owners`: the owner of each sample, a name or number. `times`: the time of each sample;
-        None: they are in order of time. Every node computes the same partition, so shards are
-        disjoint and complete. Raises ConfigError when the data can't be divided so.
+        Every node computes the same partition, so the shards are disjoint and complete.
+
+        Args:
+            labels: One integer for each sample of the whole data set.
+            owners: Each sample's owner, as a name or a number. Required if `by` is "owners".
+            times: Each sample's time. By default, the samples are taken to be in chronological
+                order.
+
+        Raises:
+            ConfigError: The data cannot be divided as requested.
         """
-        size = math.prod(np.shape(labels))  # np.size of a tensor is its method
+        size = math.prod(np.shape(labels))  # `np.size` would return a tensor's method.
         if size != len(labels):  # type: ignore[arg-type]
             raise ConfigError(
-                f"shard.split wants one label for each sample, not {tuple(np.shape(labels))}; "
-                "give the numbers of classes, such as targets.argmax(1)."
+                f"shard.split expects one label for each sample, not {tuple(np.shape(labels))}; "
+                "give the numbers of classes, such as targets.argmax(1)",
+                code=ErrorCode.INVALID_VALUE,
+                subject="labels",
             )
         self.splits.append(size)
         match self.by:
-            case "sizes":  # as if all had one label
+            case "sizes":  # As if all samples had the same label.
                 return partition(np.zeros(size, int), self.count, self.seed, self.alpha)[self.index]
             case "classes":
                 return by_classes(labels, self.count, self.seed, self.classes)[self.index]
@@ -96,7 +120,9 @@ class Shard:
                 if owners is None:
                     raise ConfigError(
                         "the task names no owner for its samples; call shard.split(labels, "
-                        "owners=...) in it."
+                        "owners=...) in it",
+                        code=ErrorCode.CANNOT_SPLIT_DATA,
+                        subject="owners",
                     )
                 return by_owners(owners, self.count, self.seed)[self.index]
             case "times":
@@ -106,11 +132,15 @@ class Shard:
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """Measure of a model's quality in its tests.
+    """A measure of a model's quality on the test data.
 
-    `function(outputs, targets)` is the mean over a batch's samples. `name`: for people.
-    `lower_is_better`: as of an error. `of_mean`: converts the mean over all test data: `math.exp`
-    of a mean loss is a perplexity. `percent`: the metric goes from 0 to 1 and is shown as percent.
+    Attributes:
+        function: `function(outputs, targets)` returns the mean over a batch.
+        name: The name that is displayed.
+        lower_is_better: True for an error measure.
+        of_mean: Transforms the mean over all test data. For example, `math.exp` turns a mean loss
+            into a perplexity.
+        percent: True if the metric ranges from 0 to 1 and is displayed as a percentage.
     """
 
     function: Callable[[Any, Any], Tensor | float]
@@ -122,66 +152,67 @@ class Metric:
 
 @dataclass
 class Task:
-    """Definition of what a node learns: model, data, and loss and optimizer or a reward.
+    """What a node learns: a model, its data, and either a loss and an optimizer or a reward.
 
-    `model`: any module. It is called with a batch's inputs: a dict by names, a tuple by position.
-    `loss` and `metric` get its outputs unchanged.
+    Attributes:
+        model: Any module. It is called with a batch's inputs: a dict by keyword, and a tuple by
+            position. Its outputs are passed unchanged to `loss` and `metric`.
+        train_data: A pair (inputs, targets) of tensors, or of tuples or dicts of tensors, with the
+            samples along the first dimension. Or a map-style `Dataset` of (inputs, target) pairs,
+            which may grow: its length is read at each epoch.
+        test_data: The evaluation data, in the same format.
+        loss: `loss(outputs, targets)` returns the mean over a batch, as a one-element tensor. Use
+            `BalancedCrossEntropy` if the class frequencies differ between nodes.
+        optimizer: `optimizer(parameters)` returns an optimizer for the trainable parameters. Hooks
+            and schedulers that it attaches work as in any training loop, and resume after a
+            restart.
+        batch_size: Samples per batch.
+        metric: `metric(outputs, targets)` returns a number that is averaged over the test data. A
+            `Metric` adds a name and a direction. The default is accuracy, if the task is a
+            classification.
+        scalars: The recipe for `scalars` mode. Without one, the task cannot use that mode, because
+            no step size suits all tasks.
+        clip_norm: If set, gradients are clipped to this total norm.
+        schedule: `schedule(age)` returns a factor for the learning rates. `age` counts the swarm's
+            steps: it continues after a restart and catches up with the peers' models, so a node
+            that joins late starts at the swarm's rate.
+        precision: "bf16" or "fp16" to run forward passes and losses under autocast.
+        accumulate: Batches per optimizer step.
+        collate: `collate(samples)` combines a list of samples into (inputs, targets), for example
+            with padding. The default is torch's `default_collate`.
+        workers: Number of processes that prefetch from a `Dataset`.
+        eval_batch_size: The batch size when no gradient is needed. The default is `batch_size`.
+        share: The trainable parameters that are shared with peers, as names or as a predicate on a
+            name. The default is all of them. The rest, such as a head, is trained locally. Frozen
+            parameters are never sent.
+        classes: The class names by index, so that nodes notice if they number them differently. By
+            default they are taken from the data set or the model's config.
+        reward: `reward(outputs, targets)` returns a number for a batch, where higher is better. It
+            replaces `loss` and `optimizer`: the task learns in `scalars` mode, without gradients.
+            It needs no recipe, and the reward is its default metric.
+        private: A privacy budget, such as `Private(epsilon=8, steps=1000)` or the same as a dict.
+            The setting `private` overrides it.
 
-    `train_data`, `test_data`: a pair (inputs, targets) of tensors, or of tuples or dicts of
-    tensors, whose first dimension counts samples; or a map-style Dataset of pairs (inputs, target).
-    A Dataset may grow: its length is read at each epoch.
+    Example:
+        ::
 
-    `loss(outputs, targets)`: a mean over the batch, a tensor of one element.
-    `BalancedCrossEntropy(labels)` is for classes that some nodes see more often than others.
-
-    `optimizer(parameters)`: makes an optimizer of the parameters that require a gradient. Hooks and
-    schedulers that the function attaches work as in any training loop, and go on after a restart.
-
-    `batch_size`: samples in one batch. `accumulate`: batches in one step.
-
-    `metric(outputs, targets)`: a number averaged over the test data, or a `Metric` that also has a
-    name and a direction. None: the accuracy, where targets are whole numbers and outputs have a
-    value for each class.
-
-    `scalars`: the recipe for ledger mode; None: the task can't be learned there, since no step
-    sizes fit all tasks.
-
-    `clip_norm`: gradients are scaled down to this norm, all together. None: they aren't.
-
-    `schedule(age)`: a factor for the optimizer's learning rates. `age` counts steps as the swarm
-    does: it goes on after a restart and grows to that of others' models, so a node that joins late
-    begins at the swarm's rate.
-
-    `precision`: None for that of the model's parameters; `bf16` or `fp16`: forward passes and
-    losses under torch's autocast.
-
-    `collate(samples)`: makes a list of samples the pair (inputs, targets), where torch's
-    `default_collate` fails: it may pad.
-
-    `workers`: processes that read a Dataset ahead.
-
-    `eval_batch_size`: samples at a time where no gradient is needed. None: `batch_size`.
-
-    `share`: the trained parameters that peers get and merge: names, or a function of a name. None:
-    all. The others (a head, norms, embeddings) are trained on this node alone. Frozen parameters
-    are never sent.
-
-    `classes`: names of the classes in the order of their numbers, so that nodes notice if they
-    number them differently. None: those of the data set or the model's config, if they have any.
-
-    `reward(outputs, targets)`: in place of loss and optimizer, a plain number for the batch; higher
-    is better. The task learns by `scalars` without a gradient. It needs no recipe, and its default
-    metric is the reward.
-
-    `private`: a privacy budget, as `Private(epsilon=8, steps=1000)` or a dictionary of that. The
-    config's `private` replaces it.
+            def make_task(shard: Shard) -> Task:
+                indices = shard.split(labels)
+                return Task(
+                    model=nn.Linear(64, 10),
+                    train_data=(images[indices], labels[indices]),
+                    test_data=(test_images, test_labels),
+                    loss=nn.functional.cross_entropy,
+                    optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.1),
+                )
     """
 
     model: nn.Module
     train_data: Data
     test_data: Data
-    loss: Callable[[Any, Any], Tensor] = None  # type: ignore[assignment]  # `validate` makes one of a reward
-    optimizer: Callable[[Iterable[nn.Parameter]], Optimizer] = None  # type: ignore[assignment]  # never called with a reward
+    # Both are None only with a reward. Validation then derives a loss, and no optimizer is used.
+    loss: Callable[[Any, Any], Tensor] = None  # type: ignore[assignment]
+    optimizer: Callable[[Iterable[nn.Parameter]], Optimizer] = None  # type: ignore[assignment]
     batch_size: int = 32
     metric: Metric | Callable[[Any, Any], Tensor | float] | None = None
     scalars: Recipe | None = None

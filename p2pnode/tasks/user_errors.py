@@ -1,6 +1,6 @@
-"""Location of a failure in a user's task function: the line in their file, not the one in ours.
+"""Describe a failure in a user's task by the line in their file, not by the line in a library.
 
-Owns that sentence. Must never hide an error of our own.
+If no frame belongs to the user, the innermost frame is reported, so bugs in p2pnode stay visible.
 """
 
 from __future__ import annotations
@@ -10,39 +10,43 @@ import sysconfig
 import traceback
 from pathlib import Path
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 
-_NOT_THE_USERS = (
+# Frames in generated code, in p2pnode and in libraries are of little use to the user.
+_LIBRARY_PATH_PREFIXES = (
     "<",
     str(Path(__file__).parents[1]) + os.sep,
     *{sysconfig.get_path(kind) + os.sep for kind in ("stdlib", "platstdlib", "purelib", "platlib")},
-)  # an error's last line in these files says little to the user
+)
 
 
 class RewardError(ConfigError):
-    """Failure of a task's reward: it raised, or returned no finite number."""
+    """A task's reward raised an exception, or did not return a finite number."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, code=ErrorCode.REWARD_FAILED, subject="reward")
 
 
 def failure_location(error: BaseException) -> str:
-    """Return place and text of a failure in the user's code: `in my_task.py, line 7:
-    ZeroDivisionError: division by zero`.
-    """
+    """Return a phrase such as `in my_task.py, line 7: ZeroDivisionError: division by zero`."""
     # The file couldn't be read as text.
     if isinstance(error, SyntaxError) and error.filename is None:
         return f"with {type(error).__name__}: {error.msg} (is it saved as UTF-8?)"
     if isinstance(error, SyntaxError):
         return f"in {error.filename}, line {error.lineno}: {type(error).__name__}: {error.msg}"
     frames = list(traceback.extract_tb(error.__traceback__))
-    users = [frame for frame in frames if not frame.filename.startswith(_NOT_THE_USERS)]
+    user_frames = [
+        frame for frame in frames if not frame.filename.startswith(_LIBRARY_PATH_PREFIXES)
+    ]
     text = " ".join(f"{type(error).__name__}: {error}".split())
     if not frames:
         return f"with {text}"
-    last = (users or frames)[-1]
+    last = (user_frames or frames)[-1]
     return f"in {last.filename}, line {last.lineno}: {text}"
 
 
 def describe_type(value: object) -> str:
-    """Return the kind of a value that should be a number: `a tensor of shape (3,)`, `dict`."""
+    """Return a phrase such as `a tensor of shape (3,)` or `dict`."""
     name = type(value).__name__
     shape = getattr(value, "shape", None)
     return name if shape is None else f"a {name.lower()} of shape {tuple(shape)}"

@@ -1,5 +1,5 @@
-"""The balanced loss: cross-entropy to everybody who judges a model, and to training what is said of
-it.
+"""`BalancedCrossEntropy` shifts the logits in training, and is plain cross-entropy in
+evaluation.
 """
 
 from __future__ import annotations
@@ -9,10 +9,12 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from p2pnode import BalancedCrossEntropy, ConfigError, Shard, Task
+from p2pnode import BalancedCrossEntropy, Shard, Task
+from p2pnode.errors import ErrorCode
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.validation import validate
+from tests.support.errors import raises
 
 OUTPUTS = torch.tensor([[2.0, 0.0, -1.0], [0.5, 0.5, 0.5]])
 TARGETS = torch.tensor([0, 2])
@@ -27,7 +29,7 @@ def test_training_adds_the_log_of_each_share() -> None:
     )
 
 
-def test_who_judges_sees_plain_cross_entropy() -> None:
+def test_evaluation_uses_plain_cross_entropy() -> None:
     with torch.no_grad():
         assert BalancedCrossEntropy([0, 0, 1])(OUTPUTS, TARGETS) == cross_entropy(OUTPUTS, TARGETS)
     inputs = torch.randn(30, 4)
@@ -66,8 +68,8 @@ def test_outputs_of_any_form_that_cross_entropy_takes(shape: tuple[int, ...]) ->
     torch.testing.assert_close(loss(outputs, targets), cross_entropy(outputs + added, targets))
 
 
-def test_what_cant_be_labels_is_told() -> None:
-    with pytest.raises(ConfigError, match="class numbers"):
+def test_rejects_invalid_labels() -> None:
+    with raises(ErrorCode.INVALID_VALUE, "labels"):
         BalancedCrossEntropy(torch.randn(3))
     labels = torch.tensor([0, 1, 5])
     data = torch.randn(3, 4), labels.clamp(max=2)
@@ -78,14 +80,15 @@ def test_what_cant_be_labels_is_told() -> None:
         BalancedCrossEntropy(labels),
         lambda p: torch.optim.SGD(p, 0.1),
     )
-    with pytest.raises(ConfigError, match="labels go up to 5"):
+    with raises(ErrorCode.TASK_DATA_MISMATCH, "train_data") as caught:
         validate("mine", task, first_order=True)
+    assert "up to 5" in str(caught.value)
 
 
-def test_shipped_tasks_are_balanced_by_their_own_shard() -> None:
+def test_built_in_tasks_use_the_labels_of_their_shard() -> None:
     from p2pnode.tasks.digits import digits
 
-    one, other = (digits(Shard(index, 4, 3, 0.3)).loss for index in (0, 1))
-    assert one(torch.zeros(1, 10), torch.tensor([3])) != other(
+    first, second = (digits(Shard(index, 4, 3, 0.3)).loss for index in (0, 1))
+    assert first(torch.zeros(1, 10), torch.tensor([3])) != second(
         torch.zeros(1, 10), torch.tensor([3])
     )

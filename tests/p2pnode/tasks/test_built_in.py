@@ -1,4 +1,4 @@
-"""The built-in tasks: their data is what it should be, and no node learns them alone."""
+"""The data of the built-in tasks, and how it is downloaded."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import gzip
 import hashlib
 import http.server
 import os
+import re
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,12 +14,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.tasks import images
 from p2pnode.tasks.digits import TRAIN_SAMPLES, digits
 from p2pnode.tasks.images import fashion_mnist_images, mnist_images, read_idx
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.task import Shard
+from tests.support.errors import raises
 
 LABELS = "mnist/t10k-labels-idx1-ubyte.gz"
 
@@ -42,8 +44,8 @@ def test_shards_of_digits_are_disjoint_and_complete() -> None:
 
 @pytest.fixture
 def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A real web server on loopback that holds the directory returned, in place of the real source;
-    an empty cache.
+    """Serve the returned directory over loopback in place of the real source, with an empty
+    cache.
     """
     directory = tmp_path / "mirror"
     directory.mkdir()
@@ -79,27 +81,28 @@ def test_a_download_is_checked_and_kept(
 
 
 @pytest.mark.parametrize(
-    ("content", "says"),
+    ("content", "detail"),
     [
         (
             gzip.compress(b"other labels", mtime=0),
-            "its content has SHA-256 [0-9a-f]{16}… instead of ff7bcfd416de3373…",
+            "[0-9a-f]{16}….*ff7bcfd416de3373…",
         ),
-        (gzip.compress(b"half a file", mtime=0)[:-9], "it is damaged"),
+        (gzip.compress(b"half a file", mtime=0)[:-9], "damaged"),
         (b"not gzip at all", "[Nn]ot a gzipped file"),
     ],
 )
-def test_other_files_of_the_user_are_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes, says: str
+def test_rejects_a_local_file_with_other_content(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes, detail: str
 ) -> None:
     """Nodes with other files would divide their data differently."""
     path = tmp_path / LABELS
     path.parent.mkdir()
     path.write_bytes(content)
     monkeypatch.setenv("P2PNODE_DATA", str(tmp_path))
-    with pytest.raises(ConfigError, match=says) as error:
+    with raises(ErrorCode.DAMAGED_DOWNLOAD, str(path)) as error:
         read_idx(LABELS, 1)
-    assert str(error.value).startswith(f"{path} can't be used")
+    assert re.search(detail, str(error.value))
+    assert str(path) in str(error.value)
     assert "\n" not in str(error.value)
 
 
@@ -109,9 +112,7 @@ def test_other_files_of_the_user_are_refused(
 def test_a_wrong_download_is_not_kept(mirror: Path, tmp_path: Path, served: bytes | None) -> None:
     if served is not None:
         (mirror / Path(LABELS).name).write_bytes(served)
-    with pytest.raises(
-        ConfigError, match="name a directory that holds it in P2PNODE_DATA, or connect"
-    ) as error:
+    with raises(ErrorCode.DOWNLOAD_FAILED, LABELS) as error:
         read_idx(LABELS, 1)
     assert "\n" not in str(error.value)
     assert [path.name for path in (tmp_path / "cache" / "p2pnode" / "mnist").iterdir()] == [".lock"]

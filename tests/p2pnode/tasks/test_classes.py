@@ -1,4 +1,4 @@
-"""Class names are found where people have them."""
+"""Where the names of a task's classes come from."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import Dataset, Subset
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.task import Task
+from tests.support.errors import raises
 
 
-class Directory(Dataset[Any]):
+class Fruits(Dataset[Any]):
     classes = ["apple", "pear"]  # noqa: RUF012  # as torchvision has it
 
     def __len__(self) -> int:
@@ -45,20 +46,20 @@ def labeled(*names: str) -> nn.Module:
 
 def test_names_come_from_the_task_the_data_or_the_model() -> None:
     tensors = torch.zeros(4, 2), torch.zeros(4, dtype=torch.long)
-    assert class_names(task(Directory())) == ("apple", "pear")
-    assert class_names(task(Subset(Directory(), [0, 1]))) == ("apple", "pear")
-    assert class_names(task(Directory(), classes=["plum", "quince"])) == ("plum", "quince")
+    assert class_names(task(Fruits())) == ("apple", "pear")
+    assert class_names(task(Subset(Fruits(), [0, 1]))) == ("apple", "pear")
+    assert class_names(task(Fruits(), classes=["plum", "quince"])) == ("plum", "quince")
     assert class_names(task(tensors, labeled("good", "bad"))) == ("good", "bad")
 
 
-def test_who_has_named_nothing_has_no_names() -> None:
+def test_unnamed_classes_have_no_names() -> None:
     tensors = torch.zeros(4, 2), torch.zeros(4, dtype=torch.long)
     assert class_names(task(tensors)) == ()
     assert class_names(task(tensors, labeled("LABEL_0", "LABEL_1"))) == ()
 
 
 @pytest.mark.parametrize("classes", [10, "digits", ["plum", "\ud800"]])
-def test_what_is_no_list_of_names_is_refused_in_a_sentence(classes: Any) -> None:
+def test_rejects_classes_that_are_not_a_list_of_names(classes: Any) -> None:
     tensors = torch.zeros(4, 2), torch.zeros(4, dtype=torch.long)
-    with pytest.raises(ConfigError, match="list their names by number"):
+    with raises(ErrorCode.INVALID_TASK, "classes"):
         class_names(task(tensors, classes=classes))

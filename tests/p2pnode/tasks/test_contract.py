@@ -10,9 +10,9 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from p2pnode import ConfigError, Task
+from p2pnode import ConfigError, ErrorCode, Task
 from p2pnode.protocols.encoding.tensors import state_of
-from p2pnode.tasks import images
+from p2pnode.tasks import downloads
 from p2pnode.tasks.loading import BUILT_IN
 from p2pnode.tasks.loading import make as make_task
 from p2pnode.tasks.samples import Samples
@@ -35,11 +35,11 @@ def make(monkeypatch: pytest.MonkeyPatch) -> Make:
         try:
             return make_task(name, shard, init_seed)
         except ConfigError as error:
-            if "language model" in str(error):
+            if error.code in (ErrorCode.MISSING_PACKAGE, ErrorCode.DOWNLOAD_FAILED):
                 pytest.skip(str(error))
             raise
 
-    monkeypatch.setattr(images, "_download", download)
+    monkeypatch.setattr(downloads, "_download", download)
     return make_or_skip
 
 
@@ -57,7 +57,7 @@ def test_nodes_share_the_data_and_start_from_the_same_model(make: Make, name: st
 
 
 @each_task
-def test_its_optimizer_lowers_its_loss(make: Make, name: str) -> None:
+def test_optimizer_lowers_the_loss(make: Make, name: str) -> None:
     task = make(name, Shard())
     data = Samples(task.train_data, torch.device("cpu"))
     inputs, targets, _ = data.take(range(min(len(data), task.batch_size)))

@@ -1,9 +1,10 @@
-"""Tasks by name, shards, and what a person who hands us something wrong is told."""
+"""Shards, task names, and the errors for invalid tasks."""
 
 from __future__ import annotations
 
 import importlib
 import os
+import re
 import subprocess
 import sys
 from itertools import pairwise
@@ -19,12 +20,15 @@ from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import TensorDataset
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.tasks.loading import load_task, make, to_task_spec
 from p2pnode.tasks.partition import SHARD_SAMPLES_MIN, SPLITS, Indices, cache_partitions, partition
 from p2pnode.tasks.task import Shard, Task
+from tests.support.errors import raises
 
+INVALID = ErrorCode.INVALID_TASK
+MISMATCH = ErrorCode.TASK_DATA_MISMATCH
 RECIPE = Recipe(lr=1e-2, epsilon=1e-3, scale=4.0)
 DIGIT_LABELS = np.arange(1437) % 10
 
@@ -52,7 +56,7 @@ class Holder:
         return a_task()
 
 
-# shards
+# Shards
 
 
 @settings(max_examples=25, deadline=None)
@@ -62,7 +66,7 @@ class Holder:
     seed=st.integers(0, 2**32),
     alpha=st.one_of(st.none(), st.floats(0.01, 100)),
 )
-def test_shards_are_a_partition_and_none_is_poor(
+def test_shards_are_a_partition_with_a_minimum_size(
     labels: list[int], count: int, seed: int, alpha: float | None
 ) -> None:
     parts = [Shard(index, count, seed, alpha).split(labels) for index in range(count)]
@@ -91,10 +95,8 @@ def test_label_skew_grows_as_alpha_falls() -> None:
     assert skews[0] > 3 * skews[-2]
 
 
-def test_a_huge_alpha_gives_everybody_the_same_mixture() -> None:
-    """As p2pfl's test with concentrations of 1e10: each label is divided in the given proportions,
-    here evenly.
-    """
+def test_huge_alpha_gives_all_nodes_the_same_mixture() -> None:
+    """Like p2pfl's test with concentrations of 1e10."""
     for part in partition(DIGIT_LABELS, 3, 0, 1e10):
         counts = np.bincount(DIGIT_LABELS[part], minlength=10)
         assert np.abs(counts - np.bincount(DIGIT_LABELS) / 3).max() <= 1
@@ -104,7 +106,7 @@ OWNERS = np.random.default_rng(1).integers(0, 30, len(DIGIT_LABELS))
 
 
 @pytest.mark.parametrize("by", SPLITS)
-def test_however_data_are_divided_each_sample_is_somebody_s(by: str) -> None:
+def test_every_split_assigns_each_sample_once(by: str) -> None:
     parts = [
         Shard(index, 7, 3, 0.3, by, 3).split(DIGIT_LABELS, owners=OWNERS) for index in range(7)
     ]
@@ -113,9 +115,7 @@ def test_however_data_are_divided_each_sample_is_somebody_s(by: str) -> None:
 
 @pytest.mark.parametrize("by", SPLITS)
 def test_nodes_of_one_process_divide_data_once(by: str) -> None:
-    """Each division is as much work as there are nodes, so each node's own made the set-up of many
-    quadratic.
-    """
+    """Without the cache, setting up a simulation takes time quadratic in the number of nodes."""
 
     def part(index: int) -> Indices:
         return Shard(index, 7, 3, 0.3, by, 3).split(DIGIT_LABELS, owners=OWNERS)
@@ -123,8 +123,8 @@ def test_nodes_of_one_process_divide_data_once(by: str) -> None:
     alone = [part(index) for index in range(7)]
     with cache_partitions():
         shared = [part(index) for index in range(7)]
-        assert all(part(index) is one for index, one in enumerate(shared))
-    assert all(np.array_equal(one, other) for one, other in zip(alone, shared, strict=True))
+        assert all(part(index) is cached for index, cached in enumerate(shared))
+    assert all(np.array_equal(a, b) for a, b in zip(alone, shared, strict=True))
 
 
 def test_data_can_be_divided_by_sizes_classes_owners_and_times() -> None:
@@ -143,7 +143,8 @@ def test_data_can_be_divided_by_sizes_classes_owners_and_times() -> None:
         "not the same pairs again and again"
     )
     held = [
-        set(OWNERS[part]) for part in split("owners", owners=[f"writer {one}" for one in OWNERS])
+        set(OWNERS[part])
+        for part in split("owners", owners=[f"writer {owner}" for owner in OWNERS])
     ]
     assert sum(map(len, held)) == len(set().union(*held)) == 30
     times = np.random.default_rng(2).random(len(DIGIT_LABELS))
@@ -152,67 +153,69 @@ def test_data_can_be_divided_by_sizes_classes_owners_and_times() -> None:
 
 
 @pytest.mark.parametrize(
-    ("shard", "sentence"),
+    ("shard", "subject", "detail"),
     [
-        (
-            Shard(0, 4, by="classes"),
-            "4 nodes with 2 of 10 classes each can't hold all data; give them 3 to 10",
-        ),
-        (Shard(0, 4, by="classes", classes=11), "give them 3 to 10"),
-        (Shard(0, 4, by="owners"), "shard.split.labels, owners="),
+        (Shard(0, 4, by="classes"), "classes", "3 to 10"),
+        (Shard(0, 4, by="classes", classes=11), "classes", "3 to 10"),
+        (Shard(0, 4, by="owners"), "owners", "owners="),
     ],
 )
-def test_a_split_that_cannot_be_is_told(shard: Shard, sentence: str) -> None:
-    with pytest.raises(ConfigError, match=sentence):
+def test_rejects_an_impossible_split(shard: Shard, subject: str, detail: str) -> None:
+    with raises(ErrorCode.CANNOT_SPLIT_DATA, subject) as caught:
         shard.split(DIGIT_LABELS)
-    with pytest.raises(ConfigError, match="too few for 31 nodes"):
+    assert detail in str(caught.value)
+    with raises(ErrorCode.CANNOT_SPLIT_DATA, "owners") as caught:
         Shard(0, 31, by="owners").split(DIGIT_LABELS, owners=OWNERS)
+    assert "31 nodes" in str(caught.value)
 
 
 def test_a_split_by_more_than_one_label_a_sample_is_refused() -> None:
     """It gave indices beyond the last sample."""
-    with pytest.raises(ConfigError, match=r"one label for each sample, not \(12, 3\)"):
+    with raises(ErrorCode.INVALID_VALUE, "labels") as caught:
         Shard(0, 2).split(np.eye(3)[np.arange(12) % 3])
+    assert "(12, 3)" in str(caught.value)
     assert len(Shard(0, 2).split(np.zeros((12, 1)))) == 6
 
 
 def test_labels_may_be_a_tensor() -> None:
     for by in SPLITS:
         shard = Shard(1, 4, 3, 0.3, by, 3)
-        mine = shard.split(torch.from_numpy(DIGIT_LABELS), owners=torch.from_numpy(OWNERS))
-        assert np.array_equal(mine, shard.split(DIGIT_LABELS, owners=OWNERS))
+        indices = shard.split(torch.from_numpy(DIGIT_LABELS), owners=torch.from_numpy(OWNERS))
+        assert np.array_equal(indices, shard.split(DIGIT_LABELS, owners=OWNERS))
 
 
 def test_more_nodes_than_samples_is_refused() -> None:
-    with pytest.raises(ConfigError, match="3 samples can't be divided among 4 nodes"):
+    with raises(ErrorCode.CANNOT_SPLIT_DATA):
         Shard(0, 4).split([1, 2, 3])
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    ("wrong", "code", "subject"),
     [
-        {"index": 2, "count": 2},
-        {"index": -1},
-        {"seed": -1},
-        {"alpha": 0.0},
-        {"alpha": np.nan},
-        {"by": "luck"},
+        ({"index": 2, "count": 2}, ErrorCode.INVALID_VALUE, "index"),
+        ({"index": -1}, ErrorCode.INVALID_VALUE, "index"),
+        ({"seed": -1}, ErrorCode.INVALID_VALUE, "seed"),
+        ({"alpha": 0.0}, ErrorCode.INVALID_VALUE, "alpha"),
+        ({"alpha": np.nan}, ErrorCode.INVALID_VALUE, "alpha"),
+        ({"by": "luck"}, ErrorCode.UNKNOWN_NAME, "by"),
     ],
 )
-def test_impossible_shards_are_refused(wrong: dict[str, float]) -> None:
-    with pytest.raises(ConfigError):
+def test_impossible_shards_are_refused(
+    wrong: dict[str, float], code: ErrorCode, subject: str
+) -> None:
+    with raises(code, subject):
         Shard(**wrong)  # type: ignore[arg-type]
 
 
-def test_a_shard_draws_its_own_numbers_and_the_same_ones_again() -> None:
+def test_shard_rng_is_reproducible_and_differs_between_nodes() -> None:
     first, again, other = (Shard(index, 4, 9).rng.random(5).tolist() for index in (0, 0, 1))
     assert first == again != other
 
 
-# names
+# Task names
 
 
-def test_names_lead_back_to_the_function(tmp_path: Path) -> None:
+def test_task_spec_round_trips(tmp_path: Path) -> None:
     assert load_task(to_task_spec(make_task)) is make_task
     assert load_task(to_task_spec(Holder.make_task)) is Holder.make_task
     assert load_task(make_task) is make_task
@@ -241,37 +244,38 @@ def test_a_function_of_the_started_program_is_found_by_its_file(tmp_path: Path) 
     assert printed.strip() == f"{file}:make_task"
 
 
-def test_a_function_without_an_address_is_refused() -> None:
+def test_rejects_lambdas_and_nested_functions() -> None:
     def inner(shard: Shard) -> Task:
         return a_task()
 
-    for homeless in (inner, lambda shard: a_task()):
-        with pytest.raises(ConfigError, match="move it to the top level"):
-            to_task_spec(homeless)
+    for function in (inner, lambda shard: a_task()):
+        with raises(ErrorCode.TASK_NOT_IMPORTABLE):
+            to_task_spec(function)
 
 
 @pytest.mark.parametrize(
-    ("spec", "says"),
+    ("spec", "detail"),
     [
-        ("digist", "did you mean 'digits'"),
-        ("fashion_mnist", "did you mean 'fashion-mnist'"),
-        ("my_task.py", "write my_task.py:make_task"),
-        ("nowhere.py:make_task", "there is no file nowhere.py"),
-        ("no_such_module:make_task", "there is no module no_such_module"),
-        ("math:sinn", r"did you mean 'sin'"),
-        ("math:pi", "'pi' is a float, not a function"),
-        (":make_task", "no built-in task"),
+        ("digist", "'digits'"),
+        ("fashion_mnist", "'fashion-mnist'"),
+        ("my_task.py", "my_task.py:make_task"),
+        ("nowhere.py:make_task", "file nowhere.py"),
+        ("no_such_module:make_task", "module no_such_module"),
+        ("math:sinn", r"'sin'"),
+        ("math:pi", "'pi'.*float"),
+        (":make_task", "':make_task'.*digits"),
         (7, "not int"),
     ],
 )
-def test_wrong_names_get_one_sentence(spec: str, says: str) -> None:
-    with pytest.raises(ConfigError, match=says) as error:
+def test_rejects_an_unknown_task_name(spec: str, detail: str) -> None:
+    with raises(ErrorCode.TASK_NOT_FOUND, "task") as error:
         load_task(spec)
+    assert re.search(detail, str(error.value))
     assert "\n" not in str(error.value)
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "detail"),
     [
         ("def make_task(shard)\n", r"in .*task.py, line 1: SyntaxError"),
         ("import no_such_package\n", r"in .*task.py, line 1: ModuleNotFoundError"),
@@ -293,19 +297,31 @@ def test_wrong_names_get_one_sentence(spec: str, says: str) -> None:
             "import json\ndef make_task(shard):\n    return json.loads('[')\n",
             r"in .*task.py, line 3: JSONDecodeError",
         ),
-        (
-            "def make_task(): ...\n",
-            r"task.py:make_task' must take one argument, the shard, not \(\)",
-        ),
-        ("def make_task(shard): return 3\n", "returned int; return a p2pnode.Task"),
     ],
 )
-def test_a_file_that_fails_is_named_with_its_line(tmp_path: Path, text: str, says: str) -> None:
+def test_reports_the_line_where_a_task_file_fails(tmp_path: Path, text: str, detail: str) -> None:
     file = tmp_path / "task.py"
     file.write_text(text)
-    with pytest.raises(ConfigError, match=says) as error:
+    with raises(ErrorCode.TASK_FAILED, "task") as error:
         make(f"{file}:make_task", Shard(), 0)
+    assert re.search(detail, str(error.value))
     assert "\n" not in str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("text", "detail"),
+    [("def make_task(): ...\n", "not ()"), ("def make_task(shard): return 3\n", "returned int")],
+)
+def test_rejects_a_function_with_a_wrong_signature_or_result(
+    tmp_path: Path, text: str, detail: str
+) -> None:
+    file = tmp_path / "task.py"
+    file.write_text(text)
+    with raises(ErrorCode.INVALID_TASK, "task") as caught:
+        make(f"{file}:make_task", Shard(), 0)
+    assert detail in str(caught.value)
+    assert f"{file}:make_task" in str(caught.value)
+    assert "\n" not in str(caught.value)
 
 
 def test_a_script_that_reads_its_arguments_gets_none_of_ours(
@@ -339,7 +355,7 @@ def test_a_file_is_run_once_for_all_nodes_and_again_when_it_has_changed(tmp_path
     assert load_task(spec)(Shard()) == [2]
 
 
-# what the function returns
+# Validation
 
 
 class WithPhases(nn.Linear):
@@ -355,50 +371,53 @@ class WithMask(nn.Linear):
 
 
 @pytest.mark.parametrize(
-    ("changes", "says"),
+    ("changes", "code", "field", "detail"),
     [
-        ({"model": 3}, "model is int"),
-        ({"model": nn.ReLU()}, "no parameters"),
-        ({"model": nn.Linear(5, 3)}, "model and loss don't fit train_data"),
-        ({"model": WithMask()}, "'mask' holds values that aren't finite; keep it at home"),
+        ({"model": 3}, INVALID, "model", "int"),
+        ({"model": nn.ReLU()}, INVALID, "model", "no parameters"),
+        ({"model": nn.Linear(5, 3)}, MISMATCH, "train_data", "RuntimeError"),
+        ({"model": WithMask()}, INVALID, "model", "'mask'.*share="),
+        ({"model": WithPhases()}, INVALID, "model", "'phases'.*float8_e4m3fn.*persistent=False"),
+        ({"train_data": (torch.zeros(0, 4), torch.zeros(0))}, INVALID, "train_data", "empty"),
         (
-            {"model": WithPhases()},
-            "'phases' is float8_e4m3fn; .* make it a buffer with persistent=False",
+            {"train_data": (torch.zeros(3, 4), torch.zeros(2))},
+            INVALID,
+            "train_data",
+            "3 inputs.*2 targets",
         ),
-        ({"train_data": (torch.zeros(0, 4), torch.zeros(0))}, "train_data is empty"),
-        ({"train_data": (torch.zeros(3, 4), torch.zeros(2))}, "3 inputs but 2 targets"),
-        ({"test_data": [1, 2]}, "test_data: sample 0 is int, not a pair"),
-        ({"test_data": iter([1])}, "neither a pair of tensors nor a map-style Dataset"),
-        ({"loss": 1}, "loss is int"),
-        (
-            {"loss": lambda o, t: cross_entropy(o, t, reduction="none")},
-            r"loss returns a tensor of shape \(3,\)",
-        ),
-        ({"loss": lambda o, t: 1.0}, "loss returns float"),
-        ({"loss": lambda o, t: torch.tensor(1.0)}, "doesn't depend on the model"),
-        ({"loss": lambda o, t: o.mean() * float("inf")}, "normalise the inputs"),
+        ({"test_data": [1, 2]}, INVALID, "test_data", "sample 0.*int"),
+        ({"test_data": iter([1])}, INVALID, "test_data", "list_iterator"),
+        ({"loss": 1}, INVALID, "loss", "int"),
+        ({"loss": lambda o, t: cross_entropy(o, t, reduction="none")}, INVALID, "loss", r"\(3,\)"),
+        ({"loss": lambda o, t: 1.0}, INVALID, "loss", "returns float"),
+        ({"loss": lambda o, t: torch.tensor(1.0)}, INVALID, "loss", "no_grad"),
+        ({"loss": lambda o, t: o.mean() * float("inf")}, MISMATCH, "train_data", "inf"),
         (
             {"train_data": (torch.full((8, 4), float("nan")), torch.zeros(8).long())},
-            "train_data has values that are missing",
+            INVALID,
+            "train_data",
+            "NaN",
         ),
-        ({"optimizer": lambda p: None}, "optimizer returns NoneType"),
-        ({"optimizer": lambda p: torch.optim.SGD(p, -1.0)}, "optimizer failed .*ValueError"),
-        ({"batch_size": 0}, "batch_size is 0"),
-        ({"metric": 3}, "metric is int"),
-        ({"scalars": {"lr": 0.1}}, "scalars is dict; give a p2pnode.Recipe"),
+        ({"optimizer": lambda p: None}, INVALID, "optimizer", "NoneType"),
+        ({"optimizer": lambda p: torch.optim.SGD(p, -1.0)}, INVALID, "optimizer", "ValueError"),
+        ({"batch_size": 0}, INVALID, "batch_size", "0"),
+        ({"metric": 3}, INVALID, "metric", "int"),
+        ({"scalars": {"lr": 0.1}}, INVALID, "scalars", "dict"),
     ],
 )
-def test_what_cannot_be_trained_is_refused(changes: dict[str, object], says: str) -> None:
-    with pytest.raises(ConfigError, match=says) as error:
+def test_rejects_an_invalid_field(
+    changes: dict[str, object], code: ErrorCode, field: str, detail: str
+) -> None:
+    with raises(code, field) as error:
         make(lambda shard: a_task(**changes), Shard(), 0)
+    assert re.search(detail, str(error.value))
     assert "\n" not in str(error.value)
 
 
-def test_a_recipe_that_can_not_work_is_the_users_mistake() -> None:
-    with pytest.raises(
-        ConfigError, match="lr 1e-12 times scale 1 is less than half of the sum's unit"
-    ):
+def test_reports_an_invalid_recipe_as_a_task_failure() -> None:
+    with raises(ErrorCode.TASK_FAILED) as caught:
         make(lambda shard: a_task(scalars=Recipe(lr=1e-12, epsilon=1e-3, scale=1)), Shard(), 0)
+    assert "lr 1e-12" in str(caught.value)
 
 
 def test_a_task_for_shared_seeds_needs_no_optimizer() -> None:
@@ -412,7 +431,7 @@ def test_a_task_for_shared_seeds_needs_no_optimizer() -> None:
     assert task.scalars == RECIPE
 
 
-def test_tasks_of_many_kinds_are_taken() -> None:
+def test_accepts_lazy_layers_datasets_and_lists() -> None:
     inputs = torch.randn(8, 4)
     targets = torch.randn(8, 1)
     pairs = [(inputs[i], float(targets[i])) for i in range(8)]
@@ -432,7 +451,7 @@ def test_tasks_of_many_kinds_are_taken() -> None:
     )
 
 
-def test_the_swarm_starts_from_one_model_or_from_independent_ones() -> None:
+def test_init_seed_determines_the_initial_weights() -> None:
     def weights(index: int, seed: int | None) -> list[float]:
         task = make("digits", Shard(index, 4, 1, 0.3), seed)
         return next(task.model.parameters()).flatten().tolist()
@@ -443,7 +462,7 @@ def test_the_swarm_starts_from_one_model_or_from_independent_ones() -> None:
     assert torch.equal(torch.random.get_rng_state(), state)
 
 
-def test_the_parent_stays_free_of_torch() -> None:
+def test_loading_module_does_not_import_torch() -> None:
     check = (
         "import sys, p2pnode.tasks.loading, p2pnode.training.supervisor; p2pnode.Shard(); assert "
         "'torch' not in sys.modules"

@@ -17,7 +17,7 @@ class Frozen(nn.BatchNorm1d):
         return self
 
 
-def test_they_are_measured_again_and_nothing_else_changes() -> None:
+def test_measuring_changes_only_the_running_statistics() -> None:
     torch.manual_seed(0)
     model = nn.Sequential(nn.BatchNorm1d(3), nn.Dropout(0.9), Frozen(3))
     inputs = torch.randn(64, 3) * 5 + 2
@@ -36,7 +36,7 @@ def test_they_are_measured_again_and_nothing_else_changes() -> None:
     assert model[0].momentum == 0.1
 
 
-def test_a_nan_in_them_is_noticed() -> None:
+def test_detects_nan_in_running_statistics() -> None:
     model = nn.Sequential(nn.BatchNorm1d(3))
     assert has_finite_statistics(model)
     model(torch.full((4, 3), float("nan")))

@@ -1,7 +1,8 @@
-"""Only what is trained travels, and whoever has another base has another schema."""
+"""Only trained tensors are shared, and the schema covers the frozen ones."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 import pytest
@@ -9,9 +10,10 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Task
+from tests.support.errors import raises
 
 DATA = torch.zeros(4, 6), torch.zeros(4, dtype=torch.int64)
 
@@ -30,36 +32,34 @@ def names(given: Task) -> list[str]:
     return [spec.name for spec in shared_schema(given).tensors]
 
 
-def test_frozen_parameters_and_statistics_stay_at_home() -> None:
+def test_frozen_parameters_and_statistics_stay_local() -> None:
     assert names(task(network())) == ["1.weight", "1.bias", "2.weight", "2.bias"]
 
 
 def test_another_base_is_another_schema() -> None:
-    """Though all that travels has the same form."""
-    one, same, other = (shared_schema(task(network(seed))) for seed in (1, 1, 2))
-    assert one.digest == same.digest != other.digest
-    assert one.tensors == other.tensors
+    """The shared tensors have the same shapes, but the frozen ones differ."""
+    first, same, other = (shared_schema(task(network(seed))) for seed in (1, 1, 2))
+    assert first.digest == same.digest != other.digest
+    assert first.tensors == other.tensors
 
 
 @pytest.mark.parametrize("share", [["2.weight", "2.bias"], lambda name: name.startswith("2")])
-def test_a_task_keeps_more_at_home(share: object) -> None:
+def test_share_selects_parameters_by_name_or_predicate(share: object) -> None:
     assert names(task(network(), share)) == ["2.weight", "2.bias"]
 
 
 @pytest.mark.parametrize(
-    ("share", "says"),
+    ("share", "detail"),
     [
-        (
-            ["2.wait"],
-            "share names '2.wait', which isn't trained; name parameters such as '2.weight'",
-        ),
-        ("0.weight", "'0.weight', which isn't trained"),
-        (lambda name: False, "leaves nothing to exchange"),
+        (["2.wait"], "'2.wait'.*'2.weight'"),
+        ("0.weight", "'0.weight'"),
+        (lambda name: False, "nothing"),
     ],
 )
-def test_a_choice_that_can_t_be_is_told(share: object, says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_rejects_an_invalid_share(share: object, detail: str) -> None:
+    with raises(ErrorCode.INVALID_TASK, "share") as caught:
         shared_schema(task(network(), share))
+    assert re.search(detail, str(caught.value))
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_a_choice_that_can_t_be_is_told(share: object, says: str) -> None:
     ],
 )
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_what_a_model_is_wrapped_in_makes_no_other_schema(
+def test_wrappers_do_not_change_the_schema(
     wrap: Callable[[nn.Module], nn.Module],
 ) -> None:
     """One node compiles, another doesn't: they learn together."""

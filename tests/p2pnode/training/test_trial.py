@@ -178,7 +178,7 @@ def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         ),
         (
             {"train_data": (torch.ones(1, 8), torch.ones(1, dtype=torch.int64))},
-            "one sample, and normalisation layers want two",
+            "one sample, and normalization layers need two",
         ),
         (
             {"model": nn.Linear(8, 2)},
