@@ -1,7 +1,4 @@
-"""`p2pnode doctor`: finds out why nodes do or don't meet.
-
-Owns the output for people. The checks are in `p2pnode.monitoring.doctor`.
-"""
+"""The `p2pnode doctor` command. The checks are in `p2pnode.monitoring.doctor`."""
 
 from __future__ import annotations
 
@@ -22,9 +19,9 @@ from p2pnode.errors import ConfigError
 if TYPE_CHECKING:
     from p2pnode.monitoring.doctor.finding import Finding
 
-FANCY = {"ok": "✓", "warn": "!", "fail": "✗", "unknown": "?"}
-PLAIN = {"ok": "ok  ", "warn": "warn", "fail": "FAIL", "unknown": "?   "}
-ID_WIDTH = 11  # the longest id, "descriptors"
+FANCY_MARKS = {"ok": "✓", "warn": "!", "fail": "✗", "unknown": "?"}
+PLAIN_MARKS = {"ok": "ok  ", "warn": "warn", "fail": "FAIL", "unknown": "?   "}
+ID_WIDTH = 11  # The longest id is "descriptors".
 
 
 def doctor(
@@ -33,7 +30,7 @@ def doctor(
         typer.Argument(
             metavar="[ADDRESS|INVITATION]...",
             help=(
-                "Peers to probe; default: those that the config joins. Also @FILE, or - for stdin."
+                "Peers to dial; default: those that the config joins. Also @FILE, or - for stdin."
             ),
         ),
     ] = None,
@@ -41,7 +38,7 @@ def doctor(
     config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Find out why nodes do or don't meet, and what to do about it.
+    """Find out why nodes do or don't connect, and what to do about it.
 
     Checks this machine, the node's directory, its daemon if one runs, and every step of a
     connection to each address. Changes nothing.
@@ -53,7 +50,7 @@ def doctor(
     try:
         settings = load({"data_dir": data_dir}, file=config)
         directory = settings.data_dir
-    except ConfigError as error:  # a finding like any other
+    except ConfigError as error:  # Reported as a finding.
         settings = error
         try:
             directory = data_directory(data_dir, file=config)
@@ -62,23 +59,23 @@ def doctor(
     findings = asyncio.run(examine(directory, settings, tuple(read_invitations(addresses))))
     answer = document(findings)
     screen = Screen(as_json)
-    screen.answer(
-        answer,
-        "\n".join(lines(findings, fancy=screen.stdout.isatty() and "NO_COLOR" not in os.environ)),
-    )
+    fancy = screen.stdout.isatty() and "NO_COLOR" not in os.environ
+    screen.answer(answer, "\n".join(finding_lines(findings, fancy=fancy)))
     if not answer["ok"]:
         failed = sum(finding.level == "fail" for finding in findings)
-        screen.message(f"{failed} of {len(findings)} findings say that something doesn't work")
+        screen.message(f"{failed} of {len(findings)} checks failed")
         raise typer.Exit(ExitStatus.FAILED)
 
 
-def lines(findings: Sequence[Finding], *, fancy: bool) -> list[str]:
-    """Return one line for each finding, and one below it with the next step."""
-    marks, arrow = (FANCY, "→") if fancy else (PLAIN, "->")
-    made = []
+def finding_lines(findings: Sequence[Finding], *, fancy: bool) -> list[str]:
+    """Return a line for each finding, and one for its remedy. Only `fancy` uses Unicode marks."""
+    marks = FANCY_MARKS if fancy else PLAIN_MARKS
+    arrow = "→" if fancy else "->"
+    lines = []
     for finding in findings:
-        mark = marks[finding.level.value]
-        made.append(f"{mark} {finding.id.ljust(ID_WIDTH)} {finding.text}")
+        prefix = f"{marks[finding.level]} {finding.id.ljust(ID_WIDTH)}"
+        code = f" [{finding.code}]" if finding.code else ""
+        lines.append(f"{prefix} {finding.text}{code}")
         if finding.next and finding.level != "ok":
-            made.append(f"{' ' * (len(mark) + 1 + ID_WIDTH)} {arrow} {finding.next}")
-    return made if fancy else [line.replace("…", "...") for line in made]
+            lines.append(f"{' ' * len(prefix)} {arrow} {finding.next}")
+    return lines if fancy else [line.replace("…", "...") for line in lines]

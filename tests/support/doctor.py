@@ -1,6 +1,4 @@
-"""What the doctor's tests share: a stopped node's data directory, peers and servers to walk to, how
-a finding is judged.
-"""
+"""Helpers for the doctor's tests: data directories, peers and servers to dial, and assertions."""
 
 from __future__ import annotations
 
@@ -16,6 +14,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from p2pnode.monitoring.doctor.finding import Code
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import Config
 from p2pnode.monitoring.doctor.finding import Finding, Level
@@ -72,15 +71,16 @@ def config_of(directory: Path, **more: Any) -> Config:
 
 def named(findings: list[Finding], id: str, about: str | None = None) -> Finding:
     """The one finding of this check, about this address or file."""
-    found = [one for one in findings if one.id == id and about in (None, one.about)]
+    found = [finding for finding in findings if finding.id == id and about in (None, finding.about)]
     assert len(found) == 1, f"{len(found)} findings {id!r} about {about}: {findings}"
     return found[0]
 
 
-def says(finding: Finding, level: Level, *words: str) -> None:
-    assert finding.level is level, finding
-    for word in words:
-        assert word in finding.text, finding
+def assert_finding(finding: Finding, level: Level, code: Code | None, *values: str) -> None:
+    """Assert the level and code of a finding, and that its text contains each of `values`."""
+    assert (finding.level, finding.code) == (level, code), finding
+    for value in values:
+        assert value in finding.text, finding
     assert finding.next or level in (Level.OK, Level.UNKNOWN), f"what to do is missing: {finding}"
     assert "\n" not in finding.text + finding.next
 
@@ -154,6 +154,6 @@ def web_server() -> Iterator[str]:
 
 
 def closed_port() -> str:
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return f"/ip4/127.0.0.1/tcp/{one.getsockname()[1]}/p2p/{NOBODY}"
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        return f"/ip4/127.0.0.1/tcp/{unused.getsockname()[1]}/p2p/{NOBODY}"

@@ -1,392 +1,257 @@
-"""Runs all checks: their order, their targets and their deadlines.
+"""Run all checks in order, within a deadline.
 
-Owns the order of the findings and the deadlines. A running daemon is asked for its status, and
-probes the peers itself; without a daemon we probe them with its key. Ends within
-`EXAMINATION_S_MAX`, whatever hangs.
+A running daemon is asked for its status and dials the peers itself. Without a daemon, the doctor
+dials them with the node's key. A check that hangs or raises does not hide the other findings.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import json
 import logging
-import secrets
-import sqlite3
 import time
 from collections.abc import Awaitable, Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from p2pnode.config.config import Config
-from p2pnode.config.invitation import Invitation, check_time, date, decode
-from p2pnode.errors import ConfigError, ControlError, NotRunning
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask_async, fetch_status_async
-from p2pnode.monitoring.doctor import machine, peers, running
-from p2pnode.monitoring.doctor.finding import Finding, Level, fail, ok, unknown, warn
+from p2pnode.monitoring.doctor import peers
+from p2pnode.monitoring.doctor.directory import check_directory, check_disk
+from p2pnode.monitoring.doctor.finding import Finding, FindingCode, Level, fail, ok, unknown, warn
+from p2pnode.monitoring.doctor.invitations import Targets, read_targets
+from p2pnode.monitoring.doctor.listening import check_listen, check_mdns, check_reach
+from p2pnode.monitoring.doctor.machine import check_clock, check_descriptors
+from p2pnode.monitoring.doctor.running import check_running
+from p2pnode.monitoring.doctor.stopped import credentials, recent_peers
 from p2pnode.monitoring.status import NodeStatus
 from p2pnode.network.access import key_file
 from p2pnode.network.access.keyring import Keyring
-from p2pnode.network.access.policy import Access
-from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.dial_trace import ADDRESSES_MAX, DIAGNOSIS_S_MAX, DialStep, DialTrace
 from p2pnode.network.status import AccessState, ReachabilityState
-from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, PeerId, peer_from_text, peer_text
 from p2pnode.storage.checkpoints import DIRECTORY, list_checkpoints
-from p2pnode.storage.directory import KEY_FILE, lock_holder, parse_seed
-
-STATUS_S_MAX = 10.0  # a daemon under load answers in a second or two
-SMALL_S_MAX = 10.0  # listening, multicast DNS: their own deadlines are shorter
-WALK_S_MAX = DIAGNOSIS_S_MAX + 10.0  # all probes at once, and loading libp2p before
-EXAMINATION_S_MAX = STATUS_S_MAX + WALK_S_MAX + 5.0
-
+from p2pnode.storage.directory import lock_holder
 
 log = logging.getLogger(__name__)
 
-
-@dataclass(slots=True)
-class Case:
-    """Node under examination.
-
-    `status`: of the running daemon, or None; `given`: a person's addresses and invitations.
-    """
-
-    directory: Path
-    config: Config
-    given: Sequence[str]
-    findings: list[Finding]
-    status: NodeStatus | None = None
-    mute: bool = False  # a daemon has locked the directory, and doesn't answer
-    echoed: bool = False  # full-sized packets have come back from a peer
-    keyring: Keyring | None = None
+STATUS_TIMEOUT_S = 10.0  # A daemon under load answers in a second or two.
+CHECK_TIMEOUT_S = 10.0  # Local checks have shorter timeouts of their own.
+DIAL_TIMEOUT_S = DIAGNOSIS_S_MAX + 10.0  # Dials run concurrently, after libp2p is imported.
+TOTAL_TIMEOUT_S = STATUS_TIMEOUT_S + DIAL_TIMEOUT_S + 5.0
+_OVERLOADED = "this machine is overloaded; try again"
 
 
 async def examine(
     directory: Path, config: Config | ConfigError, given: Sequence[str] = ()
 ) -> list[Finding]:
-    """Return all findings about the node of `directory`.
+    """Examine a node, whether or not it is running.
 
-    `config`: its config, or the error in it.
+    Args:
+        directory: The node's data directory.
+        config: Its settings, or the error that loading them raised.
+        given: Multiaddrs and invitations to dial. By default, the node's known peers are dialed.
     """
-    findings = [ok("config", "the configuration can be read")]
     if isinstance(config, ConfigError):
-        findings = [
-            fail("config", str(config), "fix the file; the checks below go by the defaults")
-        ]
+        remedy = "fix the file; the checks below use the default settings"
+        findings = [fail("config", config.code, str(config), remedy)]
         config = Config(data_dir=directory)
+    else:
+        findings = [ok("config", "the configuration can be read")]
     if len(given) > ADDRESSES_MAX:
-        text = f"only the first {ADDRESSES_MAX} of {len(given)} addresses are looked at"
-        findings.append(warn("doctor", text, "run `p2pnode doctor` again with the other addresses"))
+        text = f"only the first {ADDRESSES_MAX} of {len(given)} addresses are checked"
+        remedy = "run `p2pnode doctor` again with the other addresses"
+        findings.append(warn("doctor", FindingCode.TOO_MANY_ADDRESSES, text, remedy))
     try:
-        async with asyncio.timeout(EXAMINATION_S_MAX):
-            await _examine(Case(directory, config, given[:ADDRESSES_MAX], findings))
+        async with asyncio.timeout(TOTAL_TIMEOUT_S):
+            await _Examination(directory, config, given[:ADDRESSES_MAX], findings).run()
     except TimeoutError:
-        text = f"the examination was broken off after {EXAMINATION_S_MAX:.0f} s"
-        findings.append(fail("doctor", text, "this machine is overloaded; try again"))
+        text = f"the examination timed out after {TOTAL_TIMEOUT_S:.0f} s"
+        findings.append(fail("doctor", FindingCode.TIMED_OUT, text, _OVERLOADED))
     return findings
 
 
-async def _examine(case: Case) -> None:
-    directory = case.directory
-    config = case.config
-    findings = case.findings
-    findings += await _run("directory", machine.check_directory(directory))
-    findings += await _run("disk", machine.check_disk(directory))
-    findings += await _run("clock", machine.check_clock(directory, time.time()))
-    findings.append(await _ask_daemon(case))
-    status = case.status
-    findings += await _run("descriptors", machine.check_descriptors(status.pid if status else None))
-    try:
-        case.keyring = key_file.load(directory)
-    except (ConfigError, OSError) as error:
-        # The check of the directory reports the rest.
-        if isinstance(error, ConfigError) and "others can read" not in str(error):
-            findings.append(
-                fail("keys", str(error), "a member's invitation brings this node back in")
+class _Examination:
+    """One run of all checks. It appends to `findings` as it goes, so a timeout keeps them."""
+
+    def __init__(
+        self, directory: Path, config: Config, given: Sequence[str], findings: list[Finding]
+    ) -> None:
+        self._directory = directory
+        self._config = config
+        self._given = given
+        self._findings = findings
+        self._status: NodeStatus | None = None
+        self._keyring: Keyring | None = None
+        self._is_daemon_unresponsive = False
+        self._large_packets_work = False
+
+    async def run(self) -> None:
+        await self._check_machine()
+        self._load_keyring()
+        targets = self._choose_targets()
+        await self._check_network(targets)
+        self._findings += self._list_untested()
+
+    async def _check_machine(self) -> None:
+        self._findings += await _guarded("directory", check_directory(self._directory))
+        self._findings += await _guarded("disk", check_disk(self._directory))
+        self._findings += await _guarded("clock", check_clock(self._directory, time.time()))
+        self._findings.append(await self._fetch_status())
+        pid = self._status.pid if self._status else None
+        self._findings += await _guarded("descriptors", check_descriptors(pid))
+
+    async def _fetch_status(self) -> Finding:
+        holder = lock_holder(self._directory)
+        self._is_daemon_unresponsive = bool(holder)
+        try:
+            self._status = await fetch_status_async(self._directory, STATUS_TIMEOUT_S)
+        except NotRunning:
+            if not holder:
+                return ok("daemon", "no daemon runs in this directory; checking without one")
+            text = f"process {holder} has locked {self._directory}, but does not respond"
+            remedy = (
+                "it is starting, hangs, or has lost its control socket: wait a minute, then run "
+                f"`kill {holder}`"
             )
-    targets, about = read_targets(case.given or config.join, case.keyring)
-    findings += about
-    if not (case.given or targets.addresses or status):
-        targets = Targets(remembered(directory))
-    if config.open or (status and status.access is AccessState.OPEN):
-        text = "the swarm is open: every node that finds this one may join"
-        findings.append(warn("swarm", text, "run without --open, and send invitations"))
-    listen, parts, walks, relays = await asyncio.gather(
-        _run("listen", machine.check_listen(config, case.status, mute=case.mute)),
-        _run("daemon", running.check_running(status))
-        if status
-        else _run("mdns", machine.check_mdns(config)),
-        _run("peer", _walk(case, targets), WALK_S_MAX),
-        _run("relay", _walk_to_relays(case), WALK_S_MAX),
-    )
-    findings += (
-        listen + await _run("reach", machine.check_reach(config, status, targets.addresses)) + parts
-    )
-    if not (status or case.mute or targets.addresses or config.mdns or config.via):
-        text = (
-            "this node can't find peers: it has no address to join and no relay, and mdns is false"
+            return fail("daemon", FindingCode.DAEMON_UNRESPONSIVE, text, remedy)
+        except TimeoutError:
+            text = f"the daemon (process {holder}) did not respond within {STATUS_TIMEOUT_S:.0f} s"
+            remedy = "check its log; if this persists, kill it and start it again"
+            return fail("daemon", FindingCode.DAEMON_UNRESPONSIVE, text, remedy)
+        except (ControlError, ConfigError) as error:
+            text = f"the daemon can't report its status: {error}"
+            return fail("daemon", error.code, text, "check its log")
+        self._is_daemon_unresponsive = False
+        return ok("daemon", f"the daemon runs (process {self._status.pid}, {self._status.state})")
+
+    def _load_keyring(self) -> None:
+        # `check_directory` has already reported unreadable files and insecure permissions.
+        try:
+            self._keyring = key_file.load(self._directory)
+        except OSError:
+            pass
+        except ConfigError as error:
+            if error.code is not ErrorCode.INSECURE_PERMISSIONS:
+                remedy = "rejoin with an invitation from a member"
+                self._findings.append(fail("keys", error.code, str(error), remedy))
+
+    def _choose_targets(self) -> Targets:
+        targets, findings = read_targets(self._given or self._config.join, self._keyring)
+        self._findings += findings
+        if self._given or targets.addresses or self._status:
+            return targets
+        return Targets(recent_peers(self._directory))
+
+    async def _check_network(self, targets: Targets) -> None:
+        config = self._config
+        status = self._status
+        if config.open or (status and status.access is AccessState.OPEN):
+            text = "the swarm is open: any node that finds this node may join"
+            remedy = "run without --open, and send invitations"
+            self._findings.append(warn("swarm", FindingCode.OPEN_SWARM, text, remedy))
+
+        if status is not None:
+            component_check = _guarded("daemon", check_running(status))
+        else:
+            component_check = _guarded("mdns", check_mdns(config))
+        listen_findings, component_findings, peer_findings, relay_findings = await asyncio.gather(
+            _guarded("listen", self._check_listen()),
+            component_check,
+            _guarded("peer", self._check_peers(targets), timeout_s=DIAL_TIMEOUT_S),
+            _guarded("relay", self._check_relays(), timeout_s=DIAL_TIMEOUT_S),
         )
-        advice = (
-            "join with an invitation or an address (--join); the first node of a swarm needs none"
+        self._findings += listen_findings
+        self._findings += await _guarded("reach", check_reach(config, status, targets.addresses))
+        self._findings += component_findings
+
+        has_daemon = status is not None or self._is_daemon_unresponsive
+        if not (has_daemon or targets.addresses or config.mdns or config.via):
+            text = "this node can't find peers: it has no address to join, no relay and no mDNS"
+            remedy = "use --join with an invitation or an address; a swarm's first node needs none"
+            self._findings.append(warn("sources", FindingCode.NO_PEER_SOURCES, text, remedy))
+        self._findings += relay_findings + peer_findings
+
+    async def _check_listen(self) -> list[Finding]:
+        if self._is_daemon_unresponsive:
+            return [unknown("listen", "the daemon does not report where it listens")]
+        return await check_listen(self._config, self._status)
+
+    async def _check_peers(self, targets: Targets) -> list[Finding]:
+        if not targets.addresses and (self._given or not self._status):
+            return []
+        if self._is_daemon_unresponsive:  # Its peers would mistake the dial for a reconnection.
+            return [unknown("peer", "no peer was dialed, because the daemon does not respond")]
+        traces, swarm = await self._dial(targets)
+        self._large_packets_work = any(DialStep.ECHO in trace.passed for trace in traces)
+        findings = []
+        for trace in traces:
+            findings.append(peers.check_peer(trace, swarm))
+            findings += peers.check_peer_clock(trace, time.time())
+        return findings
+
+    async def _check_relays(self) -> list[Finding]:
+        if self._is_daemon_unresponsive or not self._config.via:
+            return []
+        traces, _ = await self._dial(Targets(self._config.via))
+        return [peers.check_relay(trace) for trace in traces]
+
+    async def _dial(self, targets: Targets) -> tuple[list[DialTrace], str]:
+        """Return a trace for each target, and the name of this node's swarm.
+
+        A running daemon that is given no targets dials the peers that it knows.
+        """
+        addresses = targets.addresses[:ADDRESSES_MAX]
+        if self._status is not None:
+            request = {"do": "diagnose", "addresses": addresses}
+            answer = await ask_async(self._directory, request, DIAL_TIMEOUT_S)
+            return [DialTrace.read(trace) for trace in answer["traces"]], self._status.swarm
+
+        # These imports are slow, and needed only if there is a peer to dial.
+        from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
+        from p2pnode.protocols.api.settings import swarm_digest
+
+        config = self._config
+        seed, admission, swarm = credentials(self._directory, config, self._keyring, targets)
+        checkpoints = list_checkpoints(self._directory / DIRECTORY, [])
+        schema = bytes.fromhex(checkpoints[0].schema) if checkpoints else None
+        identity = DialIdentity(seed, swarm_digest(swarm), schema, admission, bounds=config.bounds)
+        return await diagnose_dials(identity, addresses), swarm
+
+    def _list_untested(self) -> list[Finding]:
+        """If nothing failed but the node has no peer or no merge, list what was not tested."""
+        status = self._status
+        has_failure = any(finding.level is Level.FAIL for finding in self._findings)
+        if has_failure or (status and status.peers and status.merges):
+            return []
+        untested = []
+        if not self._large_packets_work:
+            untested.append("the path to a peer, with full-sized packets")
+        if not (status and status.nat and status.nat.reachability is ReachabilityState.PUBLIC):
+            untested.append("whether other machines can dial this node")
+        if not (status and status.steps):
+            untested.append("whether the task trains")
+        untested.append("the state, settings and data of the other nodes")
+        remedy = (
+            "run `p2pnode doctor INVITATION` on another member's machine with this node's "
+            "invitation, and the reverse"
         )
-        findings.append(warn("sources", text, advice))
-    findings += relays + walks
-    findings += _untested(case)
+        return [unknown("untested", f"not tested: {'; '.join(untested)}", remedy)]
 
 
-def _untested(case: Case) -> Iterator[Finding]:
-    """List what wasn't tested, if no check has failed although the node has no peer or has merged
-    nothing.
-    """
-    status = case.status
-    if any(one.level is Level.FAIL for one in case.findings) or (
-        status and status.peers and status.merges
-    ):
-        return
-    tested = {
-        "the way to a peer, with full-sized packets": case.echoed,
-        "whether other machines can dial this node": status
-        and status.nat
-        and status.nat.reachability is ReachabilityState.PUBLIC,
-        "whether the task trains": status and status.steps,
-        "the state, settings and data of the other nodes": False,
-    }
-    text = "; ".join(what for what, was in tested.items() if not was)
-    advice = (
-        "run `p2pnode doctor INVITATION` on another member's machine with this node's invitation, "
-        "and the reverse"
-    )
-    yield unknown("untested", f"not tested: {text}", advice)
-
-
-async def _run(
-    id: str, check: Awaitable[list[Finding]] | Iterator[Finding], seconds: float = SMALL_S_MAX
+async def _guarded(
+    name: str,
+    check: Awaitable[list[Finding]] | Iterator[Finding],
+    *,
+    timeout_s: float = CHECK_TIMEOUT_S,
 ) -> list[Finding]:
-    """Return the check's findings; if it hangs or raises, a finding that says so, so that the other
-    findings are still shown.
-    """
+    """Return the findings of a check, or an "unknown" finding if it hangs or raises."""
     try:
-        async with asyncio.timeout(seconds):
+        async with asyncio.timeout(timeout_s):
             return list(check) if isinstance(check, Iterator) else await check
     except TimeoutError:
-        return [
-            unknown(
-                id,
-                f"this check took longer than {seconds:.0f} s",
-                "this machine is overloaded; try again",
-            )
-        ]
-    except ControlError as error:  # the daemon's own answer, such as that it is starting
-        return [unknown(id, str(error))]
-    except Exception as error:  # a bug of ours in one check must not hide the other findings
+        return [unknown(name, f"this check took longer than {timeout_s:.0f} s", _OVERLOADED)]
+    except ControlError as error:  # The daemon refused, for example because it is starting.
+        return [unknown(name, str(error))]
+    except Exception as error:
         log.debug("a check failed", exc_info=error)
-        return [
-            unknown(id, f"this check failed ({type(error).__name__}: {error})", "please report it")
-        ]
-
-
-# --- the daemon -----------------------------------------------------------------------------------
-
-
-async def _ask_daemon(case: Case) -> Finding:
-    holder = lock_holder(case.directory)
-    case.mute = bool(holder)
-    try:
-        case.status = await fetch_status_async(case.directory, STATUS_S_MAX)
-    except NotRunning:
-        if not holder:
-            return ok("daemon", "no daemon runs on this directory; looking without one")
-        advice = (
-            "it is starting, hangs, or has lost its control socket: wait a minute, then end it "
-            f"with `kill {holder}`"
-        )
-        return fail(
-            "daemon", f"process {holder} holds {case.directory}, but answers no questions", advice
-        )
-    except TimeoutError:
-        text = (
-            f"the daemon on this directory (process {holder}) doesn't answer within "
-            f"{STATUS_S_MAX:.0f} s"
-        )
-        return fail("daemon", text, "look at its log; if it goes on, kill it and start it again")
-    except (ControlError, ConfigError) as error:
-        return fail("daemon", f"the daemon can't say how it is: {error}", "look at its log")
-    case.mute = False
-    return ok("daemon", f"the daemon runs (process {case.status.pid}, {case.status.state})")
-
-
-# --- probes ---------------------------------------------------------------------------------------
-
-
-async def _walk(case: Case, targets: Targets) -> list[Finding]:
-    if not targets.addresses and (case.given or not case.status):
-        return []
-    if case.mute:  # its peers would take the probe for that daemon dialing again
-        return [
-            unknown(
-                "peer", "no peer was dialed, because the daemon of this directory doesn't answer"
-            )
-        ]
-    traces, swarm = await _traces(case, targets)
-    case.echoed = any(DialStep.ECHO in trace.passed for trace in traces)
-    return [
-        finding
-        for trace in traces
-        for finding in (peers.of_peer(trace, swarm), *peers.of_clocks(trace, time.time()))
-    ]
-
-
-async def _walk_to_relays(case: Case) -> list[Finding]:
-    if case.mute or not case.config.via:
-        return []
-    traces, _ = await _traces(case, Targets(case.config.via))
-    return list(map(peers.of_relay, traces))
-
-
-async def _traces(case: Case, targets: Targets) -> tuple[list[DialTrace], str]:
-    """Return the trace to each target, and our swarm's name.
-
-    Without targets, a running daemon probes those that it knows.
-    """
-    addresses = targets.addresses[:ADDRESSES_MAX]
-    if case.status:
-        answer = await ask_async(
-            case.directory, {"do": "diagnose", "addresses": addresses}, WALK_S_MAX
-        )
-        return list(map(DialTrace.read, answer["traces"])), case.status.swarm
-    # Heavy: only when there is a peer to probe.
-    from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
-    from p2pnode.protocols.api.settings import swarm_digest
-
-    seed, admission, swarm = credentials(case.directory, case.config, case.keyring, targets)
-    saved = list_checkpoints(case.directory / DIRECTORY, [])
-    # Of the model that this node saved last.
-    schema = bytes.fromhex(saved[0].schema) if saved else None
-    identity = DialIdentity(seed, swarm_digest(swarm), schema, admission, bounds=case.config.bounds)
-    return await diagnose_dials(identity, addresses), swarm
-
-
-# --- invitations ----------------------------------------------------------------------------------
-# Checks that an invitation is complete, valid, and for our swarm.
-#
-# Owns those checks. Never shows an invitation: findings name its swarm and its end.
-
-
-_NEW = "ask a member to run `p2pnode invite`"
-
-
-@dataclass(frozen=True, slots=True)
-class Targets:
-    """Members' addresses to probe, and the invitation that some of them came from."""
-
-    addresses: tuple[str, ...]
-    invitation: Invitation | None = None
-
-
-def read_targets(texts: Sequence[str], ring: Keyring | None) -> tuple[Targets, list[Finding]]:
-    """Return the targets in a person's texts, with a finding about each invitation."""
-    addresses: list[str] = []
-    invitation: Invitation | None = None
-    findings: list[Finding] = []
-    for text in texts:
-        # Any other text may be a part of an invitation, and is never quoted.
-        if text.startswith("/"):
-            addresses.append(text)
-            continue
-        try:
-            opened = decode(text)
-        except ConfigError as error:
-            findings.append(fail("invitation", str(error), _NEW))
-            continue
-        addresses += opened.join
-        if opened.secret:
-            invitation = opened
-        findings.append(_check(opened, ring))
-    return Targets(tuple(dict.fromkeys(addresses)), invitation), findings
-
-
-def _check(invitation: Invitation, ring: Keyring | None) -> Finding:
-    name = f"the invitation to swarm '{invitation.swarm}'"
-    now = time.time()
-    if ring and ring.swarm_id != invitation.swarm_id and not ring.created:
-        text = f"{name} is to another swarm than the one this node belongs to, '{ring.swarm}'"
-        return fail(
-            "invitation",
-            text,
-            "one data directory belongs to one swarm: use another --data-dir for this one",
-        )
-    if ring and ring.swarm_id == invitation.swarm_id and ring.keys:
-        return ok("invitation", f"{name} isn't needed: this node is a member already")
-    try:
-        check_time(invitation, now)
-    except ConfigError:
-        text = f"{name} expired on {date(invitation.expires)}, and the clock here says {date(now)}"
-        return fail("invitation", text, f"if the clock is right, {_NEW}; else set the clock")
-    if not invitation.addresses:
-        return fail(
-            "invitation",
-            f"{name} names no address of its maker",
-            f"let its maker listen, and {_NEW}",
-        )
-    until = f", until {date(invitation.expires)}" if invitation.secret else ""
-    return ok("invitation", f"{name} is whole and good{until}")
-
-
-# --- stopped nodes --------------------------------------------------------------------------------
-# Reads what a stopped node left in its directory: its key and its last peers.
-#
-# Owns this reading, so that the doctor can dial peers as this node would. Changes nothing, not even
-# a database's journal: the files are opened read-only.
-
-
-REMEMBERED_MAX = 4  # peers of earlier runs that are probed when no address was given
-
-
-def remembered(directory: Path) -> tuple[str, ...]:
-    """Return an address of each of the peers that this node reached last."""
-    path = directory / "state.db"
-    found = []
-    try:
-        with contextlib.closing(
-            sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True)
-        ) as db:
-            latest = (
-                "SELECT peer, addresses FROM peers ORDER BY reached DESC, seen DESC, peer LIMIT ?"
-            )
-            rows = db.execute(latest, (REMEMBERED_MAX,)).fetchall()
-        for peer, addresses in rows:
-            name = f"/p2p/{peer_text(PeerId(peer))}"
-            found += [address.removesuffix(name) + name for address in json.loads(addresses)[:1]]
-    except (sqlite3.Error, ValueError, TypeError, AttributeError):
-        return ()  # none yet; or a damaged one, which the next start sets aside and logs
-    return tuple(found)
-
-
-def credentials(
-    directory: Path, config: Config, ring: Keyring | None, targets: Targets
-) -> tuple[bytes, AdmissionCheck, str]:
-    """Return key, gate and swarm name to dial with when no daemon runs.
-
-    Uses a temporary key if the directory has none.
-    """
-    try:
-        seed = parse_seed((directory / KEY_FILE).read_bytes())
-    except (OSError, ValueError):
-        seed = secrets.token_bytes(KEY_BYTES)
-    invitation = targets.invitation
-    if ring is None and invitation:
-        ring = Keyring(
-            invitation.swarm, invitation.swarm_id, (), invitation, swarm_mode=invitation.swarm_mode
-        )
-    if ring is None or config.open:
-        return seed, OpenAdmission(), config.swarm
-    named = []
-    for address in targets.addresses:
-        with contextlib.suppress(ValueError):  # it names no peer, as its probe will say
-            named.append(peer_from_text(address.rpartition("/p2p/")[2]))
-    return (
-        seed,
-        Access(Identity(seed), ring, Roster(ring.swarm_id), invitation=invitation, named=named),
-        ring.swarm,
-    )
+        text = f"this check failed ({type(error).__name__}: {error})"
+        return [unknown(name, text, "please report it")]

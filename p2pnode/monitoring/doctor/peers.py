@@ -1,106 +1,22 @@
-"""Explains the probe of a peer in sentences.
-
-Owns the words for each way a probe can end (`p2pnode.network.dial_trace`), and the advice. Must
-tell a port that refuses from a port that doesn't answer.
-"""
+"""Turn the trace of a diagnostic dial into findings about a peer or a relay."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from p2pnode.monitoring.doctor.finding import Finding, fail, ok, warn
-from p2pnode.monitoring.doctor.machine import is_own_network_address
+from p2pnode.config.invitation import SKEW_S_MAX
+from p2pnode.monitoring.doctor.finding import Code, Finding, FindingCode, fail, ok, warn
+from p2pnode.monitoring.doctor.listening import is_own_network_address
+from p2pnode.monitoring.status import SHORT_ID_LENGTH
 from p2pnode.network.dial_trace import DialFault, DialStep, DialTrace, parse_dial_target
-from p2pnode.protocols.wire.members import SKEW_S_MAX
 
-HOP = "/libp2p/circuit/relay/0.2.0/hop"  # circuit relay v2: every relay lists this protocol
-SHORT = 8  # last characters of a peer id, which `p2pnode status` shows as a name
-
-
-def of_peer(trace: DialTrace, swarm: str) -> Finding:
-    """Return the finding about a member's address."""
-    packets = "; full-sized packets come back" if DialStep.ECHO in trace.passed else ""
-    # It may have dialed us, from behind a router.
-    if trace.connected and trace.fault != DialFault.LARGE_PACKETS:
-        return ok(
-            "peer",
-            f"our daemon is connected to {_short(trace)} ({trace.address}){packets}",
-            about=trace.address,
-        )
-    if trace.ok:
-        schema = (
-            "same schema"
-            if trace.schema_compared
-            else "schema not compared: this node has no saved model yet"
-        )
-        ping = "" if trace.ping_ms is None else f", {trace.ping_ms:.0f} ms away"
-        text = (
-            f"{_short(trace)} answers at {_at(trace)}{ping}: same swarm, same protocol, "
-            f"{schema}{packets}"
-        )
-        return ok("peer", text, about=trace.address)
-    return _of_failure("peer", trace, swarm)
-
-
-def of_clocks(trace: DialTrace, now: float) -> Iterator[Finding]:
-    """Compare the peer's clock with ours, `now` (Unix seconds), if its record tells its time.
-
-    The peer signed its record some time ago. A time ahead of ours proves that the clocks differ; a
-    time just behind ours proves that they agree.
-    """
-    if trace.record_at is None:
-        return
-    ahead = trace.record_at - now
-    if ahead > SKEW_S_MAX:
-        text = (
-            f"the clock of {_short(trace)} is at least {ahead / 60:.0f} minutes ahead of the one "
-            "here"
-        )
-        yield warn(
-            "clock",
-            text,
-            "set the one that is wrong: invitations expire by the clock (`timedatectl`)",
-            trace.address,
-        )
-    elif ahead > -SKEW_S_MAX:
-        yield ok(
-            "clock", f"the clock of {_short(trace)} agrees with the one here", about=trace.address
-        )
-
-
-def of_relay(trace: DialTrace) -> Finding:
-    """Return the finding about a relay that `via` names: it needn't belong to our swarm, but
-    it must serve.
-    """
-    if DialStep.HANDSHAKE not in trace.passed:
-        return _of_failure("relay", trace, "")
-    if HOP in trace.protocols:
-        return ok(
-            "relay",
-            f"the relay at {_at(trace)} answers and serves as a relay",
-            about=trace.address,
-        )
-    if not trace.protocols:
-        return warn(
-            "relay",
-            f"the relay at {_at(trace)} doesn't say what it serves",
-            "look at its log",
-            trace.address,
-        )
-    text = f"the node at {_at(trace)} answers, but doesn't serve as a relay"
-    return fail(
-        "relay",
-        text,
-        "start it with `p2pnode run --relay`, or name another with --via",
-        trace.address,
-    )
-
+RELAY_PROTOCOL = "/libp2p/circuit/relay/0.2.0/hop"  # Every relay lists it (circuit relay v2).
 
 _PORT = "check the port; the other node's `p2pnode status` prints its address"
 _LOG = "try again; then look at the other node's log"
-# Meaning of each fault, and what to do about it. In braces: facts of the trace, see `_of_failure`
-WORDS: dict[str, tuple[str, str]] = {
-    # no connection
+# A description and a remedy for each fault. `_explain_failure` fills in the placeholders.
+_EXPLANATIONS: dict[str, tuple[str, str]] = {
+    # No connection
     DialFault.OURSELVES: (
         "{address} is this node itself, or a copy of its data directory",
         "give another member's address; start a copy with a new --data-dir",
@@ -111,16 +27,16 @@ WORDS: dict[str, tuple[str, str]] = {
     ),
     DialFault.REFUSED: (
         "{host} answers, but nothing listens on its port {port} (connection refused)",
-        "is the other daemon running? Its `p2pnode status` prints the address that is right now",
+        "is the other daemon running? Its `p2pnode status` prints its current address",
     ),
     DialFault.SILENT: (
         "nothing comes back from {host} port {port}: it is off, or a firewall on the way drops "
-        "what we send",
+        "the packets",
         "on that machine, allow TCP port {port} in the firewall and forward it on the router; or "
         "name a relay with --via",
     ),
     DialFault.NO_ROUTE: (
-        "this machine has no way to {host} ({detail})",
+        "this machine has no route to {host} ({detail})",
         "connect to a network; an /ip6 address needs IPv6 here, a private one the same network",
     ),
     DialFault.FORBIDDEN: (
@@ -132,10 +48,10 @@ WORDS: dict[str, tuple[str, str]] = {
         "look at this machine's network",
     ),
     DialFault.NO_ADDRESS: (
-        "{address} is no address that can be dialed ({detail})",
+        "{address} is not an address that can be dialed ({detail})",
         "paste the whole line that the other node's `p2pnode run` printed",
     ),
-    # a connection, but no proof that it is the peer
+    # Connected, but the peer is not authenticated
     DialFault.NO_REPLY: (
         "{at} accepts the connection and then sends nothing",
         "the program there hangs, or isn't p2pnode: restart it, and check the port",
@@ -147,7 +63,7 @@ WORDS: dict[str, tuple[str, str]] = {
     ),
     DialFault.NO_LIBP2P: ("{at} is {detail}, not a p2pnode daemon", _PORT),
     DialFault.NO_NOISE: (
-        "{at} is a libp2p node that offers no Noise, and p2pnode speaks nothing less",
+        "{at} is a libp2p node that offers no Noise, which p2pnode requires",
         f"turn Noise on at that node; {_PORT}",
     ),
     DialFault.OTHER_PEER: (
@@ -173,7 +89,7 @@ WORDS: dict[str, tuple[str, str]] = {
         "the relay at {at} answers, but opens no circuit ({detail})",
         "is the peer behind it running?",
     ),
-    # the right peer, but we don't fit together
+    # The right peer, but the two nodes are incompatible
     DialFault.OTHER_SWARM: (
         "{who} belongs to another swarm than '{swarm}'",
         "run both with the same --swarm; `p2pnode status` shows its name",
@@ -208,67 +124,121 @@ WORDS: dict[str, tuple[str, str]] = {
         "install the same version of p2pnode on both sides",
     ),
     DialFault.DISMISSED: (
-        "{who} answers, but says goodbye: {detail!r}",
+        "{who} answers, but closes the link: {detail!r}",
         "it may have room later; try others too",
     ),
     DialFault.NO_HELLO: (
-        "{who} opens our protocol and then doesn't say hello ({detail})",
+        "{who} opens our protocol and then sends no hello ({detail})",
         "the daemon there hangs or is overloaded: look at its log",
     ),
 }
-# steps that break for another reason, or for one that only a newer daemon knows
-BROKEN: dict[str, tuple[str, str]] = {
+# Fallbacks for a failure without a fault, or with one that only a newer daemon knows.
+_STEP_EXPLANATIONS: dict[str, tuple[str, str]] = {
     **dict.fromkeys(
-        (DialStep.ADDRESS, DialStep.NAME, DialStep.CONNECT), WORDS[DialFault.NO_SOCKET]
+        (DialStep.ADDRESS, DialStep.NAME, DialStep.CONNECT), _EXPLANATIONS[DialFault.NO_SOCKET]
     ),
     **dict.fromkeys(
         (DialStep.HANDSHAKE, DialStep.RELAY), ("the handshake with {at} fails ({detail})", _LOG)
     ),
 }
-NO_MEMBER = (  # it speaks libp2p, and none of our swarm's protocols
+_NOT_A_MEMBER = (  # The peer speaks libp2p, but none of this swarm's protocols.
     "{who} is a libp2p node{agent}, but doesn't speak our swarm '{swarm}': it belongs to another "
     "or to none",
     "compare `p2pnode status` on both sides; to join its swarm, ask for an invitation",
 )
-# The way to the peer works.
-PASSING = (DialFault.OURSELVES, DialFault.LINK_REFUSED, DialFault.DISMISSED)
+# With these faults, the path to the peer works.
+_HARMLESS_FAULTS = (DialFault.OURSELVES, DialFault.LINK_REFUSED, DialFault.DISMISSED)
 
 
-def _of_failure(id: str, trace: DialTrace, swarm: str) -> Finding:
-    """Return the meaning of a failed probe, and what to do."""
+def check_peer(trace: DialTrace, swarm: str) -> Finding:
+    """Report whether this node can link with the dialed member of `swarm`."""
+    packets = "; full-sized packets get through" if DialStep.ECHO in trace.passed else ""
+    # A peer behind NAT can't be dialed, but it may have dialed this node.
+    if trace.connected and trace.fault != DialFault.LARGE_PACKETS:
+        text = f"the daemon is connected to {_peer_name(trace)} ({trace.address}){packets}"
+        return ok("peer", text, about=trace.address)
+    if not trace.ok:
+        return _explain_failure("peer", trace, swarm)
+    schema = "same schema"
+    if not trace.schema_compared:
+        schema = "schema not compared: this node has no saved model yet"
+    ping = "" if trace.ping_ms is None else f", {trace.ping_ms:.0f} ms away"
+    text = f"{_peer_name(trace)} answers at {_location(trace)}{ping}"
+    return ok("peer", f"{text}: same swarm, same protocol, {schema}{packets}", about=trace.address)
+
+
+def check_peer_clock(trace: DialTrace, now: float) -> Iterator[Finding]:
+    """Compare the timestamp of the peer's signed record with the Unix time `now`.
+
+    The record may be old. A timestamp ahead of `now` proves that the clocks differ, one just
+    behind it shows that they agree, and an older one proves nothing.
+    """
+    if trace.record_at is None:
+        return
+    ahead_s = trace.record_at - now
+    clock = f"the clock of {_peer_name(trace)}"
+    if ahead_s > SKEW_S_MAX:
+        text = f"{clock} is at least {ahead_s / 60:.0f} minutes ahead of this machine's"
+        remedy = "correct the wrong clock (`timedatectl`); invitations expire by the clock"
+        yield warn("clock", FindingCode.CLOCK_SKEW, text, remedy, about=trace.address)
+    elif ahead_s > -SKEW_S_MAX:
+        yield ok("clock", f"{clock} agrees with this machine's", about=trace.address)
+
+
+def check_relay(trace: DialTrace) -> Finding:
+    """Report whether a node in the `via` setting relays. It need not belong to the swarm."""
+    if DialStep.HANDSHAKE not in trace.passed:
+        return _explain_failure("relay", trace, swarm="")
+    node = f"the node at {_location(trace)}"
+    if RELAY_PROTOCOL in trace.protocols:
+        return ok("relay", f"{node} answers and serves as a relay", about=trace.address)
+    if not trace.protocols:
+        text = f"{node} does not list its protocols"
+        return warn("relay", FindingCode.NOT_A_RELAY, text, "check its log", about=trace.address)
+    text = f"{node} answers, but doesn't serve as a relay"
+    remedy = "start it with `p2pnode run --relay`, or name another with --via"
+    return fail("relay", FindingCode.NOT_A_RELAY, text, remedy, about=trace.address)
+
+
+def _explain_failure(check: str, trace: DialTrace, swarm: str) -> Finding:
     fault = trace.fault
     if fault == DialFault.REFUSED and is_own_network_address(trace.address):
         fault = DialFault.OWN_ADDRESS
-    text, advice = WORDS.get(fault) or BROKEN.get(
-        trace.failed, ("the connection to {who} fails ({detail})", _LOG)
-    )
+    code: Code
+    if fault in _EXPLANATIONS:
+        code = DialFault(fault)
+        text, remedy = _EXPLANATIONS[fault]
+    else:
+        code = FindingCode.DIAL_FAILED
+        fallback = ("the connection to {who} fails ({detail})", _LOG)
+        text, remedy = _STEP_EXPLANATIONS.get(trace.failed, fallback)
     if fault == DialFault.OTHER_SWARM and trace.failed == DialStep.PROTOCOL:
-        text, advice = NO_MEMBER
-    place = parse_dial_target(trace.address)
-    at = _at(trace)
+        text, remedy = _NOT_A_MEMBER
+
+    target = parse_dial_target(trace.address)
+    location = _location(trace)
     facts = {
         "address": trace.address,
-        "host": place.host if place else "",
-        "port": place.port if place else 0,
+        "host": target.host if target else "",
+        "port": target.port if target else 0,
         "peer": trace.peer,
-        "at": at,
-        "who": f"{_short(trace)} at {at}",
+        "at": location,
+        "who": f"{_peer_name(trace)} at {location}",
         "agent": f" ({trace.agent})" if trace.agent else "",
         "swarm": swarm,
         "detail": trace.detail or "no answer in time",
     }
-    return (warn if fault in PASSING else fail)(
-        id, text.format(**facts), advice.format(**facts), trace.address
-    )
+    report = warn if fault in _HARMLESS_FAULTS else fail
+    return report(check, code, text.format(**facts), remedy.format(**facts), about=trace.address)
 
 
-def _short(trace: DialTrace) -> str:
-    return f"peer …{trace.peer[-SHORT:]}"
+def _peer_name(trace: DialTrace) -> str:
+    return f"peer …{trace.peer[-SHORT_ID_LENGTH:]}"
 
 
-def _at(trace: DialTrace) -> str:
-    place = parse_dial_target(trace.address)
-    if place is None:
+def _location(trace: DialTrace) -> str:
+    target = parse_dial_target(trace.address)
+    if target is None:
         return trace.address
-    behind = "the far end of the relay at " if DialStep.RELAY in trace.passed else ""
-    return f"{behind}{place.host} port {place.port}"
+    relay = "the far end of the relay at " if DialStep.RELAY in trace.passed else ""
+    return f"{relay}{target.host} port {target.port}"

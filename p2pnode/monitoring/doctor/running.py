@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from p2pnode.monitoring.alerts import AlertCode, Severity
-from p2pnode.monitoring.doctor.finding import Finding, Level, ok, unknown
+from p2pnode.monitoring.doctor.finding import Finding, fail, ok, unknown, warn
 from p2pnode.monitoring.status import NodeStatus, TrainerState
 from p2pnode.network.status import NatStatus, ReachabilityState, UpnpState
 
@@ -54,8 +54,9 @@ def check_running(status: NodeStatus) -> Iterator[Finding]:
         seen[alert.code] += 1
         if alert.code is AlertCode.LINK_REFUSED and seen[alert.code] > MAX_REFUSALS:
             continue
-        level = Level.FAIL if alert.severity is Severity.ERROR else Level.WARN
-        yield Finding(level, _CHECKS[alert.code], alert.message, alert.remedy, alert.subject or "")
+        report = fail if alert.severity is Severity.ERROR else warn
+        check = _CHECKS[alert.code]
+        yield report(check, alert.code, alert.message, alert.remedy, about=alert.subject or "")
 
     if status.trainer.state is TrainerState.WORKING and not status.trainer.restarts:
         yield ok("trainer", "the training process is working")

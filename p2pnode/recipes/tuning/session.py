@@ -40,7 +40,8 @@ from p2pnode.loop.learner import StartingPoint
 from p2pnode.loop.notices import notify
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask
-from p2pnode.monitoring.doctor.examination import credentials, read_targets
+from p2pnode.monitoring.doctor.invitations import read_targets
+from p2pnode.monitoring.doctor.stopped import credentials
 from p2pnode.network.access import key_file
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.recipes.tuning.examples import Example

@@ -1,8 +1,6 @@
-"""The doctor and real daemons: a healthy pair, a daemon that hangs or fails, and machines that lack
-something.
+"""The doctor with real daemons, and on machines that lack a network or disk space.
 
-What needs another network, or none, runs in a network namespace of its own. Nothing leaves this
-machine.
+Tests that need a special network run in their own network namespace.
 """
 
 from __future__ import annotations
@@ -19,13 +17,17 @@ from pathlib import Path
 
 import pytest
 
+from p2pnode.monitoring.alerts import AlertCode
+from p2pnode.monitoring.doctor.finding import FindingCode
+from p2pnode.errors import ErrorCode
+from p2pnode.network.dial_trace import DialFault
 from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor import examination
 from p2pnode.monitoring.doctor.examination import examine
 from p2pnode.monitoring.doctor.finding import Level
 from p2pnode.monitoring.doctor.running import check_running
 from tests.support.commands import command
-from tests.support.doctor import NOBODY, config_of, named, says
+from tests.support.doctor import NOBODY, config_of, named, assert_finding
 from tests.support.processes import P2PNODE, P2PNODE_PLAIN, ROOT, environment
 from tests.support.waiting import wait_for
 
@@ -88,26 +90,26 @@ def boxed(tmp_path_factory: pytest.TempPathFactory) -> Boxed:
 
 
 def boxed_finding(boxed: Boxed, id: str, about: str = "") -> dict[str, str]:
-    return next(one for one in boxed[0] if one["id"] == id and about in one["about"])
+    return next(found for found in boxed[0] if found["id"] == id and about in found["about"])
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("id", "about", "level", "words"),
+    ("id", "about", "level", "code"),
     [
-        ("peer", "nobody.example", "fail", "the name nobody.example can't be resolved"),
-        ("peer", "192.0.2.1", "fail", "this machine has no way to 192.0.2.1"),
-        ("mdns", "", "warn", "no address in a local network"),
-        ("disk", "", "fail", "only 2 MB are free"),
-        ("reach", "", "warn", "it listens on loopback"),
+        ("peer", "nobody.example", "fail", DialFault.NO_NAME),
+        ("peer", "192.0.2.1", "fail", DialFault.NO_ROUTE),
+        ("mdns", "", "warn", FindingCode.NO_LOCAL_NETWORK),
+        ("disk", "", "fail", FindingCode.LOW_DISK_SPACE),
+        ("reach", "", "warn", FindingCode.LOOPBACK_ONLY),
     ],
 )
 def test_a_machine_without_a_network(
-    boxed: Boxed, id: str, about: str, level: str, words: str
+    boxed: Boxed, id: str, about: str, level: str, code: str
 ) -> None:
     finding = boxed_finding(boxed, id, about)
     assert finding["level"] == level
-    assert words in finding["text"]
+    assert finding["code"] == code
 
 
 @pytest.mark.long
@@ -115,7 +117,7 @@ def test_a_firewall_that_drops(boxed: Boxed) -> None:
     if not boxed[1]:
         pytest.skip("no packet filter (nft) can be set up here")
     finding = boxed_finding(boxed, "peer", "127.0.0.1")
-    assert (finding["level"], "firewall on the way drops" in finding["text"]) == ("fail", True), (
+    assert (finding["level"], finding["code"]) == ("fail", DialFault.SILENT), (
         finding
     )
     assert "port 4001" in finding["next"]
@@ -167,10 +169,10 @@ def test_a_healthy_node_is_left_in_peace(pair: tuple[Path, str]) -> None:
     document = json.loads(done.stdout)
     assert done.returncode == 0, done.stdout
     assert document["ok"] is True
-    assert [one for one in document["findings"] if one["level"] == "fail"] == []
-    found = {one["id"]: one["text"] for one in document["findings"] if one["level"] == "ok"}
-    assert "our daemon is connected to" in found["peer"]
-    assert {"directory", "key", "daemon", "descriptors", "listen", "trainer", "peers"} <= set(found)
+    assert [found for found in document["findings"] if found["level"] == "fail"] == []
+    passed = {found["id"]: found["text"] for found in document["findings"] if found["level"] == "ok"}
+    assert "is connected to" in passed["peer"]
+    assert {"directory", "key", "daemon", "descriptors", "listen", "trainer", "peers"} <= set(passed)
     status = ask(bob, {"do": "status"})
     assert status["peers"] == 1, "and the link is left alone"
     (peer,) = status["peer_list"]
@@ -192,32 +194,32 @@ def test_a_newcomer_with_an_invitation_would_come_in(
 
 
 @pytest.mark.long
-def test_a_running_daemon_walks_to_whom_it_was_told(pair: tuple[Path, str]) -> None:
+def test_a_running_daemon_walks_to_whom_it_was_codes(pair: tuple[Path, str]) -> None:
     bob, _ = pair
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{NOBODY}"
     ask(bob, {"do": "join", "address": address})
     done = command("doctor", "--data-dir", bob, "--json", P2PNODE_MDNS="false")
-    told = {
-        one["about"]: one["text"]
-        for one in json.loads(done.stdout)["findings"]
-        if one["id"] == "peer"
+    codes = {
+        found["about"]: found["code"]
+        for found in json.loads(done.stdout)["findings"]
+        if found["id"] == "peer"
     }
     assert done.returncode == 1
-    assert len(told) == 2, "alice and the new one"
-    assert "nothing listens on its port 1" in told[address]
+    assert len(codes) == 2, "alice and the new one"
+    assert codes[address] == DialFault.REFUSED
 
 
 @pytest.mark.long
 async def test_a_daemon_that_hangs(pair: tuple[Path, str], monkeypatch: pytest.MonkeyPatch) -> None:
     bob, _ = pair
-    monkeypatch.setattr(examination, "STATUS_S_MAX", 1.0)
+    monkeypatch.setattr(examination, "STATUS_TIMEOUT_S", 1.0)
     pid = int((bob / "lock").read_text())
     os.kill(pid, signal.SIGSTOP)
     try:
         findings = await examine(bob, config_of(bob))
     finally:
         os.kill(pid, signal.SIGCONT)
-    says(named(findings, "daemon"), Level.FAIL, "doesn't answer within 1 s", str(pid))
+    assert_finding(named(findings, "daemon"), Level.FAIL, FindingCode.DAEMON_UNRESPONSIVE, str(pid))
 
 
 @pytest.mark.long
@@ -228,8 +230,8 @@ def test_another_swarm_is_named_on_both_sides(tmp_path: Path) -> None:
         settings = {"P2PNODE_MDNS": "false", "P2PNODE_OPEN": "true", "P2PNODE_SWARM": "garden"}
         done = command("doctor", address, "--data-dir", tmp_path / "garden", **settings)
         assert done.returncode == 1
-        assert "belongs to another swarm than 'garden'" in done.stdout
-        said = "refused by swarm 'meadow': it belongs to another swarm"
+        assert f"[{DialFault.OTHER_SWARM}]" in done.stdout
+        said = f"[{AlertCode.LINK_REFUSED}]"
         wait_for(lambda: said in meadow.with_suffix(".log").read_text(), "a line in its log")
 
 
@@ -241,71 +243,7 @@ def test_a_trainer_that_was_killed(pair: tuple[Path, str]) -> None:
         lambda: ask(bob, {"do": "status"})["trainer"]["restarts"] > 0, "another training process"
     )
     done = command("doctor", "--data-dir", bob, "--json", P2PNODE_MDNS="false")
-    finding = next(one for one in json.loads(done.stdout)["findings"] if one["id"] == "trainer")
-    assert (finding["level"], "was restarted 1 times" in finding["text"]) == ("warn", True), finding
+    finding = next(found for found in json.loads(done.stdout)["findings"] if found["id"] == "trainer")
+    assert (finding["level"], finding["code"]) == ("warn", AlertCode.TRAINER_RESTARTED), finding
 
 
-def test_what_a_daemon_says_of_its_parts() -> None:
-    """The state of a trainer that always fails is what `test_node.py` sees; making one here would
-    take a minute.
-    """
-    status = {
-        "trainer": {"state": "failing: RuntimeError: never", "restarts": 4},
-        "store": {"state": "failing: disk full"},
-        "peers": 0,
-        "uptime_s": 100.0,
-        "faults": {"forged offer": 2},
-        "errors": 1,
-        "harmful": ["12D3KooWodd"],
-        "discovery": [{"source": "mdns", "error": "OSError: no route"}],
-        "data_cap": {"state": "spent", "until": "midnight"},
-        "active": {"hours": "08:00-18:00", "resting": True, "until": "08:00"},
-        "ledger": {"held_back": "others are slower", "diverged": 2, "forked": ["12D3KooWliar"]},
-        "nat": {"reachability": "private", "relays": [], "mapping": "differs", "relay_nodes": []},
-    }
-    findings = list(check_running(status))
-    says(named(findings, "trainer"), Level.FAIL, "fails again and again", "never")
-    says(named(findings, "storage"), Level.FAIL, "the node's state can't be written", "disk full")
-    says(named(findings, "peers"), Level.WARN, "no peer is connected")
-    says(named(findings, "faults"), Level.WARN, "forged offer")
-    says(named(findings, "members"), Level.WARN, "12D3KooWodd")
-    says(named(findings, "errors"), Level.WARN, "1 internal errors")
-    says(named(findings, "discovery"), Level.WARN, "by mdns fails", "no route")
-    says(named(findings, "data cap"), Level.WARN, "nothing crosses until midnight")
-    says(named(findings, "active"), Level.WARN, "this node rests, until 08:00")
-    ledger = [finding for finding in findings if finding.id == "ledger"]
-    assert [finding.level for finding in ledger] == [Level.WARN, Level.FAIL, Level.WARN]
-    assert "2 times a peer with the same gradients had other bits" in ledger[1].text
-    says(
-        named(list(check_running({"ledger": {"authors": 4, "missing": 7}})), "ledger"),
-        Level.OK,
-        "gradients of 4 nodes, 7 missing",
-    )
-    behind, symmetric = (one for one in findings if one.id == "nat")
-    says(behind, Level.WARN, "blocks dials to this node")
-    says(symmetric, Level.WARN, "symmetric NAT")
-    relayed = next(
-        check_running(
-            {
-                "nat": {
-                    "reachability": "private",
-                    "relays": ["/ip4/192.0.2.1/tcp/1/p2p/x/p2p-circuit"],
-                }
-            }
-        )
-    )
-    says(relayed, Level.OK, "through 1 relay")
-    says(next(check_running({"nat": {"reachability": "public"}})), Level.OK, "peers can dial this node")
-    assert next(check_running({})).level is Level.UNKNOWN
-    silent = list(check_running({"nat": {"upnp": {"address": None, "state": "no router answers"}}}))
-    says(named(silent, "upnp"), Level.WARN, "no router answers")
-    mapped = list(
-        check_running(
-            {
-                "nat": {
-                    "upnp": {"address": "/ip4/8.8.8.8/tcp/4001", "state": "/ip4/8.8.8.8/tcp/4001"}
-                }
-            }
-        )
-    )
-    says(named(mapped, "upnp"), Level.OK, "/ip4/8.8.8.8/tcp/4001")

@@ -1,7 +1,7 @@
-"""The doctor and whoever answers at an address: each is named for what it is.
+"""The doctor's findings about peers, relays and invitations.
 
-Peers here are real libp2p transports that say what a node of another swarm, schema or version
-would; servers of other kinds are real too. Nothing leaves this machine.
+Peers are real libp2p transports on loopback that greet like a node of another swarm, schema or
+version. The other servers are real too.
 """
 
 from __future__ import annotations
@@ -18,6 +18,10 @@ from pathlib import Path
 import pytest
 from libp2p.peer import peer_record
 
+from p2pnode.monitoring.doctor.finding import Code
+from p2pnode.monitoring.doctor.finding import FindingCode
+from p2pnode.errors import ErrorCode
+from p2pnode.network.dial_trace import DialFault
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.invitation import encode
 from p2pnode.monitoring.doctor.examination import examine
@@ -46,7 +50,7 @@ from tests.support.doctor import (
     hello,
     member,
     named,
-    says,
+    assert_finding,
     server,
     web_server,
 )
@@ -58,7 +62,7 @@ OTHER = Identity(OTHER_SEED)
 
 @contextlib.asynccontextmanager
 async def open_neighbors() -> AsyncIterator[dict[str, str]]:
-    """Everybody one may meet in an open swarm, by what they are."""
+    """Yield the address of each kind of peer or server that a node might dial."""
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context
         good = await enter(member(hello()))
@@ -103,35 +107,31 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Finding], dict[
 
 
 @pytest.mark.parametrize(
-    ("who", "level", "words"),
+    ("who", "level", "code", "values"),
     [
-        ("good", Level.OK, ["same swarm", "same protocol", "same schema", "ms away"]),
-        ("another peer", Level.FAIL, ["another peer answers", NOBODY]),
-        ("another swarm", Level.FAIL, ["belongs to another swarm than 'garden'"]),
-        ("another schema", Level.FAIL, ["another schema", b"t".hex() * 4, b"s".hex() * 4]),
-        ("another encoding", Level.FAIL, ["another way", "'bf16' (ours is 'plain')"]),
-        (
-            "another version",
-            Level.FAIL,
-            ["another version of the protocol", f"{VERSION + 1} (ours is {VERSION})"],
-        ),
-        ("goodbye", Level.WARN, ["says goodbye", "too many links"]),
-        ("invited", Level.FAIL, ["libp2p node", "doesn't speak our swarm 'garden'"]),
-        ("web", Level.FAIL, ["a web server (HTTP)"]),
-        ("ssh", Level.FAIL, ["an SSH server"]),
-        ("silent", Level.FAIL, ["accepts the connection and then sends nothing"]),
-        ("closing", Level.FAIL, ["closes it at once"]),
-        ("closed", Level.FAIL, ["nothing listens on its port", "refused"]),
-        ("ourselves", Level.WARN, ["this node itself"]),
-        ("no address", Level.FAIL, ["no address that can be dialed (p2pnode dials TCP)"]),
-        ("no peer", Level.FAIL, ["no address that can be dialed (it lacks its /p2p/ part"]),
+        ("good", Level.OK, None, ["same schema", "ms away"]),
+        ("another peer", Level.FAIL, DialFault.OTHER_PEER, [NOBODY]),
+        ("another swarm", Level.FAIL, DialFault.OTHER_SWARM, ["'garden'"]),
+        ("another schema", Level.FAIL, DialFault.OTHER_SCHEMA, [b"t".hex() * 4, b"s".hex() * 4]),
+        ("another encoding", Level.FAIL, DialFault.OTHER_ENCODING, ["'bf16'", "'plain'"]),
+        ("another version", Level.FAIL, DialFault.OTHER_VERSION, [f"{VERSION + 1} (ours is {VERSION})"]),
+        ("goodbye", Level.WARN, DialFault.DISMISSED, ["too many links"]),
+        ("invited", Level.FAIL, DialFault.OTHER_SWARM, ["libp2p node", "'garden'"]),
+        ("web", Level.FAIL, DialFault.NO_LIBP2P, ["HTTP"]),
+        ("ssh", Level.FAIL, DialFault.NO_LIBP2P, ["SSH"]),
+        ("silent", Level.FAIL, DialFault.NO_REPLY, []),
+        ("closing", Level.FAIL, DialFault.CLOSED, []),
+        ("closed", Level.FAIL, DialFault.REFUSED, []),
+        ("ourselves", Level.WARN, DialFault.OURSELVES, []),
+        ("no address", Level.FAIL, DialFault.NO_ADDRESS, ["TCP"]),
+        ("no peer", Level.FAIL, DialFault.NO_ADDRESS, ["/p2p/"]),
     ],
 )
 def test_whoever_answers_is_named(
-    seen: tuple[list[Finding], dict[str, str], float], who: str, level: Level, words: list[str]
+    seen: tuple[list[Finding], dict[str, str], float], who: str, level: Level, code: Code | None, values: list[str]
 ) -> None:
     findings, where, _ = seen
-    says(named(findings, "peer", where[who]), level, *words)
+    assert_finding(named(findings, "peer", where[who]), level, code, *values)
 
 
 def test_nobody_keeps_the_doctor_waiting(seen: tuple[list[Finding], dict[str, str], float]) -> None:
@@ -158,7 +158,7 @@ def gate_of(ring: keyring.Keyring) -> Callable[[Identity], AdmissionCheck]:
 
 
 class Careless(OpenAdmission):
-    """Lets everybody in, proves nothing."""
+    """Admits any peer and presents no credentials."""
 
     def __init__(self, tag: str) -> None:
         self.tag = tag
@@ -181,33 +181,23 @@ async def test_whoever_does_not_let_us_in_is_named(tmp_path: Path) -> None:
             config_of(directory),
             [member_of, after_a_ban, careless, elsewhere, in_the_open],
         )
-    says(named(findings, "peer", member_of), Level.OK, "same swarm")
-    says(
-        named(findings, "peer", after_a_ban),
-        Level.FAIL,
-        "belongs to our swarm, but refuses this node",
-        "revoked",
-        "banned",
-    )
-    says(named(findings, "peer", careless), Level.FAIL, "can't prove that it belongs to our swarm")
-    says(named(findings, "peer", elsewhere), Level.FAIL, "belongs to another")
-    says(named(findings, "peer", in_the_open), Level.FAIL, "open swarm, and ours is invited")
+    assert_finding(named(findings, "peer", member_of), Level.OK, None, "same swarm")
+    assert_finding(named(findings, "peer", after_a_ban), Level.FAIL, DialFault.NOT_LET_IN)
+    assert_finding(named(findings, "peer", careless), Level.FAIL, DialFault.UNTRUSTED)
+    assert_finding(named(findings, "peer", elsewhere), Level.FAIL, DialFault.OTHER_SWARM)
+    assert_finding(named(findings, "peer", in_the_open), Level.FAIL, DialFault.OPEN_SWARM)
 
 
 async def test_a_peer_whose_clock_is_ahead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = directory_of(tmp_path)
     async with member(hello()) as address:
-        says(
-            named(await examine(directory, config_of(directory), [address]), "clock", address),
-            Level.OK,
-            "agrees",
-        )
+        assert_finding(named(await examine(directory, config_of(directory), [address]), "clock", address), Level.OK, None, "agrees")
     # Records are numbered upwards from here.
     monkeypatch.setattr(peer_record, "_last_timestamp", time.time_ns() + 7200 * 10**9)
     async with member(hello()) as address:
         findings = await examine(directory, config_of(directory), [address])
-    says(named(findings, "clock", address), Level.WARN, "at least 120 minutes ahead")
-    says(named(findings, "peer", address), Level.OK, "same swarm")
+    assert_finding(named(findings, "clock", address), Level.WARN, FindingCode.CLOCK_SKEW, "120 minutes")
+    assert_finding(named(findings, "peer", address), Level.OK, None, "same swarm")
 
 
 async def test_relays_and_whom_they_lead_to(tmp_path: Path) -> None:
@@ -224,16 +214,11 @@ async def test_relays_and_whom_they_lead_to(tmp_path: Path) -> None:
         findings = await examine(
             directory, config_of(directory, via=(relay, plain)), [hidden, nobody, no_relay]
         )
-    says(named(findings, "relay", relay), Level.OK, "serves as a relay")
-    says(named(findings, "relay", plain), Level.FAIL, "doesn't serve as a relay")
-    says(named(findings, "peer", hidden), Level.OK, "at the far end of the relay", "same swarm")
-    says(named(findings, "peer", nobody), Level.FAIL, "opens no circuit", "no way to that peer")
-    says(
-        named(findings, "peer", no_relay),
-        Level.FAIL,
-        "opens no circuit",
-        "doesn't serve as a relay",
-    )
+    assert_finding(named(findings, "relay", relay), Level.OK, None, "serves as a relay")
+    assert_finding(named(findings, "relay", plain), Level.FAIL, FindingCode.NOT_A_RELAY)
+    assert_finding(named(findings, "peer", hidden), Level.OK, None, "at the far end of the relay", "same swarm")
+    assert_finding(named(findings, "peer", nobody), Level.FAIL, DialFault.NO_RELAY, "no way to that peer")
+    assert_finding(named(findings, "peer", no_relay), Level.FAIL, DialFault.NO_RELAY, "doesn't serve as a relay")
 
 
 # --- invitations ----------------------------------------------------------------------------------
@@ -252,7 +237,7 @@ async def test_an_invitation_that_has_expired(tmp_path: Path) -> None:
     finding = named(
         await examine(directory, config_of(directory), [invitation_to(SWARM, -3600)]), "invitation"
     )
-    says(finding, Level.FAIL, "'garden' expired on 20", "the clock here says 20")
+    assert_finding(finding, Level.FAIL, ErrorCode.EXPIRED_INVITATION, "'garden'")
     assert "p2pnode invite" in finding.next
 
 
@@ -261,7 +246,7 @@ async def test_an_invitation_that_is_damaged(tmp_path: Path) -> None:
     text = invitation_to(SWARM)
     damaged = text[:40] + ("2" if text[40] != "2" else "3") + text[41:]
     finding = named(await examine(directory, config_of(directory), [damaged]), "invitation")
-    says(finding, Level.FAIL, "damaged")
+    assert_finding(finding, Level.FAIL, ErrorCode.DAMAGED_INVITATION)
     mistyped = document(await examine(directory, config_of(directory), [text[9:], "/" + damaged]))
     for shown in (str(finding), json.dumps(mistyped)):
         assert text[20:40] not in shown, "nothing of it is shown"
@@ -273,9 +258,7 @@ async def test_an_invitation_to_another_swarm_than_the_directories(tmp_path: Pat
     finding = named(
         await examine(directory, config_of(directory), [invitation_to("meadow")]), "invitation"
     )
-    says(
-        finding, Level.FAIL, "'meadow'", "another swarm than the one this node belongs to, 'garden'"
-    )
+    assert_finding(finding, Level.FAIL, FindingCode.INVITATION_TO_OTHER_SWARM, "'meadow'", "'garden'")
 
 
 async def test_a_good_invitation_leads_to_its_maker(tmp_path: Path) -> None:
@@ -286,6 +269,6 @@ async def test_a_good_invitation_leads_to_its_maker(tmp_path: Path) -> None:
         where = address.partition("/p2p/")[0]
         text = encode(ring.invite(Identity(seed), (where,), int(time.time()) + 3600))
         findings = await examine(directory, config_of(directory), [text])
-    says(named(findings, "invitation"), Level.OK, "swarm 'meadow'", "until 20")
-    says(named(findings, "peer", address), Level.OK, "same swarm")
+    assert_finding(named(findings, "invitation"), Level.OK, None, "swarm 'meadow'", "until 20")
+    assert_finding(named(findings, "peer", address), Level.OK, None, "same swarm")
     assert text[20:] not in json.dumps(document(findings))

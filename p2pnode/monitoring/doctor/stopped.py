@@ -1,0 +1,66 @@
+"""Read a stopped node's key and recent peers, so that the doctor can dial as that node would.
+
+Files are opened read-only; not even a database journal is created.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import secrets
+import sqlite3
+from pathlib import Path
+
+from p2pnode.config.config import Config
+from p2pnode.monitoring.doctor.invitations import Targets
+from p2pnode.network.access.keyring import Keyring
+from p2pnode.network.access.policy import Access
+from p2pnode.network.admission import AdmissionCheck, OpenAdmission
+from p2pnode.protocols.membership.roster import Roster
+from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, PeerId, peer_from_text, peer_text
+from p2pnode.storage.directory import KEY_FILE, parse_seed
+
+MAX_RECENT_PEERS = 4
+_RECENT_PEERS = "SELECT peer, addresses FROM peers ORDER BY reached DESC, seen DESC, peer LIMIT ?"
+
+
+def recent_peers(directory: Path) -> tuple[str, ...]:
+    """Return one address for each of the peers that the node reached most recently."""
+    uri = f"{(directory / 'state.db').absolute().as_uri()}?mode=ro&immutable=1"
+    addresses = []
+    try:
+        with contextlib.closing(sqlite3.connect(uri, uri=True)) as database:
+            rows = database.execute(_RECENT_PEERS, (MAX_RECENT_PEERS,)).fetchall()
+        for peer, stored in rows:
+            suffix = f"/p2p/{peer_text(PeerId(peer))}"
+            addresses += [address.removesuffix(suffix) + suffix for address in json.loads(stored)[:1]]
+    except (sqlite3.Error, ValueError, TypeError, AttributeError):
+        return ()  # The database is missing, or damaged; the next start reports damage.
+    return tuple(addresses)
+
+
+def credentials(
+    directory: Path, config: Config, keyring: Keyring | None, targets: Targets
+) -> tuple[bytes, AdmissionCheck, str]:
+    """Return the key seed, admission check and swarm name with which to dial `targets`.
+
+    If the directory has no key, a temporary key is used.
+    """
+    try:
+        seed = parse_seed((directory / KEY_FILE).read_bytes())
+    except (OSError, ValueError):
+        seed = secrets.token_bytes(KEY_BYTES)
+    invitation = targets.invitation
+    if keyring is None and invitation:
+        keyring = Keyring(
+            invitation.swarm, invitation.swarm_id, (), invitation, swarm_mode=invitation.swarm_mode
+        )
+    if keyring is None or config.open:
+        return seed, OpenAdmission(), config.swarm
+    peers = []
+    for address in targets.addresses:
+        with contextlib.suppress(ValueError):  # The dial will report the missing peer id.
+            peers.append(peer_from_text(address.rpartition("/p2p/")[2]))
+    roster = Roster(keyring.swarm_id)
+    access = Access(Identity(seed), keyring, roster, invitation=invitation, named=peers)
+    return seed, access, keyring.swarm
