@@ -1,9 +1,4 @@
-"""`p2pnode dashboard`: serves the page that shows nodes, and lets other commands start it.
-
-Owns the verb, the token that a data directory keeps for its page, and the address that is printed.
-The page is `p2pnode.monitoring.dashboard`; it runs in a process of its own, beside the nodes that
-it shows.
-"""
+"""The `p2pnode dashboard` command, and a way for other commands to start it as a child process."""
 
 from __future__ import annotations
 
@@ -25,17 +20,17 @@ import typer
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Screen
 from p2pnode.config.loading import child_environment, data_directory
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.storage.durable import write_atomically
 
 if TYPE_CHECKING:
-    from p2pnode.monitoring.dashboard.server import Address
+    from p2pnode.monitoring.dashboard.address import DashboardAddress
 
 log = logging.getLogger("p2pnode.run")
 
-END_S_MAX = 3.0  # for a page to end with its node
-NICE = 10  # a page beside a node gets only the CPU time that nodes leave
-TOKEN_FILE = "dashboard.token"  # noqa: S105 - so that a bookmark still works after a restart
+EXIT_TIMEOUT_S = 3.0
+NICENESS = 10  # The dashboard must not take CPU time from training.
+TOKEN_FILE = "dashboard.token"  # noqa: S105 - saved, so that bookmarks survive a restart
 TOKEN_CHARACTERS = 22
 
 
@@ -45,7 +40,7 @@ def dashboard(
         typer.Argument(
             metavar="DIR",
             help=(
-                "Data directories of nodes, or directories that hold such. [default: the node's "
+                "Data directories of nodes, or their parent directories. [default: the node's "
                 "usual one]"
             ),
         ),
@@ -65,40 +60,44 @@ def dashboard(
     Prints the page's address and serves it until Ctrl-C. The nodes needn't run: their history is
     shown as well.
     """
-    from p2pnode.monitoring.dashboard.daemons import find_directories
-    from p2pnode.monitoring.dashboard.server import Address
+    from p2pnode.monitoring.dashboard.address import DashboardAddress
+    from p2pnode.monitoring.dashboard.local_nodes import find_directories
 
     found = find_directories(directories or [data_directory()])
-    address = Address() if listen is None else Address.parse(listen)
+    address = DashboardAddress() if listen is None else DashboardAddress.parse(listen)
     asyncio.run(_serve(found, address, Screen(as_json), until_stdin_closes=until_stdin_closes))
 
 
 async def _serve(
-    directories: Sequence[Path], address: Address, screen: Screen, *, until_stdin_closes: bool
+    directories: Sequence[Path],
+    address: DashboardAddress,
+    screen: Screen,
+    *,
+    until_stdin_closes: bool,
 ) -> None:
-    from p2pnode.monitoring.dashboard.daemons import Daemons
-    from p2pnode.monitoring.dashboard.server import Dashboard
+    from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
+    from p2pnode.monitoring.dashboard.server import DashboardServer
 
-    told = asyncio.Event()
+    stop_requested = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        loop.add_signal_handler(number, told.set)
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        loop.add_signal_handler(signum, stop_requested.set)
 
     if until_stdin_closes:
-        os.nice(NICE)
+        os.nice(NICENESS)
         stop_when_stdin_closes()
-    async with Dashboard(Daemons(directories), address, token_of(directories[0])) as page:
-        text = f"watch it at {page.url}" if until_stdin_closes else page.url
+    async with DashboardServer(
+        LocalNodes(directories), address, load_token(directories[0])
+    ) as server:
+        text = f"watch it at {server.url}" if until_stdin_closes else server.url
         screen.answer(
-            {"url": page.url, "data_dirs": [str(directory) for directory in directories]}, text
+            {"url": server.url, "data_dirs": [str(directory) for directory in directories]}, text
         )
-        await told.wait()
+        await stop_requested.wait()
 
 
 def stop_when_stdin_closes() -> None:
-    """Stop this process when its parent ends, even by SIGKILL: the parent holds the other end of
-    stdin.
-    """
+    """Stop when the parent process closes this process's stdin, which even SIGKILL causes."""
 
     def wait() -> None:
         while os.read(0, 4096):
@@ -109,24 +108,25 @@ def stop_when_stdin_closes() -> None:
 
 
 @contextmanager
-def page_beside(directory: Path, address: str | None) -> Iterator[Callable[[], None]]:
-    """Yield a function that starts the page of the node in `directory`.
+def dashboard_process(directory: Path, address: str | None) -> Iterator[Callable[[], None]]:
+    """Yield a function that starts a dashboard for the node in `directory`.
 
-    Raises ConfigError for an invalid address.
+    The dashboard runs in a child process, which ends with this context. If `address` is None, the
+    function does nothing.
 
-    The page has a process of its own, so that requests take no time from the node; it ends with
-    this block. `address`: None for no page.
+    Raises:
+        ConfigError: `address` is invalid.
     """
     if address is None:
         yield lambda: None
         return
-    from p2pnode.monitoring.dashboard.server import Address
+    from p2pnode.monitoring.dashboard.address import DashboardAddress
 
-    Address.parse(address)
+    DashboardAddress.parse(address)
     started: list[subprocess.Popen[bytes]] = []
 
     def start() -> None:
-        words = (
+        argv = (
             sys.executable,
             "-P",
             "-m",
@@ -137,36 +137,33 @@ def page_beside(directory: Path, address: str | None) -> Iterator[Callable[[], N
             address,
             "--until-stdin-closes",
         )
-        page = subprocess.Popen(
-            words, stdin=subprocess.PIPE, stdout=2, start_new_session=True, env=child_environment()
+        process = subprocess.Popen(
+            argv, stdin=subprocess.PIPE, stdout=2, start_new_session=True, env=child_environment()
         )
-        started.append(page)
+        started.append(process)
         threading.Thread(
-            target=_tell_of_the_end, args=(page,), name="dashboard", daemon=True
+            target=_log_failure, args=(process,), name="dashboard", daemon=True
         ).start()
 
     try:
         yield start
     finally:
-        for page in started:
-            assert page.stdin is not None
-            page.stdin.close()  # it ends by itself
+        for process in started:
+            assert process.stdin is not None
+            process.stdin.close()  # This asks it to exit.
             try:
-                page.wait(END_S_MAX)
+                process.wait(EXIT_TIMEOUT_S)
             except subprocess.TimeoutExpired:
-                page.kill()
+                process.kill()
 
 
-def _tell_of_the_end(page: subprocess.Popen[bytes]) -> None:
-    if status := page.wait():
-        log.warning("the page has ended with status %d; the node goes on without it", status)
+def _log_failure(process: subprocess.Popen[bytes]) -> None:
+    if status := process.wait():
+        log.warning("the dashboard exited with status %d; the node continues without it", status)
 
 
-def token_of(directory: Path) -> str:
-    """Return the token of this directory's page, a new one if the directory has none.
-
-    Raises ConfigError.
-    """
+def load_token(directory: Path) -> str:
+    """Return the directory's dashboard token, creating it on first use."""
     path = directory / TOKEN_FILE
     with suppress(OSError, UnicodeDecodeError):
         if len(token := path.read_text("ascii").strip()) >= TOKEN_CHARACTERS:
@@ -175,5 +172,9 @@ def token_of(directory: Path) -> str:
     try:
         write_atomically(path, token.encode() + b"\n")
     except OSError as error:
-        raise ConfigError(f"{path} can't be written ({error.strerror}); make room there") from None
+        raise ConfigError(
+            f"{path} can't be written ({error.strerror}); free some space there",
+            code=ErrorCode.UNWRITABLE_FILE,
+            subject=str(path),
+        ) from None
     return token

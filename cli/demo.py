@@ -227,12 +227,12 @@ async def _learn_with_dashboard(
     plan: Plan, screen: Screen, team: Team, started: float, address: str
 ) -> float:
     """Like `_learn`, with a dashboard. The nodes and the dashboard run until a signal arrives."""
-    from p2pnode.monitoring.dashboard.daemons import Daemons
-    from p2pnode.monitoring.dashboard.server import Address
-    from p2pnode.monitoring.dashboard.server import Dashboard as Page
+    from p2pnode.monitoring.dashboard.address import DashboardAddress
+    from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
+    from p2pnode.monitoring.dashboard.server import DashboardServer
 
-    async with Page(
-        Daemons([node.config.data_dir for node in team]), Address.parse(address)
+    async with DashboardServer(
+        LocalNodes([node.config.data_dir for node in team]), DashboardAddress.parse(address)
     ) as page:
         screen.message(f"watch them at {page.url}")
         seconds = await _learn(plan, screen, team, started)

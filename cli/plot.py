@@ -1,11 +1,7 @@
-"""`p2pnode plot`: the curves of one or many nodes, from the histories in their data directories.
+"""The `p2pnode plot` command, which draws learning curves from nodes' histories.
 
-Owns the flags, and size, colors, axes and labels of pictures: with dots of braille in a terminal,
-with matplotlib in a file. Each curve has its name and last value at its end, so that it can be told
-from others without colors. matplotlib is optional (the extra `plot`), and drawn with a backend that
-needs no screen. Works whether or not a daemon runs.
-
-Idea: drawille's two by four dots a character.
+A terminal plot uses braille characters, two by four dots each, as drawille does. Each curve is
+labeled at its end, so colors are optional. Image files need matplotlib (the `plot` extra).
 """
 
 from __future__ import annotations
@@ -14,7 +10,6 @@ import importlib.util
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from enum import StrEnum
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -24,25 +19,25 @@ import typer
 from p2pnode.cli.options import AsJson, check_writable
 from p2pnode.cli.render import Screen, number, percent
 from p2pnode.config.loading import data_directory
-from p2pnode.errors import ConfigError
-from p2pnode.monitoring.history import Curve
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.monitoring.curves import AXIS_LABELS, Curve, XAxis, curves, with_history
 
 if TYPE_CHECKING:
     from rich.text import Text
 
-# characters of the drawing itself
+# Size of the plot area, in characters.
 ROWS = 17
 COLUMNS_MIN = 24
 COLUMNS_MAX = 100
-TICK_ROWS = 4  # between two values on the axis
-# Steps between these values, times a power of ten.
-ROUND = (1.0, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0)
-LABEL_MAX = 26  # characters at a curve's end
+TICK_ROWS = 4  # Between two labels on the y axis.
+# Allowed distances between ticks, times a power of ten.
+TICK_STEPS = (1.0, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0)
+LABEL_MAX = 26  # Characters.
 SIZE_INCHES = (8.0, 4.5)
 DOTS_PER_INCH = 144
-# Okabe-Ito: for the color-blind too.
+# Okabe-Ito: a palette for color-blind readers.
 COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#e69f00")
-SHADES = (
+TERMINAL_COLORS = (
     "bright_blue",
     "bright_red",
     "bright_green",
@@ -50,52 +45,35 @@ SHADES = (
     "bright_cyan",
     "bright_yellow",
 )
-FILES = (".png", ".pdf", ".svg")
-# Of a character of braille, by row and column.
+IMAGE_SUFFIXES = (".png", ".pdf", ".svg")
+# The bit of each dot in a braille character, by row and column.
 _DOTS = ((0x01, 0x08), (0x02, 0x10), (0x04, 0x20), (0x40, 0x80))
 
-Number = Callable[[float], str]
+Formatter = Callable[[float], str]
 
 
 def in_terminal(curves: Sequence[Curve], title: str, axis: str, width: int, *, share: bool) -> Text:
-    """Return the curves as text of at most `width` characters a line.
-
-    `share`: values are parts of one.
-    """
+    """Draw curves in at most `width` columns. If `share` is True, values are shown in percent."""
     from rich.text import Text
 
-    value = percent if share else number
+    format_value = percent if share else number
     low, high = _round_range([y for curve in curves for y in curve.y], 1.0 if share else math.inf)
-    every = [x for curve in curves for x in curve.x]
-    left = min(every)
-    right = max(max(every), min(every) + 1e-9)
-    margin = max(len(value(low)), len(value(high)))
-    names = _labels(curves, low, high, value)
+    xs = [x for curve in curves for x in curve.x]
+    left = min(xs)
+    right = max(max(xs), min(xs) + 1e-9)
+    margin = max(len(format_value(low)), len(format_value(high)))
+    names = _labels(curves, low, high, format_value)
     columns = min(max(width - margin - LABEL_MAX - 4, COLUMNS_MIN), COLUMNS_MAX)
-    cells: dict[tuple[int, int], tuple[int, str]] = {}
-    for index, curve in enumerate(curves):
-        places = [
-            (
-                (x - left) / (right - left) * (2 * columns - 1),
-                (high - y) / (high - low) * (4 * ROWS - 1),
-            )
-            for x, y in zip(curve.x, curve.y, strict=True)
-        ]
-        for column, row in _line(places, dotted=curve.alone):
-            at = row // 4, column // 2
-            cells[at] = (
-                cells.get(at, (0, ""))[0] | _DOTS[row % 4][column % 2],
-                SHADES[index % len(SHADES)],
-            )
+    cells = _rasterize(curves, columns, x_range=(left, right), y_range=(low, high))
     text = Text(f"{title}\n", no_wrap=True, overflow="crop")
     for row in range(ROWS):
-        tick = value(high - (high - low) * row / (ROWS - 1)) if row % TICK_ROWS == 0 else ""
+        tick = format_value(high - (high - low) * row / (ROWS - 1)) if row % TICK_ROWS == 0 else ""
         text.append(f"{tick.rjust(margin)} ┤" if tick else f"{'':{margin}} │", "dim")
         for column in range(columns):
-            dots, shade = cells.get((row, column), (0, ""))
-            text.append(chr(0x2800 + dots) if dots else " ", shade)
-        label, shade = names.get(row, ("", ""))
-        text.append(f" {label}".rstrip() + "\n", shade)
+            dots, color = cells.get((row, column), (0, ""))
+            text.append(chr(0x2800 + dots) if dots else " ", color)
+        label, color = names.get(row, ("", ""))
+        text.append(f" {label}".rstrip() + "\n", color)
     ends = f"{_short(left)}{_short(right).rjust(columns - len(_short(left)))}"
     text.append(
         f"{'':{margin}} └{'─' * columns}\n"
@@ -106,34 +84,56 @@ def in_terminal(curves: Sequence[Curve], title: str, axis: str, width: int, *, s
     return text
 
 
+def _rasterize(
+    curves: Sequence[Curve],
+    columns: int,
+    *,
+    x_range: tuple[float, float],
+    y_range: tuple[float, float],
+) -> dict[tuple[int, int], tuple[int, str]]:
+    """Return the braille dots and the color of each used character cell, by row and column."""
+    left, right = x_range
+    low, high = y_range
+    x_scale = (2 * columns - 1) / (right - left)
+    y_scale = (4 * ROWS - 1) / (high - low)
+    cells: dict[tuple[int, int], tuple[int, str]] = {}
+    for index, curve in enumerate(curves):
+        color = TERMINAL_COLORS[index % len(TERMINAL_COLORS)]
+        points = [
+            ((x - left) * x_scale, (high - y) * y_scale)
+            for x, y in zip(curve.x, curve.y, strict=True)
+        ]
+        for dot_x, dot_y in _line(points, dotted=curve.alone):
+            cell = dot_y // 4, dot_x // 2
+            dots, _ = cells.get(cell, (0, ""))
+            cells[cell] = dots | _DOTS[dot_y % 4][dot_x % 2], color
+    return cells
+
+
 def _labels(
-    curves: Sequence[Curve], low: float, high: float, value: Number
+    curves: Sequence[Curve], low: float, high: float, format_value: Formatter
 ) -> dict[int, tuple[str, str]]:
-    """Return name and last value of each curve by row, as near to the curve's end as there is room;
-    without room, none.
-    """
-    found: dict[int, tuple[str, str]] = {}
+    """Place each curve's label and color in the free row nearest to its end, while rows last."""
+    labels: dict[int, tuple[str, str]] = {}
     for index, curve in enumerate(curves):
         end = round((high - curve.y[-1]) / (high - low) * (ROWS - 1))
-        free = [row for row in range(ROWS) if row not in found]
+        free = [row for row in range(ROWS) if row not in labels]
         if free:
-            last = value(curve.y[-1])
-            name = (
-                curve.name
-                if len(curve.name) + len(last) < LABEL_MAX
-                else curve.name[: LABEL_MAX - len(last) - 2] + "…"
-            )
-            found[min(free, key=lambda row: abs(row - end))] = (
+            last = format_value(curve.y[-1])
+            name = curve.name
+            if len(name) + len(last) >= LABEL_MAX:
+                name = name[: LABEL_MAX - len(last) - 2] + "…"
+            labels[min(free, key=lambda row: abs(row - end))] = (
                 f"{name} {last}",
-                SHADES[index % len(SHADES)],
+                TERMINAL_COLORS[index % len(TERMINAL_COLORS)],
             )
-    return found
+    return labels
 
 
-def _line(places: Sequence[tuple[float, float]], *, dotted: bool) -> list[tuple[int, int]]:
-    """Return all dots between each place and the next."""
-    dots = [(round(places[0][0]), round(places[0][1]))]
-    for (x0, y0), (x1, y1) in pairwise(places):
+def _line(points: Sequence[tuple[float, float]], *, dotted: bool) -> list[tuple[int, int]]:
+    """Return all dots between each point and the next."""
+    dots = [(round(points[0][0]), round(points[0][1]))]
+    for (x0, y0), (x1, y1) in pairwise(points):
         count = max(1, math.ceil(max(abs(x1 - x0), abs(y1 - y0))))
         dots += [
             (round(x0 + (x1 - x0) * i / count), round(y0 + (y1 - y0) * i / count))
@@ -142,20 +142,20 @@ def _line(places: Sequence[tuple[float, float]], *, dotted: bool) -> list[tuple[
     return [dot for dot in dots if not dotted or dot[0] % 3 == 0]
 
 
-def _round_range(values: Sequence[float], most: float) -> tuple[float, float]:
+def _round_range(values: Sequence[float], ceiling: float) -> tuple[float, float]:
     """Return round limits around all of `values`, with round ticks between them.
 
-    Neither limit is above `most`.
+    Neither limit is above `ceiling`.
     """
     low = min(values)
     high = max(values)
     ticks = ROWS // TICK_ROWS
     power = 10.0 ** math.floor(math.log10(max(high - low, abs(high) * 1e-3, 1e-9) / ticks))
-    for step in (base * power for base in (*ROUND, 10.0, 20.0)):
+    for step in (base * power for base in (*TICK_STEPS, 10.0, 20.0)):
         start = math.floor(low / step + 1e-9) * step
         if start + ticks * step >= high - 1e-9 * step:
             break
-    start = min(start, most - ticks * step)
+    start = min(start, ceiling - ticks * step)
     return start, start + ticks * step
 
 
@@ -164,26 +164,29 @@ def _short(value: float) -> str:
 
 
 def check_file(path: Path) -> None:
-    """Raise ConfigError when no picture could be drawn to `path`. Called before long work."""
+    """Raise `ConfigError` if no image can be written to `path`. Call this before long work."""
     if importlib.util.find_spec("matplotlib") is None:
-        raise ConfigError("a picture needs matplotlib; run: pip install matplotlib")
-    if path.suffix.lower() not in FILES:
         raise ConfigError(
-            f"a picture is a {', '.join(FILES)}, not {path.name}; choose another name"
+            "plotting to a file needs matplotlib; run: pip install matplotlib",
+            code=ErrorCode.MISSING_PACKAGE,
+            subject="matplotlib",
+        )
+    if path.suffix.lower() not in IMAGE_SUFFIXES:
+        raise ConfigError(
+            f"invalid image file {path.name}: expected one of {', '.join(IMAGE_SUFFIXES)}",
+            code=ErrorCode.INVALID_VALUE,
+            subject=str(path),
         )
     check_writable(path)
 
 
 @contextmanager
-def picture(path: Path, title: str, axis: str) -> Iterator[Any]:
-    """Yield axes to draw on, and write the picture to `path` at the end of the block.
-
-    Raises OSError.
-    """
+def figure_axes(path: Path, title: str, axis: str) -> Iterator[Any]:
+    """Yield matplotlib axes, and save their figure to `path` on exit."""
     from matplotlib import rcParams
-    from matplotlib.figure import Figure  # needs no screen
+    from matplotlib.figure import Figure  # Unlike pyplot, this needs no display.
 
-    rcParams["text.parse_math"] = False  # a name may have dollars in it
+    rcParams["text.parse_math"] = False  # A node's name may contain dollar signs.
     figure = Figure(SIZE_INCHES, DOTS_PER_INCH, layout="constrained")
     axes = figure.subplots()
     axes.set_title(title, loc="left", fontsize=10)
@@ -195,7 +198,7 @@ def picture(path: Path, title: str, axis: str) -> Iterator[Any]:
 
 def to_file(curves: Sequence[Curve], path: Path, title: str, axis: str, *, share: bool) -> None:
     """Draw the curves to `path`. `share`: values go from 0 to 1. Raises OSError."""
-    with picture(path, title, axis) as axes:
+    with figure_axes(path, title, axis) as axes:
         nodes = [curve.name for curve in curves if not curve.alone]
         for curve in curves:
             color = COLORS[nodes.index(curve.name.removesuffix(" alone")) % len(COLORS)]
@@ -214,20 +217,12 @@ def to_file(curves: Sequence[Curve], path: Path, title: str, axis: str, *, share
             )
 
 
-class Against(StrEnum):
-    """Quantity on the horizontal axis."""
-
-    steps = "steps"
-    time = "time"
-    bytes = "bytes"
-
-
 def plot(
     directories: Annotated[
         list[Path] | None,
         typer.Argument(
             metavar="[DIR]...",
-            help="Data directories of nodes, or directories of such directories.",
+            help="Data directories of nodes, or their parent directories.",
         ),
     ] = None,
     metric: Annotated[
@@ -236,26 +231,27 @@ def plot(
             metavar="NAME", help="What to draw, such as train_loss. [default: the task's metric]"
         ),
     ] = None,
-    against: Annotated[Against, typer.Option(help="What to draw it against.")] = Against.steps,
+    against: Annotated[XAxis, typer.Option(help="What to draw it against.")] = XAxis.STEPS,
     out: Annotated[
         Path | None, typer.Option("-o", "--out", metavar="FILE.png", help="Draw into a file.")
     ] = None,
     as_json: AsJson = False,
 ) -> None:
     """Draw how nodes have learned: in the terminal, or into a file."""
-    from p2pnode.monitoring.history import AXES, curves, with_history
-
     screen = Screen(as_json)
     if out is not None:
         check_file(out)
-    name, made = curves(with_history(directories or [data_directory(None)]), metric, against)
+    name, node_curves = curves(with_history(directories or [data_directory(None)]), metric, against)
     share = "accuracy" in name or name == "learning"
     title = name.replace("_", " ")
-    axis = AXES[against]
+    axis = AXIS_LABELS[against]
     if out is not None:
-        to_file(made, out, title, axis, share=share)
+        to_file(node_curves, out, title, axis, share=share)
     if as_json:
-        rows = [{"name": one.name, "alone": one.alone, "x": one.x, "y": one.y} for one in made]
+        rows = [
+            {"name": curve.name, "alone": curve.alone, "x": curve.x, "y": curve.y}
+            for curve in node_curves
+        ]
         screen.document(
             {"metric": name, "against": axis, "curves": rows, "file": str(out) if out else None}
         )
@@ -263,4 +259,4 @@ def plot(
         screen.message(f"wrote {out}")
     else:
         console = screen.console()
-        console.print(in_terminal(made, title, axis, console.width, share=share))
+        console.print(in_terminal(node_curves, title, axis, console.width, share=share))

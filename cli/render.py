@@ -1,10 +1,7 @@
-"""Prints a command's output: one JSON document, a rich table on a terminal, or plain columns
-elsewhere.
+"""Print a command's output as JSON, as a rich table on a terminal, or as plain columns.
 
-Owns stdout (the answer, and nothing else), stderr (messages) and the choice between the formats.
-Never fetches anything. Rich decides about color, so `NO_COLOR` and `TERM=dumb` are honoured;
-nothing is animated unless a person watches (clig.dev). The streams are arguments, so that tests see
-what a user sees (HTTPie's `Environment`).
+The result goes to stdout, and everything else to stderr. Rich decides about color, so `NO_COLOR`
+and `TERM=dumb` are honored, and only a terminal gets animations (clig.dev).
 """
 
 from __future__ import annotations
@@ -23,26 +20,24 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-# --- exit status ----------------------------------------------------------------------------------
-# The exit statuses of all p2pnode commands; a test compares docs/reference-cli.md with this list.
-#
-# The numbers are frozen, because scripts depend on them. Typer returns 2 for a wrong flag, and
-# shells 130 for Ctrl-C. One small enum with its own test is HTTPie's idea.
-
 
 class ExitStatus(IntEnum):
-    """Exit status of every command; docs/reference-cli.md says what each means."""
+    """The exit statuses of all commands, as documented in docs/reference-cli.md.
+
+    Scripts depend on these numbers. Typer also uses 2 for a wrong flag, and shells use 130 for
+    Ctrl-C.
+    """
 
     OK = 0
-    FAILED = 1  # it ran, but what it promises did not happen
+    FAILED = 1  # The command ran, but did not achieve its goal.
     BAD_INPUT = 2
     NOT_RUNNING = 3
-    TIMED_OUT = 4  # a daemon did not answer, or did not stop, in time
+    TIMED_OUT = 4  # A daemon did not answer or stop in time.
     INTERRUPTED = 130
 
 
-Document = dict[str, Any]  # one JSON object
-UNKNOWN = "-"  # shown for what isn't measured yet
+Document = dict[str, Any]  # A JSON object.
+UNKNOWN = "-"  # Shown for a missing value.
 # Between two lines of progress: often enough to show life, rarely enough for a log.
 PROGRESS_S = 30.0
 
@@ -59,13 +54,11 @@ class Screen:
     stderr: TextIO = field(default_factory=lambda: sys.stderr)
 
     def message(self, text: str) -> None:
-        """Print one line for a person to stderr."""
+        """Print a line to stderr."""
         print(text, file=self.stderr, flush=True)
 
     def document(self, document: Mapping[str, Any]) -> None:
-        """Print the answer as one JSON document; infinities and NaN become null, since JSON has
-        neither.
-        """
+        """Print the result as JSON. Infinities and NaN become null."""
         finite = json.loads(json.dumps(document), parse_constant=lambda _: None)
         self.text(json.dumps(finite, ensure_ascii=False))
 
@@ -88,9 +81,7 @@ class Screen:
 
     @property
     def live_stream(self) -> TextIO:
-        """The stream for output that changes: stdout, or stderr when stdout is for the JSON
-        document.
-        """
+        """The stream for live output: stdout, unless it is reserved for JSON."""
         return self.stderr if self.as_json else self.stdout
 
     def console(self) -> Console:
@@ -101,7 +92,7 @@ class Screen:
 
     @property
     def animated(self) -> bool:
-        """Return True if to draw a live table: only on a terminal that can redraw."""
+        """True if the output is a terminal that can redraw a live table."""
         return self.live_stream.isatty() and not self.console().is_dumb_terminal
 
     def show_table(self, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
@@ -118,13 +109,13 @@ def progress_lines(screen: Screen, describe: Callable[[float], str]) -> Callable
     It prints `describe(done)` every `PROGRESS_S` seconds at most, and only after progress.
     """
     last = time.monotonic()
-    told = describe(0)
+    printed = describe(0)
 
     def report(done: float) -> None:
-        nonlocal last, told
-        if time.monotonic() - last >= PROGRESS_S and (text := describe(done)) != told:
+        nonlocal last, printed
+        if time.monotonic() - last >= PROGRESS_S and (text := describe(done)) != printed:
             last = time.monotonic()
-            told = text
+            printed = text
             screen.message(text)
 
     return report
@@ -136,15 +127,15 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]], title: str | No
     from rich.table import Table
     from rich.text import Text
 
-    made = Table(
+    result = Table(
         box=SIMPLE_HEAD, title=title, title_justify="left", title_style="bold", pad_edge=False
     )
     for index, column in enumerate(columns):
-        made.add_column(column, justify="right" if index else "left", overflow="fold")
+        result.add_column(column, justify="right" if index else "left", overflow="fold")
     for row in rows:
         # Text: a peer's name must not be read as markup.
-        made.add_row(*(Text(cell) for cell in row))
-    return made
+        result.add_row(*(Text(cell) for cell in row))
+    return result
 
 
 def plain(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
@@ -177,18 +168,18 @@ def count(value: int | None) -> str:
     return UNKNOWN if value is None else f"{value:,}"
 
 
-def counted(value: int, what: str) -> str:
-    """Format a count with its noun: `1 merge`, `2 merges`. `what`: the singular."""
-    return f"{count(value)} {what}{'' if value == 1 else 's'}"
+def counted(value: int, noun: str) -> str:
+    """Format a count with its noun: `1 merge`, `2 merges`. `noun`: the singular."""
+    return f"{count(value)} {noun}{'' if value == 1 else 's'}"
 
 
 def duration(seconds: float | None) -> str:
     """Format seconds: 3725 is `1 h 2 min`."""
     if seconds is None:
         return UNKNOWN
-    minutes, rest = divmod(int(seconds), 60)
+    minutes, remainder = divmod(int(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     days, hours = divmod(hours, 24)
-    parts = [(days, "d"), (hours, "h"), (minutes, "min"), (rest, "s")]
+    parts = [(days, "d"), (hours, "h"), (minutes, "min"), (remainder, "s")]
     shown = [f"{amount} {unit}" for amount, unit in parts if amount][:2]
     return " ".join(shown) or "0 s"

@@ -16,7 +16,7 @@ from typing import Annotated
 
 import typer
 
-from p2pnode.cli.control import peer_called, request
+from p2pnode.cli.control import request, resolve_peer
 from p2pnode.cli.last_run import (
     read_last_run,
 )
@@ -74,11 +74,11 @@ def renew(
         flags = tomllib.loads("\n".join(read_last_run(old)))
     settings = replace(load({**flags, "data_dir": old}, file=config), data_dir=directory, join=())
     if with_ is not None:
-        invitation = _invitation_from(peer_called(with_, old), old)
+        invitation = _invitation_from(resolve_peer(with_, old), old)
         with _transferring_privacy_budget(old, directory):
             _write_config(replace(settings, join=(invitation,)))
     else:
-        left_out = [peer_called(peer, old) for peer in without or ()]
+        left_out = [resolve_peer(peer, old) for peer in without or ()]
         for peer in left_out:
             check_peer(peer, old)
         from p2pnode.node.renewal import recreate

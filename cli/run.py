@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pnode.cli.argv import read_invitations
-from p2pnode.cli.dashboard import page_beside, stop_when_stdin_closes
+from p2pnode.cli.dashboard import dashboard_process, stop_when_stdin_closes
 from p2pnode.cli.last_run import (
     dropped_settings,
     save_run_settings,
@@ -203,7 +203,7 @@ def _serve(settings: Config, screen: Screen, *, dashboard: str | None, loop_fd: 
     from p2pnode.training.attached import AttachedLoop
 
     trainer = None if loop_fd is None else partial(AttachedLoop, loop=socket.socket(fileno=loop_fd))
-    with page_beside(settings.data_dir, dashboard) as show:
+    with dashboard_process(settings.data_dir, dashboard) as show:
 
         def ready(node: Node) -> None:
             # Save the flags as given. The data directory has what the swarm decides.

@@ -270,15 +270,17 @@ def _run_locally(
 
 def _run_with_dashboard(screen: Screen, scenario: Scenario, address: str) -> bool:
     """Run one scenario with a live dashboard, and keep serving it until Ctrl-C."""
-    from p2pnode.monitoring.dashboard.server import Address, Dashboard, Film
+    from p2pnode.monitoring.dashboard.address import DashboardAddress
+    from p2pnode.monitoring.dashboard.replay import SimulationReplay
+    from p2pnode.monitoring.dashboard.server import DashboardServer
     from p2pnode.monitoring.web import in_thread
     from p2pnode.simulations.recording import describe_run, frame
 
-    film = Film(describe_run(scenario))
-    with in_thread(Dashboard(film, Address.parse(address)), "dashboard") as page:
+    replay = SimulationReplay(describe_run(scenario))
+    with in_thread(DashboardServer(replay, DashboardAddress.parse(address)), "dashboard") as page:
         screen.message(f"watch it at {page.url}")
         result = _run_locally(
-            screen, scenario, watch=lambda simulation: film.feed.show(frame(simulation))
+            screen, scenario, watch=lambda simulation: replay.buffer.add_frame(frame(simulation))
         )
         show_results(screen, {scenario.name: result}, several=False)
         screen.message("the page stays until Ctrl-C")

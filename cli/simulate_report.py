@@ -8,7 +8,7 @@ from pathlib import Path
 from statistics import mean, stdev
 from typing import TYPE_CHECKING
 
-from p2pnode.cli.plot import COLORS, picture
+from p2pnode.cli.plot import COLORS, figure_axes
 from p2pnode.cli.render import (
     UNKNOWN,
     Document,
@@ -286,7 +286,7 @@ def plot_curves(runs: Mapping[str, Sequence[Result]], path: Path) -> None:
         "standard error" if any(len(group) > 1 for group in runs.values()) else "worst to best node"
     )
     title = f"{scenario.name}: {scenario.nodes} nodes, {scenario.task}, {scenario.topology}"
-    with picture(path, title, "local steps per node") as axes:
+    with figure_axes(path, title, "local steps per node") as axes:
         for index, (label, group) in enumerate(runs.items()):
             series = group[0].series if len(group) == 1 else mean_series(group)
             color = COLORS[index % len(COLORS)]

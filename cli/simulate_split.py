@@ -6,7 +6,7 @@ from pathlib import Path
 from statistics import mean, median
 from typing import TYPE_CHECKING
 
-from p2pnode.cli.plot import COLORS, picture
+from p2pnode.cli.plot import COLORS, figure_axes
 from p2pnode.cli.render import (
     Screen,
     count,
@@ -71,7 +71,7 @@ def _plot_split(
 ) -> None:
     """Plot one bar per node, with one color per class."""
     classes = sorted(set[int]().union(*class_counts))
-    with picture(plot, f"{scenario.name}: {scenario.task}", "node") as axes:
+    with figure_axes(plot, f"{scenario.name}: {scenario.task}", "node") as axes:
         from matplotlib import colormaps
 
         if not classes:

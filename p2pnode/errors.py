@@ -142,8 +142,7 @@ class ErrorCode(StrEnum):
     NO_TERMINAL = "no-terminal"  # The requested output needs an interactive terminal.
     NO_NODE_DATA = "no-node-data"  # A directory holds no node, history or model to read.
     AMBIGUOUS_MEMBER = "ambiguous-member"  # Several members have the given name.
-    OUTPUT_EXISTS = "output-exists"  # A command would overwrite a file that it did not create.
-    PORT_UNAVAILABLE = "port-unavailable"  # The dashboard or a metric sink can't listen there.
+    PORT_UNAVAILABLE = "port-unavailable"  # The dashboard can't listen on its address.
 
     # Network and access control
     TODO_7 = "todo-7"  # Replace this line with the codes of this section.

@@ -85,7 +85,7 @@ def frame(simulation: Simulation) -> Document:
         ],
         "merges": merges[:MERGES_MAX],
         "split": split or None,
-        "findings": [
+        "alerts": [
             {"severity": "error", "message": text, "remedy": ""}
             for text in simulation.checks.violation_messages
         ],

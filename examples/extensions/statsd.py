@@ -1,7 +1,7 @@
 """Example of a metric sink: sends a node's measurements to StatsD as gauges.
 
 1. Copy this file to `p2pnode/monitoring/sinks/statsd.py`.
-2. Add it to `SINKS` in `p2pnode/monitoring/sinks/recorder.py`:
+2. Add it to `SINKS` in `p2pnode/monitoring/sinks/registry.py`:
 
     "statsd": "p2pnode.monitoring.sinks.statsd:StatsD",
 
@@ -18,7 +18,7 @@ from __future__ import annotations
 import socket
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.monitoring.sinks.recorder import Measurements, NodeInfo
+from p2pnode.monitoring.sinks.base import Measurements, NodeInfo
 
 
 class StatsD:

@@ -16,16 +16,18 @@ from p2pnode.monitoring.status import NodeStatus
 from p2pnode.storage.directory import SOCKET_FILE, lock_holder, socket_address
 from p2pnode.storage.durable import is_full
 
-RESPONSE_BYTES_MAX = 4 << 20  # a status with a few hundred peers is under 100 KiB
+RESPONSE_BYTES_MAX = 4 << 20  # A status with a few hundred peers is under 100 KiB.
 
 
 async def ask_async(
     directory: Path, request: dict[str, Any], timeout: float = 10.0
 ) -> dict[str, Any]:
-    """Return the running daemon's answer within `timeout` seconds.
+    """Send a request to the daemon in `directory`, and return its answer.
 
-    Raises NotRunning, TimeoutError when the daemon is silent, or ControlError with the daemon's
-    sentence.
+    Raises:
+        NotRunning: No daemon listens in the directory.
+        TimeoutError: It did not answer within `timeout` seconds.
+        ControlError: It refused the request.
     """
     try:
         async with asyncio.timeout(timeout):
@@ -40,18 +42,23 @@ async def ask_async(
         raise TimeoutError(
             f"the daemon in {directory} doesn't answer within {timeout:.0f} s; try again"
         ) from None
-    except (OSError, ValueError):  # ValueError: the daemon died in the middle of its answer
-        raise NotRunning(_why_nobody(directory)) from None
+    except (OSError, ValueError):  # A daemon that dies mid-answer leaves invalid JSON.
+        raise NotRunning(_explain_no_answer(directory)) from None
     if not isinstance(answer, dict):
-        raise ControlError("an answer that is no object")
+        raise ControlError(
+            "the daemon's answer is not a JSON object", code=ErrorCode.INVALID_RESPONSE
+        )
     if "error" in answer:
-        code = ErrorCode(answer.get("code", ErrorCode.UNCLASSIFIED))
+        try:
+            code = ErrorCode(answer.get("code", ""))
+        except ValueError:  # A daemon of another version may have other codes.
+            code = ErrorCode.REQUEST_FAILED
         raise ControlError(answer["error"], code=code, subject=answer.get("subject"))
     return answer
 
 
-def _why_nobody(directory: Path) -> str:
-    with contextlib.suppress(OSError):  # there is no such directory
+def _explain_no_answer(directory: Path) -> str:
+    with contextlib.suppress(OSError):  # The directory does not exist.
         if is_full(directory):
             return (
                 f"no daemon answers in {directory}, whose disk is full; make room: one that waits "
@@ -66,7 +73,7 @@ def _why_nobody(directory: Path) -> str:
 
 
 def ask(directory: Path, request: dict[str, Any], timeout: float = 10.0) -> dict[str, Any]:
-    """Call `ask_async` from a program without an event loop, or from a notebook, which has one."""
+    """Blocking version of `ask_async`. It also works in a notebook, which runs an event loop."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:

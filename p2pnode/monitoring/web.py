@@ -1,9 +1,4 @@
-"""HTTP server with bounds on the number of connections, the time of a request, and the host names
-that it may ask for.
-
-Owns the port, the bounds, and a thread for the server of a busy program. Must never know what is
-served.
-"""
+"""An HTTP server with limits on the number of connections and on the duration of a request."""
 
 from __future__ import annotations
 
@@ -20,39 +15,36 @@ from urllib.parse import urlsplit
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
-CONNECTIONS_MAX = 64  # at once; a browser opens six
-# For a request to arrive and its answer to be taken; a slow client has twice as long.
+CONNECTIONS_MAX = 64  # A browser opens six.
+# Time for a request and its response. Connections are checked this often, so it can double.
 REQUEST_S_MAX = 10.0
-CLOSE_S_MAX = 1.0  # for the last answers when the server ends
-HEADERS_MAX = 40  # of a request, 8 KiB each; a browser sends twenty
+CLOSE_S_MAX = 1.0  # For pending responses at shutdown.
+HEADERS_MAX = 40  # Per request, up to 8 KiB each. A browser sends about 20.
 
 T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
 
-def _is_ours(record: logging.LogRecord) -> bool:
-    """Return True if an error is this program's.
-
-    Others aren't logged: malformed requests, a traceback each, would fill disks.
-    """
+def _is_not_client_error(record: logging.LogRecord) -> bool:
+    """Drop the tracebacks of malformed requests, with which a client could fill the disk."""
     return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 
 
-log.addFilter(_is_ours)
+log.addFilter(_is_not_client_error)
 
 
 def names_this_machine(header: str, host: str) -> bool:
     """Return True if a request's `Host` header names the server at `host`.
 
-    A page elsewhere can make any other name lead here.
+    Any other name could be under an attacker's control (DNS rebinding).
     """
-    name = urlsplit(f"//{header}").hostname or ""  # in lower case
+    name = urlsplit(f"//{header}").hostname or ""  # Lowercase.
     try:
-        ipaddress.ip_address(name)  # DNS can lead a name elsewhere, but no address
+        ipaddress.ip_address(name)  # An IP address cannot be rebound.
     except ValueError:
-        ours = socket.gethostname().lower()
-        return name in {"localhost", host.lower(), ours, f"{ours.partition('.')[0]}.local"}
+        hostname = socket.gethostname().lower()
+        return name in {"localhost", host.lower(), hostname, f"{hostname.partition('.')[0]}.local"}
     return True
 
 
@@ -65,13 +57,20 @@ async def serving(
     takes_bodies: bool,
     lasting: Container[object] = (),
 ) -> AsyncIterator[int]:
-    """Serve `app` at the first of `ports` that is free (0: any free one), one request a connection.
+    """Serve `app`, with one request per connection.
 
-    Yields the port in use.
+    Args:
+        app: The application to serve.
+        host: The address to listen on.
+        ports: Tried in order. 0 selects a free port.
+        takes_bodies: If False, nothing after a request's headers is read.
+        lasting: Connections that may stay open for longer than `REQUEST_S_MAX`.
 
-    `takes_bodies`: requests may have a body; else nothing is read behind the headers. `lasting`:
-    connections that may last longer than `REQUEST_S_MAX`. Raises the OSError of the first port when
-    none is free.
+    Yields:
+        The port in use.
+
+    Raises:
+        OSError: No port is available. This is the error of the first port.
     """
     app.on_response_prepare.append(_close_after)
     runner = web.AppRunner(
@@ -88,9 +87,11 @@ async def serving(
     assert http is not None, "it is set up"
     try:
         listener = await _listen(
-            lambda: http() if len(http.connections) < CONNECTIONS_MAX else _Closed(), host, ports
+            lambda: http() if len(http.connections) < CONNECTIONS_MAX else _RejectConnection(),
+            host,
+            ports,
         )
-        closing = asyncio.create_task(_close_the_slow(http, lasting))
+        closing = asyncio.create_task(_close_slow_connections(http, lasting))
         try:
             yield listener.sockets[0].getsockname()[1]
         finally:
@@ -113,25 +114,25 @@ async def _listen(
     raise failures[0]
 
 
-async def _close_the_slow(http: web.Server, lasting: Container[object]) -> None:
+async def _close_slow_connections(http: web.Server, lasting: Container[object]) -> None:
     """Close each connection that has lasted for `REQUEST_S_MAX`, except those in `lasting`."""
-    before: set[web.RequestHandler] = set()
+    previous: set[web.RequestHandler] = set()
     while True:
         await asyncio.sleep(REQUEST_S_MAX)
-        others = {one for one in http.connections if one not in lasting}
-        for connection in before & others:
+        current = {connection for connection in http.connections if connection not in lasting}
+        for connection in previous & current:
             connection.force_close()
-        before = others
+        previous = current
 
 
 async def _close_after(request: web.Request, response: web.StreamResponse) -> None:
-    """End the connection with this answer, so that its bounds are those of one request."""
+    """Disable keep-alive, so that the limits of a connection apply to a single request."""
     response.force_close()
     response.headers["Connection"] = "close"
 
 
-class _Closed(asyncio.Protocol):
-    """Protocol of a connection above `CONNECTIONS_MAX`: closes it."""
+class _RejectConnection(asyncio.Protocol):
+    """Closes a connection that exceeds `CONNECTIONS_MAX`."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()
@@ -139,7 +140,7 @@ class _Closed(asyncio.Protocol):
 
 @contextmanager
 def in_thread(server: AbstractAsyncContextManager[T], name: str) -> Iterator[T]:
-    """Run `server` in a thread of its own in this context. Raises the errors of its start."""
+    """Run `server` on an event loop in a new thread. Errors from its start are propagated."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name=name, daemon=True)
     thread.start()

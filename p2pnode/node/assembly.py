@@ -22,7 +22,8 @@ from typing import Any
 from p2pnode.config.config import Config
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE, SwarmMode
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.monitoring.sinks.recorder import MetricsRecorder, NodeInfo
+from p2pnode.monitoring.sinks.base import NodeInfo
+from p2pnode.monitoring.sinks.recorder import MetricsRecorder
 from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import join_or_create, settle, undo_join
 from p2pnode.network.access.keyring import Keyring

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pnode.config.config import Config
-from p2pnode.monitoring.sinks.recorder import MetricsRecorder, NodeInfo
+from p2pnode.monitoring.sinks.base import NodeInfo
+from p2pnode.monitoring.sinks.recorder import MetricsRecorder
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.discovery.runner import Discovery
 from p2pnode.network.transport import Transport

@@ -8,7 +8,7 @@ from dataclasses import fields
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.monitoring.sinks.recorder import NodeInfo
+from p2pnode.monitoring.sinks.base import NodeInfo
 from p2pnode.network.transport import Transport
 from p2pnode.node.start_number import start_number
 from p2pnode.node.status import installed_version

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from p2pnode.monitoring.history import append
-from p2pnode.monitoring.sinks.recorder import NodeInfo
+from p2pnode.monitoring.sinks.base import NodeInfo
 from p2pnode.node.learning_log import LearningLog
 from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.protocols.wire.identity import PeerId, peer_text

@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from p2pnode.cli import status_view
 from p2pnode.cli.plot import in_terminal, to_file
-from p2pnode.errors import ConfigError
-from p2pnode.monitoring.history import Curve, append, curves, with_history
+from p2pnode.errors import ErrorCode
+from p2pnode.monitoring.curves import Curve, curves, with_history
+from p2pnode.monitoring.history import append
 from tests.support.commands import command
+from tests.support.errors import raises
 from tests.support.processes import bad_input
 
 
@@ -72,15 +73,13 @@ def test_curves_go_on_after_a_restart_against_whatever_they_are_drawn(directory:
 
 
 def test_what_cannot_be_drawn_is_said_in_a_sentence(directory: Path, tmp_path: Path) -> None:
-    with pytest.raises(
-        ConfigError, match="there is no figure 'acuracy'; take one of accuracy, test_loss"
-    ):
+    with raises(ErrorCode.UNKNOWN_NAME, "--metric"):
         curves([directory / "a"], "acuracy", "steps")
-    with pytest.raises(ConfigError, match="has no history"):
+    with raises(ErrorCode.NO_NODE_DATA, str(tmp_path / "nowhere")):
         with_history([tmp_path / "nowhere"])
     (tmp_path / "new").mkdir()
     append(tmp_path / "new", [{"time": 1.0, "event": "start"}])
-    with pytest.raises(ConfigError, match="no model was tested yet"):
+    with raises(ErrorCode.NO_NODE_DATA):
         curves([tmp_path / "new"], None, "steps")
 
 
@@ -131,8 +130,8 @@ def test_a_picture_is_written(directory: Path) -> None:
     learned(directory / "b", "_bob")  # matplotlib's own mark for what has no place in a legend
     shown = curves([directory / "a", directory / "b"], None, "steps")[1]
     to_file(shown, directory / "out.svg", "accuracy", "local steps", share=True)
-    picture = (directory / "out.svg").read_text("utf-8")
-    assert all(f"{name} -->" in picture for name in (r"$5 \frac $6", "_bob")), (
+    image = (directory / "out.svg").read_text("utf-8")
+    assert all(f"{name} -->" in image for name in (r"$5 \frac $6", "_bob")), (
         "which says in comments what it draws"
     )
 
@@ -151,33 +150,4 @@ def test_the_command_tells_programs_and_people(directory: Path) -> None:
         command("plot", directory, "--against", "time", "--json").stdout
     )
     assert (document["metric"], document["against"]) == ("accuracy", "minutes")
-    assert [one["name"] for one in document["curves"]] == ["alice", "bob"]
-
-
-def test_the_swarm_is_a_row_for_each_member() -> None:
-    members = [
-        {
-            "id": "12D3KooWthis0001",
-            "name": "alice",
-            "age": 1200,
-            "metric": "accuracy",
-            "value": 0.934,
-            "version": "0.1.0",
-            "seconds_ago": 0.0,
-            "links": ["b", "c"],
-        },
-        {
-            "id": "12D3KooWother002",
-            "name": "bob",
-            "age": 900,
-            "metric": "perplexity",
-            "value": None,
-            "version": "",
-            "seconds_ago": 62.0,
-            "links": [],
-        },
-    ]
-    assert status_view.member_rows(members) == [
-        ("alice", "…this0001", "1,200", "accuracy 93.4 %", "2", "0.1.0", "this node"),
-        ("bob", "…other002", "900", "-", "0", "-", "1 min 2 s ago"),
-    ]
+    assert [curve["name"] for curve in document["curves"]] == ["alice", "bob"]

@@ -1,14 +1,19 @@
-"""What `p2pnode status` and `p2pnode peers` show of a status document, whatever is in it."""
+"""The text that `p2pnode status` and `p2pnode peers` print for a status."""
 
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from p2pnode.cli import status_view
+from p2pnode.monitoring.alert_rules import derive_alerts
+from p2pnode.monitoring.alerts import AlertCode
+from p2pnode.monitoring.serialization import from_json
+from p2pnode.monitoring.status import LinkStatus, MemberStatus, NodeStatus
 from p2pnode.network.status import AccessState
 
 NEVER_TRIED = {
@@ -65,7 +70,7 @@ def document(peers: int = 0, **more: Any) -> dict[str, Any]:
         "swarm": "garden",
         "task": "digits",
         "state": "running",
-        "uptime_s": 60.0,
+        "uptime_s": 30.0,
         "join": "/ip4/192.0.2.1/tcp/4001/p2p/12D3KooWalice",
         "access": "invited",
         "peers": peers,
@@ -73,14 +78,15 @@ def document(peers: int = 0, **more: Any) -> dict[str, Any]:
         "peer_list": [peer(number) for number in range(peers)],
         "discovery": [FAILS, WORKS, NEVER_TRIED],
         "trainer": {"state": "working", "restarts": 0, "pid": 1},
-        "store": {"state": "ok"},
+        "data_dir": "alice",
         "faults": {},
         **more,
     }
 
 
 def shown(document: dict[str, Any]) -> list[str]:
-    return status_view.screen(document, Path("alice"))
+    status = from_json(NodeStatus, document)
+    return status_view.status_lines(replace(status, alerts=derive_alerts(status)), Path("alice"))
 
 
 @pytest.mark.parametrize("peers", [0, 1, 5, 40])
@@ -92,10 +98,17 @@ def test_status_stays_within_a_screen(peers: int) -> None:
     }
     data_cap = {"used": 5_000_000, "limit": 20_000_000, "state": "free", "until": "2026-11-22"}
     fetches = [
-        {"chunks": 3, "chunks_total": 10, "sources": ["a"], "parked": False},
-        {"chunks": 1, "chunks_total": 10, "sources": [], "parked": True},
+        {
+            "digest": "ab",
+            "size": 1,
+            "chunks": 3,
+            "chunks_total": 10,
+            "sources": ["a"],
+            "parked": False,
+        },
+        {"digest": "ab", "size": 1, "chunks": 1, "chunks_total": 10, "sources": [], "parked": True},
     ]
-    sources = [FAILS, WORKS, NEVER_TRIED, WORKS, WORKS]
+    sources = [WORKS, WORKS, NEVER_TRIED, WORKS, WORKS]
     last = {
         "number": 12,
         "age_s": 7.0,
@@ -124,20 +137,20 @@ def test_status_stays_within_a_screen(peers: int) -> None:
         text.count("  …") + int(found[1] if (found := re.search(r"and (\d+) more", text)) else 0)
         == peers
     ), "all are counted"
-    assert re.search(r"fetching +2 models, 4 of 20 pieces, from 1 peers, 1 waiting", text)
-    assert "HARMFUL" not in text
+    assert re.search(r"fetching +2 models, 4 of 20 chunks, from 1 peer, 1 waiting", text)
+    assert AlertCode.HARMFUL_PEER not in text
     assert (
         "behind a router or firewall, seen as 192.0.2.7:1, 192.0.2.8:2, reached by 2 relays" in text
     )
     assert "data cap 5 MB of 20 MB today" in text
-    said = "number 12, 7 s old, 1.23 MB; took 0.04 s, all of them 0.2 % of the time"
-    assert re.search(rf"checkpoint +{re.escape(said)}", text), text
+    expected = "number 12, 7 s old, 1.23 MB; took 0.04 s, all of them 0.2 % of the time"
+    assert re.search(rf"checkpoint +{re.escape(expected)}", text), text
 
 
-def test_a_node_that_starts_says_only_what_it_knows() -> None:
+def test_a_node_that_starts_expected_only_what_it_knows() -> None:
     """Its settings still have the name of another swarm: it hasn't read its keys yet."""
     early = {
-        "name": None,
+        "name": "",
         "peer_id": None,
         "pid": 4711,
         "swarm": "default",
@@ -148,7 +161,7 @@ def test_a_node_that_starts_says_only_what_it_knows() -> None:
     assert shown(early) == ["node  process 4711, starting for 5 s", "task  digits"]
 
 
-def test_a_metered_line_says_what_it_is_held_to_and_when_it_goes_on() -> None:
+def test_a_metered_line_expected_what_it_is_held_to_and_when_it_goes_on() -> None:
     data_cap = {
         "used": 9_600_000,
         "limit": 10_000_000,
@@ -158,62 +171,43 @@ def test_a_metered_line_says_what_it_is_held_to_and_when_it_goes_on() -> None:
     text = "\n".join(
         shown(document(data_cap=data_cap, rates={"upload": 200_000, "download": None}))
     )
-    assert re.search(r"held to +upload 200 kB/s\n", text)
-    assert "data cap 9.6 MB of 10 MB today: no models until 2026-11-22T00:00:00Z" in text
+    assert re.search(r"rate limit +upload 200 kB/s\n", text)
+    assert "9.6 MB of 10 MB" in text
+    assert re.search(rf"2026-11-22T00:00:00Z.*{AlertCode.DATA_CAP_LOW}", text)
     data_cap["state"] = "spent"
     text = "\n".join(shown(document(data_cap=data_cap, rates={"upload": None, "download": None})))
-    assert "today: used up, silent until 2026-11-22T00:00:00Z" in text
-    assert "held to" not in text
-    assert "held to" not in "\n".join(shown(document())), "nor with a daemon of another version"
+    assert re.search(rf"2026-11-22T00:00:00Z.*{AlertCode.DATA_CAP_REACHED}", text)
+    assert "rate limit" not in text
 
 
 def test_a_node_outside_of_its_hours_has_no_part_in_a_round() -> None:
     """Its core isn't told, and still waits for the training process."""
     part = {"activity": "training", "round": 47, "trained": 38, "aggregated": 1}
-    for resting, word in ((True, "resting"), (False, "training")):
+    for idle, word in ((True, "idle"), (False, "training")):
         text = "\n".join(
-            shown(
-                document(
-                    participation=part, active={"hours": "a", "resting": resting, "until": "b"}
-                )
-            )
+            shown(document(participation=part, active={"hours": "a", "idle": idle, "until": "b"}))
         )
         assert re.search(rf"round +47: {word};", text), text
 
 
 def test_hours_come_with_what_the_node_does_now() -> None:
-    active = {"hours": "08:00-18:00", "resting": True, "until": "08:00"}
+    active = {"hours": "08:00-18:00", "idle": True, "until": "08:00"}
     assert re.search(
-        r"active +08:00-18:00; rests until 08:00\n", "\n".join(shown(document(active=active)))
+        r"active +08:00-18:00; idle until 08:00\n", "\n".join(shown(document(active=active)))
     )
-    assert "takes part until 18:00" in "\n".join(
-        shown(document(active=active | {"resting": False, "until": "18:00"}))
+    assert "active until 18:00" in "\n".join(
+        shown(document(active=active | {"idle": False, "until": "18:00"}))
     )
 
 
-def test_each_peer_says_how_it_is_reached_and_when_models_went_over_the_link() -> None:
+def test_each_peer_expected_how_it_is_reached_and_when_models_went_over_the_link() -> None:
     relayed = peer(7, via="relayed", last_exchange_s=None, round_trip_s=None)
     text = "\n".join(shown(document(2, peer_list=[peer(1), relayed])))
     first, second = (line.split() for line in text.splitlines() if line.startswith("  …"))
-    assert first == [
-        "…00000001",
-        "direct",
-        "1",
-        "h",
-        "2",
-        "min",
-        "12",
-        "ms",
-        "3",
-        "s",
-        "ago",
-        "1.5",
-        "1.23",
-        "MB",
-        "999",
-        "B",
-        "/ip4/192.0.2.1/tcp/4001",
-    ]
+    assert (
+        " ".join(first)
+        == "…00000001 direct 1 h 2 min 12 ms 3 s ago 1.5 1.23 MB 999 B /ip4/192.0.2.1/tcp/4001"
+    )
     assert second[1] == "relayed"
     assert second[6:8] == ["-", "-"]
 
@@ -224,7 +218,7 @@ def test_a_peer_fits_an_ordinary_terminal_and_its_id_can_be_copied() -> None:
         "since_s": 86_000.0,
         "round_trip_s": 9.999,
     }
-    one = peer(
+    link = peer(
         7,
         via="relayed",
         active=False,
@@ -234,18 +228,18 @@ def test_a_peer_fits_an_ordinary_terminal_and_its_id_can_be_copied() -> None:
         score=99.9,
         **far,
     )
-    lines = status_view.peer_lines(one)
-    assert lines[0] == one["peer_id"], "alone in its line"
+    lines = status_view.peer_lines(from_json(LinkStatus, link))
+    assert lines[0] == link["peer_id"], "alone in its line"
     assert max(map(len, lines)) <= 80
     assert lines[1:] == [
         "  not active, relayed at /ip4/203.113.250.250/tcp/65535 for 23 h 53 min",
         "  12,345 offers, 12,345 merges, last exchange 59 min 59 s ago",
         "  round trip 9999 ms, score 99.9, 1.23 MB sent, 999 B received",
     ]
-    assert "None" not in "".join(status_view.peer_lines({"peer_id": "12D3KooWbob"}))
+    assert "None" not in "".join(status_view.peer_lines(LinkStatus(peer_id="12D3KooWbob")))
 
 
-def test_each_source_says_its_last_success_last_error_and_next_try() -> None:
+def test_each_source_expected_its_last_success_last_error_and_next_try() -> None:
     lines = {line.split("  ")[0]: line for line in shown(document())}
     assert (
         "found 0, 1 min 30 s ago; failed 4 s ago: OSError: gone; next try in 7 s"
@@ -263,11 +257,11 @@ def test_each_source_says_its_last_success_last_error_and_next_try() -> None:
 def test_an_open_swarm_is_loud_and_faults_are_told() -> None:
     text = "\n".join(shown(document(access=AccessState.OPEN, faults={"forged offer": 3})))
     assert "ANY NODE may join" in text
-    assert "fault ×3" in text
+    assert re.search(r"3×.*forged offer", text)
 
 
 def test_a_document_of_another_version_is_shown_as_far_as_it_goes() -> None:
-    text = "\n".join(shown({"peer_list": [{"peer_id": "12D3KooWbob"}]}))
+    text = "\n".join(shown({"state": "running", "peer_list": [{"peer_id": "12D3KooWbob"}]}))
     assert "…3KooWbob" in text
     assert "None" not in text
 
@@ -276,8 +270,8 @@ def test_gradients_and_the_bits_they_come_to() -> None:
     scalars = {
         "authors": 4,
         "own_steps": 500,
-        "unsaid": 20,
-        "cut": 1024,
+        "unpublished": 20,
+        "compacted": 1024,
         "missing": 0,
         "settled": True,
         "paused": False,
@@ -291,12 +285,10 @@ def test_gradients_and_the_bits_they_come_to() -> None:
     lines = shown(document(5, ledger=scalars, **figures))
     text = "\n".join(lines)
     assert (
-        "2,048 of 4 nodes, 500 measured here, 20 of them not published yet, 1,024 compacted; "
+        "2,048 of 4 nodes, 500 made here, 20 of them not published yet, 1,024 compacted; "
         "1.62 bytes each on a link"
     ) in text
-    assert re.search(
-        r"bits +state abababababababab, ledger -; measuring, has all that peers have", text
-    )
+    assert re.search(r"bits +state abababababababab, ledger -; learning, in sync", text)
     assert "merges  " not in text, "there are none"
     assert len(lines) <= status_view.SCREEN_LINES
     alarms = {
@@ -305,13 +297,12 @@ def test_gradients_and_the_bits_they_come_to() -> None:
         "paused": True,
         "held_back": "why",
         "diverged": 2,
-        "forked": ["12D3KooWliar"],
+        "forked": ["12D3KooWeve"],
     }
     text = "\n".join(shown(document(5, ledger=alarms, **figures)))
-    assert "paused, lacks 77" in text
-    assert "isn't published now: why" in text
-    assert "2 times a peer with the same gradients had other bits" in text
-    assert "KooWliar signed two things at one step" in text
+    assert "paused, 77 missing" in text
+    for code in (AlertCode.PUBLISHING_HELD_BACK, AlertCode.STATE_DIVERGED, AlertCode.LOG_FORKED):
+        assert f"[{code}]" in text
 
 
 def test_sparse_updates_are_learned_not_measured() -> None:
@@ -332,18 +323,18 @@ def test_a_node_that_no_relay_has_dialed_does_not_say_that_nobody_has() -> None:
         for line in shown(document(2, nat={"reachability": "unknown"}))
         if line.startswith("reach")
     ]
-    assert line.endswith("unknown: no relay has tried to dial us")
+    assert line.endswith("unknown: no relay has tried to dial this node")
 
 
 @pytest.mark.parametrize(
-    ("known", "says"),
+    ("known", "expected"),
     [
         (
             {
                 "metric": "accuracy",
                 "test_metric": 0.934,
                 "test_accuracy": 0.934,
-                "alone_accuracy": 0.5,
+                "alone_metric": 0.5,
             },
             "accuracy +test 93.4 %, alone 50.0 %",
         ),
@@ -352,15 +343,15 @@ def test_a_node_that_no_relay_has_dialed_does_not_say_that_nobody_has() -> None:
             "mean error +test 2.652, alone 3.000",
         ),
         (
-            {"metric": "accuracy", "trouble": "sample 150 isn't used: it has a loss of nan"},
-            "DATA +sample 150 isn't used",
+            {"metric": "accuracy", "data_problem": "sample 150 isn't used: it has a loss of nan"},
+            "WARNING +sample 150 isn't used",
         ),
     ],
 )
 def test_a_metric_is_told_in_its_unit_and_bad_data_by_name(
-    known: dict[str, Any], says: str
+    known: dict[str, Any], expected: str
 ) -> None:
-    assert re.search(says, "\n".join(shown(document(**known))))
+    assert re.search(expected, "\n".join(shown(document(**known))))
 
 
 def test_each_member_is_told_with_who_invited_it() -> None:
@@ -380,9 +371,49 @@ def test_each_member_is_told_with_who_invited_it() -> None:
     }
     first, second = status_view.roster_lines([creator, came])
     assert first == "alice  created the swarm"
-    assert re.fullmatch(r"bob  invited by alice, came 2027-01-1\d \d\d:\d\d", second)
+    assert re.fullmatch(r"bob  invited by alice, joined 2027-01-1\d \d\d:\d\d", second)
 
 
 def test_status_names_whom_to_shut_out_and_how() -> None:
-    (line,) = [line for line in shown(document(3, harmful=["12D3KooWliar"])) if "HARMFUL" in line]
-    assert "`p2pnode peers ban 12D3KooWliar --data-dir alice`" in line
+    (line,) = [
+        line
+        for line in shown(document(3, harmful=["12D3KooWeve"]))
+        if AlertCode.HARMFUL_PEER in line
+    ]
+    assert "`p2pnode peers ban 12D3KooWeve --data-dir alice`" in line
+
+
+def test_the_swarm_is_a_row_for_each_member() -> None:
+    members = [
+        {
+            "id": "12D3KooWthis0001",
+            "name": "alice",
+            "age": 1200,
+            "metric": "accuracy",
+            "value": 0.934,
+            "version": "0.1.0",
+            "seconds_ago": 0.0,
+            "links": ["b", "c"],
+        },
+        {
+            "id": "12D3KooWother002",
+            "name": "bob",
+            "age": 900,
+            "metric": "perplexity",
+            "value": None,
+            "version": "",
+            "seconds_ago": 62.0,
+            "links": [],
+        },
+    ]
+    assert status_view.member_rows(from_json(MemberStatus, member) for member in members) == [
+        ("alice", "…this0001", "1,200", "accuracy 93.4 %", "2", "0.1.0", "this node"),
+        ("bob", "…other002", "900", "-", "0", "-", "1 min 2 s ago"),
+    ]
+
+
+def test_shows_at_most_three_alerts_per_code() -> None:
+    lines = shown(document(3, faults={f"reason {index}": 1 for index in range(10)}))
+    *listed, summary = (line for line in lines if AlertCode.PEER_FAULTS in line)
+    assert len(listed) == 3
+    assert "7 more" in summary

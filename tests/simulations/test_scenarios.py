@@ -399,7 +399,7 @@ def test_a_run_whose_models_are_lost_ends_with_one_and_a_sentence(
         (("quickstart", "--set", "nodez=3"), "did you mean 'nodes'"),
         (("nowhere.toml",), "there is no scenario nowhere.toml"),
         (("quickstart", "--compare", "merge"), "write --compare key=value,value"),
-        (("quickstart", "--plot", "curves.txt"), "a picture"),
+        (("quickstart", "--plot", "curves.txt"), "curves.txt"),
         (("swarm", "--seeds", "2", "--set", "lose=1"), "did you mean 'loss'"),
         (("quickstart", "--seed", "2", "--compare", "seed=1,2"), "leave --seed out"),
         (

@@ -14,10 +14,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from p2pnode.monitoring.doctor.finding import Code
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import Config
-from p2pnode.monitoring.doctor.finding import Finding, Level
+from p2pnode.monitoring.doctor.finding import Code, Finding, Level
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 from p2pnode.network.transport import TransportEvent

@@ -1,3 +1,1 @@
-"""A page in the browser that shows nodes while they learn: who is connected with whom, curves,
-merges.
-"""
+"""A web page that shows the links, learning curves and merges of nodes while they train."""

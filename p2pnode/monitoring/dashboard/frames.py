@@ -1,8 +1,8 @@
 """Build one dashboard frame from the statuses of the local nodes.
 
 A frame is the JSON object that `page/` draws. It has `nodes` (`id`, `name`, the metric's `value`,
-`down` if the node is not running, and more), `links` (`ends`, `via`, `ms`, `bytes`) and `findings`.
-`simulations/simulation.py` builds the same object for a simulated swarm.
+`down` if the node is not running, and more), `links` (`ends`, `via`, `ms`, `bytes`) and `alerts`.
+The simulator builds the same object for a simulated swarm.
 
 A node's own status takes precedence over what other nodes report about it. Unknown values are
 omitted, never guessed.
@@ -18,7 +18,7 @@ from typing import Any
 from p2pnode.config.config import command
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.alerts import Severity
-from p2pnode.monitoring.dashboard.server import known
+from p2pnode.monitoring.dashboard.buffer import without_none
 from p2pnode.monitoring.serialization import to_json
 from p2pnode.monitoring.status import SHORT_ID_LENGTH, MemberStatus, NodeState, NodeStatus
 
@@ -50,9 +50,11 @@ def build_frame(statuses: Mapping[Path, NodeStatus | None]) -> dict[str, Any]:
                 if member.id in nodes and other in nodes:
                     links.setdefault(_link_key(member.id, other), {})
     return {
-        "nodes": [known(node) for node in nodes.values()],
-        "links": [{"ends": list(ends), **known(link)} for ends, link in sorted(links.items())],
-        "findings": _alerts(statuses),
+        "nodes": [without_none(node) for node in nodes.values()],
+        "links": [
+            {"ends": list(ends), **without_none(link)} for ends, link in sorted(links.items())
+        ],
+        "alerts": _alerts(statuses),
     }
 
 

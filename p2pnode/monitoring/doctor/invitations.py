@@ -59,7 +59,9 @@ def _check_invitation(invitation: Invitation, keyring: Keyring | None) -> Findin
         check_time(invitation, now)
     except ConfigError as error:
         text = f"{name} expired on {date(invitation.expires)}; the clock here shows {date(now)}"
-        return fail("invitation", error.code, text, f"set the clock if it is wrong, or {_ASK_AGAIN}")
+        return fail(
+            "invitation", error.code, text, f"set the clock if it is wrong, or {_ASK_AGAIN}"
+        )
     if not invitation.addresses:
         text = f"{name} contains no address"
         remedy = f"start the inviting node, then {_ASK_AGAIN}"

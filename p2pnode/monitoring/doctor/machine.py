@@ -35,10 +35,13 @@ def check_descriptors(pid: int | None) -> Iterator[Finding]:
             FindingCode.OPEN_FILE_LIMIT,
             f"the limit on open files is {allowed}, and {limits.connections_max} connections need "
             f"{needed}",
-            f"set LimitNOFILE={4 * needed} in its service, or run `ulimit -Hn {4 * needed}` as root",
+            f"set LimitNOFILE={4 * needed} in its service, or run `ulimit -Hn {4 * needed}` as "
+            "root",
         )
     else:
-        yield ok("descriptors", f"the limit on open files is {allowed}; at most {needed} are needed")
+        yield ok(
+            "descriptors", f"the limit on open files is {allowed}; at most {needed} are needed"
+        )
 
 
 def _open_file_limit(pid: int | None) -> int | None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from p2pnode.config.invitation import SKEW_S_MAX
 from p2pnode.monitoring.doctor.finding import Code, Finding, FindingCode, fail, ok, warn
 from p2pnode.monitoring.doctor.listening import is_own_network_address
 from p2pnode.monitoring.status import SHORT_ID_LENGTH
 from p2pnode.network.dial_trace import DialFault, DialStep, DialTrace, parse_dial_target
+from p2pnode.protocols.wire.members import SKEW_S_MAX
 
 RELAY_PROTOCOL = "/libp2p/circuit/relay/0.2.0/hop"  # Every relay lists it (circuit relay v2).
 

@@ -33,7 +33,9 @@ def recent_peers(directory: Path) -> tuple[str, ...]:
             rows = database.execute(_RECENT_PEERS, (MAX_RECENT_PEERS,)).fetchall()
         for peer, stored in rows:
             suffix = f"/p2p/{peer_text(PeerId(peer))}"
-            addresses += [address.removesuffix(suffix) + suffix for address in json.loads(stored)[:1]]
+            addresses += [
+                address.removesuffix(suffix) + suffix for address in json.loads(stored)[:1]
+            ]
     except (sqlite3.Error, ValueError, TypeError, AttributeError):
         return ()  # The database is missing, or damaged; the next start reports damage.
     return tuple(addresses)

@@ -1,10 +1,8 @@
-"""Serves a node's newest measurements to Prometheus, at `/metrics`.
+"""Serve a node's newest measurements to Prometheus at `/metrics`.
 
-Owns an HTTP server in a thread, and the names of measurements. The server is on loopback unless the
-config says otherwise, since it answers everybody who reaches it. The names follow Prometheus'
-conventions (base units, `_total` behind what only grows), and `docs/grafana.json` asks for them.
-Must never use `prometheus_client`'s global registry, which libp2p writes to and which several nodes
-of one process would share.
+The server has no authentication, so it listens on loopback by default. Metric names follow
+Prometheus' conventions, and docs/grafana.json depends on them. The global registry of
+`prometheus_client` is not used: libp2p writes to it, and nodes in one process would share it.
 """
 
 from __future__ import annotations
@@ -25,25 +23,25 @@ from prometheus_client.metrics_core import (
 from prometheus_client.registry import Collector
 
 from p2pnode.config.multiaddr import is_loopback
-from p2pnode.errors import ConfigError
-from p2pnode.monitoring.sinks.recorder import Measurements, NodeInfo
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.monitoring.sinks.base import Measurements, NodeInfo
 from p2pnode.monitoring.web import in_thread, names_this_machine, serving
 
 log = logging.getLogger(__name__)
 
-ADDRESS = "127.0.0.1:9464"  # the port that OpenTelemetry's exporters for Prometheus have
-ACCEPT_MAX = 2048  # characters of the formats that a request accepts; each is parsed
-# Measurements that only grow while the node runs: Prometheus' name and description.
+ADDRESS = "127.0.0.1:9464"  # The port of OpenTelemetry's Prometheus exporters.
+ACCEPT_MAX = 2048  # Length of the Accept headers. Parsing them costs CPU time.
+# The Prometheus name and description of each measurement.
 COUNTERS: Mapping[str, tuple[str, str]] = {
-    "steps": ("steps", "Local steps that this node did."),
-    "merges": ("merges", "Times that what others had learned came into the model."),
-    "merges_refused": ("merges_refused", "Merges that were undone."),
+    "steps": ("steps", "Local optimizer steps."),
+    "merges": ("merges", "Merges of other nodes' work into the model."),
+    "merges_refused": ("merges_refused", "Merges that were rolled back."),
     "bytes_sent": ("sent_bytes", "Sent to all peers."),
     "bytes_received": ("received_bytes", "Received from all peers."),
-    "errors": ("errors", "Mistakes of the program itself; the log has them."),
+    "errors": ("errors", "Internal errors; the log has their tracebacks."),
     "trainer_restarts": (
         "trainer_restarts",
-        "Times that the training process had to be started again.",
+        "Restarts of the training process.",
     ),
 }
 GAUGES: Mapping[str, tuple[str, str]] = {
@@ -53,36 +51,38 @@ GAUGES: Mapping[str, tuple[str, str]] = {
     "train_loss": ("train_loss", "Mean loss of the last local steps."),
     "test_loss": ("test_loss", "Loss on this node's test data."),
     "test_metric": ("test_metric", "The task's metric on this node's test data."),
-    "alone_metric": ("alone_metric", "The same of a copy that learns without exchange."),
+    "alone_metric": ("alone_metric", "The same, for a copy that trains alone."),
     "test_accuracy": (
         "test_accuracy_ratio",
         "The task's metric where it is an accuracy, from 0 to 1.",
     ),
-    "alone_accuracy": ("alone_accuracy_ratio", "The same of a copy that learns without exchange."),
+    "alone_accuracy": ("alone_accuracy_ratio", "The same, for a copy that trains alone."),
     "samples_per_second": ("samples_per_second", "Speed of local steps."),
     "uptime_s": ("uptime_seconds", "Since the node started."),
 }
 
 
 class Prometheus(Collector):
-    """Sink for Prometheus.
+    """A `MetricSink` whose target is the `HOST:PORT` to listen on.
 
-    `target`: `HOST:PORT` to listen on, in place of `ADDRESS`; port 0 is any free port, see the log.
+    It defaults to `ADDRESS`. Port 0 selects a free port, which is logged.
     """
 
     def __init__(self, node: NodeInfo, target: str) -> None:
         host, _, port = (target or ADDRESS).rpartition(":")
         if not host or not port.isdecimal() or int(port) > 65_535:
             raise ConfigError(
-                f"metrics: '{target}' is no address for prometheus; write prometheus:HOST:PORT, "
-                f"as in {ADDRESS}"
+                f"metrics: invalid prometheus address '{target}': expected HOST:PORT, as in "
+                f"{ADDRESS}",
+                code=ErrorCode.INVALID_VALUE,
+                subject="metrics",
             )
-        self._who = {"name": node.name, "peer_id": node.peer_id, "swarm": node.swarm}
+        self._labels = {"name": node.name, "peer_id": node.peer_id, "swarm": node.swarm}
         self._newest: Measurements = {}
         registry = CollectorRegistry()
         registry.register(self)
         self._host = host.strip("[]")
-        self._answer = make_aiohttp_handler(registry)
+        self._handler = make_aiohttp_handler(registry)
         app = web.Application()
         app.router.add_get("/metrics", self._serve)
         self._server = ExitStack()
@@ -91,43 +91,35 @@ class Prometheus(Collector):
             served = self._server.enter_context(in_thread(server, "prometheus"))
         except OSError as error:
             raise OSError(
-                f"{host}:{port} can't be had ({error.strerror}); write prometheus:HOST:PORT for "
+                f"can't listen on {host}:{port} ({error.strerror}); write prometheus:HOST:PORT for "
                 "another"
             ) from None
         log.info("metrics for Prometheus: http://%s:%d/metrics", host, served)
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
-        """Answer a request, unless its `Host` is a foreign name that points to this machine (DNS
-        rebinding).
-        """
+        """Serve the metrics, unless the `Host` header suggests DNS rebinding."""
         if is_loopback(self._host) and not names_this_machine(
             request.headers.get("Host", ""), self._host
         ):
-            raise web.HTTPForbidden(
-                text=(
-                    "these metrics aren't known by that name; ask for them by the machine's address"
-                )
-            )
+            raise web.HTTPForbidden(text=("unknown host name; use this machine's address"))
         if sum(map(len, request.headers.getall("Accept", ()))) > ACCEPT_MAX:
             raise web.HTTPRequestHeaderFieldsTooLarge(text="accept fewer formats")
-        return await self._answer(request)
+        return await self._handler(request)
 
     def record(self, measurements: Measurements) -> None:
         """Serve these measurements from now on."""
         self._newest = measurements
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the newest measurements.
-
-        `prometheus_client` calls this for each request, in the server's thread.
-        """
-        yield InfoMetricFamily("p2pnode_node", "Whose measurements these are.", self._who)
+        """Yield the newest measurements. The server's thread calls this for each request."""
+        yield InfoMetricFamily("p2pnode_node", "The identity of this node.", self._labels)
         for key, value in self._newest.items():
-            family, names = (
-                (CounterMetricFamily, COUNTERS) if key in COUNTERS else (GaugeMetricFamily, GAUGES)
-            )
-            name, about = names[key]
-            yield family(f"p2pnode_{name}", about, value=value)
+            if key in COUNTERS:
+                name, description = COUNTERS[key]
+                yield CounterMetricFamily(f"p2pnode_{name}", description, value=value)
+            else:
+                name, description = GAUGES[key]
+                yield GaugeMetricFamily(f"p2pnode_{name}", description, value=value)
 
     def close(self) -> None:
         """Free the port."""

@@ -1,8 +1,6 @@
-"""Writes a node's measurements for TensorBoard: `tensorboard --logdir DIRECTORY` shows all nodes
-that write there.
+"""Write measurements for TensorBoard: one directory per node, one event file per start.
 
-Owns one directory for each node, with an event file for each start. Uses TensorBoard's own writer,
-so that the node's process needs neither TensorFlow nor torch.
+This uses TensorBoard's own writer, so the node's process needs neither TensorFlow nor torch.
 """
 
 from __future__ import annotations
@@ -14,14 +12,13 @@ from tensorboard.compat.proto.event_pb2 import Event
 from tensorboard.compat.proto.summary_pb2 import Summary
 from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-from p2pnode.monitoring.sinks.recorder import Measurements, NodeInfo, step_of
+from p2pnode.monitoring.sinks.base import Measurements, NodeInfo, global_step
 
 
 class TensorBoard:
-    """Sink for TensorBoard.
+    """A `MetricSink` whose target is the log directory.
 
-    `target`: the directory, in place of `tensorboard` in the data directory; a relative path begins
-    there.
+    It defaults to `tensorboard`. A relative path starts at the data directory.
     """
 
     def __init__(self, node: NodeInfo, target: str) -> None:
@@ -29,15 +26,15 @@ class TensorBoard:
         self._writer = EventFileWriter(str(directory / node.name.replace("/", "-")))
 
     def record(self, measurements: Measurements) -> None:
-        """See `MetricSink.record`."""
         values = [
             Summary.Value(tag=name, simple_value=value) for name, value in measurements.items()
         ]
         self._writer.add_event(
-            Event(wall_time=time.time(), step=step_of(measurements), summary=Summary(value=values))
+            Event(
+                wall_time=time.time(), step=global_step(measurements), summary=Summary(value=values)
+            )
         )
-        self._writer.flush()  # people watch
+        self._writer.flush()  # TensorBoard may be showing this live.
 
     def close(self) -> None:
-        """See `MetricSink.close`."""
         self._writer.close()

@@ -1,8 +1,7 @@
-"""Logs a node's measurements to Trackio, which keeps them on this machine or in a Hugging Face
-Space.
+"""Log measurements to Trackio, which stores them locally or in a Hugging Face Space.
 
-Owns one run in Trackio's global state: nodes of one process would share it, daemons have a process
-each. Must never let Trackio print: stdout is for a command's answer.
+Trackio keeps its run in global state, so nodes in one process share a run. Its output is
+redirected to the log, because stdout is reserved for a command's result.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import sys
 
 import trackio
 
-from p2pnode.monitoring.sinks.recorder import Measurements, NodeInfo, step_of
+from p2pnode.monitoring.sinks.base import Measurements, NodeInfo, global_step
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +27,7 @@ for name, module in list(sys.modules.items()):
 
 
 class Trackio:
-    """Sink for Trackio. `target`: the project, in place of the swarm's name."""
+    """A `MetricSink` whose target is the project. It defaults to the swarm's name."""
 
     def __init__(self, node: NodeInfo, target: str) -> None:
         self._run = trackio.init(
@@ -41,9 +40,7 @@ class Trackio:
         )
 
     def record(self, measurements: Measurements) -> None:
-        """See `MetricSink.record`."""
-        self._run.log(dict(measurements), step=step_of(measurements))
+        self._run.log(dict(measurements), step=global_step(measurements))
 
     def close(self) -> None:
-        """See `MetricSink.close`."""
         self._run.finish()

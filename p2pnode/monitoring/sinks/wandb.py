@@ -1,7 +1,6 @@
-"""Logs a node's measurements to Weights & Biases: a run for each node, which goes on after a
-restart, grouped by swarm.
+"""Log measurements to Weights & Biases: one resumable run per node, grouped by swarm.
 
-Owns that run. Must never ask for a key: nobody could answer a daemon.
+This never prompts for an API key, because a daemon has no terminal.
 """
 
 from __future__ import annotations
@@ -10,14 +9,14 @@ import os
 
 import wandb
 
-from p2pnode.errors import ConfigError
-from p2pnode.monitoring.sinks.recorder import Measurements, NodeInfo
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.monitoring.sinks.base import Measurements, NodeInfo
 
 PROJECT = "p2pnode"
 
 
 class WeightsAndBiases:
-    """Sink for Weights & Biases. `target`: the project, in place of `PROJECT`.
+    """A `MetricSink` whose target is the project. It defaults to `PROJECT`.
 
     With WANDB_MODE=offline, runs stay in the data directory until `wandb sync`.
     """
@@ -25,7 +24,9 @@ class WeightsAndBiases:
     def __init__(self, node: NodeInfo, target: str) -> None:
         if not os.environ.get("WANDB_MODE") and not wandb.login(prompt=False, verify=False):
             raise ConfigError(
-                "metrics: wandb has no key; run `wandb login` first, or set WANDB_MODE=offline"
+                "metrics: wandb has no key; run `wandb login` first, or set WANDB_MODE=offline",
+                code=ErrorCode.INVALID_VALUE,
+                subject="metrics",
             )
         self._run = wandb.init(
             project=target or PROJECT,
@@ -40,9 +41,7 @@ class WeightsAndBiases:
         self._run.define_metric("*", step_metric="steps")
 
     def record(self, measurements: Measurements) -> None:
-        """See `MetricSink.record`."""
         self._run.log(dict(measurements))
 
     def close(self) -> None:
-        """See `MetricSink.close`."""
         self._run.finish()

@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pnode.config import invitation as invitations
 from p2pnode.config.swarm_mode import SwarmMode
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.keyring import KEYS_MAX, Key, Keyring, create_keyring
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.members import (
@@ -58,7 +58,10 @@ def load(directory: Path) -> Keyring | None:
             f"{path} can't be read ({error.strerror}); fix that, or choose another --data-dir"
         ) from None
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
-        raise ConfigError(f"others can read the swarm's keys in {path}; run `chmod 600 {path}`")
+        raise ConfigError(
+            f"others can read the swarm's keys in {path}; run `chmod 600 {path}`",
+            code=ErrorCode.INSECURE_PERMISSIONS,
+        )
     try:
         return _parse(json.loads(remove_checksum(FILE, text)))
     except OldSwarm:

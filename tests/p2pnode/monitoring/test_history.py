@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from p2pnode.monitoring import history
-from p2pnode.monitoring.history import Reader, read
+from p2pnode.monitoring.history import HistoryReader, read
 
 
 def row(number: int, event: str = "test", **more: Any) -> dict[str, Any]:
@@ -68,15 +68,15 @@ def test_a_reader_gets_each_row_once_while_files_change_their_names(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history, "FILE_BYTES_MAX", 1000)
-    reader = Reader(tmp_path)
+    reader = HistoryReader(tmp_path)
     got = []
-    assert reader.new() == []
+    assert reader.read_new() == []
     for number in range(200):
         history.append(tmp_path, [row(number)])
         if number % 7 == 0:
-            got += reader.new()
-    assert steps(got + reader.new()) == list(range(200))
-    assert reader.new() == []
+            got += reader.read_new()
+    assert steps(got + reader.read_new()) == list(range(200))
+    assert reader.read_new() == []
 
 
 def test_what_is_unknown_is_left_out_and_what_is_no_row_is_skipped(tmp_path: Path) -> None:

@@ -20,7 +20,16 @@ from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor.examination import examine
 from p2pnode.monitoring.doctor.finding import Level
 from p2pnode.network import fault_log
-from tests.support.doctor import NOBODY, config_of, directory_of, hello, member, named, says
+from p2pnode.network.dial_trace import DialFault
+from tests.support.doctor import (
+    NOBODY,
+    assert_finding,
+    config_of,
+    directory_of,
+    hello,
+    member,
+    named,
+)
 from tests.support.namespaces import namespace, shell  # noqa: F401 - a fixture
 from tests.support.processes import P2PNODE_PLAIN, SOMEBODY, environment
 from tests.support.waiting import wait_for
@@ -81,18 +90,18 @@ def drop_packets_above(size: int) -> None:
 @pytest.mark.long
 @in_namespace
 @pytest.mark.parametrize(
-    ("mtu", "level", "words"),
-    [(1280, Level.OK, "packets come back"), (700, Level.FAIL, "large packets")],
+    ("mtu", "level", "code"),
+    [(1280, Level.OK, None), (700, Level.FAIL, DialFault.LARGE_PACKETS)],
 )
 async def test_doctor_sends_full_sized_packets(
-    mtu: int, level: Level, words: str, tmp_path: Path
+    mtu: int, level: Level, code: DialFault | None, tmp_path: Path
 ) -> None:
     wire("10.7.0.1/24")
     drop_packets_above(mtu)
     directory = directory_of(tmp_path)
     async with member(hello(), listen="/ip4/10.7.0.1/tcp/0") as address:
         findings = await examine(directory, config_of(directory), [address])
-    says(named(findings, "peer"), level, words)
+    assert_finding(named(findings, "peer"), level, code, "packets")
     untested = [finding.text for finding in findings if finding.id == "untested"]
     assert len(untested) == (level is Level.OK)
     assert "packets" not in "".join(untested)
@@ -145,16 +154,17 @@ def test_resolves_local_name_and_reports_undialable_address(tmp_path: Path) -> N
     log = (tmp_path / "b.log").read_text()
     assert log.count("can't be resolved here") == log.count("this node's own address too") == 1
     assert "PEER_FAULT" not in log, "fail2ban would shut this machine out"
-    says(named(findings, "peer", others[0]), Level.FAIL, "can't be resolved")
-    says(named(findings, "peer", others[1]), Level.FAIL, "this machine's own address")
-    says(named(of_creator, "peer"), Level.OK, "is connected", "full-sized packets come back")
+    assert_finding(named(findings, "peer", others[0]), Level.FAIL, DialFault.NO_NAME)
+    assert_finding(named(findings, "peer", others[1]), Level.FAIL, DialFault.OWN_ADDRESS)
+    assert_finding(named(of_creator, "peer"), Level.OK, None, "is connected", "full-sized packets")
 
 
 async def test_doctor_lists_what_it_has_not_tested(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
-    says(
+    assert_finding(
         named(await examine(directory, config_of(directory)), "untested"),
         Level.UNKNOWN,
+        None,
         "full-sized packets",
         "whether the task",
     )

@@ -19,7 +19,7 @@ import pytest
 from p2pnode import Config, ConfigError, Node
 from p2pnode.config.config import PRESETS
 from p2pnode.errors import ErrorCode
-from p2pnode.monitoring.history import Reader
+from p2pnode.monitoring.history import HistoryReader
 from p2pnode.monitoring.status import StoragePart, TrainerState
 from p2pnode.node import history_writer
 from p2pnode.node.status import NodeReport
@@ -295,15 +295,16 @@ async def test_records_evaluations_and_merges_in_history_and_log(
     a, b = (make(name, shard_index=index, evaluate_alone=True) for index, name in enumerate("ab"))
     async with a, b:
         await b.join(a.addresses[0])
-        reader = Reader(a.config.data_dir)
+        reader = HistoryReader(a.config.data_dir)
         rows = list[dict[str, Any]]()
         ids = (a.peer_id, b.peer_id)
         await until(
             lambda: (
-                rows.extend(reader.new()) or {"start", "merge"} <= {row["event"] for row in rows}
+                rows.extend(reader.read_new())
+                or {"start", "merge"} <= {row["event"] for row in rows}
             )
         )
-        await until(lambda: rows.extend(reader.new()) or "alone" in rows[-1])
+        await until(lambda: rows.extend(reader.read_new()) or "alone" in rows[-1])
     assert {(row["id"], row["name"]) for row in rows} == {(ids[0], "a")}
     assert next(row["from"] for row in rows if row["event"] == "merge") == [ids[1]]
     said = [

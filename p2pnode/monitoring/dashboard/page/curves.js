@@ -4,7 +4,7 @@
 
 import { change, element, keep, measure, write } from "./drawing.js";
 import { count, duration, number, percent, size, ticks } from "./format.js";
-import { COLORS } from "./picture.js";
+import { COLORS } from "./store.js";
 
 const POINTS_DRAWN = 400; // of a line: as many as there are pixels for
 const MEAN_STEPS = 200;
@@ -28,15 +28,15 @@ export class Curves {
     );
   }
 
-  // `series`: [{id, name, color, points}]; `until`: the moment of a film that is shown; `share`: the metric may be one.
+  // `series`: [{id, name, color, points}]; `until`: the moment of a simulation that is shown; `share`: the metric may be one.
   draw(series, { metric, against, share, chosen, until, origin }) {
     const [width, height] = measure(this.svg);
     if (!width) return;
     const few = series.length <= COLORS;
-    const lines = series.map((one) => ({ ...one, line: this.#line(one.points, metric, against, origin) }));
-    const alones = few ? lines.map((one) => ({ ...one, line: this.#line(one.points, metric, against, origin, true) })) : [];
-    const all = [...lines, ...alones].flatMap((one) => one.line);
-    const longest = Math.max(0, ...series.map((one) => one.name.length));
+    const lines = series.map((item) => ({ ...item, line: this.#line(item.points, metric, against, origin) }));
+    const alones = few ? lines.map((item) => ({ ...item, line: this.#line(item.points, metric, against, origin, true) })) : [];
+    const all = [...lines, ...alones].flatMap((item) => item.line);
+    const longest = Math.max(0, ...series.map((item) => item.name.length));
     const right = few && width > 480 ? 66 + 7.6 * Math.min(longest, 16) : few ? 58 : 20;
     const box = { left: 46, top: 12, right: width - right, bottom: height - 28 };
     const [xLow, xHigh] = limits(all.map(([x]) => x), 1);
@@ -51,31 +51,31 @@ export class Curves {
     const [, alone, drawn, means, moment] = this.layers;
     const path = (line) => (line.length ? `M${line.map(([a, b]) => `${x(a).toFixed(1)} ${y(b).toFixed(1)}`).join("L")}` : "");
     const draw = (layer, which) =>
-      keep(layer, which, (one) => one.id, () => element("path"), (one, { line, color, id }) =>
-        change(one, { d: path(line), class: `c${color ?? "x"}${id === chosen ? " chosen" : ""}` }));
+      keep(layer, which, (item) => item.id, () => element("path"), (item, { line, color, id }) =>
+        change(item, { d: path(line), class: `c${color ?? "x"}${id === chosen ? " chosen" : ""}` }));
     draw(alone, alones);
     draw(drawn, lines);
-    keep(means, few ? [] : [mean(lines.map((one) => one.line), xLow, xHigh)], () => "mean", () => element("path"), (one, line) =>
-      change(one, { d: path(line) }));
+    keep(means, few ? [] : [mean(lines.map((item) => item.line), xLow, xHigh)], () => "mean", () => element("path"), (item, line) =>
+      change(item, { d: path(line) }));
     const inside = this.#pointer != null && this.#pointer >= box.left && this.#pointer <= box.right;
     const pointed = inside ? xLow + ((this.#pointer - box.left) / (box.right - box.left)) * (xHigh - xLow) : null;
     this.reading = inside ? this.#read(lines, pointed, against, share) : "";
     const moments = { until: against === "time" ? until : null, pointed };
-    keep(moment, Object.keys(moments).filter((name) => moments[name] != null), (name) => name, () => element("line"), (one, name) =>
-      change(one, { x1: x(moments[name]), x2: x(moments[name]), y1: box.top, y2: box.bottom, class: name }));
-    this.#names(few ? lines.filter((one) => one.line.length) : [], { x, y, box, share, wide: width > 480 });
+    keep(moment, Object.keys(moments).filter((name) => moments[name] != null), (name) => name, () => element("line"), (item, name) =>
+      change(item, { x1: x(moments[name]), x2: x(moments[name]), y1: box.top, y2: box.bottom, class: name }));
+    this.#names(few ? lines.filter((item) => item.line.length) : [], { x, y, box, share, wide: width > 480 });
     change(this.svg, { "aria-label": this.#words(lines, metric, share) });
   }
 
   #read(lines, place, against, share) {
     const values = lines
-      .map((one) => ({ name: one.name, value: one.line.findLast(([x]) => x <= place)?.[1] }))
-      .filter((one) => one.value != null);
-    const says = (value) => (share ? percent(value) : number(value));
+      .map((item) => ({ name: item.name, value: item.line.findLast(([x]) => x <= place)?.[1] }))
+      .filter((item) => item.value != null);
+    const describe = (value) => (share ? percent(value) : number(value));
     if (!values.length) return "";
-    const sum = values.reduce((total, one) => total + one.value, 0);
-    const said = values.length <= COLORS ? values.map((one) => `${one.name} ${says(one.value)}`).join(", ") : `mean ${says(sum / values.length)}`;
-    return `At ${AXES[against](place)}: ${said}`;
+    const sum = values.reduce((total, item) => total + item.value, 0);
+    const label = values.length <= COLORS ? values.map((item) => `${item.name} ${describe(item.value)}`).join(", ") : `mean ${describe(sum / values.length)}`;
+    return `At ${AXES[against](place)}: ${label}`;
   }
 
   #line(points, metric, against, origin, alone = false) {
@@ -99,9 +99,9 @@ export class Curves {
         text: share ? percent(value, digits) : number(value, yMarks.at(-1) < 1 ? 2 : 1) })),
       ...xMarks.map((value) => ({ key: `x${value}`, x: x(value), y: box.bottom + 20, anchor: x(value) > box.right - 12 ? "end" : "middle", text: AXES[against](value) })),
     ];
-    keep(axis, labels, (one) => one.key, () => element("text"), (text, one) => {
-      change(text, { x: one.x, y: one.y, "text-anchor": one.anchor });
-      write(text, one.text);
+    keep(axis, labels, (item) => item.key, () => element("text"), (text, item) => {
+      change(text, { x: item.x, y: item.y, "text-anchor": item.anchor });
+      write(text, item.text);
     });
   }
 
@@ -109,28 +109,28 @@ export class Curves {
   #names(lines, { y, box, share, wide }) {
     const [, , , , , names] = this.layers;
     const placed = lines
-      .map((one) => ({ ...one, value: one.line.at(-1)[1], at: y(one.line.at(-1)[1]) }))
-      .sort((one, other) => one.at - other.at);
+      .map((item) => ({ ...item, value: item.line.at(-1)[1], at: y(item.line.at(-1)[1]) }))
+      .sort((item, other) => item.at - other.at);
     const gap = 17;
-    placed.forEach((one, index) => (one.at = Math.max(one.at, index ? placed[index - 1].at + gap : box.top + 4)));
+    placed.forEach((item, index) => (item.at = Math.max(item.at, index ? placed[index - 1].at + gap : box.top + 4)));
     for (let index = placed.length - 1; index >= 0; index--) {
       const below = index === placed.length - 1 ? box.bottom : placed[index + 1].at - gap;
       placed[index].at = Math.min(placed[index].at, below);
     }
-    keep(names, placed, (one) => one.id, () => element("text"), (text, one) => {
-      change(text, { x: box.right + 8, y: one.at + 4, class: `c${one.color ?? "x"}` });
-      const says = `${share ? percent(one.value) : number(one.value)}${wide ? ` ${one.name}` : ""}`;
-      write(text, says);
+    keep(names, placed, (item) => item.id, () => element("text"), (text, item) => {
+      change(text, { x: box.right + 8, y: item.at + 4, class: `c${item.color ?? "x"}` });
+      const describe = `${share ? percent(item.value) : number(item.value)}${wide ? ` ${item.name}` : ""}`;
+      write(text, describe);
     });
   }
 
   #words(lines, metric, share) {
-    const last = lines.filter((one) => one.line.length).map((one) => [one.name, one.line.at(-1)[1]]);
+    const last = lines.filter((item) => item.line.length).map((item) => [item.name, item.line.at(-1)[1]]);
     if (!last.length) return `${metric}: nothing measured yet`;
-    const says = (value) => (share ? percent(value) : number(value));
-    if (last.length <= COLORS) return `${metric}: ${last.map(([name, value]) => `${name} ${says(value)}`).join(", ")}`;
+    const describe = (value) => (share ? percent(value) : number(value));
+    if (last.length <= COLORS) return `${metric}: ${last.map(([name, value]) => `${name} ${describe(value)}`).join(", ")}`;
     const values = last.map(([, value]) => value);
-    return `${metric} of ${last.length} nodes, from ${says(Math.min(...values))} to ${says(Math.max(...values))}`;
+    return `${metric} of ${last.length} nodes, from ${describe(Math.min(...values))} to ${describe(Math.max(...values))}`;
   }
 }
 
@@ -142,7 +142,7 @@ function limits(values, least) {
 
 function marksOf(against, low, high, wanted) {
   if (against !== "time") return ticks(low, high, wanted);
-  const step = SECONDS.find((one) => (high - low) / one <= wanted) ?? SECONDS.at(-1);
+  const step = SECONDS.find((item) => (high - low) / item <= wanted) ?? SECONDS.at(-1);
   return Array.from({ length: Math.floor((high - low) / step) + 1 }, (_, index) => low + index * step);
 }
 

@@ -1,24 +1,24 @@
-// Small tools to draw SVG: elements that are kept by key, so that a picture changes instead of being made again.
+// Small tools to draw SVG: elements that are kept by key, so that a drawing changes instead of being made again.
 
 const SVG = "http://www.w3.org/2000/svg";
 
 export function element(name, attributes = {}, text = null) {
-  const made = document.createElementNS(SVG, name);
+  const created = document.createElementNS(SVG, name);
   change(made, attributes);
-  if (text != null) made.textContent = text;
-  return made;
+  if (text != null) created.textContent = text;
+  return created;
 }
 
-export function change(one, attributes) {
+export function change(target, attributes) {
   for (const [name, value] of Object.entries(attributes)) {
-    if (value == null) one.removeAttribute(name);
-    else if (one.getAttribute(name) !== String(value)) one.setAttribute(name, value);
+    if (value == null) target.removeAttribute(name);
+    else if (target.getAttribute(name) !== String(value)) target.setAttribute(name, value);
   }
-  return one;
+  return target;
 }
 
-export function write(one, text) {
-  if (one.textContent !== String(text)) one.textContent = text;
+export function write(target, text) {
+  if (target.textContent !== String(text)) target.textContent = text;
 }
 
 // Gives `parent` one child for each of `items`, in their order. `key(item)` names it, `make(item)` makes it, `update` changes it.
@@ -39,7 +39,7 @@ export function keep(parent, items, key, make, update) {
   parent.kept = after;
 }
 
-// Width and height of a picture in pixels, which are its units.
+// Width and height of a drawing in pixels, which are its units.
 export function measure(svg) {
   const { width, height } = svg.getBoundingClientRect();
   change(svg, { viewBox: `0 0 ${Math.round(width)} ${Math.round(height)}` });

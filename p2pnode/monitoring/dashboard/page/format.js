@@ -22,12 +22,12 @@ export function duration(seconds) {
   if (seconds == null) return UNKNOWN;
   const parts = [[86400, "d"], [3600, "h"], [60, "min"], [1, "s"]];
   let rest = Math.round(seconds);
-  const said = [];
+  const label = [];
   for (const [length, unit] of parts) {
-    if (rest >= length && said.length < 2) said.push(`${Math.floor(rest / length)}${NARROW}${unit}`);
+    if (rest >= length && label.length < 2) label.push(`${Math.floor(rest / length)}${NARROW}${unit}`);
     rest %= length;
   }
-  return said.join(" ") || `0${NARROW}s`;
+  return label.join(" ") || `0${NARROW}s`;
 }
 
 // Round values between two limits, about `wanted` of them: 0, 0.2, 0.4 …
@@ -35,7 +35,7 @@ export function ticks(low, high, wanted) {
   if (!(high > low)) return [low];
   const rough = (high - low) / Math.max(1, wanted);
   const power = 10 ** Math.floor(Math.log10(rough));
-  const step = power * [1, 2, 5, 10].find((one) => one * power >= rough * 0.999);
+  const step = power * [1, 2, 5, 10].find((item) => item * power >= rough * 0.999);
   const found = [];
   for (let index = Math.ceil(low / step - 1e-9); index * step <= high + step * 1e-9; index++) found.push(index * step);
   return found;

@@ -36,15 +36,15 @@ function seats(many) {
 export function arrange(ids, links, side) {
   const places = seats(ids.length);
   if (side) {
-    places.sort((one, other) => one[0] - other[0]);
-    ids = [...ids].sort((one, other) => side(one) - side(other));
+    places.sort((first, other) => first[0] - other[0]);
+    ids = [...ids].sort((first, other) => side(first) - side(other));
   }
   const place = new Map(ids.map((id, index) => [id, places[index]]));
   if (ids.length <= RING_MAX) return place;
   const near = new Map(ids.map((id) => [id, []]));
-  for (const [one, other] of links) {
-    near.get(one)?.push(other);
-    near.get(other)?.push(one);
+  for (const [first, other] of links) {
+    near.get(first)?.push(other);
+    near.get(other)?.push(first);
   }
   const length = (id, [x, y], but) => {
     let sum = 0;
@@ -58,12 +58,12 @@ export function arrange(ids, links, side) {
   let seed = 1;
   const draw = () => (seed = (seed * 48271) % 2147483647) % ids.length; // Lehmer's generator
   for (let turn = SWAPS * ids.length; turn > 0; turn--) {
-    const [one, other] = [ids[draw()], ids[draw()]];
-    if (one === other || (side && side(one) !== side(other))) continue;
-    const [here, there] = [place.get(one), place.get(other)];
-    const before = length(one, here, other) + length(other, there, one);
-    if (length(one, there, other) + length(other, here, one) < before) {
-      place.set(one, there);
+    const [first, other] = [ids[draw()], ids[draw()]];
+    if (first === other || (side && side(first) !== side(other))) continue;
+    const [here, there] = [place.get(first), place.get(other)];
+    const before = length(first, here, other) + length(other, there, first);
+    if (length(first, there, other) + length(other, here, first) < before) {
+      place.set(first, there);
       place.set(other, here);
     }
   }
@@ -82,8 +82,8 @@ export class Graph {
     );
   }
 
-  draw(scene, chosen) {
-    const nodes = scene.nodes;
+  draw(frame, chosen) {
+    const nodes = frame.nodes;
     const many = nodes.length;
     change(this.svg, {
       "data-pair": many === 2 ? "yes" : null,
@@ -92,7 +92,7 @@ export class Graph {
     });
     const [width, height] = measure(this.svg);
     if (!width || !many) return;
-    const ends = scene.links.map((link) => link.ends);
+    const ends = frame.links.map((link) => link.ends);
     const sided = nodes.some((node) => node.side != null);
     const sides = new Map(nodes.map((node) => [node.id, node.side ?? 0]));
     const key = nodes.map((node) => `${node.id}${sided ? sides.get(node.id) : ""}`).join();
@@ -109,15 +109,15 @@ export class Graph {
     const reach = many <= RING_MAX ? [Math.min(half[0], half[1] * 1.25), half[1]] : half;
     const at = (id) => {
       const [x, y] = this.#places.get(id) ?? [0, 0];
-      const apart = sided && scene.split ? (sides.get(id) ? 0.06 : -0.06) : 0;
+      const apart = sided && frame.split ? (sides.get(id) ? 0.06 : -0.06) : 0;
       return [width / 2 + (x * (1 - Math.abs(apart)) + apart) * reach[0], height / 2 + y * reach[1]];
     };
     this.at = at;
     this.radius = radius;
     const neighbors = new Set(ends.filter((pair) => pair.includes(chosen)).flat());
-    this.#drawRift(scene.split, [width, height]);
-    this.#drawLinks(scene.links, at, chosen);
-    this.#drawTrips(scene.links.filter((link) => link.ends.includes(chosen) && link.ms != null), at, chosen);
+    this.#drawRift(frame.split, [width, height]);
+    this.#drawLinks(frame.links, at, chosen);
+    this.#drawTrips(frame.links.filter((link) => link.ends.includes(chosen) && link.ms != null), at, chosen);
     this.#drawNodes(nodes, at, { radius, dialed, named, chosen, neighbors });
   }
 
@@ -179,12 +179,12 @@ export class Graph {
       const shown = named || node.id === chosen || neighbors.has(node.id);
       group.style.transform = `translate(${x.toFixed(1)}px, ${y.toFixed(1)}px)`;
       group.style.setProperty("--part", Math.max(0, Math.min(1, part)).toFixed(2));
-      const says = [node.name, node.share === false || node.value == null ? "" : percent(node.value), node.state ?? ""];
+      const labels = [node.name, node.share === false || node.value == null ? "" : percent(node.value), node.state ?? ""];
       change(group, {
         class: [`c${node.color ?? "x"}`, node.down ? "down" : "", node.attacker ? "attacker" : "", node.own ? "own" : ""].join(" ").trim(),
         tabindex: node.id === (chosen ?? nodes[0].id) ? 0 : -1, // one stop for all; arrows go from node to node
         "aria-pressed": node.id === chosen,
-        "aria-label": says.filter(Boolean).join(", "),
+        "aria-label": labels.filter(Boolean).join(", "),
       });
       change(face, { r: radius, "fill-opacity": dialed ? null : (0.15 + 0.85 * part ** 2).toFixed(2) });
       change(dial, { d: dialed ? arc(radius - 2.5, part) : "" });

@@ -1,22 +1,22 @@
-// Puts the page together: news come in, and everything is drawn again from what is known, once a frame at most.
+// Entry point. Each message updates the store, and the whole page is redrawn at most once per animation frame.
 
 import { keep, write } from "./drawing.js";
 import { count, duration, number, percent, size } from "./format.js";
 import { Curves } from "./curves.js";
-import { Film } from "./film.js";
+import { Timeline } from "./timeline.js";
 import { Graph } from "./graph.js";
-import { ask, listen, token } from "./news.js";
-import { Picture } from "./picture.js";
+import { ask, listen, token } from "./stream.js";
+import { Store } from "./store.js";
 import { Scale } from "./scale.js";
 import { drawTable } from "./table.js";
 
 const EVENTS_SHOWN = 8;
 const $ = (id) => document.getElementById(id);
-const picture = new Picture();
+const store = new Store();
 const graph = new Graph($("graph"), choose);
 const curves = new Curves($("curves"), draw);
 const scale = new Scale($("scale"));
-const film = new Film({ section: $("film"), slider: $("moment"), track: $("track"), clock: $("clock"), play: $("play") }, draw);
+const timeline = new Timeline({ section: $("timeline"), slider: $("moment"), track: $("track"), clock: $("clock"), play: $("play") }, draw);
 let chosen = null;
 let waiting = false;
 
@@ -32,119 +32,121 @@ function draw() {
 
 function drawNow() {
   waiting = false;
-  const scene = picture.scenes.at(film.at);
-  if (!scene) return;
-  document.body.classList.toggle("empty", !scene.nodes.length);
-  if (!scene.nodes.some((node) => node.id === chosen)) chosen = null;
-  film.draw(picture.about, picture.scenes);
-  drawHead(scene);
-  drawCondition(scene);
-  drawReading(scene);
-  graph.draw(scene, chosen);
-  text("graph-note", scene.links.length > 1 ? (chosen ? "Choose it again to see all links." : "Choose a node to see its links alone.") : "");
-  drawCurves(scene);
-  drawTable({ columns: $("columns"), rows: $("rows") }, scene, chosen, metricOf(scene), choose);
-  drawFacts(scene);
+  const frame = store.frames.at(timeline.at);
+  if (!frame) return;
+  document.body.classList.toggle("empty", !frame.nodes.length);
+  if (!frame.nodes.some((node) => node.id === chosen)) chosen = null;
+  timeline.draw(store.about, store.frames);
+  drawHead(frame);
+  drawCondition(frame);
+  drawReading(frame);
+  graph.draw(frame, chosen);
+  text("graph-note", frame.links.length > 1 ? (chosen ? "Choose it again to see all links." : "Choose a node to see its links alone.") : "");
+  drawCurves(frame);
+  drawTable({ columns: $("columns"), rows: $("rows") }, frame, chosen, metricOf(frame), choose);
+  drawFacts(frame);
 }
 
-const own = (scene) => scene.nodes.filter((node) => node.own);
-const metricOf = (scene) => scene.nodes.find((node) => node.metric)?.metric ?? picture.about.metric ?? "accuracy";
-const isShare = (scene) => !scene.nodes.some((node) => node.share === false);
+const own = (frame) => frame.nodes.filter((node) => node.own);
+const metricOf = (frame) => frame.nodes.find((node) => node.metric)?.metric ?? store.about.metric ?? "accuracy";
+const isShare = (frame) => !frame.nodes.some((node) => node.share === false);
 
-const text = (id, says) => write($(id), says);
+const text = (id, content) => write($(id), content);
 
-function drawHead(scene) {
-  const { about } = picture;
-  const mine = own(scene).filter((node) => !node.down);
-  const swarms = [...new Set(mine.map((node) => node.swarm).filter(Boolean))];
+function drawHead(frame) {
+  const { about } = frame;
+  const localNodes = own(frame).filter((node) => !node.down);
+  const swarms = [...new Set(localNodes.map((node) => node.swarm).filter(Boolean))];
   const title = about.title ?? (swarms.join(", ") || "p2pnode");
   text("title", title);
   document.title = `${title} · p2pnode`;
-  const up = scene.nodes.filter((node) => !node.down).length;
-  const task = about.task ?? mine[0]?.task;
+  const up = frame.nodes.filter((node) => !node.down).length;
+  const task = about.task ?? localNodes[0]?.task;
   text("subtitle", [up && `${count(up)} ${up === 1 ? "node" : "nodes"}`, task && `learning ${task}`].filter(Boolean).join(" "));
-  $("actions").hidden = !mine.length || !token();
-  const one = mine.find((node) => node.id === chosen);
-  const asked = one ? [one] : mine;
+  $("actions").hidden = !localNodes.length || !token();
+  const selected = localNodes.find((node) => node.id === chosen);
+  const asked = selected ? [selected] : localNodes;
   $("pause").dataset.do = asked.every((node) => node.paused) ? "resume" : "pause";
-  text("pause", `${$("pause").dataset.do === "resume" ? "Resume" : "Pause"}${one ? ` ${one.name}` : mine.length > 1 ? " all" : ""}`);
+  text("pause", `${$("pause").dataset.do === "resume" ? "Resume" : "Pause"}${selected ? ` ${selected.name}` : localNodes.length > 1 ? " all" : ""}`);
 }
 
-function drawCondition(scene) {
-  const found = scene.findings ?? [];
+function drawCondition(frame) {
+  const found = frame.alerts ?? [];
   const [first] = found;
-  $("condition").dataset.level = first?.severity ?? "ok";
-  const who = (finding) => (scene.nodes.length > 1 && finding.node ? `${finding.node}: ` : "");
-  const says = (finding) => `${who(finding)}${finding.message}. ${finding.remedy[0]?.toUpperCase() ?? ""}${finding.remedy.slice(1)}`;
+  $("condition").dataset.severity = first?.severity ?? "ok";
+  const who = (alert) => (frame.nodes.length > 1 && alert.node ? `${alert.node}: ` : "");
+  const remedy = (alert) => (alert.remedy ? `; ${alert.remedy}` : "");
+  const code = (alert) => (alert.code ? ` [${alert.code}]` : "");
+  const describe = (alert) => `${who(alert)}${alert.message}${remedy(alert)}${code(alert)}`;
   const more = found.length > 1 ? ` (and ${found.length - 1} more)` : "";
-  text("condition-text", first ? says(first) + more : picture.film ? "Every check holds" : scene.nodes.length ? "Nothing is wrong" : "The nodes are starting");
-  keep($("findings"), found.slice(1), says, () => document.createElement("li"), (line, finding) => (line.textContent = says(finding)));
+  text("condition-text", first ? describe(first) + more : store.isSimulation ? "Every check holds" : frame.nodes.length ? "Nothing is wrong" : "The nodes are starting");
+  keep($("alerts"), found.slice(1), describe, () => document.createElement("li"), (line, alert) => (line.textContent = describe(alert)));
 }
 
-function drawReading(scene) {
-  const honest = scene.nodes.filter((node) => node.value != null && !node.attacker);
+function drawReading(frame) {
+  const honest = frame.nodes.filter((node) => node.value != null && !node.attacker);
   const known = honest.some((node) => !node.down) ? honest.filter((node) => !node.down) : honest;
   const mean = known.length ? known.reduce((sum, node) => sum + node.value, 0) / known.length : null;
-  const share = isShare(scene);
+  const share = isShare(frame);
   text("reading-value", share ? percent(mean) : number(mean));
   const alone = known.filter((node) => node.alone != null);
-  const lonely = alone.length ? alone.reduce((sum, node) => sum + node.alone, 0) / alone.length : null;
-  const beside = lonely == null ? "" : `; ${share ? percent(lonely) : number(lonely)} alone`;
-  text("reading-name", `mean ${metricOf(scene)}${beside}`);
+  const meanAlone = alone.length ? alone.reduce((sum, node) => sum + node.alone, 0) / alone.length : null;
+  const beside = meanAlone == null ? "" : `; ${share ? percent(meanAlone) : number(meanAlone)} alone`;
+  text("reading-name", `mean ${metricOf(frame)}${beside}`);
   scale.draw(known, mean, share, chosen);
 }
 
-function drawCurves(scene) {
-  const names = picture.measured.length ? picture.measured : [metricOf(scene)];
+function drawCurves(frame) {
+  const names = store.measured.length ? store.measured : [metricOf(frame)];
   keep($("metric"), names, (name) => name, (name) => new Option(name), () => {});
   const metric = $("metric").value || names[0];
-  const series = scene.nodes
-    .filter((node) => picture.series.has(node.id))
-    .map((node) => ({ id: node.id, name: picture.name(node.id), color: node.color, points: picture.series.get(node.id) }));
-  const origin = picture.film ? 0 : Math.min(...series.map((one) => one.points[0].time));
+  const series = frame.nodes
+    .filter((node) => store.series.has(node.id))
+    .map((node) => ({ id: node.id, name: store.name(node.id), color: node.color, points: store.series.get(node.id) }));
+  const origin = store.isSimulation ? 0 : Math.min(...series.map((item) => item.points[0].time));
   curves.draw(series, {
-    metric, chosen, origin, against: $("against").value, share: isShare(scene) && !metric.endsWith("loss"),
-    until: picture.film && film.at >= 0 ? scene.time : null,
+    metric, chosen, origin, against: $("against").value, share: isShare(frame) && !metric.endsWith("loss"),
+    until: store.isSimulation && timeline.at >= 0 ? frame.time : null,
   });
-  const alone = series.length <= 6 && series.some((one) => one.points.some((point) => point.alone?.[metric] != null));
+  const alone = series.length <= 6 && series.some((item) => item.points.some((point) => point.alone?.[metric] != null));
   text("curves-note", curves.reading ? curves.reading : alone ? "Dashed: what each would have learned alone." : series.length > 6 ? "The thick line is their mean." : "");
 }
 
-function drawFacts(scene) {
-  const mine = own(scene);
-  const sum = (key) => mine.reduce((total, node) => total + (node[key] ?? 0), 0);
+function drawFacts(frame) {
+  const localNodes = own(frame);
+  const sum = (key) => localNodes.reduce((total, node) => total + (node[key] ?? 0), 0);
   const facts = [];
-  if (mine.length) facts.push(["Sent", size(sum("bytes_sent"))], ["Received", size(sum("bytes_received"))]);
-  else if (scene.bytes != null) facts.push(["Moved", size(scene.bytes)]);
-  for (const { name, data_cap } of mine.filter((node) => node.data_cap?.limit)) {
-    facts.push([`Data cap${mine.length > 1 ? ` of ${name}` : ""}`, `${size(data_cap.used)} of ${size(data_cap.limit)} today`]);
+  if (localNodes.length) facts.push(["Sent", size(sum("bytes_sent"))], ["Received", size(sum("bytes_received"))]);
+  else if (frame.bytes != null) facts.push(["Moved", size(frame.bytes)]);
+  for (const { name, data_cap } of localNodes.filter((node) => node.data_cap?.limit)) {
+    facts.push([`Data cap${localNodes.length > 1 ? ` of ${name}` : ""}`, `${size(data_cap.used)} of ${size(data_cap.limit)} today`]);
   }
-  facts.push(...ledgerFacts(scene.nodes.filter((node) => node.ledger)));
-  keep($("sums"), facts, ([name]) => name, pair, (one, [name, value]) => {
-    write(one.children[0], name);
-    write(one.children[1], value);
+  facts.push(...ledgerFacts(frame.nodes.filter((node) => node.ledger)));
+  keep($("sums"), facts, ([name]) => name, pair, (item, [name, value]) => {
+    write(item.children[0], name);
+    write(item.children[1], value);
   });
-  const events = picture.film ? (scene.merges ?? []).slice(0, EVENTS_SHOWN).map(([id, from]) => ({ id, from: [from] })) : picture.events.slice(0, EVENTS_SHOWN);
-  keep($("events"), events, (one) => `${one.time ?? ""}${one.id}${one.from}`, event, (line, one) => {
-    const others = (one.from ?? []).map((id) => picture.name(id));
+  const events = store.isSimulation ? (frame.merges ?? []).slice(0, EVENTS_SHOWN).map(([id, from]) => ({ id, from: [from] })) : store.events.slice(0, EVENTS_SHOWN);
+  keep($("events"), events, (item) => `${item.time ?? ""}${item.id}${item.from}`, event, (line, item) => {
+    const others = (item.from ?? []).map((id) => store.name(id));
     const who = others.length > 3 ? `${others.slice(0, 2).join(", ")} and ${others.length - 2} more` : others.join(", ");
-    write(line.children[0], picture.name(one.id));
-    write(line.children[1], one.event === "refused" ? `refused ${who}: ${one.reason ?? ""}` : `learned from ${who}`);
-    write(line.children[2], one.time ? duration(Math.max(0, scene.time - one.time)) : "");
+    write(line.children[0], store.name(item.id));
+    write(line.children[1], item.event === "refused" ? `refused ${who}: ${item.reason ?? ""}` : `learned from ${who}`);
+    write(line.children[2], item.time ? duration(Math.max(0, frame.time - item.time)) : "");
   });
 }
 
 function event() {
-  const made = document.createElement("li");
-  made.append(document.createElement("b"), document.createElement("span"), document.createElement("time"));
-  return made;
+  const created = document.createElement("li");
+  created.append(document.createElement("b"), document.createElement("span"), document.createElement("time"));
+  return created;
 }
 
-// Whether those who hold the same ledger also hold the same model, bit for bit, as they must.
+// Nodes with the same ledger must have the same model, bit for bit.
 function ledgerFacts(nodes) {
   if (!nodes.length) return [];
   const groups = [...new Set(nodes.map((node) => node.ledger))].map((ledger) => nodes.filter((node) => node.ledger === ledger));
-  const largest = groups.sort((one, other) => other.length - one.length)[0];
+  const largest = groups.sort((item, other) => other.length - item.length)[0];
   const same = new Set(largest.map((node) => node.bits)).size === 1;
   const who = largest.length === nodes.length ? `all ${nodes.length}` : `${largest.length} of ${nodes.length}`;
   return [
@@ -154,27 +156,27 @@ function ledgerFacts(nodes) {
 }
 
 function pair() {
-  const made = document.createElement("div");
-  made.append(document.createElement("dt"), document.createElement("dd"));
-  return made;
+  const created = document.createElement("div");
+  created.append(document.createElement("dt"), document.createElement("dd"));
+  return created;
 }
 
 async function act(request, then) {
   try {
     then(await ask(request));
   } catch (error) {
-    showLine("refused", error.message);
+    showConnection("refused", error.message);
   }
 }
 
-function showLine(state, says) {
+function showConnection(state, message) {
   $("line").dataset.state = state;
-  text("line", says);
+  text("line", message);
 }
 
 $("pause").addEventListener("click", () => {
-  const node = own(picture.scenes.at(-1)).find((one) => one.id === chosen)?.id;
-  act({ do: $("pause").dataset.do, node }, () => showLine("live", "Asked; the next news show it"));
+  const node = own(store.frames.at(-1)).find((item) => item.id === chosen)?.id;
+  act({ do: $("pause").dataset.do, node }, () => showConnection("live", "Request sent"));
 });
 $("invite").addEventListener("click", () =>
   act({ do: "invite" }, ({ invitation }) => {
@@ -189,8 +191,8 @@ $("copy").addEventListener("click", () => {
 for (const id of ["metric", "against"]) $(id).addEventListener("change", draw);
 new ResizeObserver(draw).observe(document.body);
 
-listen((news) => {
-  const merges = picture.take(news);
+listen((message) => {
+  const merges = store.take(message);
   draw();
   for (const { id, from } of merges) graph.pulse(id, from ?? []);
-}, showLine);
+}, showConnection);

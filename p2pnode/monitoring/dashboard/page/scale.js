@@ -22,7 +22,7 @@ export class Scale {
     const wide = ticks(0, top, width > 600 ? 10 : 5);
     const fine = ticks(0, top, width > 600 ? 100 : 25);
     const line = 34;
-    const isWide = (value) => wide.some((one) => Math.abs(one - value) < top * 1e-6);
+    const isWide = (value) => wide.some((item) => Math.abs(item - value) < top * 1e-6);
     const isHalf = (value) => Math.abs((value / (wide[1] - wide[0])) % 1) - 0.5 < 1e-6 && Math.abs(((value / (wide[1] - wide[0])) % 1) - 0.5) < 1e-6;
     const [marks, numbers, alones, nodes, means] = this.layers;
     keep(marks, fine, (value) => value.toFixed(9), () => element("line"), (mark, value) => {
@@ -34,14 +34,14 @@ export class Scale {
       text.textContent = share ? Math.round(100 * value) : number(value, top > 3 ? 1 : 2);
     });
     const needle = (id, at, up) => (up ? `M${x(at)} ${line - 1}l-4.5 -10h9z` : `M${x(at)} ${line + 15}v-14`);
-    const placed = (key) => values.filter((one) => one[key] != null);
-    keep(alones, placed("alone"), (one) => one.id, () => element("path"), (path, one) =>
-      change(path, { d: needle(one.id, one.alone, false), class: `c${one.color ?? "x"}` }));
-    keep(nodes, placed("value"), (one) => one.id, () => element("path"), (path, one) =>
-      change(path, { d: needle(one.id, one.value, true), class: `c${one.color ?? "x"}${one.id === chosen ? " chosen" : ""}` }));
+    const placed = (key) => values.filter((item) => item[key] != null);
+    keep(alones, placed("alone"), (item) => item.id, () => element("path"), (path, item) =>
+      change(path, { d: needle(item.id, item.alone, false), class: `c${item.color ?? "x"}` }));
+    keep(nodes, placed("value"), (item) => item.id, () => element("path"), (path, item) =>
+      change(path, { d: needle(item.id, item.value, true), class: `c${item.color ?? "x"}${item.id === chosen ? " chosen" : ""}` }));
     keep(means, mean == null ? [] : [mean], () => "mean", () => element("line"), (mark) =>
       change(mark, { x1: x(mean), x2: x(mean), y1: 6, y2: line + 13 }));
-    const says = (value) => (share ? percent(value) : number(value));
-    change(this.svg, { "aria-label": `Mean ${says(mean)}; from ${says(Math.min(...known))} to ${says(Math.max(...known))}` });
+    const describe = (value) => (share ? percent(value) : number(value));
+    change(this.svg, { "aria-label": `Mean ${describe(mean)}; from ${describe(Math.min(...known))} to ${describe(Math.max(...known))}` });
   }
 }

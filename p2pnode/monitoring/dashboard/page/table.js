@@ -1,4 +1,4 @@
-// The nodes as a table, which says all that the graph shows, and more. Choosing a node by its name has everything shown from there:
+// The nodes as a table, with everything that the graph shows, and more. Choosing a node by its name has everything shown from there:
 // its links, and what moved over them.
 
 import { keep, write } from "./drawing.js";
@@ -12,7 +12,7 @@ const COLUMNS = [
   ["Alone", (node) => (node.share === false ? number(node.alone) : percent(node.alone)), (node) => node.alone],
   ["Age", (node) => count(node.age || node.ledger_entries), (node) => node.age || node.ledger_entries],
   ["Merges", (node) => (node.merges_refused ? `${count(node.merges)}, ${count(node.merges_refused)} refused` : count(node.merges)), (node) => node.merges],
-  ["Links", (node) => node.links.said, (node) => node.links.said],
+  ["Links", (node) => node.links.label, (node) => node.links.label],
   ["Round trip", (node) => (node.links.ms == null ? UNKNOWN : `${node.links.ms.toFixed(node.links.ms < 10 ? 1 : 0)}\u202fms`), (node) => node.links.ms],
   ["Distance", (node) => number(node.links.distance), (node) => node.links.distance],
   ["Moved", (node) => size(node.links.bytes), (node) => node.links.bytes],
@@ -31,21 +31,21 @@ function state(node) {
 }
 
 // What links a node with `chosen`, or with everybody where none is.
-function linksOf(node, scene, chosen) {
+function linksOf(node, frame, chosen) {
   const other = chosen && chosen !== node.id ? chosen : null;
-  const links = scene.links.filter(({ ends }) => ends.includes(node.id) && (!other || ends.includes(other)));
+  const links = frame.links.filter(({ ends }) => ends.includes(node.id) && (!other || ends.includes(other)));
   const trips = links.map((link) => link.ms).filter((ms) => ms != null);
   const moved = links.map((link) => link.bytes).filter((bytes) => bytes != null);
   const relayed = links.filter((link) => link.via === "relayed").length;
-  const said = other ? (links.length ? (links[0].via ?? "linked") : UNKNOWN) : `${links.length}${relayed ? `, ${relayed} relayed` : ""}`;
-  const sum = (values) => values.reduce((one, more) => one + more, 0);
+  const label = other ? (links.length ? (links[0].via ?? "linked") : UNKNOWN) : `${links.length}${relayed ? `, ${relayed} relayed` : ""}`;
+  const sum = (values) => values.reduce((item, more) => item + more, 0);
   const mean = (values) => (values.length ? sum(values) / values.length : null);
   const apart = links.map((link) => link.distance).filter((distance) => distance != null);
-  return { said, ms: mean(trips), distance: mean(apart), bytes: moved.length ? sum(moved) : null };
+  return { label, ms: mean(trips), distance: mean(apart), bytes: moved.length ? sum(moved) : null };
 }
 
-export function drawTable({ columns, rows }, scene, chosen, metric, onChoose) {
-  const nodes = scene.nodes.map((node) => ({ ...node, links: linksOf(node, scene, chosen) }));
+export function drawTable({ columns, rows }, frame, chosen, metric, onChoose) {
+  const nodes = frame.nodes.map((node) => ({ ...node, links: linksOf(node, frame, chosen) }));
   const shown = COLUMNS.filter(([, , known]) => !known || nodes.some((node) => known(node, nodes[0])));
   const heads = shown.map(([name]) => (name === "Value" ? metric : name));
   keep(columns, heads, (name) => name, () => Object.assign(document.createElement("th"), { scope: "col" }), (cell, name) => {
@@ -68,9 +68,9 @@ export function drawTable({ columns, rows }, scene, chosen, metric, onChoose) {
     row.classList.toggle("down", Boolean(node.down));
     while (row.children.length > shown.length) row.lastChild.remove();
     while (row.children.length < shown.length) row.append(document.createElement("td"));
-    shown.slice(1).forEach(([, says], index) => {
+    shown.slice(1).forEach(([, describe], index) => {
       const cell = row.children[index + 1];
-      const text = says(node);
+      const text = describe(node);
       write(cell, text);
     });
   });

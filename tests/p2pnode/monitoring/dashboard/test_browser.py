@@ -11,8 +11,10 @@ from typing import Any
 
 import pytest
 
-from p2pnode.monitoring.dashboard.daemons import Daemons
-from p2pnode.monitoring.dashboard.server import Address, Dashboard, Film
+from p2pnode.monitoring.dashboard.address import DashboardAddress
+from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
+from p2pnode.monitoring.dashboard.replay import SimulationReplay
+from p2pnode.monitoring.dashboard.server import DashboardServer
 from p2pnode.simulations.recording import describe_run, frame
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
@@ -102,7 +104,9 @@ async def test_a_demo_is_watched_and_paused(page: Page, tmp_path: Path) -> None:
             "document.getElementById('invitation-text').value.startsWith('p2pnode run --join "
             "p2pnode1')"
         )
-        async with Dashboard(Daemons([tmp_path / "node1"]), Address("127.0.0.1", 0)) as alone:
+        async with DashboardServer(
+            LocalNodes([tmp_path / "node1"]), DashboardAddress("127.0.0.1", 0)
+        ) as alone:
             await page.open("about:blank")
             page.errors.clear()
             await page.open(alone.url)  # one node tells of all
@@ -123,9 +127,9 @@ async def test_a_partition_is_seen_when_time_goes_there(page: Page) -> None:
         "cycle_s": 2.0,
     }
     scenario = build(keys | {"evaluate_s": 5.0, "partition_s": 6.0, "partition_for_s": 8.0})
-    film = Film(describe_run(scenario))
-    run(scenario, watch=lambda simulation: film.feed.show(frame(simulation)))
-    async with Dashboard(film, Address("127.0.0.1", 0)) as dashboard:
+    replay = SimulationReplay(describe_run(scenario))
+    run(scenario, watch=lambda simulation: replay.buffer.add_frame(frame(simulation)))
+    async with DashboardServer(replay, DashboardAddress("127.0.0.1", 0)) as dashboard:
         await page.open(dashboard.url)
         await page.until("document.querySelectorAll('#graph .nodes > g').length === 8")
         assert (
@@ -134,7 +138,7 @@ async def test_a_partition_is_seen_when_time_goes_there(page: Page) -> None:
         )
         assert not await page.run("document.querySelectorAll('#graph .rift path').length")
         await page.run("document.getElementById('moment').focus()")
-        for _ in range(100):  # pictures of a tenth of a second
+        for _ in range(100):  # frames of a tenth of a second
             await page.do(
                 "Input.dispatchKeyEvent",
                 type="keyDown",

@@ -13,19 +13,25 @@ from urllib.parse import urlsplit
 import aiohttp
 import pytest
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.monitoring import web
 from p2pnode.monitoring.dashboard import server
-from p2pnode.monitoring.dashboard.server import READERS_MAX, Address, Dashboard, Feed, Film, files
+from p2pnode.monitoring.dashboard.address import DashboardAddress
+from p2pnode.monitoring.dashboard.buffer import StreamBuffer
+from p2pnode.monitoring.dashboard.replay import SimulationReplay
+from p2pnode.monitoring.dashboard.server import MAX_CLIENTS, DashboardServer, static_files
 from p2pnode.monitoring.web import CONNECTIONS_MAX
+from tests.support.errors import raises
 from tests.support.waiting import COME_S, until
 
 
 class Page:
     """A page that is served, and what a client of it needs."""
 
-    def __init__(self, film: Film, dashboard: Dashboard, client: aiohttp.ClientSession) -> None:
-        self.film = film
+    def __init__(
+        self, replay: SimulationReplay, dashboard: DashboardServer, client: aiohttp.ClientSession
+    ) -> None:
+        self.replay = replay
         self.dashboard = dashboard
         self.client = client
         parts = urlsplit(dashboard.url)
@@ -37,7 +43,7 @@ class Page:
 
     async def read(self) -> aiohttp.StreamReader:
         """A new reader of the news."""
-        self.answers.append(await self.client.get(f"{self.root}/news"))
+        self.answers.append(await self.client.get(f"{self.root}/stream"))
         return self.answers[-1].content
 
 
@@ -50,16 +56,16 @@ async def next_news(stream: aiohttp.StreamReader) -> Any:
 
 @pytest.fixture
 async def page(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Page]:
-    monkeypatch.setattr(server, "LOOK_S", 0.02)
-    film = Film({})
-    # Which keeps the newest picture alone, as that of running nodes does.
-    film.feed = Feed({"title": "a run"})
+    monkeypatch.setattr(server, "REFRESH_INTERVAL_S", 0.02)
+    replay = SimulationReplay({})
+    # Which keeps the newest frame alone, as that of running nodes does.
+    replay.buffer = StreamBuffer({"title": "a run"})
     connector = aiohttp.TCPConnector(limit=0)
     async with (
-        Dashboard(film, Address("127.0.0.1", 0)) as dashboard,
+        DashboardServer(replay, DashboardAddress("127.0.0.1", 0)) as dashboard,
         aiohttp.ClientSession(connector=connector, read_bufsize=1 << 20) as client,
     ):
-        made = Page(film, dashboard, client)
+        made = Page(replay, dashboard, client)
         yield made
         for answer in made.answers:
             answer.close()
@@ -70,7 +76,7 @@ async def test_every_answer_forbids_foreign_pages_and_foreign_content(page: Page
         ("/", 200),
         ("/main.js", 200),
         ("/../guard.py", 404),
-        ("/news", 200),
+        ("/stream", 200),
         ("/do", 403),
     ):
         async with page.client.get(page.root + path) as answer:
@@ -99,25 +105,25 @@ async def test_files_are_compressed_only_for_clients_that_accept_it(
         page.root + "/main.js", headers={"Accept-Encoding": accepted}
     ) as answer:
         assert answer.headers.get("Content-Encoding") == encoding
-        assert await answer.read() == files()["/main.js"][1]
+        assert await answer.read() == static_files()["/main.js"][1]
 
 
 def test_the_page_needs_nothing_from_elsewhere() -> None:
-    for path, (_, data) in files().items():
+    for path, (_, data) in static_files().items():
         text = data.decode()
         assert not re.findall(r"https?://(?!www\.w3\.org/2000/svg)[^\s\"']+", text), path
 
 
 async def test_news_come_as_they_happen(page: Page) -> None:
-    page.film.feed.show({"at": 1})
+    page.replay.buffer.add_frame({"at": 1})
     stream = await page.read()
     assert await next_news(stream) == {
         "about": {"title": "a run"},
-        "scenes": [{"at": 1}],
+        "frames": [{"at": 1}],
         "rows": [],
     }
-    page.film.feed.show({"at": 2})
-    assert (await next_news(stream))["scenes"] == [{"at": 2}]
+    page.replay.buffer.add_frame({"at": 2})
+    assert (await next_news(stream))["frames"] == [{"at": 2}]
 
 
 async def test_who_asks_wrongly_is_told_why(page: Page) -> None:
@@ -137,16 +143,16 @@ async def test_who_asks_wrongly_is_told_why(page: Page) -> None:
 
 
 async def test_a_slow_reader_loses_pictures_and_holds_nobody_up(page: Page) -> None:
-    """It takes nothing while 30 MB of pictures pass, of which less than 1 MB waits for it."""
+    """It takes nothing while 30 MB of frames pass, of which less than 1 MB waits for it."""
     reader, writer = await asyncio.open_connection(page.host, page.port, limit=1 << 10)
-    writer.write(f"GET /news HTTP/1.1\r\nHost: {page.host}\r\n\r\n".encode())
+    writer.write(f"GET /stream HTTP/1.1\r\nHost: {page.host}\r\n\r\n".encode())
     await reader.readline()
     stream = await page.read()
     await next_news(stream)
     for at in range(300):
-        page.film.feed.show({"at": at, "text": "x" * 100_000})
+        page.replay.buffer.add_frame({"at": at, "text": "x" * 100_000})
         if at % 30 == 0:
-            while (await next_news(stream))["scenes"][-1]["at"] < at:
+            while (await next_news(stream))["frames"][-1]["at"] < at:
                 pass
     waiting = [
         connection.transport.get_write_buffer_size() for connection in page.dashboard._readers
@@ -157,13 +163,13 @@ async def test_a_slow_reader_loses_pictures_and_holds_nobody_up(page: Page) -> N
 
 
 async def test_pages_and_connections_have_bounds(page: Page) -> None:
-    streams = [await page.read() for _ in range(READERS_MAX)]
-    async with page.client.get(f"{page.root}/news") as answer:
+    streams = [await page.read() for _ in range(MAX_CLIENTS)]
+    async with page.client.get(f"{page.root}/stream") as answer:
         assert answer.status == 503
     others = [await asyncio.open_connection(page.host, page.port) for _ in range(CONNECTIONS_MAX)]
     async with asyncio.timeout(COME_S):
         assert await others[-1][0].read() == b"", "one too many is closed at once"
-    page.film.feed.show({"at": 1})
+    page.replay.buffer.add_frame({"at": 1})
     assert await next_news(streams[0])
     for _, writer in others:
         writer.close()
@@ -171,7 +177,7 @@ async def test_pages_and_connections_have_bounds(page: Page) -> None:
 
 async def test_who_says_nothing_is_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web, "REQUEST_S_MAX", 0.05)
-    async with Dashboard(Film({}), Address("127.0.0.1", 0)) as dashboard:
+    async with DashboardServer(SimulationReplay({}), DashboardAddress("127.0.0.1", 0)) as dashboard:
         reader, writer = await asyncio.open_connection("127.0.0.1", urlsplit(dashboard.url).port)
         writer.write(b"GET / HTTP/1.1\r\n")
         async with asyncio.timeout(COME_S):
@@ -180,16 +186,16 @@ async def test_who_says_nothing_is_let_go(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 async def test_nobody_is_asked_while_nobody_watches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "LOOK_S", 0.01)
+    monkeypatch.setattr(server, "REFRESH_INTERVAL_S", 0.01)
     looks = 0
 
-    class Counting(Film):
-        async def look(self) -> None:
+    class Counting(SimulationReplay):
+        async def refresh(self) -> None:
             nonlocal looks
             looks += 1
 
     async with (
-        Dashboard(Counting({}), Address("127.0.0.1", 0)) as dashboard,
+        DashboardServer(Counting({}), DashboardAddress("127.0.0.1", 0)) as dashboard,
         aiohttp.ClientSession() as client,
     ):
         root = dashboard.url.partition("#")[0]
@@ -206,18 +212,18 @@ async def test_nobody_is_asked_while_nobody_watches(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_page_beside_a_busy_program_and_an_address_in_use() -> None:
-    def beside(address: Address) -> AbstractContextManager[Dashboard]:
-        return web.in_thread(Dashboard(Film({}), address), "dashboard")
+    def beside(address: DashboardAddress) -> AbstractContextManager[DashboardServer]:
+        return web.in_thread(DashboardServer(SimulationReplay({}), address), "dashboard")
 
-    with beside(Address("127.0.0.1", 0)) as dashboard:
+    with beside(DashboardAddress("127.0.0.1", 0)) as dashboard:
         port = urlsplit(dashboard.url).port
         with (
-            pytest.raises(ConfigError, match="nothing can be served"),
-            beside(Address("203.0.113.1")),
+            raises(ErrorCode.PORT_UNAVAILABLE),
+            beside(DashboardAddress("203.0.113.1")),
         ):
             pass
         with (
-            pytest.raises(ConfigError, match="nothing can be served"),
-            beside(Address("127.0.0.1", port)),
+            raises(ErrorCode.PORT_UNAVAILABLE),
+            beside(DashboardAddress("127.0.0.1", port)),
         ):
             pass

@@ -18,16 +18,13 @@ from pathlib import Path
 import pytest
 
 from p2pnode.monitoring.alerts import AlertCode
-from p2pnode.monitoring.doctor.finding import FindingCode
-from p2pnode.errors import ErrorCode
-from p2pnode.network.dial_trace import DialFault
 from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor import examination
 from p2pnode.monitoring.doctor.examination import examine
-from p2pnode.monitoring.doctor.finding import Level
-from p2pnode.monitoring.doctor.running import check_running
+from p2pnode.monitoring.doctor.finding import FindingCode, Level
+from p2pnode.network.dial_trace import DialFault
 from tests.support.commands import command
-from tests.support.doctor import NOBODY, config_of, named, assert_finding
+from tests.support.doctor import NOBODY, assert_finding, config_of, named
 from tests.support.processes import P2PNODE, P2PNODE_PLAIN, ROOT, environment
 from tests.support.waiting import wait_for
 
@@ -117,9 +114,7 @@ def test_a_firewall_that_drops(boxed: Boxed) -> None:
     if not boxed[1]:
         pytest.skip("no packet filter (nft) can be set up here")
     finding = boxed_finding(boxed, "peer", "127.0.0.1")
-    assert (finding["level"], finding["code"]) == ("fail", DialFault.SILENT), (
-        finding
-    )
+    assert (finding["level"], finding["code"]) == ("fail", DialFault.SILENT), finding
     assert "port 4001" in finding["next"]
 
 
@@ -170,9 +165,13 @@ def test_a_healthy_node_is_left_in_peace(pair: tuple[Path, str]) -> None:
     assert done.returncode == 0, done.stdout
     assert document["ok"] is True
     assert [found for found in document["findings"] if found["level"] == "fail"] == []
-    passed = {found["id"]: found["text"] for found in document["findings"] if found["level"] == "ok"}
+    passed = {
+        found["id"]: found["text"] for found in document["findings"] if found["level"] == "ok"
+    }
     assert "is connected to" in passed["peer"]
-    assert {"directory", "key", "daemon", "descriptors", "listen", "trainer", "peers"} <= set(passed)
+    assert {"directory", "key", "daemon", "descriptors", "listen", "trainer", "peers"} <= set(
+        passed
+    )
     status = ask(bob, {"do": "status"})
     assert status["peers"] == 1, "and the link is left alone"
     (peer,) = status["peer_list"]
@@ -243,7 +242,7 @@ def test_a_trainer_that_was_killed(pair: tuple[Path, str]) -> None:
         lambda: ask(bob, {"do": "status"})["trainer"]["restarts"] > 0, "another training process"
     )
     done = command("doctor", "--data-dir", bob, "--json", P2PNODE_MDNS="false")
-    finding = next(found for found in json.loads(done.stdout)["findings"] if found["id"] == "trainer")
+    finding = next(
+        found for found in json.loads(done.stdout)["findings"] if found["id"] == "trainer"
+    )
     assert (finding["level"], finding["code"]) == ("warn", AlertCode.TRAINER_RESTARTED), finding
-
-

@@ -11,30 +11,27 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.monitoring.doctor.finding import FindingCode
-from p2pnode.errors import ErrorCode
-from p2pnode.network.dial_trace import DialFault
 from p2pnode.cli import doctor
-from p2pnode.errors import ControlError
+from p2pnode.errors import ControlError, ErrorCode
+from p2pnode.monitoring import client
 from p2pnode.monitoring.doctor import examination
-from p2pnode.monitoring.doctor.examination import examine
-from p2pnode.monitoring.doctor.finding import Level, document, fail, ok, warn
 from p2pnode.monitoring.doctor.directory import check_directory
+from p2pnode.monitoring.doctor.examination import examine
+from p2pnode.monitoring.doctor.finding import FindingCode, Level, document, fail, ok, warn
 from p2pnode.monitoring.doctor.listening import check_listen, check_mdns, check_reach
 from p2pnode.monitoring.doctor.machine import check_clock
-from p2pnode.monitoring import client
 from p2pnode.monitoring.status import NodeState, NodeStatus
 from tests.support.commands import command
 from tests.support.doctor import (
     NOBODY,
     SEED,
+    assert_finding,
     closed_port,
     config_of,
     directory_of,
     hello,
     member,
     named,
-    assert_finding,
 )
 from tests.support.namespaces import namespace as namespace
 from tests.support.namespaces import shell
@@ -78,18 +75,32 @@ def test_a_directory_of_another_user_is_wrong_unless_root_looks_at_that_of_a_ser
 async def test_a_key_that_others_can_read(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     (directory / "identity.key").chmod(0o644)
-    assert_finding(named(await examine(directory, config_of(directory)), "key"), Level.FAIL, ErrorCode.INSECURE_PERMISSIONS, "identity.key")
+    assert_finding(
+        named(await examine(directory, config_of(directory)), "key"),
+        Level.FAIL,
+        ErrorCode.INSECURE_PERMISSIONS,
+        "identity.key",
+    )
 
 
 async def test_a_key_that_is_cut_off(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     (directory / "identity.key").write_bytes(SEED[:20])
-    assert_finding(named(await examine(directory, config_of(directory)), "key"), Level.FAIL, ErrorCode.DAMAGED_IDENTITY, "20 bytes")
+    assert_finding(
+        named(await examine(directory, config_of(directory)), "key"),
+        Level.FAIL,
+        ErrorCode.DAMAGED_IDENTITY,
+        "20 bytes",
+    )
 
 
 async def test_a_directory_that_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "node").write_text("in the way")
-    assert_finding(named(await examine(tmp_path / "node", config_of(tmp_path / "node")), "directory"), Level.FAIL, ErrorCode.UNUSABLE_DATA_DIR)
+    assert_finding(
+        named(await examine(tmp_path / "node", config_of(tmp_path / "node")), "directory"),
+        Level.FAIL,
+        ErrorCode.UNUSABLE_DATA_DIR,
+    )
 
 
 async def test_nothing_is_made_or_changed(tmp_path: Path) -> None:
@@ -105,8 +116,14 @@ async def test_a_clock_that_went_back(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     later = time.time() + 86_400
     os.utime(directory / "identity.key", (later, later))
-    assert_finding(named(await examine(directory, config_of(directory)), "clock"), Level.WARN, FindingCode.CLOCK_SET_BACK)
-    assert_finding(next(check_clock(directory, 0.0)), Level.FAIL, FindingCode.CLOCK_IN_THE_PAST, "1970-01-01")
+    assert_finding(
+        named(await examine(directory, config_of(directory)), "clock"),
+        Level.WARN,
+        FindingCode.CLOCK_SET_BACK,
+    )
+    assert_finding(
+        next(check_clock(directory, 0.0)), Level.FAIL, FindingCode.CLOCK_IN_THE_PAST, "1970-01-01"
+    )
 
 
 async def test_a_daemon_that_is_starting_is_no_defect(
@@ -115,12 +132,19 @@ async def test_a_daemon_that_is_starting_is_no_defect(
     async def ask(directory: Path, request: dict[str, object], timeout: float) -> dict[str, object]:
         if request["do"] == "status":
             return {"state": "starting", "pid": os.getpid()}
-        raise ControlError("the node is starting; try again in a moment", code=ErrorCode.NODE_NOT_READY)
+        raise ControlError(
+            "the node is starting; try again in a moment", code=ErrorCode.NODE_NOT_READY
+        )
 
     monkeypatch.setattr(examination, "ask_async", ask)
     monkeypatch.setattr(client, "ask_async", ask)
     directory = directory_of(tmp_path)
-    assert_finding(named(await examine(directory, config_of(directory)), "peer"), Level.UNKNOWN, None, "the node is starting; try again in a moment")
+    assert_finding(
+        named(await examine(directory, config_of(directory)), "peer"),
+        Level.UNKNOWN,
+        None,
+        "the node is starting; try again in a moment",
+    )
 
 
 def test_a_config_that_cannot_be_read(tmp_path: Path) -> None:
@@ -128,7 +152,9 @@ def test_a_config_that_cannot_be_read(tmp_path: Path) -> None:
     (directory / "config.toml").write_text('swrm = "garden"\nmdns = false\n')
     done = command("doctor", "--data-dir", directory, "--json", P2PNODE_MDNS="false")
     assert done.returncode == 1, done.stderr
-    finding = next(found for found in json.loads(done.stdout)["findings"] if found["id"] == "config")
+    finding = next(
+        found for found in json.loads(done.stdout)["findings"] if found["id"] == "config"
+    )
     assert finding["level"] == "fail"
     assert finding["code"] == ErrorCode.UNKNOWN_NAME
     assert "swrm" in finding["text"]
@@ -138,7 +164,9 @@ def test_a_config_that_cannot_be_read(tmp_path: Path) -> None:
 def test_too_few_open_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (100, 100))
     done = command("doctor", "--data-dir", directory_of(tmp_path), "--json", P2PNODE_MDNS="false")
-    finding = next(found for found in json.loads(done.stdout)["findings"] if found["id"] == "descriptors")
+    finding = next(
+        found for found in json.loads(done.stdout)["findings"] if found["id"] == "descriptors"
+    )
     assert done.returncode == 1
     assert finding["level"] == "fail"
     assert finding["code"] == FindingCode.OPEN_FILE_LIMIT
@@ -171,7 +199,9 @@ async def test_a_port_that_another_node_has(tmp_path: Path) -> None:
 async def test_an_address_that_is_not_ours(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     findings = await examine(directory, config_of(directory, listen=("/ip4/192.0.2.1/tcp/0",)))
-    assert_finding(named(findings, "listen"), Level.FAIL, FindingCode.CANNOT_BIND, "/ip4/192.0.2.1/tcp/0")
+    assert_finding(
+        named(findings, "listen"), Level.FAIL, FindingCode.CANNOT_BIND, "/ip4/192.0.2.1/tcp/0"
+    )
 
 
 @pytest.mark.parametrize(
@@ -200,14 +230,27 @@ def test_listening_on_loopback_while_the_others_are_far_away(tmp_path: Path) -> 
     config = config_of(tmp_path)
     far = f"/ip4/192.0.2.1/tcp/4001/p2p/{NOBODY}"
     near = f"/ip4/127.0.0.1/tcp/4001/p2p/{NOBODY}"
-    assert_finding(next(check_reach(config, None, [far])), Level.WARN, FindingCode.LOOPBACK_ONLY, "192.0.2.1")
+    assert_finding(
+        next(check_reach(config, None, [far])), Level.WARN, FindingCode.LOOPBACK_ONLY, "192.0.2.1"
+    )
     assert near not in next(check_reach(config, None, [near])).text
     private = config_of(tmp_path, listen=("/ip4/192.168.1.2/tcp/4001",))
-    assert_finding(next(check_reach(private, None, ["/ip4/8.8.8.8/tcp/1/p2p/x"])), Level.WARN, FindingCode.LOCAL_NETWORK_ONLY)
+    assert_finding(
+        next(check_reach(private, None, ["/ip4/8.8.8.8/tcp/1/p2p/x"])),
+        Level.WARN,
+        FindingCode.LOCAL_NETWORK_ONLY,
+    )
     assert next(check_reach(private, None, ["/ip4/192.168.1.3/tcp/1/p2p/x"])).level is Level.OK
     public = config_of(tmp_path, listen=("/ip4/8.8.8.8/tcp/4001",))
-    assert_finding(next(check_reach(public, None, [])), Level.OK, None, "public addresses (8.8.8.8)")
-    assert_finding(next(check_reach(public, NodeStatus(state=NodeState.STARTING), [])), Level.OK, None, "public addresses (8.8.8.8)")
+    assert_finding(
+        next(check_reach(public, None, [])), Level.OK, None, "public addresses (8.8.8.8)"
+    )
+    assert_finding(
+        next(check_reach(public, NodeStatus(state=NodeState.STARTING), [])),
+        Level.OK,
+        None,
+        "public addresses (8.8.8.8)",
+    )
 
 
 async def test_a_daemon_that_others_reach_elsewhere_or_not_at_all(tmp_path: Path) -> None:
@@ -215,8 +258,19 @@ async def test_a_daemon_that_others_reach_elsewhere_or_not_at_all(tmp_path: Path
     router = f"/ip4/192.0.2.1/tcp/4001/p2p/{NOBODY}"
     closed = closed_port()
     relayed = f"{closed}/p2p-circuit/p2p/{NOBODY}"
-    assert_finding((await check_listen(config, NodeStatus(state=NodeState.RUNNING, addresses=(router, relayed))))[0], Level.UNKNOWN, None, router)
-    (finding,) = await check_listen(config, NodeStatus(state=NodeState.RUNNING, addresses=(closed, router, relayed)))
+    assert_finding(
+        (
+            await check_listen(
+                config, NodeStatus(state=NodeState.RUNNING, addresses=(router, relayed))
+            )
+        )[0],
+        Level.UNKNOWN,
+        None,
+        router,
+    )
+    (finding,) = await check_listen(
+        config, NodeStatus(state=NodeState.RUNNING, addresses=(closed, router, relayed))
+    )
     assert_finding(finding, Level.FAIL, FindingCode.NOT_LISTENING, closed)
 
 
@@ -233,6 +287,8 @@ def test_marks_on_a_terminal_and_elsewhere() -> None:
         "✗ disk        full [low-disk-space]",
         "              → make room",
     ]
-    assert "".join(doctor.finding_lines([*findings, ok("peer", "peer …abc")], fancy=False)).isascii()
+    assert "".join(
+        doctor.finding_lines([*findings, ok("peer", "peer …abc")], fancy=False)
+    ).isascii()
     assert document(findings)["ok"] is False
     assert document(findings[:2])["ok"] is True, "what works less well is no failure"

@@ -18,17 +18,15 @@ from pathlib import Path
 import pytest
 from libp2p.peer import peer_record
 
-from p2pnode.monitoring.doctor.finding import Code
-from p2pnode.monitoring.doctor.finding import FindingCode
-from p2pnode.errors import ErrorCode
-from p2pnode.network.dial_trace import DialFault
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.invitation import encode
+from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.doctor.examination import examine
-from p2pnode.monitoring.doctor.finding import Finding, Level, document
+from p2pnode.monitoring.doctor.finding import Code, Finding, FindingCode, Level, document
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.policy import Access
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
+from p2pnode.network.dial_trace import DialFault
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.membership.roster import Roster
@@ -44,13 +42,13 @@ from tests.support.doctor import (
     SCHEMA,
     SWARM,
     US,
+    assert_finding,
     closed_port,
     config_of,
     directory_of,
     hello,
     member,
     named,
-    assert_finding,
     server,
     web_server,
 )
@@ -114,7 +112,12 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Finding], dict[
         ("another swarm", Level.FAIL, DialFault.OTHER_SWARM, ["'garden'"]),
         ("another schema", Level.FAIL, DialFault.OTHER_SCHEMA, [b"t".hex() * 4, b"s".hex() * 4]),
         ("another encoding", Level.FAIL, DialFault.OTHER_ENCODING, ["'bf16'", "'plain'"]),
-        ("another version", Level.FAIL, DialFault.OTHER_VERSION, [f"{VERSION + 1} (ours is {VERSION})"]),
+        (
+            "another version",
+            Level.FAIL,
+            DialFault.OTHER_VERSION,
+            [f"{VERSION + 1} (ours is {VERSION})"],
+        ),
         ("goodbye", Level.WARN, DialFault.DISMISSED, ["too many links"]),
         ("invited", Level.FAIL, DialFault.OTHER_SWARM, ["libp2p node", "'garden'"]),
         ("web", Level.FAIL, DialFault.NO_LIBP2P, ["HTTP"]),
@@ -128,7 +131,11 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Finding], dict[
     ],
 )
 def test_whoever_answers_is_named(
-    seen: tuple[list[Finding], dict[str, str], float], who: str, level: Level, code: Code | None, values: list[str]
+    seen: tuple[list[Finding], dict[str, str], float],
+    who: str,
+    level: Level,
+    code: Code | None,
+    values: list[str],
 ) -> None:
     findings, where, _ = seen
     assert_finding(named(findings, "peer", where[who]), level, code, *values)
@@ -191,12 +198,19 @@ async def test_whoever_does_not_let_us_in_is_named(tmp_path: Path) -> None:
 async def test_a_peer_whose_clock_is_ahead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = directory_of(tmp_path)
     async with member(hello()) as address:
-        assert_finding(named(await examine(directory, config_of(directory), [address]), "clock", address), Level.OK, None, "agrees")
+        assert_finding(
+            named(await examine(directory, config_of(directory), [address]), "clock", address),
+            Level.OK,
+            None,
+            "agrees",
+        )
     # Records are numbered upwards from here.
     monkeypatch.setattr(peer_record, "_last_timestamp", time.time_ns() + 7200 * 10**9)
     async with member(hello()) as address:
         findings = await examine(directory, config_of(directory), [address])
-    assert_finding(named(findings, "clock", address), Level.WARN, FindingCode.CLOCK_SKEW, "120 minutes")
+    assert_finding(
+        named(findings, "clock", address), Level.WARN, FindingCode.CLOCK_SKEW, "120 minutes"
+    )
     assert_finding(named(findings, "peer", address), Level.OK, None, "same swarm")
 
 
@@ -216,9 +230,18 @@ async def test_relays_and_whom_they_lead_to(tmp_path: Path) -> None:
         )
     assert_finding(named(findings, "relay", relay), Level.OK, None, "serves as a relay")
     assert_finding(named(findings, "relay", plain), Level.FAIL, FindingCode.NOT_A_RELAY)
-    assert_finding(named(findings, "peer", hidden), Level.OK, None, "at the far end of the relay", "same swarm")
-    assert_finding(named(findings, "peer", nobody), Level.FAIL, DialFault.NO_RELAY, "no way to that peer")
-    assert_finding(named(findings, "peer", no_relay), Level.FAIL, DialFault.NO_RELAY, "doesn't serve as a relay")
+    assert_finding(
+        named(findings, "peer", hidden), Level.OK, None, "at the far end of the relay", "same swarm"
+    )
+    assert_finding(
+        named(findings, "peer", nobody), Level.FAIL, DialFault.NO_RELAY, "no way to that peer"
+    )
+    assert_finding(
+        named(findings, "peer", no_relay),
+        Level.FAIL,
+        DialFault.NO_RELAY,
+        "doesn't serve as a relay",
+    )
 
 
 # --- invitations ----------------------------------------------------------------------------------
@@ -258,7 +281,9 @@ async def test_an_invitation_to_another_swarm_than_the_directories(tmp_path: Pat
     finding = named(
         await examine(directory, config_of(directory), [invitation_to("meadow")]), "invitation"
     )
-    assert_finding(finding, Level.FAIL, FindingCode.INVITATION_TO_OTHER_SWARM, "'meadow'", "'garden'")
+    assert_finding(
+        finding, Level.FAIL, FindingCode.INVITATION_TO_OTHER_SWARM, "'meadow'", "'garden'"
+    )
 
 
 async def test_a_good_invitation_leads_to_its_maker(tmp_path: Path) -> None:

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from p2pnode import ConfigError, Node
-from p2pnode.monitoring.sinks.recorder import SINKS, MetricSink, NodeInfo, open_sink
+from p2pnode.monitoring.sinks.base import MetricSink, NodeInfo
+from p2pnode.monitoring.sinks.registry import SINKS, open_sink
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.waiting import until

@@ -15,15 +15,20 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode import ConfigError, Node
+from p2pnode import Node
+from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.sinks import recorder as sinks
+from p2pnode.monitoring.sinks import registry
+from p2pnode.monitoring.sinks.base import Measurements, NodeInfo
 from p2pnode.monitoring.sinks.prometheus import COUNTERS, GAUGES, Prometheus
-from p2pnode.monitoring.sinks.recorder import Measurements, MetricsRecorder, NodeInfo
+from p2pnode.monitoring.sinks.recorder import MetricsRecorder
+from p2pnode.monitoring.status import SinkStatus
 from p2pnode.node.status import NodeReport
 from tests.project.house_rules import ROOT
+from tests.support.errors import raises
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
-from tests.support.waiting import until
+from tests.support.waiting import COME_S, until
 
 
 @pytest.fixture
@@ -34,7 +39,7 @@ def info(tmp_path: Path) -> NodeInfo:
 def served(text: str) -> str:
     """What Prometheus is told at the address that the log names."""
     (address,) = re.findall(r"http://\S+/metrics", text)
-    with urllib.request.urlopen(address, timeout=5) as answer:
+    with urllib.request.urlopen(address, timeout=COME_S) as answer:
         return answer.read().decode()
 
 
@@ -70,21 +75,26 @@ def test_every_measurement_has_a_name_for_prometheus_and_grafana_asks_for_no_oth
 
 
 @pytest.mark.parametrize(
-    ("setting", "says"),
+    ("setting", "code", "value"),
     [
-        ("promethius", "there is no metric sink 'promethius'; take one of prometheus, "),
-        ("prometheus:9464", "'9464' is no address for prometheus; write prometheus:HOST:PORT"),
-        ("prometheus:127.0.0.1:70000", "write prometheus:HOST:PORT"),
-        ("lacking", "'lacking' needs the package nobody_has_this; run pip install nobody_has_this"),
+        ("promethius", ErrorCode.UNKNOWN_NAME, "promethius"),
+        ("prometheus:9464", ErrorCode.INVALID_VALUE, "9464"),
+        ("prometheus:127.0.0.1:70000", ErrorCode.INVALID_VALUE, "70000"),
+        ("lacking", ErrorCode.MISSING_PACKAGE, "pip install nobody_has_this"),
     ],
 )
 async def test_a_setting_that_can_never_work_ends_the_start(
-    make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, setting: str, says: str
+    make: Callable[..., Node],
+    monkeypatch: pytest.MonkeyPatch,
+    setting: str,
+    code: ErrorCode,
+    value: str,
 ) -> None:
     if setting == "lacking":
-        monkeypatch.setattr(sinks, "SINKS", {"lacking": "nobody_has_this:Sink"})
-    with pytest.raises(ConfigError, match=re.escape(says)) as error:
+        monkeypatch.setattr(registry, "SINKS", {"lacking": "nobody_has_this:Sink"})
+    with raises(code, "metrics") as error:
         await make("alice", metrics=[setting]).start()
+    assert value in str(error.value)
     assert "\n" not in str(error.value)
 
 
@@ -117,14 +127,15 @@ class Kept:
 
 @pytest.fixture
 def moody(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[Measurements], None]], None]:
-    monkeypatch.setattr(sinks, "SINKS", {"moody": f"{__name__}:Moody", "kept": f"{__name__}:Kept"})
+    monkeypatch.setattr(
+        registry, "SINKS", {"moody": f"{__name__}:Moody", "kept": f"{__name__}:Kept"}
+    )
     return lambda mood: monkeypatch.setattr(Moody, "mood", staticmethod(mood), raising=False)
 
 
 async def test_a_sink_that_fails_is_told_of_once_and_used_again(
     info: NodeInfo,
     moody: Callable[[Callable[[Measurements], None]], None],
-    caplog: pytest.LogCaptureFixture,
 ) -> None:
     calls: list[Measurements] = []
 
@@ -142,17 +153,9 @@ async def test_a_sink_that_fails_is_told_of_once_and_used_again(
         await until(lambda count=count: len(calls) == count)
     assert metrics.status()[0].error == "OSError: no route to the tracker"
     metrics.model_tested()
-    await until(
-        lambda: metrics.status()[0] == {"sink": "moody", "recorded": 1, "dropped": 0, "error": None}
-    )
+    await until(lambda: metrics.status()[0] == SinkStatus(sink="moody", recorded=1))
     running.cancel()
     await metrics.stop()
-    assert [record.message for record in caplog.records if "moody" in record.message] == [
-        (
-            "metrics: 'moody' fails (OSError: no route to the tracker); it is tried again with "
-            "the next measurements"
-        )
-    ]
     assert len(Kept.taken) == 4, "the other goes on"
 
 
@@ -161,8 +164,8 @@ async def test_a_sink_that_hangs_holds_up_nobody(
     moody: Callable[[Callable[[Measurements], None]], None],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sinks, "BUSY_S_MAX", 0.05)
-    monkeypatch.setattr(sinks, "PAUSE_S_MAX", 0.005)
+    monkeypatch.setattr(sinks, "HANG_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(sinks, "MAX_INTERVAL_S", 0.005)
     let_go = threading.Event()
     moody(lambda _: let_go.wait() and None)
     metrics = MetricsRecorder(["moody", "kept"], info)
@@ -171,7 +174,7 @@ async def test_a_sink_that_hangs_holds_up_nobody(
     await until(lambda: metrics.status()[0].dropped > 3)
     assert "no answer for more than" in metrics.status()[0].error
     assert metrics.status()[1].error is None
-    assert metrics.status()[1].recorded > sinks.WAITING_MAX
+    assert metrics.status()[1].recorded > sinks.MAX_QUEUED
     running.cancel()
     await metrics.stop()
     let_go.set()
@@ -190,4 +193,4 @@ def test_a_taken_port_is_told_and_tried_again(
     second.put({"steps": 3})
     second.put(None)
     second.join(5)
-    assert second.status() == {"sink": "prometheus", "recorded": 1, "dropped": 0, "error": None}
+    assert second.status() == SinkStatus(sink="prometheus", recorded=1)

@@ -1,4 +1,4 @@
-"""Running nodes as one picture: what each says of itself, what it has heard of others, and what a
+"""Running nodes as one frame: what each says of itself, what it has heard of others, and what a
 person may ask of them.
 """
 
@@ -6,25 +6,35 @@ from __future__ import annotations
 
 import json
 from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from p2pnode.errors import ConfigError
-from p2pnode.monitoring.dashboard.daemons import EVENTS_MAX, Daemons, find_directories
+from p2pnode.errors import ErrorCode
+from p2pnode.monitoring.alert_rules import derive_alerts
+from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.dashboard.frames import build_frame
+from p2pnode.monitoring.dashboard.local_nodes import (
+    MAX_INITIAL_EVENTS,
+    LocalNodes,
+    find_directories,
+)
 from p2pnode.monitoring.history import append
+from p2pnode.monitoring.serialization import from_json, to_json
+from p2pnode.monitoring.status import NodeStatus
 from p2pnode.node.control import control_server
 from p2pnode.storage.directory import KEY_FILE
+from tests.support.errors import raises
 
 ALICE = "12D3KooWAlice000"
 BOB = "12D3KooWBob00000"
 CAROL = "12D3KooWCarol000"
 
 
-def status(peer: str, name: str, **more: Any) -> dict[str, Any]:
-    return {
+def status(peer: str, name: str, **more: Any) -> NodeStatus:
+    fields = {
         "peer_id": peer,
         "name": name,
         "state": "running",
@@ -33,6 +43,8 @@ def status(peer: str, name: str, **more: Any) -> dict[str, Any]:
         "metric": "accuracy",
         **more,
     }
+    record = from_json(NodeStatus, fields)
+    return replace(record, alerts=derive_alerts(record))
 
 
 def link(peer: str, **more: Any) -> dict[str, Any]:
@@ -62,12 +74,14 @@ def member(peer: str, name: str, *links: str, **more: Any) -> dict[str, Any]:
 
 def test_a_node_draws_the_whole_swarm() -> None:
     """Alice runs here and knows Bob, who told her of himself and of his link with Carol."""
-    heard = [
+    members = [
         member(ALICE, "an old name"),
         member(BOB, "bob", ALICE, CAROL),
         member(CAROL, "carol", BOB, "12D3KooWStranger"),
     ]
-    drawn = build_frame({Path("alice"): status(ALICE, "alice", peer_list=[link(BOB)], members=heard)})
+    drawn = build_frame(
+        {Path("alice"): status(ALICE, "alice", peer_list=[link(BOB)], members=members)}
+    )
     assert [(node["name"], node.get("own", False), node["value"]) for node in drawn["nodes"]] == [
         ("alice", True, 0.9),
         ("bob", False, 0.8),
@@ -77,37 +91,40 @@ def test_a_node_draws_the_whole_swarm() -> None:
         {"ends": [ALICE, BOB], "via": "direct", "ms": 20.0, "bytes": 15},
         {"ends": [BOB, CAROL]},
     ]
-    assert drawn["findings"] == []
+    assert drawn["alerts"] == []
 
 
 def test_the_latest_word_about_a_member_counts() -> None:
-    heard = [
+    members = [
         [member(CAROL, "carol", seconds_ago=ago, value=value)]
         for ago, value in ((9, 0.1), (2, 0.5), (4, 0.3))
     ]
-    said = {
-        Path(str(n)): status(f"12D3KooWNumber{n}", str(n), members=members)
-        for n, members in enumerate(heard)
+    statuses = {
+        Path(str(n)): status(f"12D3KooWNumber{n}", str(n), members=reported)
+        for n, reported in enumerate(members)
     }
     # Who has only met her.
-    said = {Path("first"): status(ALICE, "alice", peer_list=[link(CAROL)])} | said
-    assert [node["value"] for node in build_frame(said)["nodes"] if node["id"] == CAROL] == [0.5]
+    statuses = {Path("first"): status(ALICE, "alice", peer_list=[link(CAROL)])} | statuses
+    assert [node["value"] for node in build_frame(statuses)["nodes"] if node["id"] == CAROL] == [
+        0.5
+    ]
 
 
 def test_the_worst_finding_comes_first_with_the_way_to_fix_it() -> None:
-    refused = status(BOB, "bob", data_cap={"state": "spent", "until": "00:00 UTC"})
+    cap = {"used": 10, "limit": 10, "state": "spent", "until": "00:00 UTC"}
+    capped = status(BOB, "bob", data_cap=cap)
     failing = status(
-        CAROL, "carol", trainer={"state": "failing: no memory"}, data_cap={"state": "spent"}
+        CAROL, "carol", trainer={"state": "failing", "failure": "no memory"}, data_cap=cap
     )
-    found = build_frame({Path("/x/alice"): None, Path("b"): refused, Path("c"): failing})["findings"]
-    assert [(one["node"], one["level"]) for one in found] == [
-        ("alice", "fail"),
-        ("carol", "fail"),
-        ("bob", "warn"),
-        ("carol", "warn"),
+    alerts = build_frame({Path("/x/alice"): None, Path("b"): capped, Path("c"): failing})["alerts"]
+    assert [(alert["node"], alert["severity"], alert["code"]) for alert in alerts] == [
+        ("alice", "error", ErrorCode.NOT_RUNNING),
+        ("carol", "error", AlertCode.TRAINER_FAILING),
+        ("bob", "warning", AlertCode.DATA_CAP_REACHED),
+        ("carol", "warning", AlertCode.DATA_CAP_REACHED),
     ]
-    assert "p2pnode run --data-dir /x/alice" in found[0]["next"]
-    assert "no memory" in found[1]["text"]
+    assert "p2pnode run --data-dir /x/alice" in alerts[0]["remedy"]
+    assert "no memory" in alerts[1]["message"]
 
 
 @pytest.fixture
@@ -127,13 +144,17 @@ async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(
     def control(directory: Path, peer: str) -> AbstractAsyncContextManager[None]:
         async def answer(request: dict[str, Any]) -> dict[str, Any]:
             asked.append(request | {"of": peer})
-            return status(peer, directory.name) if request["do"] == "status" else {"paused": True}
+            return (
+                to_json(status(peer, directory.name))
+                if request["do"] == "status"
+                else {"paused": True}
+            )
 
         return control_server(directory, answer)
 
     merges = [
         {"time": 10.0 + n, "event": "merge", "id": ALICE, "from": [BOB]}
-        for n in range(3 * EVENTS_MAX)
+        for n in range(3 * MAX_INITIAL_EVENTS)
     ]
     append(
         directories[0],
@@ -152,14 +173,14 @@ async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(
         directories[1],
         [{"time": 2.0, "event": "test", "id": BOB, "name": "bob", "metrics": {"accuracy": 0.4}}],
     )
-    nodes = Daemons(directories)
+    nodes = LocalNodes(directories)
     async with control(directories[0], ALICE), control(directories[1], BOB):
-        await nodes.look()
-        place, text = nodes.feed.since(0)
+        await nodes.refresh()
+        cursor, text = nodes.buffer.read_since(0)
         news = json.loads(text)
-        assert [node["name"] for node in news["scenes"][0]["nodes"]] == ["alice", "bob"]
+        assert [node["name"] for node in news["frames"][0]["nodes"]] == ["alice", "bob"]
         assert [row["id"] for row in news["rows"] if row["event"] == "test"] == [ALICE, BOB]
-        assert len(news["rows"]) == 2 + EVENTS_MAX, "old merges are nobody's news"
+        assert len(news["rows"]) == 2 + MAX_INITIAL_EVENTS, "old merges are nobody's news"
         append(
             directories[1],
             [
@@ -172,34 +193,34 @@ async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(
                 }
             ],
         )
-        await nodes.look()
-        assert [row["metrics"] for row in json.loads(nodes.feed.since(place)[1])["rows"]] == [
-            {"accuracy": 0.6}
-        ]
+        await nodes.refresh()
+        assert [
+            row["metrics"] for row in json.loads(nodes.buffer.read_since(cursor)[1])["rows"]
+        ] == [{"accuracy": 0.6}]
         asked.clear()
-        await nodes.act({"do": "pause", "node": BOB})
-        await nodes.act({"do": "resume"})
+        await nodes.handle_action({"do": "pause", "node": BOB})
+        await nodes.handle_action({"do": "resume"})
         assert asked == [
             {"do": "pause", "of": BOB},
             {"do": "resume", "of": ALICE},
             {"do": "resume", "of": BOB},
         ]
-        with pytest.raises(ConfigError, match="doesn't run on this machine"):
-            await nodes.act({"do": "pause", "node": CAROL})
-    await nodes.look()
-    (ended,) = json.loads(nodes.feed.since(0)[1])["scenes"]
+        with raises(ErrorCode.NOT_RUNNING):
+            await nodes.handle_action({"do": "pause", "node": CAROL})
+    await nodes.refresh()
+    (ended,) = json.loads(nodes.buffer.read_since(0)[1])["frames"]
     assert [(node["name"], node["value"], node["down"]) for node in ended["nodes"]] == [
         ("alice", 0.5, "stopped"),
         ("bob", 0.6, "stopped"),
     ]
-    assert len(ended["findings"]) == 2
-    with pytest.raises(ConfigError, match="doesn't run on this machine"):
-        await nodes.act({"do": "pause"})
+    assert len(ended["alerts"]) == 2
+    with raises(ErrorCode.NOT_RUNNING):
+        await nodes.handle_action({"do": "pause"})
 
 
 def test_directories_inside_a_directory_are_found(directories: list[Path], tmp_path: Path) -> None:
     assert find_directories([tmp_path]) == find_directories(directories) == directories
     (tmp_path / "empty").mkdir()
     for wrong in ("empty", "nowhere"):
-        with pytest.raises(ConfigError, match="is no data directory of a node"):
+        with raises(ErrorCode.NO_NODE_DATA, str(tmp_path / wrong)):
             find_directories([tmp_path / wrong])

@@ -7,8 +7,10 @@ from __future__ import annotations
 import pytest
 
 from p2pnode.config.multiaddr import is_loopback
-from p2pnode.errors import ConfigError
-from p2pnode.monitoring.dashboard.server import HOST, Address, refusal
+from p2pnode.errors import ErrorCode
+from p2pnode.monitoring.dashboard.address import DEFAULT_HOST, DashboardAddress
+from p2pnode.monitoring.dashboard.security import check_request
+from tests.support.errors import raises
 
 TOKEN = "a token that nobody guesses"
 MINE = {"Host": "127.0.0.1:8642"}
@@ -18,7 +20,7 @@ KEY = {"Authorization": f"Bearer {TOKEN}"}
 @pytest.mark.parametrize(
     ("text", "host", "port", "local"),
     [
-        ("8642", HOST, 8642, True),
+        ("8642", DEFAULT_HOST, 8642, True),
         ("127.0.0.1", "127.0.0.1", None, True),
         ("localhost:0", "localhost", 0, True),
         ("0.0.0.0:80", "0.0.0.0", 80, False),
@@ -28,27 +30,27 @@ KEY = {"Authorization": f"Bearer {TOKEN}"}
     ],
 )
 def test_addresses(text: str, host: str, port: int | None, local: bool) -> None:
-    address = Address.parse(text)
+    address = DashboardAddress.parse(text)
     assert (address.host, address.port, is_loopback(address.host)) == (host, port, local)
 
 
 @pytest.mark.parametrize("text", ["", ":8642", "127.0.0.1:http", "127.0.0.1:99999"])
 def test_what_is_no_address(text: str) -> None:
-    with pytest.raises(ConfigError, match="is no address for a page"):
-        Address.parse(text)
+    with raises(ErrorCode.INVALID_VALUE, "dashboard"):
+        DashboardAddress.parse(text)
 
 
 def test_on_this_machine_everybody_may_look_and_only_who_has_the_token_may_act() -> None:
-    assert not refusal("/news", MINE, HOST, TOKEN)
-    assert refusal("/do", MINE, HOST, TOKEN)
-    assert refusal("/do", MINE | {"Authorization": "Bearer é"}, HOST, TOKEN)
-    assert not refusal("/do", MINE | KEY, HOST, TOKEN)
+    assert not check_request("/stream", MINE, DEFAULT_HOST, TOKEN)
+    assert check_request("/do", MINE, DEFAULT_HOST, TOKEN)
+    assert check_request("/do", MINE | {"Authorization": "Bearer é"}, DEFAULT_HOST, TOKEN)
+    assert not check_request("/do", MINE | KEY, DEFAULT_HOST, TOKEN)
 
 
 def test_from_other_machines_it_takes_the_token_to_look() -> None:
     asked = {"Host": "192.0.2.7:8642"}
-    assert refusal("/news", asked, "0.0.0.0", TOKEN)
-    assert not refusal("/news", asked | KEY, "0.0.0.0", TOKEN)
+    assert check_request("/stream", asked, "0.0.0.0", TOKEN)
+    assert not check_request("/stream", asked | KEY, "0.0.0.0", TOKEN)
 
 
 @pytest.mark.parametrize(
@@ -64,14 +66,14 @@ def test_from_other_machines_it_takes_the_token_to_look() -> None:
     ],
 )
 def test_foreign_pages_get_nothing(headers: dict[str, str]) -> None:
-    assert refusal("/news", headers | KEY, HOST, TOKEN)
+    assert check_request("/stream", headers | KEY, DEFAULT_HOST, TOKEN)
 
 
 def test_the_page_itself_and_a_forwarded_port_get_all() -> None:
     for host in ("localhost:9000", "127.0.0.1:8642", "[::1]:8642"):
-        assert not refusal(
-            "/news",
+        assert not check_request(
+            "/stream",
             {"Host": host, "Origin": f"http://{host}", "Sec-Fetch-Site": "same-origin"},
-            HOST,
+            DEFAULT_HOST,
             TOKEN,
         )

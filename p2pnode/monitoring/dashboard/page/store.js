@@ -1,32 +1,31 @@
-// What this page knows: all that the news have told, in bounded length.
+// Everything that the page has received, in bounded memory.
 //
-// Nodes of this machine tell their history themselves. Of others, and of simulated ones, the curves are made of one picture after
-// the other.
+// Local nodes send their history. The curves of other nodes, and of simulated nodes, are assembled from successive frames.
 
 const POINTS_MAX = 2000; // of one node; above it the older half is thinned
 const EVENTS_MAX = 40;
-export const COLORS = 6; // as many nodes have a color of their own; more would be told apart by nobody
+export const COLORS = 6; // With more nodes than this, colors can't be told apart.
 
-export class Picture {
+export class Store {
   about = {};
-  scenes = [];
+  frames = [];
   series = new Map(); // by node: points in the order of time
   events = []; // merges and refusals, the newest first
   names = new Map();
   moved = new Map();
   measured = []; // names of what can be shown as a curve
 
-  // News as `Feed.since` writes them. Returns the merges among them, which are new to whoever watches.
-  take({ about, scenes, rows }) {
+  // Takes a message from `StreamBuffer.read_since`. Returns the merges in it that should be animated.
+  take({ about, frames, rows }) {
     if (about) {
-      Object.assign(this, { about, scenes: [], series: new Map(), moved: new Map(), events: [], measured: [] });
+      Object.assign(this, { about, frames: [], series: new Map(), moved: new Map(), events: [], measured: [] });
     }
     for (const row of rows) this.#row(row);
-    for (const scene of scenes) this.#scene(scene);
+    for (const frame of frames) this.#frame(frame);
     return about ? [] : rows.filter((row) => row.event === "merge");
   }
 
-  get film() {
+  get isSimulation() {
     return this.about.kind === "simulation";
   }
 
@@ -34,24 +33,24 @@ export class Picture {
     return this.names.get(id) ?? id.slice(-8);
   }
 
-  #scene(scene) {
-    scene.nodes.sort((one, other) => this.#order(one).localeCompare(this.#order(other), "en", { numeric: true }));
-    const few = scene.nodes.length <= COLORS;
-    scene.nodes.forEach((node, index) => {
+  #frame(frame) {
+    frame.nodes.sort((item, other) => this.#order(item).localeCompare(this.#order(other), "en", { numeric: true }));
+    const few = frame.nodes.length <= COLORS;
+    frame.nodes.forEach((node, index) => {
       this.names.set(node.id, node.name ?? node.id.slice(-8));
       node.color = few ? index : null;
-      if (!node.own && node.value != null) this.#point(node.id, this.#seen(scene, node));
+      if (!node.own && node.value != null) this.#point(node.id, this.#seen(frame, node));
     });
-    if (this.film) this.scenes.push(scene);
-    else this.scenes = [scene];
+    if (this.isSimulation) this.frames.push(frame);
+    else this.frames = [frame];
   }
 
   #order = (node) => node.name ?? node.id;
 
-  #seen(scene, node) {
+  #seen(frame, node) {
     const values = { [node.metric ?? this.about.metric ?? "accuracy"]: node.value };
-    const bytes = node.bytes ?? (scene.bytes == null ? null : scene.bytes / scene.nodes.length);
-    return { time: scene.tested ?? scene.time, steps: node.steps ?? node.age, bytes, values, alone: {} };
+    const bytes = node.bytes ?? (frame.bytes == null ? null : frame.bytes / frame.nodes.length);
+    return { time: frame.tested ?? frame.time, steps: node.steps ?? node.age, bytes, values, alone: {} };
   }
 
   #row(row) {
@@ -64,7 +63,7 @@ export class Picture {
     }
   }
 
-  // A node counts its bytes again after each start; here they go on.
+  // A node's byte counters restart with the node; this total does not.
   #moved({ id, bytes = 0 }) {
     const { before, last } = this.moved.get(id) ?? { before: 0, last: 0 };
     const now = { before: bytes < last ? before + last : before, last: bytes };

@@ -1,0 +1,139 @@
+"""Turn nodes' histories into curves of a metric against steps, time or bytes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.monitoring.directories import directories_containing
+from p2pnode.monitoring.history import DOWNSAMPLED, NEWEST, PREVIOUS, Row, read, total_bytes
+
+# The keys of a history row that can be plotted, besides the task's metric.
+BUILTIN_METRICS = (
+    "test_loss",
+    "train_loss",
+    "merges",
+    "merges_refused",
+    "peers",
+    "learning",
+    "exchanging",
+    "age",
+)
+
+
+class XAxis(StrEnum):
+    """The quantity on the horizontal axis."""
+
+    STEPS = "steps"
+    TIME = "time"
+    BYTES = "bytes"
+
+
+AXIS_LABELS = {
+    XAxis.STEPS: "local steps",
+    XAxis.TIME: "minutes",
+    XAxis.BYTES: "megabytes sent and received",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Curve:
+    """One line of a plot.
+
+    Attributes:
+        x: Positions, in the unit that `AXIS_LABELS` names.
+        alone: True for the baseline: a copy of the node's model that never merges.
+    """
+
+    name: str
+    x: Sequence[float]
+    y: Sequence[float]
+    alone: bool = False
+
+
+def with_history(directories: Iterable[Path]) -> list[Path]:
+    """Return the directories with a history among `directories` or directly inside them.
+
+    Raises:
+        ConfigError: One of `directories` has none.
+    """
+    file_names = (NEWEST, PREVIOUS, DOWNSAMPLED)
+    return directories_containing(file_names, directories, description="history")
+
+
+def curves(
+    directories: Iterable[Path], metric: str | None, x_axis: XAxis
+) -> tuple[str, list[Curve]]:
+    """Return the name of the plotted metric and each node's curves.
+
+    Args:
+        directories: The nodes' data directories.
+        metric: What to plot. None selects the task's metric, or the test loss if it has none.
+        x_axis: What to plot it against.
+
+    Raises:
+        ConfigError: No history contains the metric.
+    """
+    histories = [
+        [row for row in read(directory) if row["event"] in ("start", "test")]
+        for directory in directories
+    ]
+    all_rows = [row for rows in histories for row in rows]
+    names = [name for row in all_rows for name in row.get("metrics", {})]
+    names += [name for name in BUILTIN_METRICS if any(name in row for row in all_rows)]
+    if not names:
+        raise ConfigError(
+            "no model has been evaluated yet; wait for the first evaluation",
+            code=ErrorCode.NO_NODE_DATA,
+        )
+    if metric is None:
+        metric = names[0]
+    if metric not in names:
+        raise ConfigError(
+            f"unknown metric '{metric}': expected one of {', '.join(dict.fromkeys(names))}",
+            code=ErrorCode.UNKNOWN_NAME,
+            subject="--metric",
+        )
+    return metric, [curve for rows in histories for curve in _node_curves(rows, metric, x_axis)]
+
+
+def _node_curves(rows: Sequence[Row], metric: str, x_axis: XAxis) -> Iterator[Curve]:
+    """Yield a node's curve and its baseline, unless they are empty."""
+    name = next((str(row["name"]) for row in reversed(rows) if "name" in row), "?")
+    positions = _positions(rows, x_axis)
+    for alone in (False, True):
+        xs = []
+        ys = []
+        for position, row in zip(positions, rows, strict=True):
+            value = row.get("alone", {}).get(metric) if alone else _value(row, metric)
+            if isinstance(value, int | float):
+                xs.append(position)
+                ys.append(float(value))
+        if xs:
+            yield Curve(f"{name} alone" if alone else name, xs, ys, alone=alone)
+
+
+def _value(row: Row, metric: str) -> Any:
+    if metric in row.get("metrics", {}):
+        return row["metrics"][metric]
+    return row.get(metric) if metric in BUILTIN_METRICS and row["event"] == "test" else None
+
+
+def _positions(rows: Sequence[Row], x_axis: XAxis) -> list[float]:
+    if x_axis == XAxis.TIME:
+        return [(row["time"] - rows[0]["time"]) / 60 for row in rows]
+    if x_axis == XAxis.STEPS:
+        return [float(row.get("steps", 0)) for row in rows]
+    positions = []
+    earlier_runs = 0
+    previous = 0
+    for current in map(total_bytes, rows):
+        if current < previous:  # The counters restart with the node.
+            earlier_runs += previous
+        previous = current
+        positions.append((earlier_runs + current) / 1e6)
+    return positions

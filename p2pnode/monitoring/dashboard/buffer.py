@@ -1,0 +1,71 @@
+"""A bounded buffer of the frames and history rows that dashboard clients have yet to read.
+
+Each client keeps its own cursor, so a slow client delays nothing: it skips to the newest frame.
+The buffer is thread-safe, because a simulation fills it from its own thread.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections import deque
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+MAX_ROWS = 6000  # About 1 MB. Beyond this, every second row of the older half is dropped.
+
+JsonObject = Mapping[str, Any]
+
+
+class StreamBuffer:
+    """Frames and history rows, serialized once for all clients.
+
+    Args:
+        about: Constant metadata, which each client receives once.
+        max_frames: Number of frames to keep.
+    """
+
+    def __init__(self, about: JsonObject, *, max_frames: int = 1) -> None:
+        self._about = _serialize(about)
+        self._frames: deque[tuple[int, str]] = deque(maxlen=max_frames)
+        self._rows: list[tuple[int, str]] = []
+        self._sequence = 1  # Of the newest item. A new client's cursor is 0.
+        self._lock = threading.Lock()
+
+    def add_frame(self, frame: JsonObject) -> None:
+        """Add a frame, unless it equals the previous frame."""
+        text = _serialize(frame)
+        with self._lock:
+            if not self._frames or self._frames[-1][1] != text:
+                self._sequence += 1
+                self._frames.append((self._sequence, text))
+
+    def add_rows(self, rows: Iterable[JsonObject]) -> None:
+        """Append history rows."""
+        texts = [_serialize(row) for row in rows]
+        with self._lock:
+            for text in texts:
+                self._sequence += 1
+                self._rows.append((self._sequence, text))
+                if len(self._rows) > MAX_ROWS:
+                    del self._rows[1 : MAX_ROWS // 2 : 2]
+
+    def read_since(self, cursor: int) -> tuple[int, str]:
+        """Return a new cursor and the items after `cursor` as JSON, or "" if there are none."""
+        with self._lock:
+            if cursor == self._sequence:
+                return cursor, ""
+            frames = ",".join(text for sequence, text in self._frames if sequence > cursor)
+            rows = ",".join(text for sequence, text in self._rows if sequence > cursor)
+            about = f'"about":{self._about},' if cursor == 0 else ""
+            return self._sequence, f'{{{about}"frames":[{frames}],"rows":[{rows}]}}'
+
+
+def without_none(values: JsonObject) -> dict[str, Any]:
+    return {key: value for key, value in values.items() if value is not None}
+
+
+def _serialize(values: JsonObject) -> str:
+    return json.dumps(
+        without_none(values), separators=(",", ":"), ensure_ascii=False, allow_nan=False
+    )

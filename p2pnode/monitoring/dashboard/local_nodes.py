@@ -1,0 +1,144 @@
+"""Poll the nodes on this machine for the dashboard, and forward the user's actions to them.
+
+Statuses come from the control sockets, so the dashboard shows nothing that `p2pnode status` would
+not. A node that does not respond keeps its last status for a few polls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
+from p2pnode.monitoring.client import ask_async, fetch_status_async
+from p2pnode.monitoring.dashboard.buffer import JsonObject, StreamBuffer
+from p2pnode.monitoring.dashboard.frames import build_frame
+from p2pnode.monitoring.directories import directories_containing
+from p2pnode.monitoring.history import HistoryReader, Row, total_bytes
+from p2pnode.monitoring.status import NodeState, NodeStatus
+from p2pnode.storage.directory import KEY_FILE, SOCKET_FILE
+
+REQUEST_TIMEOUT_S = 2.0  # A node that is busy for longer is asked again at the next poll.
+MAX_MISSED_POLLS = 5  # After more, the node is shown as stopped.
+MAX_DIRECTORIES = 256
+MAX_INITIAL_EVENTS = 50  # Past merges sent to a new client. All past evaluations are sent.
+_ROW_KEYS = (
+    "time",
+    "event",
+    "id",
+    "age",
+    "steps",
+    "metrics",
+    "alone",
+    "train_loss",
+    "test_loss",
+    "from",
+    "reason",
+)
+
+
+class LocalNodes:
+    """A `FrameSource` for the nodes in the given data directories, running or not."""
+
+    def __init__(self, directories: Sequence[Path]) -> None:
+        self.buffer = StreamBuffer({"kind": "nodes"})
+        self._histories = {directory: HistoryReader(directory) for directory in directories}
+        self._statuses: dict[Path, NodeStatus | None] = {}
+        self._stopped_statuses: dict[Path, NodeStatus] = {}  # Derived from the histories.
+        self._missed_polls = dict.fromkeys(directories, 0)
+        self._is_first_refresh = True
+
+    async def refresh(self) -> None:
+        """Poll all nodes concurrently, and read the new rows of their histories."""
+        rows = await asyncio.to_thread(self._read_new_rows)
+        await asyncio.gather(*(self._poll(directory) for directory in self._histories))
+        self.buffer.add_rows(rows)
+        self.buffer.add_frame({"time": round(time.time(), 1), **build_frame(self._statuses)})
+
+    async def handle_action(self, request: JsonObject) -> dict[str, Any]:
+        """Forward an action to the node that it names, or else to all running nodes.
+
+        An invitation is requested from one node only.
+
+        Raises:
+            ConfigError: No such node runs, or it refused.
+        """
+        directories = [
+            directory
+            for directory, status in self._statuses.items()
+            if status is not None
+            and status.state is not NodeState.STOPPED
+            and request.get("node") in (None, status.peer_id)
+        ]
+        if not directories:
+            raise ConfigError("that node doesn't run on this machine", code=ErrorCode.NOT_RUNNING)
+        if request["do"] == "invite":
+            directories = directories[:1]
+        try:
+            answers = [
+                await ask_async(directory, {"do": request["do"]}, REQUEST_TIMEOUT_S)
+                for directory in directories
+            ]
+        except (ControlError, NotRunning) as error:
+            raise ConfigError(str(error), code=error.code, subject=error.subject) from None
+        return answers[0]
+
+    async def _poll(self, directory: Path) -> None:
+        try:
+            self._statuses[directory] = await fetch_status_async(directory, REQUEST_TIMEOUT_S)
+            self._missed_polls[directory] = 0
+        except NotRunning:
+            self._statuses[directory] = self._stopped_statuses.get(directory)
+        except (ControlError, TimeoutError):
+            self._missed_polls[directory] += 1
+            if self._missed_polls[directory] > MAX_MISSED_POLLS:
+                self._statuses[directory] = self._stopped_statuses.get(directory)
+
+    def _read_new_rows(self) -> list[Row]:
+        new_rows: list[Row] = []
+        for directory, history in self._histories.items():
+            rows = history.read_new()
+            evaluations = [row for row in rows if row["event"] == "test"]
+            if evaluations:
+                self._stopped_statuses[directory] = _status_from_history(evaluations[-1])
+            if self._is_first_refresh:
+                others = [row for row in rows if row["event"] != "test"]
+                rows = evaluations + others[-MAX_INITIAL_EVENTS:]
+            new_rows += rows
+        self._is_first_refresh = False
+        new_rows.sort(key=lambda row: row["time"])
+        return [
+            {key: row.get(key) for key in _ROW_KEYS} | {"bytes": total_bytes(row) or None}
+            for row in new_rows
+            if row["event"] != "exchange"
+        ]
+
+
+def _status_from_history(row: Row) -> NodeStatus:
+    """Return the status of a stopped node, given its last evaluation."""
+    metric, value = next(iter(row.get("metrics", {}).items()), (None, None))
+    return NodeStatus(
+        state=NodeState.STOPPED,
+        peer_id=row.get("id"),
+        name=row.get("name", ""),
+        age=row.get("age", 0),
+        steps=row.get("steps", 0),
+        merges=row.get("merges", 0),
+        test_loss=row.get("test_loss"),
+        metric=metric,
+        test_metric=value,
+        test_accuracy=value if metric == "accuracy" else None,
+    )
+
+
+def find_directories(given: Iterable[Path]) -> list[Path]:
+    """Return the data directories among `given` or directly inside them.
+
+    Raises:
+        ConfigError: One of `given` neither is nor contains a data directory.
+    """
+    found = directories_containing((KEY_FILE, SOCKET_FILE), given, description="node")
+    return list(dict.fromkeys(found))[:MAX_DIRECTORIES]

@@ -1,0 +1,53 @@
+"""What pages are told: all once, then the news, in bounded memory however slowly somebody reads."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from p2pnode.monitoring.dashboard.buffer import MAX_ROWS, StreamBuffer
+
+
+def read(buffer: StreamBuffer, cursor: int) -> tuple[int, dict[str, Any]]:
+    cursor, text = buffer.read_since(cursor)
+    return cursor, json.loads(text) if text else {}
+
+
+def test_a_reader_gets_all_then_what_is_new() -> None:
+    buffer = StreamBuffer({"kind": "nodes"})
+    buffer.add_rows([{"n": 1}])
+    buffer.add_frame({"at": 1})
+    cursor, first = read(buffer, 0)
+    assert first == {"about": {"kind": "nodes"}, "frames": [{"at": 1}], "rows": [{"n": 1}]}
+    assert read(buffer, cursor) == (cursor, {})
+    buffer.add_frame({"at": 1})
+    assert read(buffer, cursor) == (cursor, {}), "the same frame is no news"
+    buffer.add_rows([{"n": 2, "unknown": None}])
+    assert read(buffer, cursor)[1] == {"frames": [], "rows": [{"n": 2}]}
+
+
+def test_a_new_reader_of_an_empty_feed_hears_what_it_is_about_once() -> None:
+    cursor, first = read(StreamBuffer({"kind": "nodes"}), 0)
+    assert first["about"]
+    assert read(StreamBuffer({"kind": "nodes"}), cursor)[1].get("about") is None
+
+
+def test_who_reads_slowly_misses_pictures() -> None:
+    buffer = StreamBuffer({})
+    replay = StreamBuffer({}, max_frames=3)
+    cursor = read(buffer, 0)[0]
+    for at in range(100):
+        buffer.add_frame({"at": at})
+        replay.add_frame({"at": at})
+    assert read(buffer, cursor)[1]["frames"] == [{"at": 99}]
+    assert read(replay, 0)[1]["frames"] == [{"at": 97}, {"at": 98}, {"at": 99}]
+
+
+def test_history_is_thinned_from_its_old_end() -> None:
+    buffer = StreamBuffer({})
+    buffer.add_rows({"n": number} for number in range(10 * MAX_ROWS))
+    kept = [row["n"] for row in read(buffer, 0)[1]["rows"]]
+    assert len(kept) <= MAX_ROWS
+    assert kept == sorted(kept)
+    assert kept[0] == 0, "a curve keeps its begin"
+    assert kept[-1000:] == list(range(10 * MAX_ROWS - 1000, 10 * MAX_ROWS))

@@ -1,0 +1,193 @@
+"""Alerts: the rules that derive them, and the five places that show them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from torch import nn
+
+import p2pnode
+from p2pnode.loop import alert_reporter
+from p2pnode.monitoring.alert_rules import derive_alerts
+from p2pnode.monitoring.alerts import AlertCode, AlertLog, Severity
+from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
+from p2pnode.monitoring.doctor.finding import Level
+from p2pnode.monitoring.doctor.running import check_running
+from p2pnode.monitoring.history import NEWEST
+from p2pnode.monitoring.serialization import from_json, to_json
+from p2pnode.monitoring.status import NodeStatus
+from tests.support.commands import command
+from tests.support.doctor import assert_finding, named
+from tests.support.processes import ROOT
+from tests.support.waiting import wait_for
+
+CAP = {"used": 9, "limit": 10, "until": "midnight"}
+PRIVACY = {"text": "epsilon 3", "epsilon": 3, "epsilon_max": 3, "delta": 1e-5}
+REFUSAL = {"peer_id": "bob", "kind": "handshake", "reason": "another swarm", "seconds_ago": 1}
+
+# For each code: the fields that raise it, and a value that its message must contain.
+TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
+    AlertCode.TRAINER_FAILING: (
+        {"trainer": {"state": "failing", "failure": "OOM", "restarts": 4}},
+        "OOM",
+    ),
+    AlertCode.TRAINER_RESTARTED: ({"trainer": {"restarts": 4}}, "4"),
+    AlertCode.NO_TRAINING_LOOP: ({"trainer": {"state": "no-loop"}}, "loop"),
+    AlertCode.BAD_DATA: ({"data_problem": "sample 150"}, "sample 150"),
+    AlertCode.PRIVACY_BUDGET_SPENT: ({"privacy": PRIVACY | {"state": "spent"}}, "epsilon 3"),
+    AlertCode.PRIVACY_BUDGET_UNCONFIRMED: ({"privacy": PRIVACY | {"state": "waiting"}}, "peer"),
+    AlertCode.STORAGE_FAILING: ({"storage_failures": {"state": "disk full"}}, "disk full"),
+    AlertCode.SINK_FAILING: ({"metrics": [{"sink": "wandb", "error": "no route"}]}, "no route"),
+    AlertCode.INTERNAL_ERRORS: ({"errors": 7}, "7"),
+    AlertCode.DATA_CAP_LOW: ({"data_cap": CAP | {"state": "no models"}}, "midnight"),
+    AlertCode.DATA_CAP_REACHED: ({"data_cap": CAP | {"state": "spent"}}, "midnight"),
+    AlertCode.OUTSIDE_ACTIVE_HOURS: (
+        {"active": {"hours": "8-18", "idle": True, "until": "08:00"}},
+        "08:00",
+    ),
+    AlertCode.MEMBERS_IGNORED: (
+        {
+            "ignored": {
+                "members": [{"id": "b", "name": "bob"}],
+                "local_accuracy": 0.9,
+                "shared_accuracy": 0.12,
+            }
+        },
+        "12 %",
+    ),
+    AlertCode.HARMFUL_PEER: ({"harmful": ["eve"]}, "eve"),
+    AlertCode.PEER_FAULTS: ({"faults": {"forged offer": 2}}, "forged offer"),
+    AlertCode.PUBLISHING_HELD_BACK: ({"ledger": {"held_back": "slow links"}}, "slow links"),
+    AlertCode.STATE_DIVERGED: ({"ledger": {"diverged": 2}}, "2"),
+    AlertCode.LOG_FORKED: ({"ledger": {"forked": ["eve"]}}, "eve"),
+    AlertCode.NO_BYZANTINE_BOUND: ({"ledger": {"authors": 9, "lacks_byzantine_bound": True}}, "9"),
+    AlertCode.SWARM_OUTGROWN: ({"ledger": {"outgrown": True}}, "modest"),
+    AlertCode.DUPLICATE_IDENTITY: ({"identity_in_use_s": 42.0}, "42 s"),
+    AlertCode.NO_PEERS: ({"peers": 0, "uptime_s": 100.0}, "peer"),
+    AlertCode.LINK_REFUSED: ({"refusals": [REFUSAL]}, "another swarm"),
+    AlertCode.DISCOVERY_FAILING: (
+        {"discovery": [{"source": "mdns", "error": "no route"}]},
+        "no route",
+    ),
+    AlertCode.UNREACHABLE: ({"nat": {"reachability": "private"}}, "relay"),
+    AlertCode.SYMMETRIC_NAT: ({"nat": {"mapping": "differs"}}, "NAT"),
+    AlertCode.UPNP_FAILED: (
+        {"nat": {"upnp": {"state": "failed", "error": "no router"}}},
+        "no router",
+    ),
+    AlertCode.RELAY_FAILING: (
+        {"nat": {"relay_nodes": [{"address": "/r", "error": "no room"}]}},
+        "no room",
+    ),
+}
+
+
+def status_with(**fields: Any) -> NodeStatus:
+    status = from_json(NodeStatus, {"state": "running", "peer_id": "alice", "peers": 1, **fields})
+    return replace(status, alerts=derive_alerts(status))
+
+
+def test_a_healthy_or_starting_node_has_no_alerts() -> None:
+    assert status_with(uptime_s=1e6).alerts == ()
+    assert status_with(peers=0, uptime_s=20.0).alerts == ()
+    assert status_with(state="starting", peer_id=None, peers=0, uptime_s=100.0).alerts == ()
+
+
+@pytest.mark.parametrize("code", AlertCode)
+def test_each_condition_raises_one_alert_that_the_doctor_reports(code: AlertCode) -> None:
+    fields, value = TRIGGERS[code]
+    status = status_with(**fields)
+    [alert] = status.alerts
+    assert alert.code is code
+    assert from_json(NodeStatus, json.loads(json.dumps(to_json(status)))) == status
+    [finding] = (finding for finding in check_running(status) if finding.code is not None)
+    level = Level.FAIL if alert.severity is Severity.ERROR else Level.WARN
+    assert_finding(finding, level, code, value)
+
+
+def test_every_code_is_documented_with_its_severity() -> None:
+    page = (ROOT / "docs" / "alerts.md").read_text("utf-8")
+    documented = dict(re.findall(r"(?m)^\| `([a-z-]+)` \| ([^|]+) \|", page))
+    assert documented.keys() == set(AlertCode)
+    for code, (fields, _) in TRIGGERS.items():
+        assert status_with(**fields).alerts[0].severity in documented[code], code
+
+
+def test_the_doctor_also_reports_the_parts_that_work() -> None:
+    def finding(check: str, **fields: Any) -> Any:
+        return named(list(check_running(status_with(**fields))), check)
+
+    assert_finding(finding("ledger", ledger={"authors": 4, "missing": 7}), Level.OK, None, "4", "7")
+    relayed = {"reachability": "private", "relays": ["/r/p2p-circuit"]}
+    assert_finding(finding("nat", nat=relayed), Level.OK, None, "1 relay")
+    assert_finding(finding("nat", nat={"reachability": "public"}), Level.OK, None)
+    assert_finding(finding("nat"), Level.UNKNOWN, None)
+    mapped = {"upnp": {"state": "mapped", "address": "/ip4/8.8.8.8/tcp/4001"}}
+    assert_finding(finding("upnp", nat=mapped), Level.OK, None, "/ip4/8.8.8.8/tcp/4001")
+
+
+def test_logs_an_alert_when_it_appears_escalates_and_clears(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO, "p2pnode")
+    alert_log = AlertLog()
+    for status in (
+        status_with(refusals=[REFUSAL]),
+        status_with(refusals=[REFUSAL | {"reason": "only the message changed"}]),
+        status_with(refusals=[REFUSAL], peers=0),
+        status_with(refusals=[REFUSAL], peers=0),
+        status_with(),
+        status_with(),
+    ):
+        alert_log.update(status.alerts)
+    assert [record.levelname for record in caplog.records] == ["INFO", "WARNING", "INFO"]
+    assert all(AlertCode.LINK_REFUSED in message for message in caplog.messages)
+
+
+def test_one_alert_of_a_real_node_appears_in_all_five_places(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(alert_reporter, "POLL_INTERVAL_S", 0.05)
+    directory = tmp_path / "node"
+    directory.mkdir(mode=0o700)
+    (directory / NEWEST).mkdir()  # The node cannot open its history file.
+    config = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
+    stderr: list[str] = []
+
+    def times_on_stderr() -> int:
+        stderr.append(capsys.readouterr().err)
+        return "".join(stderr).count(f"[{AlertCode.STORAGE_FAILING}]")
+
+    def log_lines() -> list[str]:
+        lines = (directory / "node.log").read_text("utf-8").splitlines()
+        return [line for line in lines if alert.message in line]
+
+    with p2pnode.join(nn.Linear(2, 2), data_dir=directory, config=config) as swarm:
+        wait_for(times_on_stderr, "the alert on stderr")
+        alert = swarm.status().alerts[0]
+        assert (alert.code, alert.subject) == (AlertCode.STORAGE_FAILING, "history")
+        assert str(alert) in "".join(stderr)
+        assert str(alert) in command("status", "--data-dir", directory).stdout
+        assert len(log_lines()) == 1
+
+        doctor = command("doctor", "--data-dir", directory, "--json")
+        findings = json.loads(doctor.stdout)["findings"]
+        [finding] = (finding for finding in findings if finding["code"] == alert.code)
+        assert (doctor.returncode, finding["text"], finding["next"]) == (
+            1,
+            alert.message,
+            alert.remedy,
+        )
+
+        nodes = LocalNodes([directory])
+        asyncio.run(nodes.refresh())
+        [frame] = json.loads(nodes.buffer.read_since(0)[1])["frames"]
+        assert frame["alerts"][0].items() >= to_json(alert).items()
+    assert times_on_stderr() == 1
