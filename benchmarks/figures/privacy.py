@@ -85,7 +85,7 @@ class Run:
         # The same gradients in fewer passes.
         task = replace(task, batch_size=self.batch or task.batch_size)
         private = Private(self.epsilon, self.steps, batch_size=self.batch, lr_factor=self.lr_factor)
-        return dp_sgd.PrivateSteps(task, samples, Budget(private), *rest)
+        return dp_sgd.DpSgdSteps(task, samples, Budget(private), *rest)
 
 
 class Swarm:

@@ -87,7 +87,11 @@ class NodeProcess:
                 json.loads(output)
                 return
         _reap(self._process)
-        raise self._read_startup_error()
+        error = self._read_startup_error()
+        cause = started.exception() if started.done() else None
+        if isinstance(cause, ConfigError) and cause.code is error.code:
+            error.subject = cause.subject  # The node's log has only the message and the code.
+        raise error
 
     def report_exit(self) -> None:
         """Notify the user that the node has stopped while the loop is still running."""

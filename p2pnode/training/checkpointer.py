@@ -16,7 +16,7 @@ from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.messages import CheckpointResult
 from p2pnode.training.model_files import partial_metadata
 from p2pnode.training.packing import Tensors
-from p2pnode.training.privacy.policy import Policy
+from p2pnode.training.privacy.policy import PrivacyPolicy
 from p2pnode.training.rng_state import save_rng_state
 
 
@@ -29,7 +29,7 @@ class Checkpointer:
     local: LocalSteps
     baseline: LocalSteps | None
     learner: Learner
-    policy: Policy
+    policy: PrivacyPolicy
     beat: Callable[[], None]
 
     def write(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:

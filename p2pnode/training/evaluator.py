@@ -25,7 +25,7 @@ from p2pnode.training.rng_state import RandomStream, make_rng
 from p2pnode.training.watchdog import Heartbeat
 
 
-class Evaluator:
+class ModelEvaluator:
     """Evaluates and exports the shared model of `learner`.
 
     Args:

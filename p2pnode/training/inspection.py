@@ -27,7 +27,7 @@ from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.privacy.budget import Budget
-from p2pnode.training.privacy.dp_sgd import PrivateSteps, check_private
+from p2pnode.training.privacy.dp_sgd import DpSgdSteps, check_private
 from p2pnode.training.trial import Trial, preserving_model, try_evaluation, try_task
 from p2pnode.training.watchdog import Heartbeat
 
@@ -105,7 +105,7 @@ def _try_private(task: Task, private: Private, samples: Samples, tests: Samples)
     """Train for a few seconds with the noise of the whole budget, then as many steps without."""
     heartbeat = Heartbeat()
     with preserving_model(task.model):
-        local = PrivateSteps(task, samples, Budget(private), threading.Event(), heartbeat)
+        local = DpSgdSteps(task, samples, Budget(private), threading.Event(), heartbeat)
         rate = local.rate
         factor = local.lr_factor()
         noise = local.budget.noise_for(local.rate)

@@ -1,6 +1,6 @@
 """The trainer's end of the socket, for any program that trains for a node.
 
-A program that only answers requests calls `serve`. A program with its own loop uses a `Connection`,
+A program that only answers requests calls `serve`. A training loop uses a `Connection`,
 and polls for a request between two steps. A child process ends when its node ends, ignores Ctrl-C
 and writes nothing to the node's stdout. This module does not import torch.
 """

@@ -23,7 +23,7 @@ from p2pnode.tasks.loading import make
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training import startup
 from p2pnode.training.checkpointer import Checkpointer
-from p2pnode.training.evaluator import Evaluator
+from p2pnode.training.evaluator import ModelEvaluator
 from p2pnode.training.learners.base import LearnerContext
 from p2pnode.training.learners.factory import learner_for, make_merge_rule, may_use_gradients
 from p2pnode.training.messages import (
@@ -133,7 +133,7 @@ class TrainingSession:
             beat=heartbeat.beat,
         )
         self.learner = learner_type(self.context)
-        self._evaluator = Evaluator(
+        self._evaluator = ModelEvaluator(
             self.learner, self.data, settings=settings, baseline=self.baseline, heartbeat=heartbeat
         )
         self._checkpointer = Checkpointer(

@@ -1,6 +1,4 @@
-"""What the tests of checkpoints share: the place where one is written and counted, and models that
-belong to it.
-"""
+"""Helpers for the tests of checkpoints: a directory to write them in, and matching models."""
 
 from __future__ import annotations
 

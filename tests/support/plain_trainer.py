@@ -131,9 +131,11 @@ def begin(start: Start, connection: Connection) -> Answer:
                     write_error=problem,
                 )
             case Merge(inputs=inputs):
-                received = b"".join((start.blobs / one.digest.hex()).read_bytes() for one in inputs)
+                received = b"".join(
+                    (start.blobs / item.digest.hex()).read_bytes() for item in inputs
+                )
                 (digest, size, leaves), problem = change_to(sha256(model + received).digest() * 2)
-                used = tuple(one.digest for one in inputs)
+                used = tuple(item.digest for item in inputs)
                 return Merged(
                     digest, size, not problem, used, loss=1.0, leaves=leaves, write_error=problem
                 )

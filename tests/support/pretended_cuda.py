@@ -57,14 +57,14 @@ class PretendedCuda(TorchFunctionMode):
         given = [*tree_flatten((args, kwargs or {}))[0]]
         wanted = next(
             (
-                torch.device(one)
-                for one in given
-                if isinstance(one, torch.device) or (named == "to" and isinstance(one, str))
+                torch.device(value)
+                for value in given
+                if isinstance(value, torch.device) or (named == "to" and isinstance(value, str))
             ),
             None,
         )
-        tensors = [one for one in given if isinstance(one, Tensor)]
-        places = {_place(one) for one in tensors if one.dim()} - {None}
+        tensors = [value for value in given if isinstance(value, Tensor)]
+        places = {_place(value) for value in tensors if value.dim()} - {None}
         args, kwargs = tree_map_only(torch.device, lambda _: CPU, (args, kwargs or {}))
         if named == "numpy" and CUDA in places:
             raise TypeError(
@@ -85,9 +85,9 @@ class PretendedCuda(TorchFunctionMode):
             if named in CROSSES
             else next(iter(places), None)
         )
-        for one in tree_flatten(found)[0]:
-            if isinstance(one, Tensor) and place is not None:
-                _put(one, place)
+        for value in tree_flatten(found)[0]:
+            if isinstance(value, Tensor) and place is not None:
+                _put(value, place)
         return found
 
 

@@ -124,12 +124,13 @@ def check_private(task: Task, *, uses_gradients: bool = True) -> None:
         if layer.training
         and (isinstance(layer, _BatchNorm) or getattr(layer, "track_running_stats", False))
     ]
-    if name := next(
-        (name for name, layer in model.named_modules() if getattr(layer, "max_norm", None)), None
-    ):
+    renormalized = [
+        name for name, layer in model.named_modules() if getattr(layer, "max_norm", None)
+    ]
+    if renormalized:
         raise ConfigError(
-            f"'{name}' can't be private, since samples change its weights directly; leave its "
-            "max_norm out.",
+            f"'{renormalized[0]}' can't be private, since samples change its weights directly; "
+            "leave its max_norm out.",
             code=ErrorCode.PRIVACY_UNSUPPORTED,
             subject="model",
         )
@@ -144,7 +145,7 @@ def check_private(task: Task, *, uses_gradients: bool = True) -> None:
         )
 
 
-class PrivateSteps(LocalSteps):
+class DpSgdSteps(LocalSteps):
     """Makes DP-SGD steps within a privacy budget. The task must have passed `check_private`.
 
     Attributes:
@@ -196,9 +197,9 @@ class PrivateSteps(LocalSteps):
         size = self.budget.private.batch_size or self.task.batch_size * self.task.accumulate
         return min(RATE_UNIT, -(-RATE_UNIT * size // coarse(len(self.samples))))
 
-    def spent(self, asked: AccountPrivacy | None = None) -> PrivacySpent:
+    def spent(self, request: AccountPrivacy | None = None) -> PrivacySpent:
         """Save the budget and return its state. Raises DiskError."""
-        return self.budget.spent(asked, self.rate)
+        return self.budget.spent(request, self.rate)
 
     def lr_factor(self) -> float:
         """Return the learning-rate factor, at most 1, that makes all noise add up to `DRIFT`."""
@@ -243,9 +244,8 @@ class PrivateSteps(LocalSteps):
         self.optimizer.zero_grad()
         # A NaN would roll the round back, which would reveal something about the data.
         finite_losses = list(filter(math.isfinite, losses))
-        self.last_loss = (
-            sum(finite_losses) / len(finite_losses) if finite_losses else self.last_loss
-        )
+        if finite_losses:
+            self.last_loss = sum(finite_losses) / len(finite_losses)
         return self.last_loss
 
     def _noisy_step(self, rate: float, noise: float) -> float:

@@ -1,7 +1,7 @@
 """Decide what the daemon's learner is built from, with and without a privacy budget.
 
 `policy_for` is the only place in the training process that checks whether the node is private.
-Under a `PrivatePolicy`, the learner gets steps that hide their losses and signals that hold no
+Under a `BudgetedPolicy`, the learner gets steps that hide their losses and signals that hold no
 data, so it cannot make a data-dependent choice that peers would notice.
 """
 
@@ -27,14 +27,14 @@ from p2pnode.training.local_data import LocalData
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.messages import AccountPrivacy, PrivacySpent, TrainerSettings, TrainLocally
 from p2pnode.training.privacy.budget import CHECKPOINT_KEY, Budget, open_budget
-from p2pnode.training.privacy.dp_sgd import PrivateSteps, check_private
+from p2pnode.training.privacy.dp_sgd import DpSgdSteps, check_private
 from p2pnode.training.privacy.signals import DataSignals, RawSignals
 from p2pnode.training.rng_state import restore_rng_state
 from p2pnode.training.steps import HasOptimizerState, Steps
 from p2pnode.training.watchdog import Heartbeat
 
 
-class Policy(ABC):
+class PrivacyPolicy(ABC):
     """Everything in which a private training process differs from an ordinary one."""
 
     @abstractmethod
@@ -82,7 +82,7 @@ class Policy(ABC):
         """Continue the random number generators from a checkpoint, if runs may be reproducible."""
 
 
-class OpenPolicy(Policy):
+class OpenPolicy(PrivacyPolicy):
     """The policy of a node without a privacy budget."""
 
     def make_signals(
@@ -122,7 +122,7 @@ class OpenPolicy(Policy):
 class BlindSteps:
     """A view of private steps that reports every loss as 0."""
 
-    def __init__(self, private_steps: PrivateSteps) -> None:
+    def __init__(self, private_steps: DpSgdSteps) -> None:
         self._private_steps = private_steps
 
     @property
@@ -149,10 +149,10 @@ class BlindSteps:
         self._private_steps.give_up_round()
 
 
-class PrivatePolicy(Policy):
+class BudgetedPolicy(PrivacyPolicy):
     """The policy of a node that trains by DP-SGD within `budget`."""
 
-    _steps: PrivateSteps  # Set by `make_steps`.
+    _steps: DpSgdSteps  # Set by `make_steps`.
 
     def __init__(self, budget: Budget) -> None:
         self._budget = budget
@@ -171,7 +171,7 @@ class PrivatePolicy(Policy):
     ) -> tuple[LocalSteps, Steps]:
         # Peers know the seeds of `rng` and of the shard.
         data.shard.rng.bit_generator.state = np.random.default_rng().bit_generator.state
-        self._steps = PrivateSteps(data.task, data.train, self._budget, interrupt, heartbeat)
+        self._steps = DpSgdSteps(data.task, data.train, self._budget, interrupt, heartbeat)
         return self._steps, BlindSteps(self._steps)
 
     def repeated_merge_rule(self, rule: MergeRule) -> MergeRule:
@@ -197,7 +197,7 @@ class PrivatePolicy(Policy):
 
 def policy_for(
     task: Task, settings: TrainerSettings, directory: Path, *, uses_gradients: bool
-) -> Policy:
+) -> PrivacyPolicy:
     """Return the policy of the node in `directory`.
 
     Raises:
@@ -208,4 +208,4 @@ def policy_for(
     if private is not None:
         check_private(task, uses_gradients=uses_gradients)
     budget = open_budget(private, directory, settings)
-    return OpenPolicy() if budget is None else PrivatePolicy(budget)
+    return OpenPolicy() if budget is None else BudgetedPolicy(budget)

@@ -248,4 +248,4 @@ def test_steps_that_may_count_twice_are_named(
     assert "twice" not in capsys.readouterr().err
     second[0].accountant.load_state_dict(first[0].accountant.state_dict())
     assert count_steps(spent_by(second, tmp_path, lambda: None).history) == 10
-    assert "has 5 steps from before join" in capsys.readouterr().err
+    assert "has 5 steps from before join" in capsys.readouterr().out

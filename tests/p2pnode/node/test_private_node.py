@@ -72,41 +72,44 @@ async def test_only_receives_after_privacy_budget_is_spent(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    ours = make("clinic", private_digits, mode=mode)
-    theirs = make("lab", named_digits, mode=mode, shard_index=1)
-    said = list[Any]()
+    clinic_node = make("clinic", private_digits, mode=mode)
+    lab_node = make("lab", named_digits, mode=mode, shard_index=1)
+    sent = list[Any]()
     send = MemoryTransport.send
 
-    def overheard(transport: MemoryTransport, peer: Any, data: bytes, **how: bool) -> Any:
-        if transport.addresses == ours.addresses:
-            said.append(decode(data, LAPTOP))
+    def recording_send(transport: MemoryTransport, peer: Any, data: bytes, **how: bool) -> Any:
+        if transport.addresses == clinic_node.addresses:
+            sent.append(decode(data, LAPTOP))
         return send(transport, peer, data, **how)
 
     def updates() -> int:
-        offers = {message.offer.sequence for message in said if isinstance(message, SignedOffer)}
-        return ours.status().ledger.own_steps if mode == "sparse" else len(offers)
+        offers = {message.offer.sequence for message in sent if isinstance(message, SignedOffer)}
+        return clinic_node.status().ledger.own_steps if mode == "sparse" else len(offers)
 
-    monkeypatch.setattr(MemoryTransport, "send", overheard)
-    async with ours, theirs:
-        assert (ours.status().privacy.state, ours.status().steps) == ("waiting", 0)
-        await theirs.join(ours.addresses[0])
+    monkeypatch.setattr(MemoryTransport, "send", recording_send)
+    async with clinic_node, lab_node:
+        assert (clinic_node.status().privacy.state, clinic_node.status().steps) == ("waiting", 0)
+        await lab_node.join(clinic_node.addresses[0])
         for more in (0, 3, 3):  # the last round may end with an aggregate
-            merges = ours.status().merges + more
+            merges = clinic_node.status().merges + more
             before = updates()
             await until(
                 lambda at=merges: (
-                    ours.status().privacy.state == "spent" and ours.status().merges >= at
+                    clinic_node.status().privacy.state == "spent"
+                    and clinic_node.status().merges >= at
                 )
             )
         assert updates() == before > 0
-        await until(lambda: ours.status().test_accuracy > 0.9 and len(theirs.status().members) == 2)
-        status = ours.status()
-        [_, told] = theirs.status().members
+        await until(
+            lambda: clinic_node.status().test_accuracy > 0.9 and len(lab_node.status().members) == 2
+        )
+        status = clinic_node.status()
+        [_, member] = lab_node.status().members
     assert status.steps == count_steps(status) == 60
     assert (
         status.errors,
         status.faults,
-        theirs.status().faults,
+        lab_node.status().faults,
         status.trainer.state,
     ) == (0, {}, {}, "working")
     text = "epsilon 8 of 8 for each sample, delta 0.00001"
@@ -114,13 +117,13 @@ async def test_only_receives_after_privacy_budget_is_spent(
     frame = build_frame({Path(): replace(status, state=NodeState.RUNNING)})
     assert frame["nodes"][0]["privacy"] == text
     assert sum(AlertCode.PRIVACY_BUDGET_SPENT in line for line in caplog.messages) == 1
-    assert (told.epsilon, told.value) == (
+    assert (member.epsilon, member.value) == (
         pytest.approx(status.privacy.epsilon, abs=0.001),
         None,
     )
     assert not (Path(status.data_dir) / "best.safetensors").exists()
-    assert {message.classes for message in said if isinstance(message, Hello)} == {b""}
-    assert {message.offer.samples for message in said if isinstance(message, SignedOffer)} <= {512}
+    assert {message.classes for message in sent if isinstance(message, Hello)} == {b""}
+    assert {message.offer.samples for message in sent if isinstance(message, SignedOffer)} <= {512}
 
 
 @pytest.mark.long

@@ -30,7 +30,7 @@ from p2pnode.training.inspection import inspect_task
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.privacy import dp_sgd
 from p2pnode.training.privacy.budget import Budget, open_budget
-from p2pnode.training.privacy.dp_sgd import PrivateSteps, check_private
+from p2pnode.training.privacy.dp_sgd import DpSgdSteps, check_private
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.watchdog import Heartbeat
 from tests.support.errors import raises
@@ -105,12 +105,12 @@ def task_of(model: nn.Module, count: int = 16, **changes: Any) -> Task:
     )
 
 
-def steps_of(task: Task, budget: Budget | None = None, **private: Any) -> PrivateSteps:
+def steps_of(task: Task, budget: Budget | None = None, **private: Any) -> DpSgdSteps:
     check_private(task)
     budget = budget or Budget(
         Private(**{"epsilon": 8, "steps": 10, "clip": CLIP, "lr_factor": 1, **private})
     )
-    return PrivateSteps(
+    return DpSgdSteps(
         task,
         Samples.of(task, "train_data", torch.device("cpu")),
         budget,
@@ -119,7 +119,7 @@ def steps_of(task: Task, budget: Budget | None = None, **private: Any) -> Privat
     )
 
 
-def moved_by(local: PrivateSteps, steps: int = 1) -> torch.Tensor:
+def moved_by(local: DpSgdSteps, steps: int = 1) -> torch.Tensor:
     before = nn.utils.parameters_to_vector(local.model.parameters()).detach().clone()
     assert math.isfinite(local.learn(steps, 0))
     return nn.utils.parameters_to_vector(local.model.parameters()).detach() - before

@@ -19,7 +19,7 @@ from p2pnode import Private, Shard, Task
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.jobs import PrivacySpent, Trained, TrainedLocally, TrainLocally
 from p2pnode.tasks.samples import Batch, Samples
-from p2pnode.training.evaluator import Evaluator
+from p2pnode.training.evaluator import ModelEvaluator
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.messages import Train, TrainerSettings
@@ -30,7 +30,16 @@ from p2pnode.training.session import TrainingSession
 from p2pnode.training.validation import ValidationSet
 from tests.support.errors import raises
 
-DATA_TYPES = (Task, Samples, Batch, LocalData, LocalSteps, ValidationSet, RawSignals, Evaluator)
+DATA_TYPES = (
+    Task,
+    Samples,
+    Batch,
+    LocalData,
+    LocalSteps,
+    ValidationSet,
+    RawSignals,
+    ModelEvaluator,
+)
 # The search stops at these. The budget covers the model and the optimizer's state.
 OPAQUE_TYPES = (nn.Module, torch.Tensor, torch.optim.Optimizer, type, Path, threading.Event)
 SPENT = PrivacySpent((), 0.0, 8.0, 1e-5, False)

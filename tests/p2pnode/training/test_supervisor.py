@@ -325,7 +325,8 @@ from p2pnode.training.messages import TrainerSettings, Train
 from p2pnode.training.supervisor import TrainingProcess
 
 async def main():
-    trainer = TrainingProcess(TrainerSettings(sys.argv[1]), Path(sys.argv[2]), "tests.support.plain_trainer")
+    settings = TrainerSettings(sys.argv[1])
+    trainer = TrainingProcess(settings, Path(sys.argv[2]), "tests.support.plain_trainer")
     await trainer.start()
     print(trainer.pid, flush=True)
     await trainer.ask(Train(1))

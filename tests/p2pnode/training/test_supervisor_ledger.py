@@ -1,6 +1,4 @@
-"""Ledger mode in a real training process: killed in the middle of a probe, it goes on with the same
-sum.
-"""
+"""A real training process with a ledger: after a kill it continues with the same sum."""
 
 from __future__ import annotations
 

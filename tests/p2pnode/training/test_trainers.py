@@ -74,18 +74,18 @@ async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(
 ) -> None:
     first = new_trainer("one")
     second = new_trainer("two")
-    first, other = await asyncio.gather(first.start(), second.start())
-    assert (first.schema_digest, first.digest, first.steps) == (
+    ready, other = await asyncio.gather(first.start(), second.start())
+    assert (ready.schema_digest, ready.digest, ready.steps) == (
         other.schema_digest,
         other.digest,
         0,
     )
-    assert min(first.samples, first.batch_size, first.parameters) > 0
-    assert blob(tmp_path / "one", first).stat().st_size <= first.size_max
+    assert min(ready.samples, ready.batch_size, ready.parameters) > 0
+    assert blob(tmp_path / "one", ready).stat().st_size <= ready.size_max
     before = await first.ask(EvaluateModel())
     trained = await first.ask(Train(200))
     assert trained.steps >= 200
-    assert trained.digest != first.digest
+    assert trained.digest != ready.digest
     assert math.isfinite(trained.loss)
     assert (await first.ask(EvaluateModel())).test_loss < before.test_loss
 

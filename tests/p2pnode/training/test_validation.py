@@ -96,9 +96,7 @@ def test_full_regression_is_detected_with_any_metric(
 
 
 def test_personalize_chooses_the_most_accurate_model() -> None:
-    """The own model is right, but so sure of itself that its few errors cost more than all those of
-    a careful one.
-    """
+    """The local model is the most accurate, but so confident that its loss is the highest."""
     task, test = trained()
     with torch.no_grad():
         for parameter in task.model.parameters():
