@@ -145,7 +145,18 @@ class ErrorCode(StrEnum):
     PORT_UNAVAILABLE = "port-unavailable"  # The dashboard can't listen on its address.
 
     # Network and access control
-    TODO_7 = "todo-7"  # Replace this line with the codes of this section.
+    PORT_IN_USE = "port-in-use"
+    CANNOT_LISTEN = "cannot-listen"  # A privileged port, or an address of another machine.
+    TOO_FEW_OPEN_FILES = "too-few-open-files"
+    TRANSPORT_FAILED = "transport-failed"
+    WRONG_SWARM = "wrong-swarm"  # An invitation or a data directory belongs to another swarm.
+    INVITATION_REQUIRED = "invitation-required"
+    INVITATION_USED_UP = "invitation-used-up"
+    NOT_ADMITTED = "not-admitted"  # The request needs a node that is already a member.
+    OPEN_SWARM = "open-swarm"  # An open swarm has no invitations or bans.
+    CANNOT_BAN_CREATOR = "cannot-ban-creator"
+    DAMAGED_SWARM_KEY = "damaged-swarm-key"
+    OUTDATED_SWARM_KEY = "outdated-swarm-key"
 
     # Simulations
     UNKNOWN_SCENARIO = "unknown-scenario"
@@ -185,6 +196,13 @@ def _new_error(cls: type[P2PNodeError], args: tuple[object, ...]) -> P2PNodeErro
 
 class ConfigError(P2PNodeError):
     """The user's input is invalid. The command line exits with status 2."""
+
+
+class TransportError(P2PNodeError):
+    """The network transport could not be started."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, code=ErrorCode.TRANSPORT_FAILED)
 
 
 class DiskError(P2PNodeError):

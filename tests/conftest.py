@@ -22,6 +22,7 @@ import pytest
 
 from p2pnode.network import fault_log
 from p2pnode.tasks.compiler_import import postpone_compiler
+from tests.support import socket_leaks
 
 HERE = Path(__file__).resolve().parent
 
@@ -104,6 +105,7 @@ def pytest_configure(config: pytest.Config) -> None:
     And Ctrl-C and a closed terminal are heard by what the tests start: a shell's `&` and `nohup`
     have them ignored, and whoever starts something hands that on.
     """
+    config.pluginmanager.register(socket_leaks)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:

@@ -1,4 +1,8 @@
-"""TODO."""
+"""The admission check, which a transport consults before a connection becomes a link.
+
+The dialer sends `credentials`, the listener checks them with `verify`, and the dialer checks the
+listener's reply with `verify_reply`. `access/policy.py` implements the check for private swarms.
+"""
 
 from __future__ import annotations
 
@@ -6,64 +10,59 @@ from typing import Protocol
 
 from p2pnode.protocols.wire.identity import PeerId
 
-# Credentials, or the reply to them: four proofs and eight keys need half of it.
+# Limit on credentials and on the reply. Four proofs and eight keys take half of it.
 CREDENTIALS_BYTES_MAX = 1024
 
 
 class AdmissionCheck(Protocol):
     """Decides which peers may have a link.
 
-    Called in the transport's own thread: quick, safe from any thread, never raises.
-
-    Noise has proved both sides' keys before, so credentials and replies may be bound to the two
-    peer ids.
+    The transport calls these methods from its own thread, so they must be fast and thread-safe, and
+    must not raise. Noise has already authenticated both peer ids, so credentials and replies can be
+    bound to them.
     """
 
     @property
     def tag(self) -> str:
-        """Part of our protocols' names: non-members, who don't know it, can't ask for them.
+        """Part of the swarm's protocol names, so that non-members cannot request them.
 
-        '' in an open swarm.
+        It is empty in an open swarm.
         """
 
     def allows(self, peer: PeerId) -> bool:
-        """Return True if `peer` may ask for a link at all. False for banned peers."""
+        """Return True if `peer` may request a link at all, that is, if it is not banned."""
 
     def credentials(self, peer: PeerId) -> bytes:
-        """Return the proof of our membership for `peer`, which we dialed; at most
-        CREDENTIALS_BYTES_MAX.
-        """
+        """Return this node's proof of membership for `peer`, at most `CREDENTIALS_BYTES_MAX`."""
 
     def verify(self, peer: PeerId, credentials: bytes) -> bytes | None:
-        """Check the credentials of `peer`, which dialed us.
+        """Check the credentials of a peer that dialed this node.
 
-        Returns our reply (CREDENTIALS_BYTES_MAX at most); None: refused.
+        Returns:
+            The reply, at most `CREDENTIALS_BYTES_MAX`, or None to refuse the peer.
         """
 
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
-        """Check the reply of `peer`, which we dialed and which admitted us.
+        """Check the reply of a peer that admitted this node.
 
-        Returns why it is no member; '' when it is one.
+        Returns:
+            The reason to refuse the peer, or an empty string if it is a member.
         """
 
 
 class OpenAdmission:
-    """The gate of an open swarm: it admits every peer."""
+    """The admission check of an open swarm, which admits every peer."""
 
     tag = ""
 
     def allows(self, peer: PeerId) -> bool:
-        """Return True for every peer."""
         return True
 
     def credentials(self, peer: PeerId) -> bytes:
-        """Return no credentials."""
         return b""
 
     def verify(self, peer: PeerId, credentials: bytes) -> bytes | None:
-        """Admit `peer`."""
         return b""
 
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
-        """Accept every peer as a member."""
         return ""

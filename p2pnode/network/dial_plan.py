@@ -1,4 +1,4 @@
-"""TODO."""
+"""Validate a dial request and choose its addresses and timeouts. All transports share this."""
 
 from __future__ import annotations
 
@@ -14,9 +14,12 @@ from p2pnode.protocols.wire.identity import PeerId, peer_from_text
 
 @dataclass(frozen=True, slots=True)
 class DialPlan:
-    """Peer to dial and its addresses, without their /p2p/ part.
+    """The peer and the addresses of a dial.
 
-    `reason`: why there is no peer or no address, else ''.
+    Attributes:
+        peer: The peer to dial, or None if no address names one.
+        addresses: The usable addresses, without their /p2p/ part. Direct addresses come first.
+        reason: Why no address is usable, or an empty string.
     """
 
     peer: PeerId | None
@@ -25,16 +28,17 @@ class DialPlan:
 
 
 def plan_dial(peer: PeerId | None, addresses: tuple[str, ...], limits: TransportLimits) -> DialPlan:
-    """Choose peer and addresses of a dial.
+    """Choose the peer and the addresses of a dial. Never raises.
 
-    Drops addresses that name another peer, or none where one is needed. Never raises.
+    Addresses that name another peer are dropped. If `peer` is None, so are addresses before the
+    first one that names a peer.
     """
     usable: list[str] = []
     reason = "no address"
     for address in addresses[: limits.dial_addresses_max]:
-        where, mark, text = address.rpartition("/p2p/")
+        location, separator, peer_id = address.rpartition("/p2p/")
         try:
-            named = peer_from_text(text) if mark else None
+            named = peer_from_text(peer_id) if separator else None
         except ValueError as error:
             reason = str(error)
             continue
@@ -44,37 +48,43 @@ def plan_dial(peer: PeerId | None, addresses: tuple[str, ...], limits: Transport
             reason = f"'{address}' belongs to another peer"
         else:
             peer = peer or named
-            usable.append(where if mark else address)
-    usable.sort(key=lambda where: CIRCUIT in where)  # direct addresses first
+            usable.append(location if separator else address)
+    usable.sort(key=lambda location: CIRCUIT in location)  # direct addresses first
     return DialPlan(peer, tuple(usable), "" if usable else reason)
 
 
 def address_timeouts(
     addresses: tuple[str, ...], limits: TransportLimits
 ) -> list[tuple[str, float]]:
-    """Return each address with its timeout (s).
+    """Return each address with its timeout in seconds.
 
-    Direct addresses that don't answer leave half of a dial's time to relays.
+    If there are relayed addresses, the direct ones share half of the dial's time.
     """
-    direct = sum(CIRCUIT not in address for address in addresses)
-    share = limits.dial_address_s_max
-    if 0 < direct < len(addresses):
-        share = min(share, limits.dial_s_max / 2 / direct)
-    return [(address, limits.dial_s_max if CIRCUIT in address else share) for address in addresses]
+    num_direct = sum(CIRCUIT not in address for address in addresses)
+    direct_s = limits.dial_address_s_max
+    if 0 < num_direct < len(addresses):
+        direct_s = min(direct_s, limits.dial_s_max / 2 / num_direct)
+    return [
+        (address, limits.dial_s_max if CIRCUIT in address else direct_s) for address in addresses
+    ]
 
 
 def reason_not_to_dial(
     plan: DialPlan,
+    *,
     limits: TransportLimits,
     admission: AdmissionCheck,
-    ourselves: PeerId,
+    local_peer: PeerId,
     links: Container[PeerId],
     dials: Collection[PeerId],
 ) -> str:
-    """Return why a dial can't begin, '' when it can. `links`, `dials`: peers that have one."""
+    """Return why a dial cannot start, or an empty string if it can.
+
+    `links` and `dials` are the peers with an open link and with a dial in progress.
+    """
     if plan.peer is None:
         return plan.reason
-    if plan.peer == ourselves:
+    if plan.peer == local_peer:
         return LinkFailure.SELF_DIAL
     if not admission.allows(plan.peer):
         return LinkFailure.BANNED
@@ -82,4 +92,6 @@ def reason_not_to_dial(
         return LinkFailure.ALREADY_CONNECTED
     if plan.peer in dials:
         return LinkFailure.ALREADY_DIALING
-    return plan.reason if len(dials) < limits.dials_max else "too many dials at once"
+    if len(dials) >= limits.dials_max:
+        return LinkFailure.TOO_MANY_DIALS
+    return plan.reason

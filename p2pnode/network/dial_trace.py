@@ -1,8 +1,7 @@
-"""The result of probing one address: which steps succeeded, and why the next one failed.
+"""The result of a diagnostic dial: which steps succeeded, and why the next one failed.
 
-Owns the names of steps and faults, and the facts beside them, as data that the control socket
-carries. Must never open a socket or compose a sentence: `libp2p/diagnostic_dial.py` takes the
-steps, and `doctor/peers.py` explains the result to people.
+These are plain records that the control socket can carry. `libp2p/diagnostic_dial.py` produces
+them, and `p2pnode doctor` explains them to the user.
 """
 
 from __future__ import annotations
@@ -12,11 +11,11 @@ from dataclasses import asdict, dataclass, fields
 from enum import StrEnum
 from typing import Any, Self
 
-# Probed at once: more than a person types, and a control request stays under a minute.
+# Addresses per request: more than a user types, and the request stays under a minute.
 ADDRESSES_MAX = 16
-DIAGNOSIS_S_MAX = 25.0  # one address, all steps: the sum of what slow but honest steps take
-STEP_S_MAX = 5.0  # one step: a slow line and a busy peer take a second or two
-DETAIL_CHARACTERS_MAX = 200  # kept of a text from the peer or the system
+DIAGNOSIS_S_MAX = 25.0  # For all steps of one address, if each of them is slow.
+STEP_S_MAX = 5.0  # For one step. A slow connection or a busy peer takes 1 to 2 s.
+DETAIL_CHARACTERS_MAX = 200  # Texts from the peer or the system are truncated to this.
 
 
 class DialStep(StrEnum):
@@ -34,47 +33,56 @@ class DialStep(StrEnum):
 
 
 class DialFault(StrEnum):
-    """Reason why a step failed. `DialTrace.detail` adds the specific facts."""
+    """Why a step failed. `DialTrace.detail` adds the specifics."""
 
-    NO_ADDRESS = "no_address"  # not /ip4|ip6|dns*/…/tcp/…/p2p/…
+    NO_ADDRESS = "no_address"  # Not of the form /ip4|ip6|dns*/…/tcp/…/p2p/…
     OURSELVES = "ourselves"
-    NO_NAME = "no_name"  # the DNS name has no address
-    REFUSED = "refused"  # the machine answers, but no program listens on that port
-    SILENT = "silent"  # no answer to the SYN
-    NO_ROUTE = "no_route"  # this machine has no route there
-    FORBIDDEN = "forbidden"  # a firewall rule on this machine
-    NO_SOCKET = "no_socket"  # another error of connect(2)
-    NO_REPLY = "no_reply"  # connected, and then no byte
-    CLOSED = "closed"  # connected, and closed at once
-    NO_LIBP2P = "no_libp2p"  # another kind of server
+    NO_NAME = "no_name"  # The DNS name does not resolve.
+    REFUSED = "refused"  # The host responds, but nothing listens on the port.
+    SILENT = "silent"  # No response to the SYN.
+    NO_ROUTE = "no_route"
+    FORBIDDEN = "forbidden"  # Blocked by this machine's firewall.
+    NO_SOCKET = "no_socket"  # Any other error from connect(2).
+    NO_REPLY = "no_reply"  # Connected, but received no data.
+    CLOSED = "closed"  # Connected, but closed immediately.
+    NO_LIBP2P = "no_libp2p"  # Another kind of server responded.
     NO_NOISE = "no_noise"
     OTHER_PEER = "other_peer"
-    OWN_ADDRESS = "own_address"  # this node answers in the peer's place
-    LARGE_PACKETS = "large_packets"  # small packets cross, and full-sized ones don't
-    BROKEN = "broken"  # the handshake or the connection failed
+    OWN_ADDRESS = "own_address"  # The address leads to this node.
+    LARGE_PACKETS = "large_packets"  # Small packets arrive, but full-sized ones don't.
+    BROKEN = "broken"  # The handshake or the connection failed.
     NO_YAMUX = "no_yamux"
-    NO_RELAY = "no_relay"  # the relay opens no circuit
+    NO_RELAY = "no_relay"  # The relay did not open a circuit.
     OTHER_SWARM = "other_swarm"
-    OPEN_SWARM = "open_swarm"  # the peer's swarm is open, and ours needs an invitation
+    OPEN_SWARM = "open_swarm"  # The peer's swarm is open, but this node's is private.
     NOT_LET_IN = "not_let_in"
-    UNTRUSTED = "untrusted"  # it admitted us, but can't prove that it is a member
+    UNTRUSTED = "untrusted"  # The peer admitted this node, but didn't prove its membership.
     LINK_REFUSED = "link_refused"
     OTHER_SCHEMA = "other_schema"
-    OTHER_ENCODING = "other_encoding"  # the same schema, but its models travel in another way
+    OTHER_ENCODING = "other_encoding"  # Same schema, but another encoding of models.
     OTHER_VERSION = "other_version"
     NO_HELLO = "no_hello"
-    DISMISSED = "dismissed"  # it belongs to our swarm, and says goodbye
+    DISMISSED = "dismissed"  # The peer is a member, but sent `Bye`.
 
 
 @dataclass(slots=True)
 class DialTrace:
-    """Result of the probe of one address.
+    """The result of a diagnostic dial to one address.
 
-    `passed`: the successful steps; `fault`: '' when all were.
-
-    `ping_ms`: round trip of a libp2p ping; `agent`, `protocols`: the peer's identify answer;
-    `record_at`: when the peer signed its record, by its own clock, in Unix seconds; `connected`:
-    our daemon has a link to this peer, so only the way there was probed.
+    Attributes:
+        address: The dialed multiaddr.
+        peer: The peer id in the address.
+        passed: The `DialStep` values that succeeded.
+        failed: The `DialStep` that failed, or an empty string.
+        fault: The `DialFault` of the failed step, or an empty string.
+        detail: Specifics of the fault, for the user.
+        ping_ms: Round-trip time of a libp2p ping.
+        agent: The agent version in the peer's identify response.
+        protocols: The protocols in the peer's identify response.
+        record_at: When the peer signed its record, in Unix seconds by its own clock.
+        schema_compared: Whether the peer's model schema was compared with this node's.
+        connected: Whether the daemon has a link to this peer. If so, the dial stopped before
+            requesting another link.
     """
 
     address: str
@@ -101,7 +109,7 @@ class DialTrace:
 
     @classmethod
     def read(cls, document: dict[str, Any]) -> Self:
-        """Read the trace of a `document`, which another version may have made."""
+        """Parse the output of `document`. Unknown keys from other versions are ignored."""
         known = {f.name for f in fields(cls)}
         values: Any = {
             key: tuple(value) if isinstance(value, list) else value
@@ -113,9 +121,13 @@ class DialTrace:
 
 @dataclass(frozen=True, slots=True)
 class DialTarget:
-    """Parts of a multiaddr.
+    """The parts of a multiaddr.
 
-    `peer`: the expected peer; `relay`: for a relayed address, the relay that listens at `host`.
+    Attributes:
+        host: An IP address or a DNS name.
+        port: The TCP port.
+        peer: The expected peer id.
+        relay: For a relayed address, the peer id of the relay that listens at `host`.
     """
 
     host: str
@@ -125,13 +137,14 @@ class DialTarget:
 
 
 _ADDRESS = re.compile(
-    r"/(?:ip4|ip6|dns|dns4|dns6)/(?P<host>[^/]+)/tcp/(?P<port>\d{1,5})(?:/p2p/(?P<relay>[^/]+)/p2p-circuit)?/p2p/(?P<peer>[^/]+)"
+    r"/(?:ip4|ip6|dns|dns4|dns6)/(?P<host>[^/]+)/tcp/(?P<port>\d{1,5})"
+    r"(?:/p2p/(?P<relay>[^/]+)/p2p-circuit)?/p2p/(?P<peer>[^/]+)"
 )
 
 
 def parse_dial_target(address: str) -> DialTarget | None:
-    """Return the parts of `address`; None when a TCP dial can't use it."""
-    found = _ADDRESS.fullmatch(address)
-    if found is None or int(found["port"]) > 65_535:
+    """Return the parts of `address`, or None if it cannot be dialed over TCP."""
+    match = _ADDRESS.fullmatch(address)
+    if match is None or int(match["port"]) > 65_535:
         return None
-    return DialTarget(found["host"], int(found["port"]), found["peer"], found["relay"] or "")
+    return DialTarget(match["host"], int(match["port"]), match["peer"], match["relay"] or "")

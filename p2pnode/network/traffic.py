@@ -1,4 +1,4 @@
-"""TODO."""
+"""Traffic counters, and the data cap that limits a transport's total wire bytes."""
 
 from __future__ import annotations
 
@@ -13,41 +13,47 @@ from p2pnode.network.rate_limit import RateLimiter
 
 
 class Flow(Enum):
-    """Frames that may cross now."""
+    """The kinds of frames that the data cap currently allows."""
 
     ALL = "all"
-    CONTROL = "control"  # bulk waits, in both directions
-    NOTHING = "nothing"  # no links, no dials, no inbound connections
+    CONTROL = "control"  # Bulk frames wait, in both directions.
+    NOTHING = "nothing"  # No links, dials or inbound connections.
 
 
 @dataclass(frozen=True, slots=True)
 class DataCap:
-    """Two limits on the wire bytes since `start`, sent and received together: bulk stops at `bulk`,
-    everything at `all`.
+    """Limits on the wire bytes since `Transport.start`, sent and received combined.
+
+    Attributes:
+        bulk: Bulk frames stop at this many bytes.
+        all: All traffic stops at this many bytes.
     """
 
     bulk: int
     all: int
 
-    def flow(self, crossed: int) -> Flow:
-        """Return the frames that may cross once `crossed` wire bytes have."""
-        return (
-            Flow.NOTHING
-            if crossed >= self.all
-            else Flow.CONTROL
-            if crossed >= self.bulk
-            else Flow.ALL
-        )
+    def flow(self, wire_bytes: int) -> Flow:
+        """Return the frames that are allowed after `wire_bytes` have been transferred."""
+        if wire_bytes >= self.all:
+            return Flow.NOTHING
+        if wire_bytes >= self.bulk:
+            return Flow.CONTROL
+        return Flow.ALL
 
 
 @dataclass(slots=True)
 class Traffic:
-    """Counts for one link, or for all links since the start.
+    """Counters for one link, or for all links since the start.
 
-    Bytes are the frames' content; wire bytes, in totals only, all.
+    Attributes:
+        frames_dropped: Control frames that a full queue dropped in favor of newer ones.
+        bytes_sent: Payload of the sent frames.
+        bytes_received: Payload of the received frames.
+        wire_bytes_sent: All bytes written to sockets. Only totals count these.
+        wire_bytes_received: All bytes read from sockets. Only totals count these.
     """
 
-    frames_dropped: int = 0  # control frames that a full queue dropped for newer ones
+    frames_dropped: int = 0
     bytes_sent: int = 0
     bytes_received: int = 0
     wire_bytes_sent: int = 0
@@ -59,46 +65,48 @@ class Traffic:
         return self.wire_bytes_sent + self.wire_bytes_received
 
     def add(self, link: Traffic) -> None:
-        """Add the counts of a link, which have no wire bytes."""
+        """Add the counters of a link."""
         self.frames_dropped += link.frames_dropped
         self.bytes_sent += link.bytes_sent
         self.bytes_received += link.bytes_received
 
 
 class TrafficCounter:
-    """Counts one transport's wire bytes, and says which frames may still cross: both directions'
-    pacers, and the cap.
+    """Counts a transport's wire bytes against its rate limits and its data cap.
 
-    `past`: all wire bytes, and the frames of links that are closed.
+    Attributes:
+        past: All wire bytes, plus the counters of closed links.
+        up: The upload limiter.
+        down: The download limiter.
+        flow: The frames that the data cap currently allows.
     """
 
     def __init__(self, rates: Rates) -> None:
         self.past = Traffic()
-        self.up, self.down = (
-            RateLimiter(rate or math.inf) for rate in (rates.upload, rates.download)
-        )
+        self.up = RateLimiter(rates.upload or math.inf)
+        self.down = RateLimiter(rates.download or math.inf)
         self.flow = Flow.ALL
-        self._cap = DataCap(sys.maxsize, sys.maxsize)
+        self._cap = DataCap(bulk=sys.maxsize, all=sys.maxsize)
 
     def sent(self, size: int, now: float) -> bool:
-        """Count `size` bytes; returns whether `flow` changed."""
+        """Count `size` sent bytes, and return True if `flow` changed."""
         self.past.wire_bytes_sent += size
         self.up.spend(size, now)
         return self._update_flow()
 
     def received(self, size: int, now: float) -> bool:
-        """Count `size` bytes; returns whether `flow` changed."""
+        """Count `size` received bytes, and return True if `flow` changed."""
         self.past.wire_bytes_received += size
         self.down.spend(size, now)
         return self._update_flow()
 
     def set_data_cap(self, cap: DataCap) -> bool:
-        """Replace the cap; returns whether `flow` changed."""
+        """Replace the data cap, and return True if `flow` changed."""
         self._cap = cap
         return self._update_flow()
 
     def total(self, links: Iterable[Traffic]) -> Traffic:
-        """Return the traffic since the start, of closed links and of the open `links`."""
+        """Return the traffic since the start, given the counters of the open `links`."""
         total = replace(self.past)
         for link in links:
             total.add(link)

@@ -1,15 +1,16 @@
-"""The interface of a transport: it opens links to peers, and carries frames over them.
+"""The transport interface: links to peers, and the frames that they carry.
 
-Owns `Transport`, which the driver (`node/node.py`) calls, and `Gate`, which a transport asks
-whether a peer may have a link. There are two transports: libp2p (`libp2p/transport.py`) and an
-in-memory one (`memory.py`), so that everything above can be tested without a socket; one contract
-suite (`tests/p2pnode/network/test_contract.py`) tests both. A transport must never wait for a peer
-in `dial` or `send`, never read a frame's content, never deliver an event re-entrantly.
+The node's driver uses a `Transport` to dial peers and to exchange frames. There are two
+implementations: libp2p (`libp2p/transport.py`), and an in-memory one for tests. One contract suite
+(`tests/p2pnode/network/test_contract.py`) covers both.
 
-A link has two queues, control and bulk. Each keeps its order; a control frame never waits for bulk
-frames queued before it.
+A transport never waits for a peer in `dial` or `send`, never inspects a frame, and never delivers
+an event re-entrantly.
 
-Idea: httpcore's network backends and the mock it ships; aioquic's split of protocol and asyncio.
+Each link has two queues, control and bulk. Each queue preserves its order, and a control frame
+never waits for bulk frames that were queued before it.
+
+The design follows httpcore's network backends and aioquic's split of protocol and I/O.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.status import NatStatus
 from p2pnode.network.traffic import DataCap, Flow, Traffic
 from p2pnode.protocols.api.events import (
@@ -38,21 +39,22 @@ log = logging.getLogger(__name__)
 
 
 class Transport(ABC):
-    """Opens links to peers and carries frames.
+    """Opens links to peers and carries frames over them.
 
-    Call all methods in the thread of the asyncio loop that `start` ran in.
+    Call all methods in the thread of the asyncio loop that ran `start`. Events are delivered in
+    that thread too, with these guarantees:
 
-    Events come in that thread too. For each peer, `PeerUp` and `PeerDown` strictly alternate, and a
-    `Frame` comes only between them. Every `dial` ends in one `DialFailed`, or in the `PeerUp` of a
-    link to that peer, whichever side dialed it: when both dial at the same time, the connection
-    dialed by the lower peer id survives. After `stop` was called there are no more events.
+    * For each peer, `PeerUp` and `PeerDown` alternate, and a `Frame` only arrives between them.
+    * Every `dial` ends in one `DialFailed`, or in a `PeerUp` for that peer. If both sides dial at
+      the same time, the connection dialed by the lower peer id survives.
+    * No event is delivered after `stop` was called.
     """
 
     _bulk_room_callback: Callable[[PeerId], None] | None = None
     _on_event: OnEvent | None = None
 
     def _emit(self, event: TransportEvent) -> None:
-        """Pass an event to the driver, between `start` and `stop`."""
+        """Pass an event to the driver. Events before `start` or after `stop` are dropped."""
         if self._on_event is not None:
             try:
                 self._on_event(event)
@@ -61,24 +63,36 @@ class Transport(ABC):
 
     @abstractmethod
     async def start(self, on_event: OnEvent) -> None:
-        """Listen, and begin to emit events.
+        """Start listening and emitting events. A transport can be started only once.
 
-        `on_event` must not wait; what it raises is logged. Raises ConfigError.
+        Args:
+            on_event: Receives each event. It must not block. Its exceptions are logged.
+
+        Raises:
+            ConfigError: A listen address is unavailable, or the limit on open files is too low.
+            TransportError: The transport failed to start, or was started before.
         """
 
     @abstractmethod
     def dial(self, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
-        """Begin to open a link and return at once.
+        """Start opening a link, and return immediately.
 
-        `peer` None: the one that the first address names in its /p2p/ part.
+        Args:
+            peer: The expected peer. If None, it is taken from the first address with a /p2p/ part.
+            addresses: The multiaddrs to try.
         """
 
     @abstractmethod
     def send(self, peer: PeerId, frame: bytes, *, bulk: bool = False) -> bool:
-        """Queue a frame and return at once. False: no link, or the bulk queue is full.
+        """Queue a frame, and return immediately.
 
-        A full control queue drops its oldest frame and takes this one. Raises ValueError when the
-        frame is above its queue's cap.
+        A full control queue drops its oldest frame to make room.
+
+        Returns:
+            False if there is no link to `peer`, or if the bulk queue is full.
+
+        Raises:
+            ValueError: The frame is larger than its queue allows.
         """
 
     @abstractmethod
@@ -86,50 +100,47 @@ class Transport(ABC):
         """Return True if bulk frames to `peer` are queued."""
 
     def on_bulk_room(self, callback: Callable[[PeerId], None]) -> None:
-        """Have `callback(peer)` called when a bulk queue that refused a frame is half empty again;
-        never within `send`.
+        """Register a callback for when a bulk queue that refused a frame is half empty again.
+
+        The callback is never called from within `send`.
         """
         self._bulk_room_callback = callback
 
     @abstractmethod
     def hangup(self, peer: PeerId, reason: str) -> None:
-        """Close a link after its queued frames are sent, within `hangup_s_max`.
+        """Send a link's queued frames, then close it. This takes at most `hangup_s_max`.
 
-        Ends in `PeerDown(peer, reason)`.
+        It ends in `PeerDown(peer, reason)`.
         """
 
     @abstractmethod
     async def stop(self) -> None:
-        """Close everything: links, listeners, tasks, threads. May be called twice."""
+        """Close all links, listeners, tasks and threads. Calling this again has no effect."""
 
     @property
     @abstractmethod
     def addresses(self) -> tuple[str, ...]:
-        """Multiaddrs at which others can dial us, each ending in /p2p/<our id>; empty before
-        `start`.
-        """
+        """Multiaddrs, with /p2p/, at which peers can dial this node. Empty before `start`."""
 
     @property
     def local_addresses(self) -> tuple[str, ...]:
-        """Addresses for dials from the local network, looked up again: interfaces come and go."""
+        """Multiaddrs for peers in the local network. Not cached, because interfaces change."""
         return self.addresses
 
     async def meet(self, rendezvous: bytes) -> tuple[str, ...]:
-        """Announce us at a public meeting point under these 20 bytes, and return the others'
-        addresses.
+        """Announce this node under a 20-byte rendezvous key, and return other nodes' addresses.
 
-        Raises OSError when no meeting point answers.
+        Raises:
+            OSError: No relay responded.
         """
         return ()
 
     @abstractmethod
     def traffic(self) -> dict[PeerId, Traffic]:
-        """Return the counts for each connected peer, since its link came up."""
+        """Return the counters of each open link."""
 
     def round_trips(self) -> dict[PeerId, float]:
-        """Return the round trip in seconds for each directly connected peer, where the system
-        measures it.
-        """
+        """Return the round-trip time in seconds of each direct link, if the kernel reports it."""
         return {}
 
     def nat_status(self) -> NatStatus | None:
@@ -139,16 +150,24 @@ class Transport(ABC):
     @property
     @abstractmethod
     def total(self) -> Traffic:
-        """Counts over all links since `start`."""
+        """The counters of all links since `start`."""
 
     def set_data_cap(self, cap: DataCap, changed: Callable[[Flow], None]) -> None:
-        """Limit the wire bytes that may cross, in place of an earlier cap; `changed` is called
-        whenever `Flow` changes.
+        """Limit the total number of wire bytes. This replaces any earlier cap.
 
-        When the cap stops bulk, links with a transfer in progress close; when it stops
-        everything, all links do. A larger cap later allows both again. Raises ConfigError when
-        the transport doesn't count bytes.
+        At the bulk limit, links with a transfer in progress close. At the total limit, all links
+        close. Raising the cap allows traffic again.
+
+        Args:
+            cap: The limits, counted from `start`.
+            changed: Called whenever the `Flow` changes.
+
+        Raises:
+            ConfigError: This transport does not count its bytes.
         """
         raise ConfigError(
-            "this transport doesn't count its bytes, so it can't hold a budget: leave data_cap out"
+            "this transport doesn't count its bytes, so it can't enforce a data cap; leave "
+            "data_cap out",
+            code=ErrorCode.UNUSED_SETTING,
+            subject="data_cap",
         )

@@ -55,7 +55,7 @@ def recreate(old: Path, settings: Config) -> Config:
             "another data_dir",
             code=ErrorCode.CANNOT_RENEW,
         )
-    with suppress(key_file.OldSwarm):
+    with suppress(key_file.OutdatedKeyFile):
         if (ring := key_file.load(old)) is not None:
             saved = (
                 ring.swarm_mode._asdict() if settings.mode in (AUTO, ring.swarm_mode.mode) else {}

@@ -2,7 +2,7 @@
 
 Owns the rate limits that refuse what comes too fast, here and in `p2pnode`. Must never read a
 clock: `now` is an argument, in seconds. Bytes that wait for their turn instead of being refused are
-`p2pnode.network.transport`'s.
+`p2pnode.network.rate_limit`'s.
 """
 
 from __future__ import annotations

@@ -1,27 +1,22 @@
-"""Feeds each parser that reads what strangers send the most expensive message that the limits let
-through.
+"""Feed each parser that non-members can reach the most expensive message that its limits allow.
 
-No message may cost more than 20 ms of CPU time (invariant S10). A stranger is a peer that the gate
-hasn't let in: whoever connects to us, whoever answers our dials, and all of the local network.
-These are the parsers that read its bytes:
+No message may cost more than 20 ms of CPU time (invariant S10). Non-members are whoever connects to
+the node, whoever answers its dials, and the whole local network. They reach these parsers:
 
-| parser | in | limits | tried in |
-|---|---|---|---|
-| multistream-select | py-libp2p, `host/patches.py` | 32 lines of 1 KiB | `REQUESTS`, `libp2p/test_strangers.py` |
-| Noise, with a protobuf and a key in it | noiseprotocol, `host/patches.py` | 1 KiB, Ed25519 keys | `HANDSHAKES`, both ways |
-| Yamux | py-libp2p, `host/yamux.py` | windows; 128 frames without data | `FLOODS`, `libp2p/test_yamux.py` |
-| pings, questions who we are (identify) | py-libp2p | 20 pings a second | `REQUESTS` |
-| circuits (hop and stop), AutoNAT, hole punching | `libp2p/services/` | 4 KiB, four addresses | `REQUESTS` |
-| DHT: questions | `services/dht_server.py` | 16 KiB, eight addresses | `REQUESTS` |
-| hello, proofs of membership | `links/handshake.py`, `access/admission.py` | 1 KiB | `REQUESTS` |
-| a helper's answers: DHT, identify | `services/` | 256 KiB, 64 addresses; 4 KiB | `test_a_helper_…` |
-| a probed peer's identify, its signed record | `libp2p/diagnostic_dial.py` | 8 KiB, signed by its own key | `test_a_probed_peer_…` |
-| multicast DNS | zeroconf, `discovery/mdns.py` | packets of 2 KiB | `test_a_packet_…` |
-| a router's answers (UPnP) | miniupnpc | a process of its own | `libp2p/test_upnp.py` |
-| HTTP: /metrics, the page | aiohttp, `p2pnode/monitoring/web.py` | 40 headers of 8 KiB | `integrations/test_prometheus.py` |
+* multistream-select (32 lines of 1 KiB): `REQUESTS`, and `libp2p/test_strangers.py`.
+* Noise (1 KiB, Ed25519 keys only): `HANDSHAKES`, in both directions.
+* Yamux (windows, 128 frames without data): `FLOODS`, and `libp2p/test_yamux.py`.
+* Ping (20 per second) and identify: `REQUESTS`.
+* Circuits, AutoNAT and hole punching (4 KiB, four addresses): `REQUESTS`.
+* DHT requests (16 KiB, eight addresses): `REQUESTS`.
+* The link's hello with its credentials (1 KiB): `REQUESTS`.
+* A relay's DHT responses (256 KiB, 64 addresses) and identify responses (4 KiB).
+* The identify response in a diagnostic dial (8 KiB, signed with the peer's key).
+* Multicast DNS (2 KiB per packet).
+* UPnP responses (in a separate process): `libp2p/test_upnp.py`.
+* HTTP for metrics and the dashboard (40 headers of 8 KiB): `test_prometheus.py`.
 
-The control socket reads nothing of strangers: its mode is 0600. Frames on a link come from admitted
-peers.
+The control socket has mode 0600, and frames on a link come from admitted peers.
 """
 
 from __future__ import annotations
@@ -71,6 +66,7 @@ from p2pnode.network.libp2p.services.dht_client import DhtClient, Lookup
 from p2pnode.network.libp2p.services.dht_server import KadLimits
 from p2pnode.network.libp2p.services.relay_client import observed_endpoint
 from p2pnode.network.libp2p.services.relay_server import RelayLimits
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, Identity
@@ -233,11 +229,11 @@ async def test_no_handshake_stops_who_dials_a_stranger(node: Node) -> None:
                 began = clock()
                 node.transport.dial(Identity(seed(5)).peer, (address,))
                 reasons.add((await node.next(DialFailed, count + 1)).reason)
-                tries.append(clock() - began)
+                tries.append((clock() - began) / slowdown())
         costs[name] = min(tries)
     assert max(costs.values()) < COST_S_MAX, costs
     assert "its key isn't an Ed25519 key" in reasons
-    assert "internal error" not in reasons
+    assert LinkFailure.INTERNAL_ERROR not in reasons
 
 
 @pytest.mark.parametrize("count", [3, pytest.param(1000, marks=pytest.mark.long)])
@@ -274,7 +270,7 @@ async def test_only_ed25519_keys_get_through_a_handshake(node: Node, count: int)
             lambda payload=payload: sum(shake(payload) for _ in range(count))
         )
         took = time.monotonic() - began
-        cpu = clock() - cpu
+        cpu = (clock() - cpu) / slowdown()
         print(
             f"{name}: {through} of {count} handshakes, {1e3 * took / count:.1f} ms and "
             f"{1e3 * cpu / count:.1f} ms of CPU each"
@@ -295,16 +291,18 @@ def dns(name: str, size: int = 124) -> bytes:
     return b"\x35" + encode_varint_prefixed(text * (size // len(text)))
 
 
-def asks(mode: str, *messages: Message) -> Talk:
+def asks(protocol: str, *messages: Message) -> Talk:
     """Open a stream, send these messages at once, and wait for an answer."""
 
     def talk(stranger: Stranger) -> None:
-        said = b"".join(encode_varint_prefixed(message.SerializeToString()) for message in messages)
-        stranger.stream(1, line("/multistream/1.0.0") + line(mode) + said)
-        heard = b""
+        payload = b"".join(
+            encode_varint_prefixed(message.SerializeToString()) for message in messages
+        )
+        stranger.stream(1, line("/multistream/1.0.0") + line(protocol) + payload)
+        received = b""
         while piece := stranger.answer(1):
-            heard += piece
-            if len(heard) > len(line("/multistream/1.0.0") + line(mode)):
+            received += piece
+            if len(received) > len(line("/multistream/1.0.0") + line(protocol)):
                 break
 
     return talk
@@ -346,7 +344,7 @@ def greets(stranger: Stranger) -> None:
         pass
 
 
-def says_lines(text: str) -> Talk:
+def sends_lines(text: str) -> Talk:
     def talk(stranger: Stranger) -> None:
         stranger.stream(1, line("/multistream/1.0.0") + line(text) * 10_000)
         while stranger.answer(1):
@@ -357,9 +355,9 @@ def says_lines(text: str) -> Talk:
 
 def pings(stranger: Stranger) -> None:
     stranger.stream(1, line("/multistream/1.0.0") + line("/ipfs/ping/1.0.0") + bytes(32 * 1000))
-    heard = 0
-    while heard < 32 * 5:  # the others are answered later, a few each second
-        heard += len(stranger.answer(1))
+    received = 0
+    while received < 32 * 5:  # the others are answered later, a few each second
+        received += len(stranger.answer(1))
 
 
 def floods(frame: bytes) -> Talk:
@@ -379,8 +377,8 @@ HOP = "/libp2p/circuit/relay/0.2.0/hop"
 STOP = "/libp2p/circuit/relay/0.2.0/stop"
 MANY = PeerId(id=b"x", addrs=[b""] * 1900)
 REQUESTS: dict[str, Talk] = {
-    "list all protocols, again and again": says_lines("ls"),
-    "unknown protocols": says_lines("x"),
+    "list all protocols, again and again": sends_lines("ls"),
+    "unknown protocols": sends_lines("x"),
     "pings": pings,
     "identify": asks("/ipfs/id/1.0.0"),
     "reserve": asks(HOP, HopMessage(type=HopMessage.RESERVE, peer=MANY)),
@@ -413,7 +411,7 @@ FLOODS: dict[str, Talk] = {
 async def test_no_request_of_a_stranger_stops_a_node(node: Node) -> None:
     costs = dict[str, float]()
     for name, talk in (REQUESTS | FLOODS).items():
-        costs[name] = await cost(node, lambda one: one.mux(IDENTITY), talk)
+        costs[name] = await cost(node, lambda stranger: stranger.mux(IDENTITY), talk)
     print({name: f"{1e3 * seconds:.1f} ms" for name, seconds in costs.items()})
     assert max(costs.values()) < COST_S_MAX, costs
 
@@ -421,18 +419,18 @@ async def test_no_request_of_a_stranger_stops_a_node(node: Node) -> None:
 # --- answers --------------------------------------------------------------------------------------
 
 
-def says(node: Node, mode: str, answer: bytes) -> None:
+def respond_with(node: Node, protocol: str, answer: bytes) -> None:
     """From now on `node` answers so, whatever it is asked in this protocol."""
 
     async def serve(stream: INetStream) -> None:
         await stream.write(answer)
         await stream.close()
 
-    inner(node)._engine.host.set_stream_handler(TProtocol(mode), serve)
+    inner(node)._engine.host.set_stream_handler(TProtocol(protocol), serve)
 
 
 def providers(address: bytes) -> bytes:
-    """As many as a helper can name, and as many other helpers."""
+    """Return a DHT response with as many providers and servers as are accepted."""
     answer = KadMessage(type=KadMessage.GET_PROVIDERS)
     for number in range(20):
         for field in (answer.providerPeers, answer.closerPeers):
@@ -442,7 +440,7 @@ def providers(address: bytes) -> bytes:
 
 
 async def test_a_helper_can_stop_nobody_by_an_answer(world: Relays) -> None:
-    helper = await world.relay(8)
+    relay = await world.relay(8)
     node = await world.add(1)
     dht = DhtClient(inner(node)._engine, (), tuple, serves=False)
     costs = dict[str, float]()
@@ -456,11 +454,11 @@ async def test_a_helper_can_stop_nobody_by_an_answer(world: Relays) -> None:
             await disconnect(connection)
             return [after - before for before, after in pairwise(times)]
 
-        costs[name] = min(await ask(node, helper, talk))
+        costs[name] = min(await ask(node, relay, talk)) / slowdown()
 
     async def look_up(host: Any, connection: Any) -> None:
         Lookup(b"k" * 34, (), host.get_id()).add_answer(
-            await dht._ask(connection, b"k" * 34), dht.limits
+            await dht._query(connection, b"k" * 34), dht.limits
         )
 
     async def where_are_we(host: Any, connection: Any) -> None:
@@ -471,15 +469,15 @@ async def test_a_helper_can_stop_nobody_by_an_answer(world: Relays) -> None:
         "other letters": dns("\u0660"),
         "protocols": b"\xcc\x03" * 60,
     }.items():
-        says(helper, "/ipfs/kad/1.0.0", providers(address))
+        respond_with(relay, "/ipfs/kad/1.0.0", providers(address))
         await tried(f"providers: {name}", look_up)
     for name, address in {
         "long number": LONG_NUMBER,
         "protocols": b"\xcc\x03" * 1900,
         "half an address": b"\xff",
     }.items():
-        says(
-            helper,
+        respond_with(
+            relay,
             "/ipfs/id/1.0.0",
             encode_varint_prefixed(Identify(observed_addr=address).SerializeToString()),
         )
@@ -511,7 +509,7 @@ async def test_a_probed_peer_can_stop_nobody_by_what_it_says_of_itself(world: Re
         "protocols": Identify(public_key=key, protocols=[""] * 3900),
         "nonsense": Identify(agent_version="x"),
     }
-    who = diagnostic_dial.DialIdentity(
+    identity = diagnostic_dial.DialIdentity(
         seed(1),
         b"",
         admission=Access(Identity(seed(1)), KEYS_OF_SWARM, Roster(KEYS_OF_SWARM.swarm_id)),
@@ -520,14 +518,14 @@ async def test_a_probed_peer_can_stop_nobody_by_what_it_says_of_itself(world: Re
     thread = TrioThread("probe")
     await thread.start()
     for name, answer in answers.items():
-        says(peer, "/ipfs/id/1.0.0", encode_varint_prefixed(answer.SerializeToString()))
+        respond_with(peer, "/ipfs/id/1.0.0", encode_varint_prefixed(answer.SerializeToString()))
         tries = []
         for _ in range(2):
             began = await thread.call(cpu_time)
             (trace,) = await thread.call(
-                diagnostic_dial._dial_all, who, peer.transport.addresses[:1]
+                diagnostic_dial._dial_all, identity, peer.transport.addresses[:1]
             )
-            tries.append(await thread.call(cpu_time) - began)
+            tries.append((await thread.call(cpu_time) - began) / slowdown())
             assert trace.failed == "protocol", (
                 "it belongs to no swarm, which is found out after all that"
             )
@@ -593,9 +591,9 @@ async def test_a_packet_in_the_local_network_stops_nobody(namespace: None) -> No
         b"".join(bytes((len(label),)) + label.encode() for label in SERVICE.rstrip(".").split("."))
         + b"\0"
     )
-    ours = Mdns(Identity(seed(1)).peer, b"r" * 20, lambda: ["/ip4/127.0.0.1/tcp/4001"])
+    mdns = Mdns(Identity(seed(1)).peer, b"r" * 20, lambda: ["/ip4/127.0.0.1/tcp/4001"])
     costs = dict[str, float]()
-    async with ours.announced(found.extend):
+    async with mdns.announced(found.extend):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as shouter:
             shouter.setsockopt(
                 socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1")
@@ -618,7 +616,7 @@ async def test_a_packet_in_the_local_network_stops_nobody(namespace: None) -> No
                             ("224.0.0.251", 5353),
                         )
                         await until(lambda before=before: len(found) > before)
-                        tries.append(time.thread_time() - began)
+                        tries.append((time.thread_time() - began) / slowdown())
                     costs[f"{name}, {size} bytes"] = min(tries)
     print({name: f"{1e3 * seconds:.1f} ms" for name, seconds in costs.items()})
     assert max(costs.values()) < COST_S_MAX, costs

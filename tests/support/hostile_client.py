@@ -18,6 +18,7 @@ import struct
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from libp2p.crypto.ed25519 import create_new_key_pair
@@ -113,12 +114,12 @@ class Stranger:
         return self.read(self.read(1)[0])[:-1].decode()
 
     def choose(self, protocol: str) -> None:
-        """Negotiate `mode` on the connection itself."""
+        """Negotiate `protocol` on the connection itself."""
         self.send(line("/multistream/1.0.0") + line(protocol))
         assert (self.read_line(), self.read_line()) == ("/multistream/1.0.0", protocol)
 
     def accept(self, protocol: str) -> None:
-        """Negotiate `mode` with somebody who dialed."""
+        """Negotiate `protocol` with somebody who dialed."""
         self.send(line("/multistream/1.0.0"))
         assert (self.read_line(), self.read_line()) == ("/multistream/1.0.0", protocol)
         self.send(line(protocol))
@@ -170,24 +171,15 @@ class Stranger:
         self.stream(1, line("/multistream/1.0.0") + line(names[0]) + hello[: len(hello) - cut])
         self.stream(3, line("/multistream/1.0.0") + line(names[1]))
 
-    def heard(self, seconds: float) -> dict[int, bytes]:
-        """All that is said on each stream until the other side closes, or for so long.
-
-        Closing is told by stream -1.
-        """
-        said: dict[int, bytes] = {}
-        until = time.monotonic() + seconds
-        try:
-            while (left := until - time.monotonic()) > 0:
-                self.socket.settimeout(left)
+    def read_until_closed(self) -> dict[int, bytes]:
+        """Return the bytes of each stream, once the other side has closed the connection."""
+        received: dict[int, bytes] = {}
+        with suppress(ConnectionError, EOFError):
+            while True:
                 _, kind, _, stream, length = struct.unpack(">BBHII", self.read(12))
                 if kind == DATA:
-                    said[stream] = said.get(stream, b"") + self.read(length)
-        except TimeoutError:
-            pass
-        except (OSError, EOFError):
-            said[-1] = b""
-        return said
+                    received[stream] = received.get(stream, b"") + self.read(length)
+        return received
 
     def answer(self, stream: int) -> bytes:
         """What comes next on `stream`; b'' when it ends."""

@@ -39,14 +39,16 @@ def address(of: SafeHost) -> Multiaddr:
     return found
 
 
-async def meet(one: SafeHost, two: SafeHost) -> Any:
-    """A connection from one to two."""
-    return await connect(one, address(two), two.get_id())
+async def meet(dialer: SafeHost, listener: SafeHost) -> Any:
+    """Connect `dialer` to `listener`."""
+    return await connect(dialer, address(listener), listener.get_id())
 
 
 async def open_stream(of: SafeHost, connection: Any, protocol: TProtocol = ECHO) -> Any:
     stream = await connection.new_stream()
-    await of.multiselect_client.select_one_of([protocol], MultiselectCommunicator(stream), 5)
+    await of.multiselect_client.select_one_of(
+        [protocol], MultiselectCommunicator(stream), int(COME_S)
+    )
     return stream
 
 

@@ -1,11 +1,7 @@
-"""The in-memory transport behaves as the libp2p one does, without a socket: for tests, and for
-swarms in one process.
+"""An in-memory transport that behaves like the libp2p one, for tests without sockets.
 
-Owns the queues between transports of one asyncio loop; its wire bytes are the frames' content and
-nothing else. Must never be more forgiving than libp2p: one contract suite
-(`tests/p2pnode/network/`) holds both to the same behavior.
-
-Idea: the mock network that httpcore ships.
+Its wire bytes are exactly the frames' payload. It must never be more forgiving than libp2p, so one
+contract suite (`tests/p2pnode/network/`) covers both. The idea comes from httpcore's mock network.
 """
 
 from __future__ import annotations
@@ -16,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from p2pnode.config.rates import Rates
-from p2pnode.errors import ConfigError
+from p2pnode.errors import TransportError
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, AdmissionCheck, OpenAdmission
 from p2pnode.network.dial_plan import plan_dial, reason_not_to_dial
 from p2pnode.network.limits import TransportLimits, check_frame
@@ -72,7 +68,7 @@ class MemoryNetwork:
         """
         for host in self.hosts.values():
             if host.peer == peer:
-                host.vanish("connection lost")
+                host.vanish(LinkFailure.CONNECTION_LOST)
 
 
 class MemoryTransport(Transport):
@@ -104,7 +100,7 @@ class MemoryTransport(Transport):
 
     async def start(self, on_event: OnEvent) -> None:
         if self._loop is not None:
-            raise ConfigError("this transport was started before: make a new one")
+            raise TransportError("this transport was started before; create a new one")
         self._loop = asyncio.get_running_loop()
         self._on_event = on_event
         self.listening = True
@@ -114,7 +110,12 @@ class MemoryTransport(Transport):
             return
         target = plan_dial(peer, addresses, self._limits)
         reason = reason_not_to_dial(
-            target, self._limits, self._admission, self.peer, self._links, self._dials
+            target,
+            limits=self._limits,
+            admission=self._admission,
+            local_peer=self.peer,
+            links=self._links,
+            dials=self._dials,
         )
         if self.closed and target.peer is not None:
             reason = LinkFailure.DATA_CAP_REACHED
@@ -142,20 +143,18 @@ class MemoryTransport(Transport):
         ]
         remote = next((host for host in found if host.peer == peer), None)
         if remote is None:
-            self._dial_failed(
-                peer, "another peer answers there" if found else "nobody listens there"
-            )
+            self._dial_failed(peer, LinkFailure.OTHER_PEER if found else "nobody listens there")
         elif remote.frozen:
             return  # no answer: the dial ends at its deadline
-        elif reason := self._why_not_admitted(remote):
+        elif reason := self._refusal_reason(remote):
             self._dial_failed(peer, reason)
         elif self.peer in remote._dials and remote.peer < self.peer:
             remote._link(self)  # both dial at once: the lower peer's connection survives
         else:
             self._link(remote)
 
-    def _why_not_admitted(self, remote: MemoryTransport) -> str:
-        """Return why ours or the remote gate refuses this link, '' when neither does."""
+    def _refusal_reason(self, remote: MemoryTransport) -> str:
+        """Return why either side's admission check refuses the link, or an empty string."""
         if self._admission.tag != remote._admission.tag:
             return LinkFailure.OTHER_PROTOCOL
         credentials = self._admission.credentials(remote.peer)
@@ -167,15 +166,15 @@ class MemoryTransport(Transport):
         return self._admission.verify_reply(remote.peer, answer)
 
     def _link(self, remote: MemoryTransport) -> None:
-        ours = _LinkEnd(self)
-        theirs = _LinkEnd(remote)
-        ours.other = theirs
-        theirs.other = ours
-        for end in (ours, theirs):
+        local = _LinkEnd(self)
+        remote_end = _LinkEnd(remote)
+        local.other = remote_end
+        remote_end.other = local
+        for end in (local, remote_end):
             host = end.owner
             other = end.other.owner
             if (old := host._links.get(other.peer)) is not None:
-                self._close_link(old, "the peer dialed again", "connection lost")
+                self._close_link(old, "the peer dialed again", LinkFailure.CONNECTION_LOST)
             if (dial := host._dials.pop(other.peer, None)) is not None:
                 dial[1].cancel()
             host._links[other.peer] = end
@@ -183,7 +182,7 @@ class MemoryTransport(Transport):
         self._emit(PeerUp(remote.peer, remote._address, True))
 
     def send(self, peer: PeerId, frame: bytes, *, bulk: bool = False) -> bool:
-        check_frame(frame, bulk, self._limits)
+        check_frame(frame, self._limits, bulk=bulk)
         end = self._links.get(peer)
         if end is None or end.closing is not None or self._loop is None:
             return False
@@ -209,34 +208,34 @@ class MemoryTransport(Transport):
 
         Called for every queued frame, and by `hangup`.
         """
-        if self._stands_still(end):
+        if self._is_stalled(end):
             return
         if end.control:
             self._count(end, len(end.control[0]))
             if end.up:
                 self._deliver(end, end.control.popleft(), bulk=False)
-        ours = self._counter
-        theirs = end.other.owner._counter
-        if end.up and end.bulk and end.next_piece is None and ours.flow is theirs.flow is Flow.ALL:
+        local = self._counter
+        remote = end.other.owner._counter
+        if end.up and end.bulk and end.next_piece is None and local.flow is remote.flow is Flow.ALL:
             size = piece_bytes(
-                min(ours.up.rate, theirs.down.rate), len(end.bulk[0]) - end.bulk_bytes_moved
+                min(local.up.rate, remote.down.rate), len(end.bulk[0]) - end.bulk_bytes_moved
             )
             loop = asyncio.get_running_loop()
-            wait = max(limiter.book(size, loop.time()) for limiter in (ours.up, theirs.down))
+            wait = max(limiter.book(size, loop.time()) for limiter in (local.up, remote.down))
             end.next_piece = loop.call_later(wait, self._move_piece, end, size)
         if end.up and end.closing is not None and not end.control and not end.bulk:
             self._close_link(end, end.closing, LinkFailure.HUNG_UP)
 
-    def _stands_still(self, end: _LinkEnd) -> bool:
+    def _is_stalled(self, end: _LinkEnd) -> bool:
         return not end.up or self.frozen or end.other.owner.frozen
 
     def _deliver(self, end: _LinkEnd, frame: bytes, *, bulk: bool) -> None:
         end.traffic.bytes_sent += len(frame)
         remote = end.other.owner
         try:
-            check_frame(frame, bulk, remote._limits)
+            check_frame(frame, remote._limits, bulk=bulk)
         except ValueError as error:
-            self._close_link(end.other, str(error), "connection lost")
+            self._close_link(end.other, str(error), LinkFailure.CONNECTION_LOST)
             return
         end.other.traffic.bytes_received += len(frame)
         remote._emit(Frame(self.peer, frame))
@@ -246,7 +245,7 @@ class MemoryTransport(Transport):
         end.next_piece = None
         for limiter in (self._counter.up, end.other.owner._counter.down):
             limiter.refund(size)  # the booking is returned: `_count` below spends these bytes
-        if self._stands_still(end):
+        if self._is_stalled(end):
             return
         end.last_bulk_at = asyncio.get_running_loop().time()
         self._count(end, size)
@@ -269,18 +268,18 @@ class MemoryTransport(Transport):
         now = asyncio.get_running_loop().time()
         other = end.other.owner
         if self._counter.sent(size, now):
-            self._apply_quota()
+            self._apply_data_cap()
         if other._counter.received(size, now):
-            other._apply_quota()
+            other._apply_data_cap()
 
     def set_data_cap(self, cap: DataCap, changed: Callable[[Flow], None]) -> None:
         if self._loop is not None:
             self._on_flow = changed
             if self._counter.set_data_cap(cap):
-                self._loop.call_soon(self._apply_quota)
+                self._loop.call_soon(self._apply_data_cap)
 
-    def _apply_quota(self) -> None:
-        """Close links or resume bulk after the cap has changed."""
+    def _apply_data_cap(self) -> None:
+        """Close links or resume bulk after the allowed flow has changed."""
         loop = asyncio.get_running_loop()
         flow = self._counter.flow
         for end in list(self._links.values()):
@@ -298,7 +297,7 @@ class MemoryTransport(Transport):
 
     @property
     def closed(self) -> bool:
-        """True when the cap is used up, so that nothing may cross."""
+        """True if the data cap is used up."""
         return self._counter.flow is Flow.NOTHING
 
     def hangup(self, peer: PeerId, reason: str) -> None:
@@ -313,13 +312,13 @@ class MemoryTransport(Transport):
 
     def _close_link(self, end: _LinkEnd, reason: str, other_reason: str) -> None:
         """Close a link on both sides, each with its own reason."""
-        for side, why in ((end, reason), (end.other, other_reason)):
+        for side, side_reason in ((end, reason), (end.other, other_reason)):
             if side.up:
                 side.up = False
                 peer = side.other.owner.peer
                 del side.owner._links[peer]
                 side.owner._counter.past.add(side.traffic)
-                side.owner._emit(PeerDown(peer, why))
+                side.owner._emit(PeerDown(peer, side_reason))
 
     def vanish(self, reason: str) -> None:
         """Close all links and dials at once; this side's driver gets no event."""

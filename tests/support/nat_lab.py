@@ -32,6 +32,8 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 from pathlib import Path
 
+from tests.support.waiting import COME_S
+
 ROOT = Path(__file__).resolve().parents[2]
 PUBLIC = "45.0.0.1"  # the public place; looks global, and is seen by nobody but the lab
 HOME = "192.168.1.2"  # every home has the same inner address, as in life
@@ -66,7 +68,7 @@ def why_not() -> str:
         "-c",
         "ip tuntap add dev probe mode tun && ip link set lo up",
     ]
-    tried = subprocess.run(probe, capture_output=True, text=True, timeout=10)
+    tried = subprocess.run(probe, capture_output=True, text=True, timeout=COME_S)
     return (
         ""
         if tried.returncode == 0
@@ -89,7 +91,7 @@ class Place:
     def run(self, *command: str) -> str:
         """Run a short command in this place; what it printed. Raises CalledProcessError."""
         return subprocess.run(
-            self.inside(command), check=True, capture_output=True, text=True, timeout=10
+            self.inside(command), check=True, capture_output=True, text=True, timeout=COME_S
         ).stdout
 
 

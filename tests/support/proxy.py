@@ -1,9 +1,7 @@
-"""A TCP proxy on loopback that misbehaves as it is told: cuts, resets, delays, stalls, throttles,
-refuses.
+"""A loopback TCP proxy that injects network faults: cuts, resets, delays, stalls and throttling.
 
-Owns its sockets and the thread of its event loop; both end with `close`. Reads nothing of what it
-carries (libp2p's links are encrypted), so the faults are those of a network and never of a peer.
-`plan` draws faults from a seed. Idea: Shopify's toxiproxy.
+It never inspects the bytes that it forwards. `plan` draws a schedule of faults from a seed. The
+idea comes from Shopify's toxiproxy.
 """
 
 from __future__ import annotations
@@ -18,11 +16,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from tests.support.waiting import COME_S
+
 T = TypeVar("T")
 
 READ_BYTES = 64 * 1024
-CONNECT_S_MAX = 5.0
-CALL_S_MAX = 10.0  # for our own thread to do what it is asked
 LINGER_NONE = struct.pack("ii", 1, 0)  # SO_LINGER: closing sends a reset
 
 PASS = "pass"
@@ -87,13 +85,13 @@ class Proxy:
         """End all links and the thread."""
         self._call(self._close())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(CALL_S_MAX)
+        self._thread.join(COME_S)
         self._loop.close()
 
     # --- in the thread ----------------------------------------------------------------------------
 
     def _call(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(CALL_S_MAX)
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(COME_S)
 
     async def _listen(self) -> asyncio.Server:
         self._flowing.set()
@@ -132,7 +130,7 @@ class Proxy:
         if self._fault.kind in (CUT, RESET, REFUSE):
             _end(writer, self._fault.kind == RESET)
             return
-        async with asyncio.timeout(CONNECT_S_MAX):
+        async with asyncio.timeout(COME_S):
             there = await asyncio.open_connection("127.0.0.1", self.target)
         self.connections += 1
         pair = (writer, there[1])

@@ -1,4 +1,4 @@
-"""What the tests of relays share: nodes on loopback that can be reached through relays only."""
+"""Loopback nodes for relay tests, including nodes that are reachable only through relays."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 
 
 class Relays:
-    """Nodes on loopback. Relay number 9 is there from the start."""
+    """Starts nodes on loopback, and stops them in `close`."""
 
     def __init__(self) -> None:
         self.nodes: list[Node] = []
@@ -73,21 +73,21 @@ def circuits(node: Node) -> tuple[str, ...]:
     return tuple(address for address in node.transport.addresses if CIRCUIT in address)
 
 
-async def link(one: Node, two: Node) -> None:
+async def link(dialer: Node, listener: Node) -> None:
     """Dial through a relay and wait until both know."""
-    before = len(one.all(PeerUp)), len(two.all(PeerUp))
-    one.transport.dial(two.peer, circuits(two))
-    await one.next(PeerUp, before[0] + 1)
-    await two.next(PeerUp, before[1] + 1)
+    before = len(dialer.all(PeerUp)), len(listener.all(PeerUp))
+    dialer.transport.dial(listener.peer, circuits(listener))
+    await dialer.next(PeerUp, before[0] + 1)
+    await listener.next(PeerUp, before[1] + 1)
 
 
 async def ask(node: Node, server: Node, talk: Callable[[Any, Any], Awaitable[Any]]) -> Any:
     """Have `talk(host, connection)` run at `node` over a connection to `server` of its own."""
-    where, _, who = server.transport.local_addresses[0].partition("/p2p/")  # type: ignore[attr-defined]
+    location, _, peer_id = server.transport.local_addresses[0].partition("/p2p/")  # type: ignore[attr-defined]
 
     async def run() -> Any:
         host = inner(node)._engine.host
-        connection = await connect(host, Multiaddr(where), ID.from_base58(who))
+        connection = await connect(host, Multiaddr(location), ID.from_base58(peer_id))
         with trio.fail_after(COME_S):
             return await talk(host, connection)
 

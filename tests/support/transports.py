@@ -1,10 +1,8 @@
-"""What the transport tests share: a recorder of events that checks their grammar, and a world for
-each implementation.
+"""Fixtures for transport tests: an event recorder, and a `World` for each implementation.
 
-A world makes transports, and shows the faults of a real peer: it stops reading, or is gone without
-a word. For libp2p such a peer is a process of its own, so that SIGSTOP and SIGKILL are the real
-ones. All are forked from one (run this file) that has imported libp2p, which takes two seconds of a
-core.
+A world creates transports and can freeze or kill a remote peer. For libp2p, remote peers are real
+processes, so that SIGSTOP and SIGKILL are real too. They are forked from one process (this file,
+run as a script), because importing libp2p takes two seconds.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ import signal
 import subprocess
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
@@ -37,17 +35,30 @@ Event = TransportEvent
 
 
 def seed(number: int) -> bytes:
-    """The identity seed of test peer `number`: of these tests alone, whose processes know `OWN`.
+    """Return the identity seed of test peer `number`, which is unique to this test worker.
 
-    A port that one worker's test has left may be another's a moment later. Were the peers there
-    called the same, each would be taken for the other's.
+    Another worker may reuse a port right after this one closed it, and must not be mistaken for the
+    previous peer.
     """
     return sha256(f"{OWN} {number}".encode()).digest()
 
 
+def growing_timeouts(first_s: float) -> Iterator[float]:
+    """Yield doubling timeouts, and fail if the caller exhausts them.
+
+    This is for tests in which one step must beat a short timeout and the next must run into it. The
+    test repeats with the next timeout if a busy machine missed the first step.
+    """
+    seconds = first_s
+    while seconds < COME_S:
+        yield seconds
+        seconds *= 2
+    raise AssertionError(f"no timeout below {COME_S:.0f} s was long enough")
+
+
 @dataclass
 class Node:
-    """A transport and everything it has said."""
+    """A transport and the events that it has emitted."""
 
     transport: Transport
     peer: PeerId
@@ -56,9 +67,7 @@ class Node:
     _up: set[PeerId] = field(default_factory=set)
 
     def __call__(self, event: Event) -> None:
-        """Record `event`; it must be allowed by the grammar: PeerUp, frames, PeerDown, and
-        again.
-        """
+        """Record `event`, and check the order: `PeerUp`, any frames, `PeerDown`."""
         match event:
             case PeerUp(peer):
                 assert peer not in self._up, "PeerUp twice"
@@ -75,10 +84,10 @@ class Node:
         """All events of one kind so far."""
         return [event for event in self.events if isinstance(event, kind)]
 
-    async def until(self, true: Callable[[], bool], seconds: float = COME_S) -> None:
-        """Wait until `true()`; it is asked after every event."""
+    async def until(self, condition: Callable[[], bool], seconds: float = COME_S) -> None:
+        """Wait until `condition()`; it is asked after every event."""
         async with asyncio.timeout(seconds):
-            while not true():
+            while not condition():
                 self.happened.clear()
                 await self.happened.wait()
 
@@ -111,17 +120,17 @@ class World(ABC):
         self, limits: TransportLimits | None = None, other: TransportLimits | None = None
     ) -> tuple[Node, Node]:
         """Two nodes with a link, dialed by the first."""
-        one = await self.node(1, limits)
-        two = await self.node(2, other or limits)
-        await self.link(one, two)
-        return one, two
+        dialer = await self.node(1, limits)
+        listener = await self.node(2, other or limits)
+        await self.link(dialer, listener)
+        return dialer, listener
 
-    async def link(self, one: Node, two: Node) -> None:
-        """Let `one` dial `two` and wait until both know."""
-        before = len(one.all(PeerUp)), len(two.all(PeerUp))
-        one.transport.dial(two.peer, two.transport.addresses)
-        await one.next(PeerUp, before[0] + 1)
-        await two.next(PeerUp, before[1] + 1)
+    async def link(self, dialer: Node, listener: Node) -> None:
+        """Let `dialer` dial `listener` and wait until both know."""
+        before = len(dialer.all(PeerUp)), len(listener.all(PeerUp))
+        dialer.transport.dial(listener.peer, listener.transport.addresses)
+        await dialer.next(PeerUp, before[0] + 1)
+        await listener.next(PeerUp, before[1] + 1)
 
     async def close(self) -> None:
         """Stop everything."""
@@ -139,7 +148,7 @@ class World(ABC):
 
     @abstractmethod
     async def remote(self, number: int) -> tuple[PeerId, tuple[str, ...]]:
-        """A peer that accepts links and says nothing, for `freeze` and `kill`."""
+        """Start a passive peer for `freeze` and `kill`, and return its id and addresses."""
 
     @abstractmethod
     def freeze(self, peer: PeerId) -> None: ...

@@ -96,14 +96,14 @@ class FakeRouter:
             except OSError:
                 return
             if b"M-SEARCH" in asked and DEVICE.encode() in asked:
-                said = (
+                response = (
                     "HTTP/1.1 200 OK\r\n"
                     f"ST: {DEVICE}\r\n"
                     f"USN: uuid:fake::{DEVICE}\r\n"
                     f"LOCATION: {self.url}\r\n"
                     "\r\n"
                 )
-                search.sendto(said.encode(), where)
+                search.sendto(response.encode(), where)
 
     def stop(self) -> None:
         """Close everything."""
@@ -122,14 +122,14 @@ class FakeRouter:
         lease = int(given.get("NewLeaseDuration", 0))
         match action:
             case "GetExternalIPAddress":
-                return self._said(
+                return self._response(
                     action, f"<NewExternalIPAddress>{self.outer}</NewExternalIPAddress>"
                 )
             case "GetStatusInfo":
                 status = (
                     "<NewConnectionStatus>Connected</NewConnectionStatus><NewUptime>1</NewUptime>"
                 )
-                return self._said(
+                return self._response(
                     action, status + "<NewLastConnectionError>ERROR_NONE</NewLastConnectionError>"
                 )
             case "AddPortMapping" if self.permanent_only and lease:
@@ -143,20 +143,21 @@ class FakeRouter:
                     lease,
                 )
                 self.added += 1
-                return self._said(action)
+                return self._response(action)
             case "DeletePortMapping" if port in self.mappings:
                 del self.mappings[port]
-                return self._said(action)
+                return self._response(action)
         return self._refused(401, "Invalid Action")
 
-    def _said(self, action: str, inner: str = "") -> tuple[int, str]:
+    def _response(self, action: str, inner: str = "") -> tuple[int, str]:
         return 200, _envelope(
             f'<u:{action}Response xmlns:u="{SERVICE}">{inner}</u:{action}Response>'
         )
 
-    def _refused(self, code: int, why: str) -> tuple[int, str]:
+    def _refused(self, code: int, description: str) -> tuple[int, str]:
         error = '<UPnPError xmlns="urn:schemas-upnp-org:control-1-0">'
-        detail = f"{error}<errorCode>{code}</errorCode><errorDescription>{why}</errorDescription></UPnPError>"
+        error += f"<errorCode>{code}</errorCode>"
+        detail = f"{error}<errorDescription>{description}</errorDescription></UPnPError>"
         return 500, _envelope(
             f"<s:Fault><faultcode>s:Client</faultcode><detail>{detail}</detail></s:Fault>"
         )

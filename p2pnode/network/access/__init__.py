@@ -1,4 +1,4 @@
-"""Decides who may join a swarm: keys, proofs, members, bans, and the gate that transports ask.
+"""Access control: the swarm's keys, invitations, bans, and the admission check.
 
-Owns the swarm's secrets. Never shows a secret except as a requested invitation.
+Secrets never appear in logs, errors or reprs. They are only revealed in a requested invitation.
 """

@@ -1,4 +1,7 @@
-"""TODO."""
+"""The user's requests to invite, allow or ban peers.
+
+Each request updates the admission check first, and then the core, which informs the other members.
+"""
 
 from __future__ import annotations
 
@@ -11,31 +14,43 @@ from p2pnode.config.invitation import (
     USES,
     encode,
 )
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.inviting import address_string, invitation_document, invite
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.protocols.api.events import Allow, BanPeers, Event, Renew
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
 
 
-def parse_other_peer(text: str, ourselves: PeerId) -> PeerId:
-    """Return the peer with that id. Raises ConfigError for an invalid id, or this node's own."""
+def parse_other_peer(text: str, local_peer: PeerId) -> PeerId:
+    """Parse a peer id. Raises `ConfigError` if it is invalid or equals `local_peer`."""
     try:
         peer = peer_from_text(text)
     except ValueError as error:
         raise ConfigError(
             f"'{text}' is no member's name and no peer id ({error}); `p2pnode peers` lists the "
-            "members"
+            "members",
+            code=ErrorCode.UNKNOWN_PEER,
+            subject="peer",
         ) from None
-    if peer == ourselves:
-        raise ConfigError("that is this node itself; give another peer's id")
+    if peer == local_peer:
+        raise ConfigError(
+            "that is this node itself; give another peer's id",
+            code=ErrorCode.INVALID_VALUE,
+            subject="peer",
+        )
     return peer
 
 
 class AccessAdmin:
-    """Interface for admitting and banning peers through this node.
+    """Admits and bans peers through this node.
 
-    `addresses`: its own. `post_event`: tells its core.
+    `invite`, `allow` and `ban` raise `ConfigError` in an open swarm, and while this node is not a
+    member itself.
+
+    Args:
+        access: This node's access state.
+        addresses: This node's multiaddrs, for invitations.
+        post_event: Delivers an event to the core.
     """
 
     def __init__(
@@ -50,34 +65,40 @@ class AccessAdmin:
 
     @property
     def invitation(self) -> str | None:
-        """Invitation for others: a member's fresh one, before that the one this node was given.
+        """An invitation to pass on, if there is one.
 
-        None if there is none.
+        A member creates a new one. A node that is still joining passes on the one it received.
         """
         if isinstance(self._access, OpenAccess):
             return None
         if not self._access.keyring.keys:
-            return encode(given) if (given := self._access.unused_invitation) else None
+            received = self._access.unused_invitation
+            return encode(received) if received else None
         try:
             return self.invite()
-        except ConfigError:  # the invitation by which this node came is used up
+        except ConfigError:  # The invitation that this node joined with is used up.
             return None
 
     def invite(self, seconds: float = LIFE_S, uses: int = USES) -> str:
-        """Return an invitation for so many nodes and seconds, for their `join`.
+        """Create an invitation. Anyone who has it can join, so treat it like a password.
 
-        It admits every node that has it: keep it secret.
+        Args:
+            seconds: How long the invitation is valid.
+            uses: How many nodes the invitation admits.
 
-        Raises ConfigError in an open swarm, and while this node isn't let in itself.
+        Raises:
+            ConfigError: An argument is out of range, or this node may invite no more nodes.
         """
         return invite(self._member_access, self._addresses, seconds, uses)
 
     def allow(self, peer_id: str) -> str:
-        """Let a peer in here without an invitation, even if it is banned.
+        """Admit a peer on this node without an invitation, even if it is banned.
 
-        Return the string for its `join`, which is no secret.
+        Returns:
+            The string that the peer joins with. It contains no secret.
 
-        Raises ConfigError as `invite`, or for an invalid peer id.
+        Raises:
+            ConfigError: The peer id is invalid.
         """
         access = self._member_access
         peer = parse_other_peer(peer_id, access.peer)
@@ -86,20 +107,28 @@ class AccessAdmin:
         return address_string(access, self._addresses)
 
     def ban(self, peer_id: str, *, all_invited: bool = False) -> list[str]:
-        """Ban a peer from the swarm, for all members, under any id. Ends all present invitations.
+        """Ban a peer from the whole swarm. This also revokes all existing invitations.
 
-        `all_invited`: also ban all peers that came by the same invitation. Returns the ids of the
-        banned peers. Raises ConfigError as `allow`.
+        Args:
+            peer_id: The peer to ban.
+            all_invited: Also ban all peers that joined with the same invitation.
+
+        Returns:
+            The ids of the banned peers.
+
+        Raises:
+            ConfigError: The peer id is invalid, or the ban would include the swarm's creator.
         """
         access = self._member_access
-        peers = [
-            parse_other_peer(peer_id, access.peer),
-            *(self._came_with(peer_id) if all_invited else ()),
-        ]
-        if next(iter(access.roster.members), None) in peers:
+        peers = [parse_other_peer(peer_id, access.peer)]
+        if all_invited:
+            peers += self._came_with(peer_id)
+        creator = next(iter(access.roster.members), None)
+        if creator in peers:
             raise ConfigError(
-                "nobody can ban the creator of a swarm; found a new one without it: `p2pnode "
-                "renew NEW_DIR --without ID`"
+                "nobody can ban the creator of a swarm; create a new one without it: `p2pnode "
+                "renew NEW_DIR --without ID`",
+                code=ErrorCode.CANNOT_BAN_CREATOR,
             )
         for peer in set(peers) & set(access.allowed):
             access.disallow(peer)
@@ -107,9 +136,7 @@ class AccessAdmin:
         return [peer_text(peer) for peer in peers]
 
     def _came_with(self, peer_id: str) -> list[PeerId]:
-        """Return the peers that came by the same invitation, or by one of their invitations, except
-        this node.
-        """
+        """Return the other peers that joined through the same invitation, even indirectly."""
         access = self._member_access
         return [
             peer
@@ -118,7 +145,7 @@ class AccessAdmin:
         ]
 
     def restore(self) -> None:
-        """Tell the core, after a restart, which peers were allowed here."""
+        """Pass the allowed peers to the core after a restart."""
         for peer in self._access.allowed:
             self._post_event(Allow(peer))
 
@@ -126,17 +153,18 @@ class AccessAdmin:
     def _member_access(self) -> Access:
         if isinstance(self._access, OpenAccess):
             raise ConfigError(
-                "this swarm is open: anybody comes in, under any name; start it without --open to "
-                "decide who"
+                "this swarm is open, so anyone can join; start it without --open to control access",
+                code=ErrorCode.OPEN_SWARM,
             )
         if not self._access.keyring.keys:
             raise ConfigError(
-                "this node isn't let in itself yet; try again when it has met a member"
+                "this node isn't a member yet; try again when it has met one",
+                code=ErrorCode.NOT_ADMITTED,
             )
         return self._access
 
     def do(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Carry out a request of the control API. Raises ConfigError."""
+        """Handle a request from the control socket. Raises `ConfigError` if it is invalid."""
         match request:
             case {"do": "invite"}:
                 seconds = request.get("seconds", LIFE_S)
@@ -148,22 +176,22 @@ class AccessAdmin:
             case {"do": "ban", "peer": str(peer)}:
                 return {"banned": self.ban(peer, all_invited=request.get("all_invited") is True)}
             case {"do": "renew", "invitation": str(invitation), "without": list(without)}:
-                left_out = tuple(peer_from_text(peer) for peer in without)
-                self._post_event(Renew(invitation, left_out, time.time()))
-                return {
-                    "invited": len(
-                        self._member_access.roster.members.keys()
-                        - {*left_out, self._member_access.peer}
-                    )
-                }
+                return {"invited": self._renew(invitation, without)}
             case {"do": "renewals"}:
-                told = self._member_access.roster.renewals
-                return {
-                    "renewals": [
-                        {"by": peer_text(one.by), "invitation": one.invitation, "at": one.at}
-                        for one in told
-                    ]
-                }
+                return {"renewals": self._renewals()}
             case {"do": "came_with", "peer": str(peer)}:
                 return {"came_with": [peer_text(other) for other in self._came_with(peer)]}
-        raise ConfigError(f"'{request['do']}' lacks its peer")
+        raise ConfigError(f"'{request['do']}' lacks its peer", code=ErrorCode.INVALID_REQUEST)
+
+    def _renew(self, invitation: str, without: list[str]) -> int:
+        """Invite the members to a replacement swarm, and return how many are invited."""
+        excluded = tuple(peer_from_text(peer) for peer in without)
+        self._post_event(Renew(invitation, excluded, time.time()))
+        access = self._member_access
+        return len(access.roster.members.keys() - {*excluded, access.peer})
+
+    def _renewals(self) -> list[dict[str, Any]]:
+        return [
+            {"by": peer_text(renewal.by), "invitation": renewal.invitation, "at": renewal.at}
+            for renewal in self._member_access.roster.renewals
+        ]

@@ -1,13 +1,18 @@
-"""TODO."""
+"""The wire format of the credentials that two peers exchange during the admission check.
+
+The dialer's credentials and the listener's reply have the same layout:
+
+* The version (1 byte).
+* The number of proofs (1 byte), then a key id and a proof for each.
+* A flag (1 byte). If it is set, an invite, a ticket and a proof of the invitation's secret follow.
+* The number of keys (1 byte), then the keys for the receiver.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pnode.config.invitation import (
-    EXPIRY_BYTES,
-    USES_BYTES,
-)
+from p2pnode.config.invitation import EXPIRY_BYTES, USES_BYTES
 from p2pnode.network.access.keyring import (
     EPOCH_BYTES,
     KEY_BYTES,
@@ -19,69 +24,103 @@ from p2pnode.network.access.keyring import (
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX
 from p2pnode.protocols.wire.identity import KEY_BYTES as PEER_BYTES
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, PeerId
-from p2pnode.protocols.wire.members import (
-    INVITATION_KEY_BYTES,
-    Invite,
-)
+from p2pnode.protocols.wire.members import INVITATION_KEY_BYTES, Invite
 
 VERSION = 1
 
 
 @dataclass(frozen=True, slots=True)
 class InvitationProof:
+    """An invite, its holder's ticket, and a proof that the sender knows the invitation's secret."""
+
     invite: Invite
     ticket: bytes
     proof: bytes
 
+    def encode(self) -> bytes:
+        invite = self.invite
+        uses = invite.uses.to_bytes(USES_BYTES, "big")
+        expires = invite.expires.to_bytes(EXPIRY_BYTES, "big")
+        return invite.by + invite.key + uses + expires + invite.signature + self.ticket + self.proof
+
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """Message of the other side: proofs by key id, a proof under an invitation's secret, keys for
-    us.
+    """The content of a dialer's credentials or a listener's reply.
+
+    Attributes:
+        proofs: A proof for each of the sender's keys, by key id.
+        invitation: The proof of an invitation, if the sender has one.
+        keys: Swarm keys for the receiver.
     """
 
     proofs: dict[bytes, bytes]
-    invited: InvitationProof | None
+    invitation: InvitationProof | None
     keys: tuple[Key, ...]
 
+    def encode(self) -> bytes:
+        parts = [bytes([VERSION, len(self.proofs)])]
+        parts += [key_id + proof for key_id, proof in self.proofs.items()]
+        parts.append(b"\x00" if self.invitation is None else b"\x01" + self.invitation.encode())
+        parts.append(bytes([len(self.keys)]))
+        parts += [key.encode() for key in self.keys]
+        data = b"".join(parts)
+        assert len(data) <= CREDENTIALS_BYTES_MAX, "KEYS_MAX keys fit"
+        return data
 
-def parse_credentials(words: bytes) -> Credentials | None:
-    """Return the parsed message; None for invalid bytes."""
+
+def parse_credentials(data: bytes) -> Credentials | None:
+    """Parse a peer's credentials, or return None if they are malformed."""
+    if len(data) > CREDENTIALS_BYTES_MAX:
+        return None
     try:
-        return _read(words)
+        return _read_credentials(_Reader(data))
     except ValueError:
         return None
 
 
-def _read(words: bytes) -> Credentials:
-    rest = words
+class _Reader:
+    def __init__(self, data: bytes) -> None:
+        self.remaining = data
 
-    def take(count: int) -> bytes:
-        nonlocal rest
-        if count > len(rest):
-            raise ValueError("too short")
-        part = rest[:count]
-        rest = rest[count:]
+    def read(self, size: int) -> bytes:
+        if size > len(self.remaining):
+            raise ValueError("truncated")
+        part = self.remaining[:size]
+        self.remaining = self.remaining[size:]
         return part
 
-    def number(most: int) -> int:
-        value = take(1)[0]
-        if value > most:
-            raise ValueError("too many")
-        return value
+    def read_int(self, size: int) -> int:
+        return int.from_bytes(self.read(size), "big")
 
-    if take(1)[0] != VERSION:
-        raise ValueError("another version")
-    proofs = {take(KEY_ID_BYTES): take(PROOF_BYTES) for _ in range(number(KEYS_MAX))}
-    invited = None
-    if number(1):
-        by = PeerId(take(PEER_BYTES))
-        key = take(INVITATION_KEY_BYTES)
-        uses = int.from_bytes(take(USES_BYTES), "big")
-        expires = int.from_bytes(take(EXPIRY_BYTES), "big")
-        invite = Invite(by, key, uses, expires, take(SIGNATURE_BYTES))
-        invited = InvitationProof(invite, take(SIGNATURE_BYTES), take(PROOF_BYTES))
-    keys = tuple(Key.decode(take(EPOCH_BYTES + KEY_BYTES)) for _ in range(number(KEYS_MAX)))
-    if rest or len(words) > CREDENTIALS_BYTES_MAX:
-        raise ValueError("too long")
-    return Credentials(proofs, invited, keys)
+    def read_count(self, limit: int) -> int:
+        count = self.read_int(1)
+        if count > limit:
+            raise ValueError("too many items")
+        return count
+
+
+def _read_credentials(reader: _Reader) -> Credentials:
+    if reader.read_int(1) != VERSION:
+        raise ValueError("unsupported version")
+    proofs = {}
+    for _ in range(reader.read_count(KEYS_MAX)):
+        key_id = reader.read(KEY_ID_BYTES)
+        proofs[key_id] = reader.read(PROOF_BYTES)
+    invitation = _read_invitation(reader) if reader.read_count(1) else None
+    num_keys = reader.read_count(KEYS_MAX)
+    keys = tuple(Key.decode(reader.read(EPOCH_BYTES + KEY_BYTES)) for _ in range(num_keys))
+    if reader.remaining:
+        raise ValueError("trailing bytes")
+    return Credentials(proofs, invitation, keys)
+
+
+def _read_invitation(reader: _Reader) -> InvitationProof:
+    inviter = PeerId(reader.read(PEER_BYTES))
+    key = reader.read(INVITATION_KEY_BYTES)
+    uses = reader.read_int(USES_BYTES)
+    expires = reader.read_int(EXPIRY_BYTES)
+    signature = reader.read(SIGNATURE_BYTES)
+    ticket = reader.read(SIGNATURE_BYTES)
+    proof = reader.read(PROOF_BYTES)
+    return InvitationProof(Invite(inviter, key, uses, expires, signature), ticket, proof)

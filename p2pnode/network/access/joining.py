@@ -1,7 +1,7 @@
-"""Access of a node at its start, from the content of its directory and the settings.
+"""Decide at startup whether a node creates, joins or resumes a swarm.
 
-Owns that decision, creating, and the strings to give away. Never lets a node into an open swarm
-unless the user said so, and never leaves a swarm that has members.
+The decision depends on the settings and on the data directory. A node enters an open swarm only if
+the user asked for it, and it never abandons a swarm that has other members.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import replace
 from p2pnode.config.config import DEFAULT_SWARM, Config, check_join, command
 from p2pnode.config.invitation import NAME_BYTES_MAX, Invitation, check_time, decode, is_invitation
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, SwarmMode
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access, AccessChange, OpenAccess
@@ -29,61 +29,62 @@ from p2pnode.storage.store import Store
 def join_or_create(
     config: Config, store: Store, creates: str = DEFAULT_MODE
 ) -> Access | OpenAccess:
-    """Return the access of the node that `config` describes.
+    """Return a starting node's access state, and save its keyring if that changes.
 
-    `creates`: see `Config.swarm_mode`. Raises ConfigError.
+    Args:
+        config: The node's settings.
+        store: The node's database.
+        creates: The mode of a new swarm; see `Config.swarm_mode`.
+
+    Raises:
+        ConfigError: The settings contradict each other, an invitation or the data directory.
     """
     invitations = [decode(text) for text in config.join if is_invitation(text)]
-    plain = [text for text in config.join if not is_invitation(text)]
+    multiaddrs = [text for text in config.join if not is_invitation(text)]
     if config.open:
         if invitations:
             raise ConfigError(
-                "open and an invitation don't go together: leave --open out, or join by a multiaddr"
+                "open and an invitation don't go together: leave --open out, or join by a "
+                "multiaddr",
+                code=ErrorCode.CONFLICTING_SETTINGS,
+                subject="open",
             )
         log.warning(
-            "this swarm is OPEN: whoever knows its name and trains the same model comes in, under "
-            "any names, and nobody can be banned"
+            "this swarm is OPEN: anyone who knows its name and trains the same model can join, "
+            "under any peer id, and nobody can be banned"
         )
-        return OpenAccess(config.swarm, tuple(plain), config.swarm_mode(creates))
-    invitation = _best(invitations)
-    try:
-        ring = key_file.load(store.directory)
-    except key_file.OldSwarm:
-        if invitation is None:
-            raise
-        ring = None
+        return OpenAccess(config.swarm, tuple(multiaddrs), config.swarm_mode(creates))
+
+    invitation = _longest_valid(invitations)
+    ring = _load_keyring(store, is_replaceable=invitation is not None)
     if invitation is not None:
-        ring = _invited(config, ring, invitation, store)
+        ring = _accept_invitation(config, ring, invitation, store)
     elif ring is None:
-        ring = _created(config, plain, store, creates)
+        ring = _create_swarm(config, multiaddrs, store, creates)
     elif ring.invitation is not None and not ring.keys:
         check_time(ring.invitation, time.time())
     if config.swarm not in (DEFAULT_SWARM, ring.swarm):
         raise ConfigError(
             f"{store.directory} belongs to swarm '{ring.swarm}', not '{config.swarm}'; leave "
-            "--swarm out or choose another --data-dir"
+            "--swarm out or choose another --data-dir",
+            code=ErrorCode.WRONG_SWARM,
+            subject="swarm",
         )
-    known = SwarmMode(ring.swarm_mode.mode, config.byzantine_max or ring.swarm_mode.byzantine_max)
-    if (
-        swarm_mode := known if config.mode == AUTO else config.swarm_mode()
-    ) != ring.swarm_mode:  # the user's choice, for later invitations too
-        ring = replace(ring, swarm_mode=swarm_mode)
-        _save(store, ring)
-    every = [*invitations, *([ring.invitation] if ring.invitation else [])]
-    named = {one.peer for one in every} | {
-        peer_from_text(text.rpartition("/p2p/")[2]) for text in plain
-    }
-    join = dict.fromkeys([*plain, *(address for one in every for address in one.join)])
-    identity = Identity(store.seed)
-    allowed = store.allowed()
+    ring = _apply_configured_mode(config, ring, store)
+
+    if ring.invitation:
+        invitations.append(ring.invitation)
+    named = {source.peer for source in invitations}
+    named |= {peer_from_text(address.rpartition("/p2p/")[2]) for address in multiaddrs}
+    addresses = multiaddrs + [address for source in invitations for address in source.join]
     return Access(
-        identity,
+        Identity(store.seed),
         ring,
         load_roster(store, ring),
-        allowed,
+        store.allowed(),
         invitation=invitation,
         named=named,
-        join=tuple(join),
+        join=tuple(dict.fromkeys(addresses)),
     )
 
 
@@ -91,19 +92,20 @@ log = logging.getLogger(__name__)
 
 
 def load_roster(store: Store, ring: Keyring) -> Roster:
-    """Return the saved members of a swarm. The creator's own record needn't be saved."""
-    records = (
-        [(RecordKind.ADMISSION, sign_creator_admission(Identity(store.seed), ring.created))]
-        if ring.created
-        else []
-    )
-    return Roster(ring.swarm_id, [*records, *store.records()])
+    """Load a swarm's members and bans. The creator derives its own record from its keyring."""
+    records = list(store.records())
+    if ring.created:
+        records.insert(
+            0, (RecordKind.ADMISSION, sign_creator_admission(Identity(store.seed), ring.created))
+        )
+    return Roster(ring.swarm_id, records)
 
 
 def join_addresses(text: str, access: Access | OpenAccess | None) -> tuple[str, ...]:
-    """Return the addresses in a join string, for a running node.
+    """Return the addresses in a join string that is given to a running node.
 
-    Raises ConfigError for a damaged string or another swarm's.
+    Raises:
+        ConfigError: The string is invalid, or it is an invitation to another swarm.
     """
     if not is_invitation(text):
         check_join(text)
@@ -112,51 +114,82 @@ def join_addresses(text: str, access: Access | OpenAccess | None) -> tuple[str, 
     if not isinstance(access, Access) or access.keyring.swarm_id != invitation.swarm_id:
         raise ConfigError(
             "this node isn't in the swarm of the invitation; start another one with it: `p2pnode "
-            "run --data-dir … --join …`"
+            "run --data-dir … --join …`",
+            code=ErrorCode.WRONG_SWARM,
+            subject="join",
         )
     return invitation.join
 
 
-def _best(invitations: Sequence[Invitation]) -> Invitation | None:
-    """Return the invitation that is valid for longest.
+def _load_keyring(store: Store, *, is_replaceable: bool) -> Keyring | None:
+    try:
+        return key_file.load(store.directory)
+    except key_file.OutdatedKeyFile:
+        if not is_replaceable:
+            raise
+        return None
 
-    Raises ConfigError when they lead to several swarms.
-    """
-    if len({one.swarm_id for one in invitations}) > 1:
+
+def _apply_configured_mode(config: Config, ring: Keyring, store: Store) -> Keyring:
+    """Save the mode that the user chose, so that later invitations carry it too."""
+    if config.mode == AUTO:
+        byzantine_max = config.byzantine_max or ring.swarm_mode.byzantine_max
+        swarm_mode = SwarmMode(ring.swarm_mode.mode, byzantine_max)
+    else:
+        swarm_mode = config.swarm_mode()
+    if swarm_mode != ring.swarm_mode:
+        ring = replace(ring, swarm_mode=swarm_mode)
+        _save(store, ring)
+    return ring
+
+
+def _longest_valid(invitations: Sequence[Invitation]) -> Invitation | None:
+    """Return the invitation that expires last, preferring invitations with a secret."""
+    if len({invitation.swarm_id for invitation in invitations}) > 1:
         raise ConfigError(
-            "the invitations lead to different swarms; a node is in one: join with those of one "
-            "swarm"
+            "the invitations lead to different swarms, but a node can join only one",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="join",
         )
-    return max(invitations, key=lambda one: (bool(one.secret), one.expires), default=None)
+    return max(
+        invitations,
+        key=lambda invitation: (bool(invitation.secret), invitation.expires),
+        default=None,
+    )
 
 
-def _invited(config: Config, ring: Keyring | None, invitation: Invitation, store: Store) -> Keyring:
-    """Return the keyring of a node with an invitation: the saved one, if it is of that swarm.
-
-    Raises ConfigError.
-    """
+def _accept_invitation(
+    config: Config, ring: Keyring | None, invitation: Invitation, store: Store
+) -> Keyring:
+    """Return the saved keyring if it belongs to the invitation's swarm, or else a new one."""
     if config.swarm not in (DEFAULT_SWARM, invitation.swarm):
         raise ConfigError(
             f"the invitation leads into swarm '{invitation.swarm}', not '{config.swarm}'; leave "
-            "--swarm out"
+            "--swarm out",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="swarm",
         )
     if ring is not None and ring.keys:
         if ring.swarm_id == invitation.swarm_id:
-            return ring  # a member already, even if the invitation has expired
+            return ring  # Already a member, so the invitation may have expired.
         if not ring.created or len(load_roster(store, ring).members) > 1:
             raise ConfigError(
                 f"{store.directory} belongs to another swarm, '{ring.swarm}'; choose another "
-                f"--data-dir, or remove {key_file.FILE} there to leave that swarm"
+                f"--data-dir, or remove {key_file.FILE} there to leave that swarm",
+                code=ErrorCode.WRONG_SWARM,
+                subject="data_dir",
             )
         log.info(
-            "nobody ever came into the swarm '%s' that this node created; it is given up",
+            "abandoning the swarm '%s', which this node created and nobody joined",
             ring.swarm,
         )
     check_time(invitation, time.time())
     if config.mode not in (AUTO, invitation.swarm_mode.mode):
         raise ConfigError(
             f"the members of swarm '{invitation.swarm}' exchange {invitation.swarm_mode.mode}, not "
-            f"{config.mode}; leave mode out"
+            f"{config.mode}; leave mode out",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="mode",
         )
     config.check_joins(invitation.swarm, invitation.swarm_mode.mode)
     ring = Keyring(
@@ -166,16 +199,20 @@ def _invited(config: Config, ring: Keyring | None, invitation: Invitation, store
     return ring
 
 
-def _created(config: Config, plain: Sequence[str], store: Store, creates: str) -> Keyring:
-    if plain:
+def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store, creates: str) -> Keyring:
+    if multiaddrs:
         raise ConfigError(
             "a multiaddr alone lets nobody in: ask a member for an invitation (`p2pnode invite`) "
-            "and join with that, or, when that swarm is open, say --open"
+            "and join with that, or, when that swarm is open, pass --open",
+            code=ErrorCode.INVITATION_REQUIRED,
+            subject="join",
         )
     if len(config.swarm.encode()) > NAME_BYTES_MAX:
         raise ConfigError(
             f"swarm has {len(config.swarm.encode())} bytes; an invited swarm's name has at most "
-            f"{NAME_BYTES_MAX}"
+            f"{NAME_BYTES_MAX}",
+            code=ErrorCode.INVALID_VALUE,
+            subject="swarm",
         )
     ring = keyring.create_keyring(Identity(store.seed), config.swarm, config.swarm_mode(creates))
     _save(store, ring)
@@ -191,35 +228,38 @@ def _save(store: Store, ring: Keyring) -> None:
     try:
         key_file.save(store.directory, ring)
     except OSError as error:
+        path = store.directory / key_file.FILE
         raise ConfigError(
-            f"{store.directory / key_file.FILE} can't be written ({error.strerror}); fix that"
+            f"{path} can't be written ({error.strerror}); fix that",
+            code=ErrorCode.UNWRITABLE_FILE,
+            subject=str(path),
         ) from None
 
 
 def settle(store: Store, access: Access | OpenAccess, swarm_mode: SwarmMode) -> None:
-    """Replace what a swarm without other members exchanges. Raises ConfigError."""
+    """Replace and save the mode of a swarm that has no other members. Raises `ConfigError`."""
     assert isinstance(access, Access), "an open swarm has no creator"
     access.settle(swarm_mode)
     _save(store, access.keyring)
 
 
-def undo_join(store: Store, former: Keyring | None, access: Access | OpenAccess) -> None:
-    """Undo the changes of a failed start: the swarm, what it exchanges, or its creating."""
+def undo_join(store: Store, previous: Keyring | None, access: Access | OpenAccess) -> None:
+    """Restore the `previous` keyring after a failed start, or delete a newly created one."""
     if not isinstance(access, Access):
         return
-    if former is None:
+    if previous is None:
         if access.keyring.created:
             (store.directory / key_file.FILE).unlink(missing_ok=True)
-    elif access.keyring != former:
-        _save(store, former)
-        if access.keyring.swarm_id != former.swarm_id:
-            log.info("this node didn't start, and is still in swarm '%s'", former.swarm)
+    elif access.keyring != previous:
+        _save(store, previous)
+        if access.keyring.swarm_id != previous.swarm_id:
+            log.info("this node didn't start, and is still in swarm '%s'", previous.swarm)
 
 
 def save_change(store: Store, access: Access, change: AccessChange) -> None:
-    """Make one change durable. Raises OSError or sqlite3.Error."""
+    """Save one change. Raises `OSError` or `sqlite3.Error`."""
     if change.keyring is not None:
-        # The newest, whatever the order of the calls.
+        # Save the latest keyring, because changes may arrive out of order.
         key_file.save(store.directory, access.keyring)
     else:
         store.keep(change)
@@ -227,7 +267,7 @@ def save_change(store: Store, access: Access, change: AccessChange) -> None:
 
 
 def refusal_hint(access: Access | OpenAccess) -> str:
-    """Return the likely reason why a member doesn't let this node in, with a remedy."""
+    """Return the likely reason why a member refused this node, with a remedy."""
     if isinstance(access, Access) and access.status == AccessState.WAITING:
         return f"it must run `p2pnode peers allow {peer_text(access.peer)}`"
     if access.status == AccessState.JOINING:

@@ -1,4 +1,4 @@
-"""TODO."""
+"""Save and load a node's keyring as `swarm.key`, a file that only its owner may read."""
 
 from __future__ import annotations
 
@@ -24,12 +24,16 @@ FILE = "swarm.key"
 FORMAT = 2
 
 
-class OldSwarm(ConfigError):
-    """Error for a swarm that an older version has created, without records of its members."""
+class OutdatedKeyFile(ConfigError):
+    """`swarm.key` was written by a version that kept no records of members."""
+
+
+class _OldFormat(Exception):
+    pass
 
 
 def save(directory: Path, ring: Keyring) -> None:
-    """Write `swarm.key`, whole or not at all. Raises OSError."""
+    """Write `swarm.key` atomically. Raises `OSError`."""
     document = {
         "format": FORMAT,
         "swarm": ring.swarm,
@@ -43,9 +47,11 @@ def save(directory: Path, ring: Keyring) -> None:
 
 
 def load(directory: Path) -> Keyring | None:
-    """Return the keyring in `swarm.key`; None without that file.
+    """Return the keyring in `swarm.key`, or None if the file does not exist.
 
-    Raises ConfigError when others can read it, or it is damaged.
+    Raises:
+        OutdatedKeyFile: The file has an older format.
+        ConfigError: The file is unreadable, damaged, or accessible to other users.
     """
     path = directory / FILE
     try:
@@ -55,31 +61,38 @@ def load(directory: Path) -> Keyring | None:
         return None
     except OSError as error:
         raise ConfigError(
-            f"{path} can't be read ({error.strerror}); fix that, or choose another --data-dir"
+            f"{path} can't be read ({error.strerror}); fix that, or choose another --data-dir",
+            code=ErrorCode.UNREADABLE_FILE,
+            subject=str(path),
         ) from None
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise ConfigError(
             f"others can read the swarm's keys in {path}; run `chmod 600 {path}`",
             code=ErrorCode.INSECURE_PERMISSIONS,
+            subject=str(path),
         )
     try:
         return _parse(json.loads(remove_checksum(FILE, text)))
-    except OldSwarm:
-        raise OldSwarm(
+    except _OldFormat:
+        raise OutdatedKeyFile(
             f"{path} is of a swarm of an older p2pnode, which kept no record of who invited whom; "
-            "join a new swarm with an invitation, or remove the file to found one"
+            "join a new swarm with an invitation, or remove the file to create one",
+            code=ErrorCode.OUTDATED_SWARM_KEY,
+            subject=str(path),
         ) from None
     except (ValueError, KeyError, TypeError, AttributeError, ConfigError):
         raise ConfigError(
-            f"{path} is damaged; restore it, or remove it and ask a member for an invitation"
+            f"{path} is damaged; restore it, or remove it and ask a member for an invitation",
+            code=ErrorCode.DAMAGED_SWARM_KEY,
+            subject=str(path),
         ) from None
 
 
 def _parse(document: dict[str, Any]) -> Keyring:
     if document["format"] < FORMAT:
-        raise OldSwarm("it has no record of its members")
+        raise _OldFormat
     if document["format"] > FORMAT:
-        raise ValueError("of a newer version")
+        raise ValueError("newer format")
     keys = sorted(Key.decode(bytes.fromhex(text)) for text in document["keys"])
     invitation = invitations.decode(document["invitation"]) if document["invitation"] else None
     swarm = document["swarm"]
@@ -91,15 +104,26 @@ def _parse(document: dict[str, Any]) -> Keyring:
         or not (keys or invitation)
     ):
         raise ValueError("out of bounds")
-    swarm_mode, created = (bytes.fromhex(document[key]) for key in ("exchange", "created"))
-    return Keyring(swarm, swarm_id, tuple(keys), invitation, created, SwarmMode.decode(swarm_mode))
+    return Keyring(
+        swarm=swarm,
+        swarm_id=swarm_id,
+        keys=tuple(keys),
+        invitation=invitation,
+        created=bytes.fromhex(document["created"]),
+        swarm_mode=SwarmMode.decode(bytes.fromhex(document["exchange"])),
+    )
 
 
 def create_swarm_ahead(directory: Path, swarm: str, swarm_mode: SwarmMode) -> str:
-    """Found the swarm of a node before it runs, unless it has one, so that other nodes needn't wait
-    for it.
+    """Create a node's swarm before the node starts, so that other nodes can start at once.
 
-    Returns an invitation without addresses. Raises ConfigError when the directory can't be used.
+    An existing swarm in `directory` is kept.
+
+    Returns:
+        An invitation without addresses.
+
+    Raises:
+        ConfigError: The directory cannot be used.
     """
     prepare_directory(directory)
     ring = load(directory)
@@ -107,4 +131,5 @@ def create_swarm_ahead(directory: Path, swarm: str, swarm_mode: SwarmMode) -> st
     if ring is None or not ring.keys:
         ring = create_keyring(identity, swarm, swarm_mode)
         save(directory, ring)
-    return invitations.encode(ring.invite(identity, (), int(time.time() + invitations.LIFE_S)))
+    expires = int(time.time() + invitations.LIFE_S)
+    return invitations.encode(ring.invite(identity, (), expires))

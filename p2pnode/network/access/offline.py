@@ -1,4 +1,7 @@
-"""TODO."""
+"""Invite, allow or ban peers while the daemon is stopped.
+
+The request is applied to the data directory. The other members learn of it after the next start.
+"""
 
 from __future__ import annotations
 
@@ -22,19 +25,20 @@ from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.storage.store import Store
 
-ADDRESSES_NOTE = "addresses"  # the store's key for our last addresses
+ADDRESSES_NOTE = "addresses"  # The store's key for this node's last known addresses.
 
 
 def note_addresses(store: Store, addresses: Sequence[str]) -> None:
-    """Save our addresses, for an invitation made while no daemon runs. Raises sqlite3.Error."""
+    """Save this node's addresses for offline invitations. Raises `sqlite3.Error`."""
     store.put_note(ADDRESSES_NOTE, json.dumps(list(addresses)))
 
 
 @contextlib.contextmanager
 def offline_access(config: Config) -> Iterator[tuple[Access, tuple[str, ...]]]:
-    """Yield the access of a node that isn't running, and its last addresses.
+    """Yield the access state and the last known addresses of a stopped node.
 
-    Raises NotRunning when there is none.
+    Raises:
+        NotRunning: The data directory does not belong to a private swarm.
     """
     if config.open or not (config.data_dir / key_file.FILE).exists():
         raise NotRunning(
@@ -51,20 +55,14 @@ def offline_access(config: Config) -> Iterator[tuple[Access, tuple[str, ...]]]:
 
 
 def do_offline(config: Config, request: dict[str, Any]) -> dict[str, Any]:
-    """Carry out a request in the directory of a node that doesn't run; its core gets it at the next
-    start.
-
-    Raises ConfigError.
-    """
+    """Handle a request like `AccessAdmin.do`, for a stopped node. Raises `ConfigError`."""
     with offline_access(config) as (access, addresses):
-        return {
-            **AccessAdmin(access, addresses, partial(_apply_to_roster, access)).do(request),
-            "at_rest": True,
-        }
+        admin = AccessAdmin(access, addresses, partial(_apply_to_roster, access))
+        return {**admin.do(request), "at_rest": True}
 
 
 def _apply_to_roster(access: Access, event: Event) -> None:
-    """Do the core's part in the directory of a node that doesn't run."""
+    """Record an event in the roster, as the core would in a running node."""
     turn = Turn(0.0)
     sync = RosterSync(access.identity, access.roster, LAPTOP, {})
     match event:

@@ -1,4 +1,22 @@
-"""TODO."""
+"""The admission check of a private swarm, and the state that it depends on.
+
+A banned peer is refused, unless the user allowed it on this node. Any other peer is admitted if one
+of these holds:
+
+1. It proves that it has *all* of this node's keys. A banned peer lacks one, under any peer id.
+2. It is a member. Noise has authenticated its peer id, and it may lack keys that were created while
+   it was offline.
+3. It has an invitation that a member signed, that was derived from this node's keys, and that has
+   neither expired nor been used up.
+4. The user allowed its peer id on this node.
+
+In the last three cases the peer receives the keys, unless it is banned. The dialer checks the
+listener by the same rules. A node without keys trusts a peer that proves the secret of its
+invitation, or the peer that its join string named.
+
+Transports call the check from their own threads, so it never blocks, raises, logs or touches a
+file. Each part of the state is replaced atomically.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +27,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import chain
 
-from p2pnode.config.invitation import EXPIRY_BYTES, SEED_BYTES, USES_BYTES, Invitation
+from p2pnode.config.invitation import SEED_BYTES, Invitation
 from p2pnode.config.swarm_mode import MODELS_MODE, SwarmMode
-from p2pnode.network.access.credentials import VERSION, Credentials, parse_credentials
+from p2pnode.network.access.credentials import (
+    Credentials,
+    InvitationProof,
+    parse_credentials,
+)
 from p2pnode.network.access.keyring import (
     DIALER,
     EPOCH_JUMP_MAX,
@@ -21,7 +43,8 @@ from p2pnode.network.access.keyring import (
     Keyring,
     rendezvous,
 )
-from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, OpenAdmission
+from p2pnode.network.admission import OpenAdmission
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.status import AccessState
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.errors import RemoteError
@@ -37,12 +60,12 @@ from p2pnode.protocols.wire.members import (
     sign_ticket,
 )
 
-ALLOWED_MAX = 1024  # people type these
+ALLOWED_MAX = 1024  # Users enter these by hand.
 
 
 @dataclass(frozen=True, slots=True)
 class AccessChange:
-    """Change of the state that must be saved: one of these."""
+    """A change that must be saved. Exactly one field is set."""
 
     keyring: Keyring | None = None
     allowed: PeerId | None = None
@@ -50,8 +73,17 @@ class AccessChange:
     record: StoreRecord | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class _KnownInvitation:
+    """An invitation whose secret this node knows, and the ticket of its holder."""
+
+    invite: Invite
+    secret: bytes = field(repr=False)
+    ticket: bytes = field(repr=False)
+
+
 class OpenAccess(OpenAdmission):
-    """Gate of an open swarm, as a person has chosen: every peer may join."""
+    """The access state of an open swarm, which every peer may join."""
 
     status = AccessState.OPEN
     allowed: tuple[PeerId, ...] = ()
@@ -66,16 +98,26 @@ class OpenAccess(OpenAdmission):
 
     @property
     def rendezvous(self) -> bytes:
-        """Key under which members look for each other in public directories."""
+        """The key under which members find each other in mDNS and the DHT."""
         return rendezvous(self.swarm)
 
 
 class Access:
-    """Gate of an invited swarm (`p2pnode.network.transport.Gate`).
+    """The access state and the `AdmissionCheck` of a private swarm.
 
-    `allowed`: peers that a person let in by peer id. `join`: addresses to dial first; `named`: the
-    peers that a person named, trusted while we have no keys. `clock`: Unix seconds. `admitted`:
-    called with a peer that has proved an invitation, and the invitation.
+    Args:
+        identity: This node's identity.
+        keyring: The swarm's keys, as far as this node has them.
+        roster: The swarm's members and bans.
+        allowed: Peers that the user allowed on this node.
+        invitation: The invitation to join with. Defaults to the one in `keyring`.
+        named: Peers that the user's join strings name. They are trusted while there are no keys.
+        join: Addresses to dial first.
+        clock: Returns the time in Unix seconds.
+
+    Attributes:
+        changed: Called with each change that must be saved, in the thread that made it.
+        admitted: Called with a newly admitted peer, its invite and its ticket.
     """
 
     def __init__(
@@ -104,31 +146,29 @@ class Access:
         self._allowed = allowed
         self._invitation = invitation if invitation is not None and invitation.secret else None
 
-    # --- properties -------------------------------------------------------------------------------
-
     @property
     def swarm(self) -> str:
-        """Name of the swarm."""
+        """The name of the swarm."""
         return self.keyring.swarm
 
     @property
     def swarm_mode(self) -> SwarmMode:
-        """Protocol and settings that the members exchange by."""
+        """The mode and the settings that all members share."""
         return self.keyring.swarm_mode
 
     def settle(self, swarm_mode: SwarmMode) -> None:
-        """Replace what the members exchange. The caller saves it."""
+        """Replace the swarm's mode and settings. The caller saves the keyring."""
         with self._lock:
             self.keyring = replace(self.keyring, swarm_mode=swarm_mode)
 
     @property
     def tag(self) -> str:
-        """Part of our protocols' names."""
+        """See `AdmissionCheck.tag`."""
         return self.keyring.tag
 
     @property
     def rendezvous(self) -> bytes:
-        """Key under which members look for each other in public directories."""
+        """The key under which members find each other in mDNS and the DHT."""
         return self.keyring.rendezvous
 
     @property
@@ -140,175 +180,168 @@ class Access:
 
     @property
     def is_alone(self) -> bool:
-        """Return True if this node has created a swarm without any other member."""
+        """True if this node created the swarm and is its only member."""
         return bool(self.keyring.created) and len(self.roster.members) <= 1
 
     @property
     def unused_invitation(self) -> Invitation | None:
-        """Invitation, with its secret, that this node has and still needs."""
+        """The invitation that this node still needs to become a member, if any."""
         return None if self.peer in self.roster.members else self._invitation
 
     @property
     def allowed(self) -> tuple[PeerId, ...]:
-        """Peers that a person let in by peer id, in order."""
+        """The peers that the user allowed on this node, sorted."""
         return tuple(sorted(self._allowed))
 
-    # --- the gate ---------------------------------------------------------------------------------
+    # AdmissionCheck
 
     def allows(self, peer: PeerId) -> bool:
-        """Return False for a banned peer, unless a person allowed it here."""
+        """Return False for a banned peer, unless the user allowed it or it may appeal."""
         return (
             peer not in self.roster.banned or peer in self._allowed or self.roster.may_appeal(peer)
         )
 
     def credentials(self, peer: PeerId) -> bytes:
-        """Return a proof under each key, and one under our invitation."""
-        ours = None
-        if (one := self._invitation) is not None:
-            ours = _Invited(
-                one.invite, one.secret, sign_ticket(one.seed, one.swarm_id, self.peer, peer)
-            )
-        return self._message(self.keyring, DIALER, peer, ours, ())
+        """Return a proof for each key, and one for this node's invitation."""
+        known = None
+        invitation = self._invitation
+        if invitation is not None:
+            ticket = sign_ticket(invitation.seed, invitation.swarm_id, self.peer, peer)
+            known = _KnownInvitation(invitation.invite, invitation.secret, ticket)
+        return self._message(self.keyring, DIALER, peer, known, ())
 
     def verify(self, peer: PeerId, credentials: bytes) -> bytes | None:
-        """Return the answer that lets `peer` in, or None to refuse it, which tells it nothing."""
+        """Return the reply that admits `peer`, or None to refuse it without revealing why."""
         keyring = self.keyring
-        said = parse_credentials(credentials)
-        if said is None or not keyring.keys or not self.allows(peer):
+        received = parse_credentials(credentials)
+        if received is None or not keyring.keys or not self.allows(peer):
             return None
-        has_all = self._proves_all(keyring, said, DIALER, peer)
+        has_all_keys = self._proves_all_keys(keyring, received, DIALER, peer)
         is_member = peer in self.roster.members
-        invited = self._invitation_behind(keyring, said, peer)
-        appeals = self.roster.may_appeal(peer)  # it gets no keys, and the core hears its bans only
-        if not (has_all or is_member or invited or peer in self._allowed or appeals):
+        is_allowed = peer in self._allowed
+        invitation = self._verify_invitation(keyring, received, peer)
+        # A peer that appeals receives no keys, and the core accepts only bans from it.
+        may_appeal = self.roster.may_appeal(peer)
+        if not (has_all_keys or is_member or invitation or is_allowed or may_appeal):
             return None
-        if not (is_member or peer in self.roster.banned) and (invited or peer in self._allowed):
-            self.admitted(
-                peer, *((invited.invite, invited.ticket) if invited else self._own_invite(peer))
-            )
-        return self._message(
-            keyring,
-            LISTENER,
-            peer,
-            invited,
-            () if has_all or peer in self.roster.banned else keyring.keys,
-        )
 
-    def _own_invite(self, peer: PeerId) -> tuple[Invite, bytes]:
-        """Sign an invitation, and its ticket, for a peer that a person allowed here."""
-        seed = secrets.token_bytes(SEED_BYTES)
-        swarm_id = self.keyring.swarm_id
-        return sign_invite(self.identity, swarm_id, seed, 1, int(self._clock())), sign_ticket(
-            seed, swarm_id, peer, self.peer
-        )
+        if not is_member and peer not in self.roster.banned:
+            if invitation:
+                self.admitted(peer, invitation.invite, invitation.ticket)
+            elif is_allowed:
+                self._admit_allowed(peer)
+        keys = () if has_all_keys or peer in self.roster.banned else keyring.keys
+        return self._message(keyring, LISTENER, peer, invitation, keys)
 
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
-        """Return '' when `peer` proved to be a member, after taking the keys it gave us; else the
-        reason to refuse it.
+        """Check that `peer` is a member, and store the keys that it sent.
+
+        Returns:
+            The reason to refuse the peer, or an empty string.
         """
         keyring = self.keyring
-        said = parse_credentials(reply)
-        if said is None:
-            return "the peer's answer makes no sense"
+        received = parse_credentials(reply)
+        if received is None:
+            return LinkFailure.MALFORMED_REPLY
         if not self.allows(peer):
-            return "that peer is shut out"
+            return LinkFailure.BANNED
         keys = keyring.keys
-        if keys and self._proves_all(keyring, said, LISTENER, peer):
-            # No peer can push out a key of ours.
-            good = said.keys if len({*keys, *said.keys}) <= KEYS_MAX else ()
-        elif self._made_our_invitation(keyring, said, peer) or (not keys and peer in self._named):
-            good = said.keys
+        if keys and self._proves_all_keys(keyring, received, LISTENER, peer):
+            # No peer may evict one of this node's keys.
+            all_fit = len({*keys, *received.keys}) <= KEYS_MAX
+            new_keys = received.keys if all_fit else ()
+        elif self._is_inviter(keyring, received, peer) or (not keys and peer in self._named):
+            new_keys = received.keys
         elif peer in self.roster.members:
-            good = ()
+            new_keys = ()
         else:
-            return "the peer let us in, but doesn't prove that it belongs to our swarm"
-        if not keys and not good:
-            return "the peer let us in, but gave us no keys"
-        self._learn(good)
+            return LinkFailure.UNPROVEN_MEMBERSHIP
+        if not keys and not new_keys:
+            return LinkFailure.NO_KEYS
+        self._add_keys(new_keys)
         return ""
+
+    def _admit_allowed(self, peer: PeerId) -> None:
+        """Admit a peer that the user allowed, with a single-use invite made on its behalf."""
+        seed = secrets.token_bytes(SEED_BYTES)
+        swarm_id = self.keyring.swarm_id
+        invite = sign_invite(self.identity, swarm_id, seed, uses=1, expires=int(self._clock()))
+        self.admitted(peer, invite, sign_ticket(seed, swarm_id, peer, self.peer))
 
     def _message(
         self,
         keyring: Keyring,
         role: bytes,
         peer: PeerId,
-        ours: _Invited | None,
+        invitation: _KnownInvitation | None,
         keys: tuple[Key, ...],
     ) -> bytes:
-        """Return our message: proofs under our keys, a proof under an invitation's secret, and keys
-        to give away.
-        """
-        proofs = [
-            key.id + keyring.prove(key.value, role, self.peer, peer)
+        """Encode proofs of the keyring and of `invitation`, followed by `keys` for the peer."""
+        proofs = {
+            key.id: keyring.prove(key.value, role, self.peer, peer)
             for key in reversed(keyring.keys)
-        ]
-        invited = b"\x00"
-        if ours is not None:
-            one = ours.invite
-            proof = keyring.prove(ours.secret, role, self.peer, peer)
-            uses = one.uses.to_bytes(USES_BYTES, "big")
-            expires = one.expires.to_bytes(EXPIRY_BYTES, "big")
-            invited = (
-                b"\x01" + one.by + one.key + uses + expires + one.signature + ours.ticket + proof
-            )
-        head = bytes([VERSION, len(proofs)]) + b"".join(proofs)
-        words = head + invited + bytes([len(keys)]) + b"".join(key.encode() for key in keys)
-        assert len(words) <= CREDENTIALS_BYTES_MAX, "KEYS_MAX keys fit"
-        return words
+        }
+        invitation_proof = None
+        if invitation is not None:
+            proof = keyring.prove(invitation.secret, role, self.peer, peer)
+            invitation_proof = InvitationProof(invitation.invite, invitation.ticket, proof)
+        return Credentials(proofs, invitation_proof, keys).encode()
 
-    def _proves_all(self, keyring: Keyring, said: Credentials, role: bytes, peer: PeerId) -> bool:
-        """Return True if `peer` has proved to know each of our keys."""
+    def _proves_all_keys(
+        self, keyring: Keyring, received: Credentials, role: bytes, peer: PeerId
+    ) -> bool:
         return all(
-            keyring.proves(key.value, role, peer, self.peer, said.proofs.get(key.id, b""))
+            keyring.proves(key.value, role, peer, self.peer, received.proofs.get(key.id, b""))
             for key in keyring.keys
         )
 
-    def _invitation_behind(
-        self, keyring: Keyring, said: Credentials, peer: PeerId
-    ) -> _Invited | None:
-        """Return the invitation that `peer` proved to have, if a member made it with our keys and
-        it is still valid.
-        """
-        if said.invited is None or said.invited.invite.expires + SKEW_S_MAX < self._clock():
+    def _verify_invitation(
+        self, keyring: Keyring, received: Credentials, peer: PeerId
+    ) -> _KnownInvitation | None:
+        """Return the invitation in a peer's credentials if it is valid, and otherwise None."""
+        claim = received.invitation
+        if claim is None or claim.invite.expires + SKEW_S_MAX < self._clock():
             return None
-        one = said.invited.invite
-        secret = keyring.secret(one.id, one.expires)
-        if not keyring.proves(secret, DIALER, peer, self.peer, said.invited.proof):
+        invite = claim.invite
+        secret = keyring.secret(invite.id, invite.expires)
+        if not keyring.proves(secret, DIALER, peer, self.peer, claim.proof):
             return None
-        if one.by not in self.roster.members or not self.roster.has_room(one):
+        if invite.by not in self.roster.members or not self.roster.has_room(invite):
             return None
         try:
-            check_invite(one, keyring.swarm_id)
-            check_ticket(said.invited.ticket, peer, self.peer, one, keyring.swarm_id)
+            check_invite(invite, keyring.swarm_id)
+            check_ticket(claim.ticket, peer, self.peer, invite, keyring.swarm_id)
         except RemoteError:
             return None
-        return _Invited(one, secret, said.invited.ticket)
+        return _KnownInvitation(invite, secret, claim.ticket)
 
-    def _made_our_invitation(self, keyring: Keyring, said: Credentials, peer: PeerId) -> bool:
-        """Return True if `peer` knows the secret of the invitation that we have.
+    def _is_inviter(self, keyring: Keyring, received: Credentials, peer: PeerId) -> bool:
+        """Return True if `peer` knows the secret of this node's invitation.
 
-        Once we have keys, only its maker is trusted: members that were banned since may know the
-        secret of an old invitation.
+        Once this node has keys, it trusts only the peer that the invitation names. Members that
+        were banned since may know the secret of an old invitation.
         """
-        ours = self._invitation
-        if ours is None or said.invited is None or (keyring.keys and peer not in self._named):
+        invitation = self._invitation
+        claim = received.invitation
+        if invitation is None or claim is None or (keyring.keys and peer not in self._named):
             return False
-        return keyring.proves(ours.secret, LISTENER, peer, self.peer, said.invited.proof)
+        return keyring.proves(invitation.secret, LISTENER, peer, self.peer, claim.proof)
 
-    # --- changes ----------------------------------------------------------------------------------
+    # State changes
 
     def add_key(self, secret: bytes) -> None:
-        """Add a key that came with a ban. An invalid key is left out."""
+        """Add a key that came with a ban. An invalid key is ignored."""
         try:
             key = Key.decode(secret)
         except ValueError:
             return
         keys = self.keyring.keys
-        if not keys or key.epoch <= keys[-1].epoch + EPOCH_JUMP_MAX:  # else no member made it
-            self._learn((key,))
+        # No honest member skips further.
+        if not keys or key.epoch <= keys[-1].epoch + EPOCH_JUMP_MAX:
+            self._add_keys((key,))
 
     def allow(self, peer: PeerId) -> None:
-        """Let `peer` in here from now on, whatever it proves, even if it is banned."""
+        """Admit `peer` on this node from now on, without proofs and even if it is banned."""
         with self._lock:
             if len(self._allowed) >= ALLOWED_MAX:
                 return
@@ -316,15 +349,15 @@ class Access:
         self.changed(AccessChange(allowed=peer))
 
     def disallow(self, peer: PeerId) -> None:
-        """End an `allow`."""
+        """Revert `allow`."""
         with self._lock:
             self._allowed -= {peer}
         self.changed(AccessChange(disallowed=peer))
 
     def recorded(self, record: StoreRecord) -> None:
-        """Save a new record of the members. A ban brings the swarm's next key."""
+        """Save a new roster record. A ban carries the swarm's next key."""
         self.changed(AccessChange(record=record))
-        # Those that don't count bring no key.
+        # Only bans that are in effect contribute a key.
         for ban in chain.from_iterable(self.roster.banned.values()):
             self.add_key(ban.secret)
         if (
@@ -332,24 +365,15 @@ class Access:
             and record.content.member == self.peer
             and self.keyring.invitation is not None
         ):
-            with self._lock:  # the invitation is used, with a secret or without
+            with self._lock:  # The invitation has served its purpose.
                 self.keyring = replace(self.keyring, invitation=None)
                 self._invitation = None
             self.changed(AccessChange(keyring=self.keyring))
 
-    def _learn(self, keys: tuple[Key, ...]) -> None:
+    def _add_keys(self, keys: tuple[Key, ...]) -> None:
         with self._lock:
             keyring = self.keyring.plus(keys)
             if keyring == self.keyring:
                 return
             self.keyring = keyring
         self.changed(AccessChange(keyring=keyring))
-
-
-@dataclass(frozen=True, slots=True)
-class _Invited:
-    """An invitation whose secret is known, and the ticket of who has it."""
-
-    invite: Invite
-    secret: bytes = field(repr=False)
-    ticket: bytes = field(repr=False)

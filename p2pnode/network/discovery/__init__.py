@@ -1,6 +1,4 @@
-"""Finds the first peers: addresses from a person, peers of earlier runs, multicast DNS, the DHT,
-all at once and for ever.
+"""Peer discovery through configured addresses, known peers, multicast DNS and the DHT.
 
-Owns the sources and when each is asked again. A new source is a file here and a line in
-`runner.py`.
+To add a source, implement a protocol from `interface.py` and list the class in `registry.py`.
 """

@@ -1,4 +1,8 @@
-"""TODO."""
+"""The interfaces of discovery sources.
+
+A source only reports addresses at which members of the swarm may be. It neither dials nor ranks
+them.
+"""
 
 from __future__ import annotations
 
@@ -11,48 +15,55 @@ from p2pnode.network.transport import Transport
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Contact
 
-OnAddresses = Callable[[Sequence[str]], None]  # takes multiaddrs that end with /p2p/ID
+OnAddresses = Callable[[Sequence[str]], None]  # Takes multiaddrs that end in /p2p/<id>.
 
 
 @runtime_checkable
 class PollSource(Protocol):
-    """Source that is asked for addresses."""
+    """A source that returns addresses on request."""
 
-    # Asking also announces us, so it is asked now and then even when no peers are missing.
+    # True if `find` also announces this node. It is then polled even if no peers are needed.
     announces: bool
 
     async def find(self) -> Sequence[str]:
-        """Return addresses of possible members: multiaddrs that end with /p2p/ID.
+        """Return the multiaddrs, with /p2p/, of possible members.
 
-        The status shows an exception; we ask again.
+        An exception is shown in the status, and the call is retried later.
         """
 
 
 @runtime_checkable
 class PushSource(Protocol):
-    """Source that reports addresses by itself."""
+    """A source that reports addresses as they appear."""
 
     async def listen(self, found: OnAddresses) -> None:
-        """Call `found` with each new address, until cancelled; without any, once a minute, to show
-        that the source works.
+        """Call `found` with new addresses until cancelled.
+
+        Call it at least once a minute, without addresses if necessary, to show that the source
+        still works.
         """
 
 
 class SourceType(Protocol):
-    """Class of sources, as `SOURCES` names them."""
+    """The class of a source, as listed in `SOURCES`."""
 
     def __call__(self, node: NodeContext) -> PollSource | PushSource:
-        """Make the source of a node."""
+        """Create the source for a node."""
 
     def enabled(self, config: Config) -> bool:
-        """Return True if the node's config switches this source on."""
+        """Return True if the node's settings enable this source."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeContext:
-    """Facts that a source may know of its node.
+    """What a source may know about its node.
 
-    `rendezvous`: 20 bytes for its swarm; `known_peers`: those it has met.
+    Attributes:
+        config: The node's settings.
+        peer: The node's peer id.
+        rendezvous: The 20-byte key under which the swarm's members find each other.
+        transport: The node's transport.
+        known_peers: Returns the peers that the node has connected to before.
     """
 
     config: Config

@@ -1,18 +1,17 @@
-"""Finds peers in the local network by multicast DNS (library zeroconf).
+"""Find peers in the local network through multicast DNS, using the zeroconf library.
 
-Owns our announcement in the local network, and the choice of what to believe of others'
-announcements: addresses of nodes of our own swarm, nothing else. Must never reveal the swarm's name
-(a hash of the rendezvous stands for it), announce on an interface that we don't listen on, or keep
-more than a bounded table of announcements.
+The announcement is libp2p's standard service, so other libp2p programs understand it:
+`_p2p._udp.local`, a random instance name, and TXT strings `dnsaddr=<multiaddr>/p2p/<id>`. An extra
+string `p2pnode=<tag>` identifies the swarm without revealing its name. Announcements with another
+tag are ignored.
 
-The announcement is libp2p's own service, so that other libp2p programs understand it:
-`_p2p._udp.local`, a random instance name, TXT strings `dnsaddr=<multiaddr>/p2p/<id>`. Ours has one
-string more, `p2pnode=<tag>`. Each session first waits until it hears its own announcement: if we
-don't hear it, no peer does.
+The node announces itself only on interfaces that it listens on. Each session first waits for its
+own announcement to arrive, because otherwise no peer can receive it either.
 
-Source: libp2p's mDNS specification (discovery/mdns.md); RFC 6762, RFC 6763. Bounds below us, in
-zeroconf 0.150: 10,000 cached records, 512 deferred queries. It reads packets of 9 kB, which take up
-to 34 ms; `ShortPackets` drops them.
+All tables here are bounded. zeroconf 0.150 keeps at most 10,000 cached records and 512 deferred
+queries. It would parse packets of 9 kB, which takes up to 34 ms, so `PacketFilter` drops them.
+
+See libp2p's mDNS specification (discovery/mdns.md), RFC 6762 and RFC 6763.
 """
 
 from __future__ import annotations
@@ -42,53 +41,49 @@ from p2pnode.protocols.wire.identity import PeerId, peer_text
 log = logging.getLogger(__name__)
 
 SERVICE = "_p2p._udp.local."
-# Between two checks of our addresses; also between two calls of `found` that show that we still
-# listen.
+# Interval for checking this node's addresses, and for the liveness calls to `found`.
 CHECK_S = 15.0
-# Then everything is opened and announced again: interfaces, switches and access points forget.
+# Sockets are reopened after this long, because switches and access points forget group members.
 SESSION_S_MAX = 900.0
-# For our own announcement to come back; RFC 6762 wants 0.75 s of probing before it is sent.
-OURSELVES_S_MAX = 8.0
-RESOLVE_S_MAX = 1.5  # for an instance to send its text, if that didn't come along with its name
-WAITING_MAX = 128  # instances whose text we have yet to ask for; further ones are left out
-INSTANCES_MAX = 64  # instances of our swarm that are kept
-ADDRESSES_MAX = 8  # of one instance, and of ourselves: as many as a dial tries
+# To receive this node's announcement. RFC 6762 requires 0.75 s of probing before it is sent.
+OWN_ANNOUNCEMENT_S_MAX = 8.0
+RESOLVE_S_MAX = 1.5  # To fetch a TXT record that didn't arrive with its instance name.
+WAITING_MAX = 128  # Instances whose TXT record is missing. Further ones are ignored.
+INSTANCES_MAX = 64  # Remembered instances of this swarm.
+ADDRESSES_MAX = 8  # Per instance. A dial tries no more than this.
 STRING_BYTES_MAX = 255  # RFC 6763 §6.1
 LABEL_BYTES_MAX = 63  # RFC 1035 §2.3.4
-STRINGS_MAX = 64  # of one text that are read
-# Twice the size of our own announcements; reading a packet takes up to 8 ms.
+STRINGS_MAX = 64  # Strings that are read from one TXT record.
+# Twice the size of p2pnode's announcements. Parsing such a packet takes up to 8 ms.
 PACKET_BYTES_MAX = 2048
-# an honest machine sends a packet a minute, and a few at first
+# An honest host sends a few packets at first, and then one per minute.
 SENDER_BYTES_PER_S = 32 * 1024
 SENDER_BYTES_BURST = 256 * 1024
-SENDERS_MAX = 256  # whose packets are counted: a large local network
-REASONS: dict[int | None, str] = {  # why multicast can't be opened, by errno
+SENDERS_MAX = 256  # Senders with a token bucket: a large local network.
+MDNS_PORT = 5353
+
+_NO_PERMISSION = "no right to use multicast; run with more rights, or set mdns = false"
+_OPEN_ERRORS: dict[int | None, str] = {
     errno.EADDRINUSE: (
         "UDP port 5353 is held by a program that doesn't share it; stop that program, or set mdns "
         "= false"
     ),
-    **dict.fromkeys(
-        (errno.EACCES, errno.EPERM),
-        "no right to use multicast; run with more rights, or set mdns = false",
-    ),
+    errno.EACCES: _NO_PERMISSION,
+    errno.EPERM: _NO_PERMISSION,
 }
 
 
 class MdnsError(Exception):
-    """Multicast DNS can't be used here; the text says what to do."""
+    """Multicast DNS is unavailable. The message includes a remedy."""
 
 
 def swarm_tag(rendezvous: bytes) -> str:
-    """Return the tag that stands for a swarm in the local network: 32 hexadecimal digits from its
-    20-byte rendezvous.
-    """
+    """Return the 32 hex digits that identify a swarm in the local network."""
     return sha256(b"p2pnode mdns" + rendezvous).hexdigest()[:32]
 
 
 def encode_txt_record(tag: str, addresses: Sequence[str]) -> bytes:
-    """Return the TXT record's strings: the addresses (multiaddrs with /p2p/), as many as fit, and
-    our tag.
-    """
+    """Encode the swarm's tag and as many of the `addresses` as fit."""
     strings = [
         b"p2pnode=" + tag.encode(),
         *(b"dnsaddr=" + address.encode() for address in addresses[:ADDRESSES_MAX]),
@@ -99,10 +94,7 @@ def encode_txt_record(tag: str, addresses: Sequence[str]) -> bytes:
 
 
 def parse_txt_record(text: bytes, tag: str) -> tuple[str, ...]:
-    """Return the addresses in the TXT record of a node with our tag; none for any other record.
-
-    Never raises.
-    """
+    """Return the addresses in a TXT record if it has this `tag`. Never raises."""
     strings: list[bytes] = []
     while text and len(strings) < STRINGS_MAX:
         end = 1 + text[0]
@@ -110,136 +102,134 @@ def parse_txt_record(text: bytes, tag: str) -> tuple[str, ...]:
         text = text[end:]
     if b"p2pnode=" + tag.encode() not in strings:
         return ()
-    found = [
-        string[8:].decode("ascii", "replace")
+    addresses = [
+        string.removeprefix(b"dnsaddr=").decode("ascii", "replace")
         for string in strings
         if string.startswith(b"dnsaddr=")
     ]
-    return tuple(found[:ADDRESSES_MAX])
+    return tuple(addresses[:ADDRESSES_MAX])
 
 
 class MdnsSource:
-    """Source of members in the local network."""
+    """The `PushSource` for members in the local network."""
 
     def __init__(self, node: NodeContext) -> None:
         self._mdns = Mdns(node.peer, node.rendezvous, lambda: node.transport.local_addresses)
 
     @staticmethod
     def enabled(config: Config) -> bool:
-        """Return True if `mdns` is on."""
         return config.mdns
 
     async def listen(self, found: OnAddresses) -> None:
-        """See `PushSource.listen`. Raises MdnsError when multicast DNS can't be used now."""
+        """Raises `MdnsError` if multicast DNS is unavailable."""
         await self._mdns.listen(found)
 
 
 class Mdns:
-    """Announces this node and finds others.
+    """Announces this node and finds other members.
 
-    `rendezvous`: 20 bytes for the swarm; `addresses`: returns our listen addresses.
+    Args:
+        peer: This node's peer id.
+        rendezvous: The swarm's 20-byte rendezvous key.
+        addresses: Returns this node's current listen addresses.
     """
 
     def __init__(
         self, peer: PeerId, rendezvous: bytes, addresses: Callable[[], Sequence[str]]
     ) -> None:
-        self._ours = f"/p2p/{peer_text(peer)}"
+        self._own_suffix = f"/p2p/{peer_text(peer)}"
         self._tag = swarm_tag(rendezvous)
         self._addresses = addresses
 
     async def listen(self, found: OnAddresses) -> None:
-        """Announce this node and find others, until cancelled.
+        """Announce this node and report other members until cancelled.
 
-        Raises MdnsError when multicast DNS can't be used now.
+        Raises:
+            MdnsError: Multicast DNS is unavailable.
         """
-        while True:  # a session for each set of interfaces and addresses
-            addresses = self._local()
+        while True:  # Start a new session whenever the addresses change.
+            addresses = self._lan_addresses()
             end = time.monotonic() + SESSION_S_MAX
             async with self.announced(found):
-                while time.monotonic() < end and self._local() == addresses:
+                while time.monotonic() < end and self._lan_addresses() == addresses:
                     found(())
                     await asyncio.sleep(CHECK_S)
 
     @asynccontextmanager
     async def announced(self, found: OnAddresses) -> AsyncIterator[tuple[str, ...]]:
-        """Announce this node in the block, which begins once we hear the announcement.
+        """Announce this node for the duration of the context.
 
-        Yields interfaces. Raises MdnsError.
+        Yields:
+            The IP addresses of the interfaces in use, once the announcement has been received.
+
+        Raises:
+            MdnsError: Multicast DNS is unavailable.
         """
-        addresses = self._local()
+        addresses = self._lan_addresses()
         interfaces = multicast_interfaces(addresses)
         name = secrets.token_hex(16)
         announcement = AsyncServiceInfo(
             SERVICE,
             f"{name}.{SERVICE}",
-            port=next(
-                (
-                    int(part)
-                    for address in addresses
-                    for part in address.split("/")[4:5]
-                    if part.isdecimal()
-                ),
-                0,
-            ),
-            # As bytes: a dict can't repeat a key.
+            port=_first_port(addresses),
+            # Bytes, because keys repeat.
             properties=encode_txt_record(self._tag, addresses),
             server=f"{name}.local.",
             parsed_addresses=list(interfaces),
         )
+
+        def report_others(seen: Sequence[str]) -> None:
+            found([address for address in seen if not address.endswith(self._own_suffix)])
+
         async with _open(interfaces) as zeroconf:
-            browser = MdnsBrowser(
-                zeroconf.zeroconf,
-                announcement.name,
-                self._tag,
-                lambda heard: found([one for one in heard if not one.endswith(self._ours)]),
-            )
+            browser = MdnsBrowser(zeroconf.zeroconf, announcement.name, self._tag, report_others)
             async with browser.open():
                 await zeroconf.async_register_service(announcement)
                 try:
-                    async with asyncio.timeout(OURSELVES_S_MAX):
-                        await browser.ourselves.wait()
+                    async with asyncio.timeout(OWN_ANNOUNCEMENT_S_MAX):
+                        await browser.own_announcement_seen.wait()
                 except TimeoutError:
-                    where = ", ".join(interfaces)
+                    names = ", ".join(interfaces)
                     raise MdnsError(
-                        f"what is sent to multicast on {where} doesn't come back; let UDP port "
+                        f"what is sent to multicast on {names} doesn't come back; let UDP port "
                         "5353 through the firewall"
                     ) from None
                 yield interfaces
 
-    def _local(self) -> list[str]:
-        """Return our addresses in the local network; loopback only if there are no others."""
-        ours = sorted(
+    def _lan_addresses(self) -> list[str]:
+        """Return this node's direct IP addresses.
+
+        Loopback is included only if there are no others.
+        """
+        local = sorted(
             address
             for address in self._addresses()
             if "/p2p-circuit" not in address and leading_ip(address)
         )
-        return [address for address in ours if not is_loopback(leading_ip(address))] or ours
+        return [address for address in local if not is_loopback(leading_ip(address))] or local
 
 
-class ShortPackets(asyncio.DatagramProtocol):
-    """Passes packets on to zeroconf, unless they are too long, or their sender sends too many."""
+class PacketFilter(asyncio.DatagramProtocol):
+    """Passes packets to zeroconf, unless they are too large or their sender exceeds its rate."""
 
     def __init__(self, zeroconf: asyncio.DatagramProtocol) -> None:
         self._zeroconf = zeroconf
         self._senders = TokenBuckets[str](SENDER_BYTES_PER_S, SENDER_BYTES_BURST, SENDERS_MAX)
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        """Read a packet or drop it: multicast DNS repeats what matters."""
-        if len(data) <= PACKET_BYTES_MAX and self._senders.take(
-            addr[0], time.monotonic(), len(data)
-        ):
+        # Dropping a packet is safe, because announcements are repeated.
+        if len(data) > PACKET_BYTES_MAX:
+            return
+        if self._senders.take(addr[0], time.monotonic(), len(data)):
             self._zeroconf.datagram_received(data, addr)
 
     def error_received(self, exc: Exception) -> None:
-        """Note a failed send, as after a change of the network; zeroconf would log a traceback.
-
-        `Mdns` follows the change.
-        """
+        """Log a failed send without zeroconf's traceback. It is normal after a network change."""
         log.debug("multicast DNS can't send: %s", exc)
 
 
 class MdnsBrowser:
-    """Instances of our service that were heard in one session, with their addresses."""
+    """Tracks the service instances of one session, and reports the addresses of members."""
 
     def __init__(self, zeroconf: Zeroconf, instance: str, tag: str, found: OnAddresses) -> None:
         self._zeroconf = zeroconf
@@ -248,130 +238,132 @@ class MdnsBrowser:
         self._found = found
         self._known: dict[str, tuple[str, ...]] = {}
         self._waiting: deque[str] = deque()
-        self._more = asyncio.Event()
-        self.ourselves = asyncio.Event()
+        self._has_waiting = asyncio.Event()
+        self.own_announcement_seen = asyncio.Event()
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[None]:
-        """Listen in this block."""
+        """Browse for the duration of the context."""
         async with AsyncServiceBrowser(self._zeroconf, SERVICE, handlers=[self._on_change]):
-            asking = asyncio.create_task(self._ask_for_ever())
+            resolver = asyncio.create_task(self._resolve_waiting())
             try:
                 yield
             finally:
-                asking.cancel()
-                await asyncio.wait((asking,))
+                resolver.cancel()
+                await asyncio.wait((resolver,))
 
     def _on_change(
         self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
     ) -> None:
         if name == self._instance:
-            self.ourselves.set()
+            self.own_announcement_seen.set()
         elif state_change is ServiceStateChange.Removed:
             self._known.pop(name, None)
         elif any(len(part.encode()) > LABEL_BYTES_MAX for part in name.split(".")):
-            # Not UTF-8: longer once read.
-            # Our questions repeat the cached records, and this record would make them fail.
+            # The label is not UTF-8 and grew when it was decoded. Queries repeat cached records, so
+            # this record would make every query fail.
             cache = self._zeroconf.cache
+            records = cache.entries_with_name(SERVICE)
             cache.async_remove_records(
-                [
-                    one
-                    for one in cache.entries_with_name(SERVICE)
-                    if getattr(one, "alias", None) == name
-                ]
+                [record for record in records if getattr(record, "alias", None) == name]
             )
         elif (
             not self._read(name) and len(self._waiting) < WAITING_MAX and name not in self._waiting
         ):
             self._waiting.append(name)
-            self._more.set()
+            self._has_waiting.set()
 
     def _read(self, name: str) -> bool:
-        """Read an instance's text, and report its addresses if it is in our swarm.
+        """Report an instance's addresses if it is a member. Return False if its TXT is missing.
 
-        Returns False when the text is missing.
-
-        Must not raise: zeroconf would report no further instance in this session.
+        This must not raise, or zeroconf would report no further instances in this session.
         """
         try:
             info = AsyncServiceInfo(SERVICE, name)
-        except ZeroconfError:  # anybody may announce a name of another kind as one of ours
+        except ZeroconfError:  # Any host can announce an invalid name for this service.
             return True
         info.load_from_cache(self._zeroconf)
         if not info.text:
             return False
-        found = parse_txt_record(info.text, self._tag)
-        if found and found != self._known.get(name):
+        addresses = parse_txt_record(info.text, self._tag)
+        if addresses and addresses != self._known.get(name):
             self._known.pop(name, None)
-            self._known[name] = found
+            self._known[name] = addresses
             if len(self._known) > INSTANCES_MAX:
                 del self._known[next(iter(self._known))]
-            self._found(found)
+            self._found(addresses)
         return True
 
-    async def _ask_for_ever(self) -> None:
-        """Ask for the missing texts, one at a time."""
+    async def _resolve_waiting(self) -> None:
+        """Query the missing TXT records, one at a time."""
         while True:
             while self._waiting:
                 name = self._waiting[0]
-                # The question repeats the known records of the instance, which may not fit.
+                # The query repeats the instance's cached records, which may not fit.
                 with suppress(ZeroconfError):
                     await AsyncServiceInfo(SERVICE, name).async_request(
                         self._zeroconf, RESOLVE_S_MAX * 1000
                     )
                 self._read(name)
                 self._waiting.popleft()
-            self._more.clear()
-            await self._more.wait()
+            self._has_waiting.clear()
+            await self._has_waiting.wait()
 
 
 @asynccontextmanager
 async def _open(interfaces: Sequence[str]) -> AsyncIterator[AsyncZeroconf]:
-    """Open multicast on these interfaces; at the end tell others that we are gone.
-
-    Raises MdnsError.
-    """
+    """Open multicast DNS on these interfaces, and withdraw the announcement on exit."""
     try:
-        # Fails where zeroconf would, which leaves its socket open then.
-        with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        # Test the port first, because zeroconf leaks its socket if binding fails.
+        with socket.socket(type=socket.SOCK_DGRAM) as trial:
             for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):
-                probe.setsockopt(socket.SOL_SOCKET, option, 1)
-            probe.bind(("", 5353))
+                trial.setsockopt(socket.SOL_SOCKET, option, 1)
+            trial.bind(("", MDNS_PORT))
         zeroconf = AsyncZeroconf(interfaces=list(interfaces))
     except OSError as error:
-        why = (
+        message = (
             f"no multicast on {', '.join(interfaces)} ({error.strerror or error}); set mdns = "
             "false if that is meant to be"
         )
-        raise MdnsError(REASONS.get(error.errno, why)) from error
+        raise MdnsError(_OPEN_ERRORS.get(error.errno, message)) from error
     try:
         await zeroconf.zeroconf.async_wait_for_start()
         engine = zeroconf.zeroconf.engine
-        for transport in {one.transport for one in (*engine.readers, *engine.senders)}:
+        for transport in {endpoint.transport for endpoint in (*engine.readers, *engine.senders)}:
             transport.set_protocol(
-                ShortPackets(cast(asyncio.DatagramProtocol, transport.get_protocol()))
+                PacketFilter(cast(asyncio.DatagramProtocol, transport.get_protocol()))
             )
         yield zeroconf
     finally:
-        # When a cancelled task closes it directly, its sockets may stay open.
+        # Close in a separate task. In a cancelled task, the sockets might stay open.
         await asyncio.create_task(zeroconf.async_close())
 
 
+def _first_port(addresses: Sequence[str]) -> int:
+    for address in addresses:
+        parts = address.split("/")
+        if len(parts) > 4 and parts[4].isdecimal():
+            return int(parts[4])
+    return 0
+
+
 def leading_ip(address: str) -> str:
-    """Return the IP address that a multiaddr begins with, '' if there is none."""
+    """Return the IP address that a multiaddr starts with, or an empty string."""
     parts = address.split("/", 3)
     return parts[2] if len(parts) > 3 and parts[1] in ("ip4", "ip6") else ""
 
 
 def multicast_interfaces(addresses: Sequence[str]) -> tuple[str, ...]:
-    """Return our IP addresses for multicast: IPv4 if there are any, loopback if there is nothing
-    else.
+    """Choose this machine's IP addresses to use for multicast, out of `addresses`.
 
-    Raises MdnsError.
+    IPv4 is preferred over IPv6, and loopback is a last resort.
+
+    Raises:
+        MdnsError: No address is usable.
     """
-    ours = sorted(set(machine_ips()).intersection(map(leading_ip, addresses)))
-    outward = [ip for ip in ours if not is_loopback(ip)]
-    usable = outward or [ip for ip in ours if ":" not in ip]  # there is no multicast on ::1
+    local = sorted(set(machine_ips()).intersection(map(leading_ip, addresses)))
+    external = [ip for ip in local if not is_loopback(ip)]
+    usable = external or [ip for ip in local if ":" not in ip]  # ::1 has no multicast.
     if not usable:
         raise MdnsError(
             "no interface to use: listen on an address of the local network, for example "

@@ -1,4 +1,8 @@
-"""TODO."""
+"""The registry of discovery sources.
+
+To add a source, list its class in `SOURCES`; see `examples/extensions/address_file.py`. Every
+source is optional: a node without any waits for other nodes to find it.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from collections.abc import Mapping
 from p2pnode.network.discovery.interface import NodeContext, PollSource, PushSource, SourceType
 from p2pnode.protocols.registry import find
 
-# Each as `module:class`. `p2pnode status` shows the name.
+# Maps the name that `p2pnode status` shows to `module:class`.
 SOURCES: Mapping[str, str] = {
     "remembered": "p2pnode.network.discovery.sources:KnownPeers",
     "mdns": "p2pnode.network.discovery.mdns:MdnsSource",
@@ -16,8 +20,12 @@ SOURCES: Mapping[str, str] = {
 
 
 def enabled_sources(node: NodeContext) -> dict[str, PollSource | PushSource]:
-    """Return the sources that the node's config switches on, by name."""
+    """Create the sources that the node's settings enable, by name."""
     classes: dict[str, SourceType] = {
         name: find("discovery source", SOURCES, name) for name in SOURCES
     }
-    return {name: made(node) for name, made in classes.items() if made.enabled(node.config)}
+    return {
+        name: source_type(node)
+        for name, source_type in classes.items()
+        if source_type.enabled(node.config)
+    }

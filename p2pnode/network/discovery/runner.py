@@ -1,16 +1,12 @@
-"""Finds the first peers: asks all sources at once, for ever; no failure is fatal.
+"""Run all discovery sources concurrently, and pass their addresses to the core.
 
-Owns when each source is asked, and its part of the status. Never dials and never chooses peers:
-addresses go to the core as `Join`, and the core remembers when it tried which. A source may fail,
-hang, end, or answer with junk or with too much. It is called again, later each time, with jitter,
-so that nodes that start together don't ask together. A success resets the delay; other sources
-aren't affected.
+This module neither dials nor chooses peers; the core does both. A source may fail, hang, stop, or
+return invalid or too many addresses without affecting the others. It is retried with exponential
+backoff and jitter, so that nodes that start together don't poll together. A success resets the
+backoff.
 
-A `PollSource` is asked while peers are missing; if it also announces us, it is asked now and then
-besides. A `PushSource` reports addresses by itself; these are kept, and offered to the core again
-when peers are missing.
-
-Idea: "discovery by fallback, not by doctrine".
+A `PollSource` is polled while the core needs peers, and occasionally otherwise if it announces this
+node. The addresses from a `PushSource` are kept, and offered again whenever the core needs peers.
 """
 
 from __future__ import annotations
@@ -30,55 +26,60 @@ from p2pnode.network.status import DiscoveryStatus
 from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.wire.identity import peer_from_text
 
-# The core redials a seed after seconds anyway; a source is asked for new addresses.
+# The core redials known addresses within seconds anyway. Polling only finds new ones.
 RETRY_S_MIN = 5.0
-RETRY_S_MAX = 300.0  # for a source that fails, or repeats its answer
-ANSWER_S_MAX = 45.0  # for an answer: a walk through a DHT takes 30 s at most
-# Since the last call of `found`, after which a push source has hung: eight of `mdns.CHECK_S`.
+RETRY_S_MAX = 300.0  # For a source that keeps failing or repeating its result.
+ANSWER_S_MAX = 45.0  # For one poll. A DHT lookup takes at most 30 s.
+# A push source that doesn't call `found` for this long has hung. Eight times `mdns.CHECK_S`.
 SILENCE_S_MAX = 120.0
-CLOSE_S_MAX = 1.0  # for a source to end once cancelled; a clean stop takes 5 s at most
-CHECK_S = 1.0  # between two checks for missing peers
-JITTER = 0.3  # of a pause, to both sides
-ADDRESSES_MAX = 64  # taken from one answer
-ITEMS_MAX = 256  # of an answer that are read, in search of usable ones
-ADDRESS_CHARACTERS_MAX = 256  # as peers accept
-PUSHED_MAX = 64  # addresses kept of one push source; the oldest make room
-# New addresses of one push source passed on at once, after a burst of `PUSHED_MAX`; more wait.
+CLOSE_S_MAX = 1.0  # For a cancelled source to finish. A clean stop takes at most 5 s.
+CHECK_S = 1.0  # Interval at which the core is asked whether it needs peers.
+JITTER = 0.3  # Relative to the delay, in both directions.
+ADDRESSES_MAX = 64  # Addresses accepted from one result.
+ITEMS_MAX = 256  # Items of one result that are examined.
+ADDRESS_CHARACTERS_MAX = 256  # The limit that peers apply.
+PUSHED_MAX = 64  # Addresses kept per push source. The oldest are dropped first.
+# Rate at which a push source's new addresses are passed on, after a burst of `PUSHED_MAX`.
 PUSHED_PER_S_MAX = 1.0
+BACKOFF_EXPONENT_MAX = 16  # Large enough to reach `RETRY_S_MAX`.
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class SourceState:
-    """State of a source. Times in seconds of the monotonic clock."""
+    """The state of one source. Times are from `time.monotonic`."""
 
     name: str
     source: PollSource | PushSource
     found: int = 0
     last_success: float | None = None
-    error: str | None = None  # until the next success
+    error: str | None = None  # Cleared by the next success.
     last_error: str | None = None
     last_failure: float | None = None
     next_try: float | None = None
-    unanswered: asyncio.Task[Any] | None = None  # a question that could not be cancelled
-    pushed: dict[str, None] = field(default_factory=dict)  # addresses, the oldest first
+    last_poll: asyncio.Task[Any] | None = None  # The last poll, which may ignore cancellation.
+    pushed: dict[str, None] = field(default_factory=dict)  # An ordered set, oldest first.
 
-    def fail(self, why: str) -> None:
+    def fail(self, reason: str) -> None:
         """Record a failure, which the node reports as an alert."""
-        self.error = self.last_error = why
+        self.error = self.last_error = reason
         self.found = len(self.pushed)
         self.last_failure = time.monotonic()
 
 
 class SourceError(Exception):
-    """A source failed; the text says how."""
+    """A source failed. The message is shown in the status."""
 
 
 class Discovery:
-    """Calls every source until it is cancelled.
+    """Runs discovery sources until it is cancelled.
 
-    `sources`: by the names in the status. `needs_peers`: tells whether the core wants more peers.
+    Args:
+        sources: The sources, by the name that the status shows.
+        found: Called with newly found addresses.
+        needs_peers: Returns True if the core wants more peers.
+        rng: The source of jitter.
     """
 
     def __init__(
@@ -89,10 +90,10 @@ class Discovery:
         rng: random.Random,
     ) -> None:
         self._found = found
-        self._ask_need = needs_peers
+        self._check_need = needs_peers
         self._rng = rng
         self._needs_peers = True
-        self._need_arose = asyncio.Event()
+        self._peers_needed = asyncio.Event()
         self._states = [SourceState(name, source) for name, source in sources.items()]
 
     def status(self, now: float) -> tuple[DiscoveryStatus, ...]:
@@ -119,7 +120,7 @@ class Discovery:
         )
 
     async def run(self) -> None:
-        """Call all sources until cancelled."""
+        """Run all sources until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_need())
             for state in self._states:
@@ -129,42 +130,41 @@ class Discovery:
                     group.create_task(self._listen(state.source, state))
                     group.create_task(self._repeat_pushed(state))
 
-    # --- time -------------------------------------------------------------------------------------
+    # Scheduling
 
     async def _watch_need(self) -> None:
-        """Notice when peers go missing."""
+        """Wake the sources whenever the core starts to need peers."""
         while True:
             before = self._needs_peers
             try:
-                self._needs_peers = self._ask_need()
+                self._needs_peers = self._check_need()
             except Exception:
-                # A bug of ours, which shows elsewhere; then we look for peers in any case.
-                log.debug("the core can't say whether peers are missing", exc_info=True)
+                # This is a bug that is reported elsewhere. Keep looking for peers regardless.
+                log.debug("could not check whether the core needs peers", exc_info=True)
                 self._needs_peers = True
             if self._needs_peers and not before:
-                self._need_arose.set()  # wakes those that wait now
-                self._need_arose.clear()
+                self._peers_needed.set()  # Wakes only the current waiters.
+                self._peers_needed.clear()
             await asyncio.sleep(CHECK_S)
 
-    def _pause_s(self, count: int) -> float:
-        """Return the seconds until the next try, after `count` useless tries in a row."""
-        return min(RETRY_S_MIN * 2.0 ** min(count, 16), RETRY_S_MAX) * self._rng.uniform(
-            1 - JITTER, 1 + JITTER
-        )
+    def _backoff_s(self, attempts: int) -> float:
+        """Return the delay after `attempts` consecutive failed or repeated results."""
+        delay_s = min(RETRY_S_MIN * 2.0 ** min(attempts, BACKOFF_EXPONENT_MAX), RETRY_S_MAX)
+        return delay_s * self._rng.uniform(1 - JITTER, 1 + JITTER)
 
     async def _retry_later(self, state: SourceState, failures: int) -> None:
-        pause_s = self._pause_s(failures)
-        state.next_try = time.monotonic() + pause_s
-        await asyncio.sleep(pause_s)
+        delay_s = self._backoff_s(failures)
+        state.next_try = time.monotonic() + delay_s
+        await asyncio.sleep(delay_s)
 
     async def _until_needed(self, seconds: float | None) -> bool:
-        """Wait `seconds`, or until peers go missing; return whether they did."""
+        """Wait at most `seconds` for the core to start needing peers. Return True if it did."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                return await self._need_arose.wait()
+                return await self._peers_needed.wait()
         return False
 
-    # --- poll sources -----------------------------------------------------------------------------
+    # Poll sources
 
     async def _poll(self, source: PollSource, state: SourceState) -> None:
         failures = repeats = 0
@@ -175,64 +175,64 @@ class Discovery:
                 await self._until_needed(None)
                 repeats = 0
             try:
-                answer = await self._ask(source, state)
+                result = await self._poll_once(source, state)
             except SourceError as error:
                 state.fail(str(error))
                 await self._retry_later(state, failures)
                 failures += 1
                 continue
             failures = 0
-            repeats = repeats + 1 if answer == last else 0
-            last = answer
+            repeats = repeats + 1 if result == last else 0
+            last = result
             state.error = None
-            state.found = len(answer)
+            state.found = len(result)
             state.last_success = time.monotonic()
-            if answer:
-                self._found(answer)
-            pause_s = self._pause_s(repeats if self._needs_peers else 16)
-            state.next_try = time.monotonic() + pause_s
-            if await self._until_needed(pause_s):
+            if result:
+                self._found(result)
+            delay_s = self._backoff_s(repeats if self._needs_peers else BACKOFF_EXPONENT_MAX)
+            state.next_try = time.monotonic() + delay_s
+            if await self._until_needed(delay_s):
                 repeats = 0
 
-    async def _ask(self, source: PollSource, state: SourceState) -> tuple[str, ...]:
-        """Return one answer's addresses. Raises SourceError for any failure of the source."""
-        if state.unanswered and not state.unanswered.done():
-            raise SourceError("still busy with a question that it did not answer in time")
+    async def _poll_once(self, source: PollSource, state: SourceState) -> tuple[str, ...]:
+        """Return the usable addresses of one poll. Raises `SourceError` for any failure."""
+        if state.last_poll and not state.last_poll.done():
+            raise SourceError("still running a poll that timed out")
         async with _running(source.find) as task:
-            state.unanswered = task
+            state.last_poll = task
             await asyncio.wait((task,), timeout=ANSWER_S_MAX)
             if not task.done():
                 raise SourceError(f"no answer within {ANSWER_S_MAX:g} s")
-            if why := _failure(task):
-                raise SourceError(why)
+            if reason := _failure(task):
+                raise SourceError(reason)
         addresses = usable(task.result())
         if not addresses and task.result() not in ((), []):
             raise SourceError("answered with no address that can be used")
         return addresses
 
-    # --- push sources -----------------------------------------------------------------------------
+    # Push sources
 
     async def _listen(self, source: PushSource, state: SourceState) -> None:
         failures = 0
         while True:
             state.next_try = None
-            began = time.monotonic()
-            async with _running(lambda: source.listen(self._take_pushed(state))) as task:
-                state.fail(await _why_it_ends(task, state))
-            if (state.last_success or 0.0) >= began:
+            started_at = time.monotonic()
+            async with _running(lambda: source.listen(self._push_callback(state))) as task:
+                state.fail(await _wait_for_failure(task, state))
+            if (state.last_success or 0.0) >= started_at:
                 failures = 0
             await self._retry_later(state, failures)
             failures += 1
 
-    def _take_pushed(self, state: SourceState) -> OnAddresses:
-        """Make the function that a push source calls with its addresses."""
-        budget = TokenBucket(PUSHED_PER_S_MAX, PUSHED_MAX)
+    def _push_callback(self, state: SourceState) -> OnAddresses:
+        """Return the function that a push source calls with its addresses."""
+        rate_limit = TokenBucket(PUSHED_PER_S_MAX, PUSHED_MAX)
 
         def found(addresses: Sequence[str]) -> None:
             now = time.monotonic()
             new: list[str] = []
             for address in usable(addresses):
-                if address not in state.pushed and budget.take(now):
+                if address not in state.pushed and rate_limit.take(now):
                     new.append(address)
                 state.pushed.pop(address, None)
                 state.pushed[address] = None
@@ -247,11 +247,11 @@ class Discovery:
         return found
 
     async def _repeat_pushed(self, state: SourceState) -> None:
-        """Offer a push source's addresses to the core again while peers are missing."""
+        """Offer a push source's addresses to the core again while it needs peers."""
         repeats = 0
         while True:
             if self._needs_peers:
-                await asyncio.sleep(self._pause_s(repeats))
+                await asyncio.sleep(self._backoff_s(repeats))
                 repeats += 1
             if not self._needs_peers:
                 await self._until_needed(None)
@@ -262,11 +262,9 @@ class Discovery:
 
 @asynccontextmanager
 async def _running(work: Callable[[], Awaitable[object]]) -> AsyncIterator[asyncio.Task[Any]]:
-    """Run a source's method as a task; after the block cancel it, and wait for its end,
-    `CLOSE_S_MAX` at most.
-    """
+    """Run `work` as a task. On exit, cancel it and wait at most `CLOSE_S_MAX` for it."""
 
-    async def call() -> object:  # the call itself may raise
+    async def call() -> object:  # Calling `work` may itself raise.
         return await work()
 
     task = asyncio.create_task(call())
@@ -277,44 +275,40 @@ async def _running(work: Callable[[], Awaitable[object]]) -> AsyncIterator[async
             await asyncio.wait((task,), timeout=CLOSE_S_MAX)
 
 
-async def _why_it_ends(task: asyncio.Task[Any], state: SourceState) -> str:
-    """Wait until a listening task has ended, or hasn't called `found` for `SILENCE_S_MAX`; return
-    the reason.
-    """
-    began = time.monotonic()
+async def _wait_for_failure(task: asyncio.Task[Any], state: SourceState) -> str:
+    """Wait until a push source ends or hangs, and return the reason."""
+    started_at = time.monotonic()
     while not task.done():
-        if (left := max(began, state.last_success or 0.0) + SILENCE_S_MAX - time.monotonic()) <= 0:
+        last_activity = max(started_at, state.last_success or 0.0)
+        remaining_s = last_activity + SILENCE_S_MAX - time.monotonic()
+        if remaining_s <= 0:
             return f"no sign of life for {SILENCE_S_MAX:g} s"
-        await asyncio.wait((task,), timeout=left)
+        await asyncio.wait((task,), timeout=remaining_s)
     return _failure(task) or "stopped listening"
 
 
 def _failure(task: asyncio.Task[Any]) -> str:
-    """Return why a finished task has failed, '' if it hasn't."""
+    """Return why a finished task failed, or an empty string if it succeeded."""
     if task.cancelled():
-        return "gave itself up"
+        return "cancelled itself"
     if (error := task.exception()) is None:
         return ""
     text = " ".join(str(error)[:200].split())
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
-def usable(answer: object) -> tuple[str, ...]:
-    """Return the usable addresses of an answer: short, printable, naming a peer; each once, a few
-    in all.
-
-    Never raises.
-    """
-    if isinstance(answer, str | bytes) or not isinstance(answer, Iterable):
+def usable(result: object) -> tuple[str, ...]:
+    """Return up to `ADDRESSES_MAX` distinct, valid addresses from a result. Never raises."""
+    if isinstance(result, str | bytes) or not isinstance(result, Iterable):
         return ()
-    good: dict[str, None] = {}
+    addresses: dict[str, None] = {}
     try:
-        for item in islice(answer, ITEMS_MAX):
+        for item in islice(result, ITEMS_MAX):
             if isinstance(item, str) and _is_address(item):
-                good[item] = None
-    except Exception:  # reading an answer runs the source's own code, which may raise anything
-        log.debug("an answer can't be read", exc_info=True)
-    return tuple(islice(good, ADDRESSES_MAX))
+                addresses[item] = None
+    except Exception:  # Iterating runs the source's code, which may raise anything.
+        log.debug("could not read a source's result", exc_info=True)
+    return tuple(islice(addresses, ADDRESSES_MAX))
 
 
 def _is_address(text: str) -> bool:
@@ -324,9 +318,9 @@ def _is_address(text: str) -> bool:
         or " " in text
     ):
         return False
-    where, _, peer = text.rpartition("/p2p/")
+    location, _, peer = text.rpartition("/p2p/")
     try:
         peer_from_text(peer)
     except ValueError:
         return False
-    return where.startswith("/")
+    return location.startswith("/")

@@ -1,4 +1,4 @@
-"""TODO."""
+"""Simple discovery sources: the DHT, addresses from the user, and previously connected peers."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from p2pnode.config.config import Config
 from p2pnode.network.discovery.interface import NodeContext
 from p2pnode.protocols.wire.identity import peer_text
 
+STATIC_ADDRESSES_MAX = 64  # As many as the settings accept. The oldest is dropped first.
+
 
 class DhtSource:
-    """Source of members that announce themselves under the swarm's key."""
+    """Finds members that announce themselves in the DHT of the relays in `via`."""
 
     announces = True
 
@@ -20,19 +22,16 @@ class DhtSource:
 
     @staticmethod
     def enabled(config: Config) -> bool:
-        """Return True if the node knows a relay, or is one."""
+        """Return True if the node uses a relay, or is one."""
         return bool(config.via or config.relay)
 
     async def find(self) -> Sequence[str]:
-        """See `PollSource.find`. Raises OSError when no relay answers."""
+        """Raises `OSError` if no relay responds."""
         return await self._node.transport.meet(self._node.rendezvous)
 
 
-STATIC_ADDRESSES_MAX = 64  # as many as the config takes; the oldest is forgotten first
-
-
 class StaticAddresses:
-    """Source of the addresses that a person gave, at the start or later."""
+    """Addresses that the user provided. They are kept even if no peer responds there."""
 
     announces = False
 
@@ -40,17 +39,15 @@ class StaticAddresses:
         self._addresses = deque[str](maxlen=STATIC_ADDRESSES_MAX)
 
     def add(self, address: str) -> None:
-        """Add an address."""
         if address not in self._addresses:
             self._addresses.append(address)
 
     async def find(self) -> Sequence[str]:
-        """See `PollSource.find`."""
         return tuple(self._addresses)
 
 
 class KnownPeers:
-    """Source of peers that were reached, in earlier runs and in this one."""
+    """Peers that the node has connected to, in this run or an earlier one."""
 
     announces = False
 
@@ -59,13 +56,11 @@ class KnownPeers:
 
     @staticmethod
     def enabled(config: Config) -> bool:
-        """Return True: this source costs nothing."""
         return True
 
     async def find(self) -> Sequence[str]:
-        """See `PollSource.find`."""
-        found = []
+        addresses = []
         for contact in await self._known_peers():
-            name = f"/p2p/{peer_text(contact.peer)}"
-            found += [address.removesuffix(name) + name for address in contact.addresses]
-        return found
+            suffix = f"/p2p/{peer_text(contact.peer)}"
+            addresses += [address.removesuffix(suffix) + suffix for address in contact.addresses]
+        return addresses

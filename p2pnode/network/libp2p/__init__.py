@@ -1,5 +1,4 @@
-"""The transport over libp2p: TCP, Noise and Yamux in a trio thread of its own; and a probe that
-says why a peer can't be reached.
+"""The libp2p transport (TCP, Noise and Yamux in a trio thread), and the diagnostic dial.
 
-The only package that imports libp2p and trio.
+This is the only package that imports libp2p and trio.
 """

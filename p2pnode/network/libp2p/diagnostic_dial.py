@@ -1,4 +1,15 @@
-"""TODO."""
+"""Dial a peer one step at a time, and report which step fails and why.
+
+The steps are those of a normal dial (`links/engine.py`): DNS, TCP, Noise, full-sized packets,
+protocol, admission and hello. Every step has a deadline, every connection is closed afterwards, and
+the peer learns no more than from a normal dial. If the swarm, schema or version differ, the peer
+also receives this node's hello, so that the mismatch appears in its log too.
+
+If the daemon has a link to the peer, no link is requested. The peer would mistake the request for a
+redial and drop the existing link.
+
+The idea comes from iroh-doctor.
+"""
 
 from __future__ import annotations
 
@@ -72,13 +83,13 @@ from p2pnode.protocols.wire.identity import Identity, peer_from_text
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES, Bye, CloseReason, Hello
 
-RELAY_S_MAX = 10.0  # for the relay to ask the peer, which may be slow
-PROTOCOLS_MAX = 64  # kept of the peer's list
-IDENTIFY_BYTES_MAX = 8 * 1024  # as go-libp2p reads; the package's own answers have under 1 KiB
+RELAY_S_MAX = 10.0  # For the relay to reach the peer.
+PROTOCOLS_MAX = 64  # Protocols that are kept from the identify response.
+IDENTIFY_BYTES_MAX = 8 * 1024  # The limit in go-libp2p. py-libp2p sends under 1 KiB.
 RECORD_DOMAIN = "libp2p-peer-record"
-YEAR_2100 = 4_102_444_800.0  # Unix seconds; a larger number isn't a time
-REFUSAL_S_MAX = 1.0  # for a peer to refuse our hello; a slower refusal costs nothing
-STOP_S_MAX = 5.0  # for the trio thread to end
+YEAR_2100 = 4_102_444_800.0  # In Unix seconds. Larger values are not timestamps.
+REFUSAL_S_MAX = 1.0  # For the peer to refuse a hello. Missing the refusal is harmless.
+STOP_S_MAX = 5.0  # For the trio thread to end.
 
 MISMATCHES = (
     DialFault.OTHER_SWARM,
@@ -93,7 +104,8 @@ REFUSALS: dict[str, DialFault] = {
     LinkFailure.IDENTITY_IN_USE: DialFault.LINK_REFUSED,
 }
 
-_TIMEOUT_FAULTS = {  # the fault when a step takes too long; BROKEN for the others
+# The fault if a step times out. Other steps report `BROKEN`.
+_TIMEOUT_FAULTS = {
     DialStep.NAME: DialFault.NO_NAME,
     DialStep.CONNECT: DialFault.SILENT,
     DialStep.HANDSHAKE: DialFault.NO_REPLY,
@@ -110,11 +122,18 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class DialIdentity:
-    """Our key, and what a member must send. `schema` None: ours isn't known, so it isn't compared.
+    """The identity to dial with, and what to expect from a member.
 
-    `is_linked`: our daemon has a link to the peer. Then `seed` is a temporary key, and the probe
-    asks for no link. `instead_of_link`: the only use of a connection, with deadlines of its own;
-    when it returns True, all probes end.
+    Attributes:
+        seed: The seed of the key to dial with.
+        swarm: The digest of the swarm's name.
+        schema: The digest of the model's schema, or None to skip the comparison.
+        admission: Provides the credentials and checks the reply.
+        bounds: The limits for decoding the peer's hello.
+        is_linked: Whether the daemon has a link to the peer. If so, `seed` must be a temporary key,
+            and no link is requested.
+        instead_of_link: Replaces all steps after connecting, and sets its own deadlines. If it
+            returns True, the dials to all other addresses are cancelled.
     """
 
     seed: bytes
@@ -127,9 +146,9 @@ class DialIdentity:
 
 
 async def diagnose_dials(identity: DialIdentity, addresses: Sequence[str]) -> list[DialTrace]:
-    """Probe all addresses at once, within `DIAGNOSIS_S_MAX`.
+    """Dial all addresses concurrently within `DIAGNOSIS_S_MAX`, and return a trace for each.
 
-    Call it in asyncio; it runs in a trio thread of its own.
+    Call this from asyncio. It runs its own trio thread.
     """
     thread = TrioThread("libp2p-diagnostic")
     await thread.start()
@@ -144,14 +163,14 @@ async def _dial_all(identity: DialIdentity, addresses: Sequence[str]) -> list[Di
     host = make_host(identity.seed, tcp, LIMITS)
     dials = [_DiagnosticDial(identity, host, tcp, DialTrace(address)) for address in addresses]
     async with running(host, []), trio.open_nursery() as nursery:
-        for one in dials:
-            nursery.start_soon(one.run, nursery.cancel_scope)
-    return [one.trace for one in dials]
+        for dial in dials:
+            nursery.start_soon(dial.run, nursery.cancel_scope)
+    return [dial.trace for dial in dials]
 
 
 @dataclass(slots=True)
 class _DiagnosticDial:
-    """The probe of one address; it fills in `trace` step by step."""
+    """The diagnostic dial to one address. It fills in `trace` as it goes."""
 
     identity: DialIdentity
     host: SafeHost
@@ -161,54 +180,53 @@ class _DiagnosticDial:
     connections: list[SwarmConn] = field(default_factory=list)
 
     async def run(self, all_dials: trio.CancelScope) -> None:
-        use = self.identity.instead_of_link
+        alternative = self.identity.instead_of_link
         try:
             with trio.fail_after(DIAGNOSIS_S_MAX):
                 connection = await self._connect()
-                if use is None:
+                if alternative is None:
                     await self._examine(connection)
-            if use is not None and await use(connection):
+            if alternative is not None and await alternative(connection):
                 all_dials.cancel()
-        except DialStepFailed as end:
-            self._failed(end.fault, end.detail)
+        except DialStepFailed as failure:
+            self._record_failure(failure.fault, failure.detail)
         except trio.TooSlowError:
-            self._failed(_TIMEOUT_FAULTS.get(self.step, DialFault.BROKEN), "no answer in time")
+            self._record_failure(
+                _TIMEOUT_FAULTS.get(self.step, DialFault.BROKEN), "no answer in time"
+            )
         except FAULTS as error:
-            self._failed(DialFault.BROKEN, root_cause_text(error))
+            self._record_failure(DialFault.BROKEN, root_cause_text(error))
         except Exception as error:
-            log.debug("a probe failed", exc_info=True)
-            self._failed(DialFault.BROKEN, f"{type(error).__name__}: {error}")
+            log.debug("a diagnostic dial failed", exc_info=True)
+            self._record_failure(DialFault.BROKEN, f"{type(error).__name__}: {error}")
         finally:
             for connection in self.connections:
                 await disconnect(connection)
 
-    def _failed(self, fault: DialFault, detail: str) -> None:
+    def _record_failure(self, fault: DialFault, detail: str) -> None:
         self.trace.failed = self.step
         self.trace.fault = fault
         self.trace.detail = detail[:DETAIL_CHARACTERS_MAX]
 
     @contextmanager
-    def _step_of(self, step: DialStep, seconds: float = STEP_S_MAX) -> Iterator[None]:
-        """Run a block as `step`, with a deadline.
-
-        The step has passed when the block ends without an exception.
-        """
+    def _run_step(self, step: DialStep, seconds: float = STEP_S_MAX) -> Iterator[None]:
+        """Run the context as `step` with a deadline. The step passes unless it raises."""
         self.step = step
         with trio.fail_after(seconds):
             yield
         self.trace.passed += (step,)
 
     async def _connect(self) -> SwarmConn:
-        with self._step_of(DialStep.ADDRESS):
+        with self._run_step(DialStep.ADDRESS):
             target = self._parse_address()
-        with self._step_of(DialStep.NAME):
+        with self._run_step(DialStep.NAME):
             try:
                 await trio.socket.getaddrinfo(target.host, target.port)
             except (OSError, UnicodeError) as error:
                 raise DialStepFailed(
                     DialFault.NO_NAME, getattr(error, "strerror", "") or str(error)
                 ) from None
-        with self._step_of(DialStep.CONNECT):
+        with self._run_step(DialStep.CONNECT):
             try:
                 raw = await self.tcp.dial(Multiaddr(self.trace.address.partition("/p2p/")[0]))
             except (OSError, BaseLibp2pError) as error:
@@ -217,7 +235,7 @@ class _DiagnosticDial:
         if target.relay:
             circuit = self.trace.address.partition(CIRCUIT)[0] + CIRCUIT
             try:
-                with self._step_of(DialStep.RELAY, RELAY_S_MAX):
+                with self._run_step(DialStep.RELAY, RELAY_S_MAX):
                     raw = await open_circuit(connection, ID.from_base58(target.peer), circuit)
             except MultiselectClientError as error:
                 raise DialStepFailed(DialFault.NO_RELAY, "it doesn't serve as a relay") from error
@@ -234,47 +252,32 @@ class _DiagnosticDial:
         await self._ping_and_identify(connection)
         if identity.is_linked:
             return
-        with self._step_of(DialStep.PROTOCOL):
-            control = await _open_our_streams(connection, admission.tag)
+        with self._run_step(DialStep.PROTOCOL):
+            control = await _open_link_streams(connection, admission.tag)
         reader = FrameReader(control)
         try:
-            with self._step_of(DialStep.ADMISSION):
-                await request_link(
-                    control,
-                    reader,
-                    LinkHello(os.urandom(INSTANCE_BYTES), 1, admission.credentials(peer)),
-                    admission,
-                    peer,
-                )
-            with self._step_of(DialStep.HELLO):
+            with self._run_step(DialStep.ADMISSION):
+                hello = LinkHello(os.urandom(INSTANCE_BYTES), 1, admission.credentials(peer))
+                await request_link(control, reader, hello, admission, peer)
+            with self._run_step(DialStep.HELLO):
                 await _compare_hello(identity, reader)
                 self.trace.schema_compared = identity.schema is not None
                 await _send(control, Bye(CloseReason.LEAVING, "only a look"))
         except LinkRefused as error:
             raise DialStepFailed(
-                REFUSALS.get(str(error), DialFault.UNTRUSTED), str(error)
+                REFUSALS.get(error.reason, DialFault.UNTRUSTED), str(error)
             ) from error
-        except DialStepFailed as end:
-            # Send our hello and wait for its refusal, so that the peer's log names the mismatch
-            # too.
-            if end.fault in MISMATCHES:
-                with suppress(*FAULTS), trio.move_on_after(REFUSAL_S_MAX):
-                    await _send(
-                        control,
-                        Hello(identity.swarm, identity.schema or bytes(SCHEMA_BYTES), ()),
-                    )
-                    await reader.frame(LIMITS.control_frame_bytes_max, REFUSAL_S_MAX)
+        except DialStepFailed as failure:
+            if failure.fault in MISMATCHES:
+                await _report_mismatch(identity, reader)
             raise
 
     def _parse_address(self) -> DialTarget:
         target = parse_dial_target(self.trace.address)
         if target is None:
-            raise DialStepFailed(
-                DialFault.NO_ADDRESS,
-                "p2pnode dials TCP"
-                if "/udp/" in self.trace.address
-                else "it lacks its /p2p/ part, or more",
-            )
+            is_udp = "/udp/" in self.trace.address
+            detail = "p2pnode dials TCP" if is_udp else "it lacks its /p2p/ part, or more"
+            raise DialStepFailed(DialFault.NO_ADDRESS, detail)
         try:
             packed(self.trace.address)
             peers = [peer_from_text(text) for text in (target.peer, target.relay) if text]
@@ -286,12 +289,13 @@ class _DiagnosticDial:
         return target
 
     async def _secure(self, raw: IRawConnection, peer: str, server: DialTarget | None) -> SwarmConn:
-        """Agree on Noise and Yamux.
+        """Establish Noise and Yamux.
 
-        `server`: where to connect again to find out why this failed; None through a relay.
+        After a failure, `server` is contacted again to find the cause. It is None for a relayed
+        connection.
         """
         try:
-            with self._step_of(DialStep.HANDSHAKE, 2 * STEP_S_MAX):
+            with self._run_step(DialStep.HANDSHAKE, 2 * STEP_S_MAX):
                 connection = await self.host.swarm.upgrade_outbound_raw_conn(
                     raw, ID.from_base58(peer)
                 )
@@ -299,20 +303,18 @@ class _DiagnosticDial:
             if isinstance(error.__cause__, MuxerUpgradeFailure):
                 raise DialStepFailed(DialFault.NO_YAMUX, root_cause_text(error)) from error
             if other := unexpected_peer(error):
-                is_ours = other == self.host.get_id().to_base58()
+                is_local_peer = other == self.host.get_id().to_base58()
                 raise DialStepFailed(
-                    DialFault.OWN_ADDRESS if is_ours else DialFault.OTHER_PEER, other
+                    DialFault.OWN_ADDRESS if is_local_peer else DialFault.OTHER_PEER, other
                 ) from error
-            raise (
-                await identify_server(server, error)
-                if server
-                else DialStepFailed(DialFault.BROKEN, root_cause_text(error))
-            ) from error
+            if server is None:
+                raise DialStepFailed(DialFault.BROKEN, root_cause_text(error)) from error
+            raise await identify_server(server, error) from error
         self.connections.append(connection)
         return connection
 
     async def _echo(self, connection: SwarmConn) -> None:
-        """Send full-sized packets and wait for their echo, if the peer is a node of our swarm."""
+        """Send full-sized packets and wait for their echo, if the peer belongs to this swarm."""
         self.step = DialStep.PROTOCOL
         try:
             stream = await open_stream(
@@ -320,43 +322,46 @@ class _DiagnosticDial:
             )
         except MultiselectClientError:
             return
-        with self._step_of(DialStep.ECHO):
+        with self._run_step(DialStep.ECHO):
             await stream.write(bytes(ECHO_BYTES))
             await FrameReader(stream).exactly(ECHO_BYTES)
 
     async def _ping_and_identify(self, connection: SwarmConn) -> None:
-        """Ping the peer and ask for its identify answer. The probe goes on when this fails."""
+        """Record the peer's ping time and identify response. Failures are ignored."""
         with suppress(*FAULTS), trio.move_on_after(STEP_S_MAX):
             stream = await open_stream(connection, PING, STEP_S_MAX)
             self.trace.ping_ms = await _ping(stream)
             await stream.close()
         with suppress(*FAULTS), trio.move_on_after(STEP_S_MAX):
-            said = await request_response(connection, IDENTIFY, None, Identify, IDENTIFY_BYTES_MAX)
-            self.trace.agent = _printable(said.agent_version)
-            self.trace.protocols = tuple(map(_printable, said.protocols[:PROTOCOLS_MAX]))
-            self.trace.record_at = _signed_at(said.signedPeerRecord, connection)
+            identify = await request_response(
+                connection, IDENTIFY, None, Identify, IDENTIFY_BYTES_MAX
+            )
+            self.trace.agent = _printable(identify.agent_version)
+            self.trace.protocols = tuple(map(_printable, identify.protocols[:PROTOCOLS_MAX]))
+            self.trace.record_at = _signed_at(identify.signedPeerRecord, connection)
 
 
-async def _open_our_streams(connection: SwarmConn, tag: str) -> NetStream:
-    """Open the control stream, and the bulk stream too, as a dial does."""
+async def _open_link_streams(connection: SwarmConn, tag: str) -> NetStream:
+    """Open the control and bulk streams as a normal dial does, and return the control stream."""
     control, bulk = link_protocols(tag)
     try:
         stream = await open_stream(connection, control, STEP_S_MAX)
         await open_stream(connection, bulk, STEP_S_MAX)
     except MultiselectClientError as error:
-        if "timed out" in str(error):
+        if "timed out" in str(error):  # py-libp2p has no exception type for this.
             raise trio.TooSlowError from error
         fault = DialFault.OTHER_SWARM
         if tag:
             with suppress(*FAULTS):
-                await (await open_stream(connection, link_protocols("")[0], STEP_S_MAX)).reset()
+                untagged = await open_stream(connection, link_protocols("")[0], STEP_S_MAX)
+                await untagged.reset()
                 fault = DialFault.OPEN_SWARM
         raise DialStepFailed(fault) from error
     return stream
 
 
 async def _compare_hello(identity: DialIdentity, reader: FrameReader) -> None:
-    """Read the core's hello. Raises ProbeFailed unless it fits ours."""
+    """Read the core's hello. Raises `DialStepFailed` unless it matches `identity`."""
     try:
         frame = await reader.frame(LIMITS.control_frame_bytes_max, STEP_S_MAX)
         hello = decode(frame, identity.bounds)
@@ -385,24 +390,31 @@ async def _compare_hello(identity: DialIdentity, reader: FrameReader) -> None:
             raise DialStepFailed(DialFault.NO_HELLO, "it sends another message first")
 
 
-def _signed_at(envelope: bytes, connection: SwarmConn) -> float | None:
-    """Return when the peer signed its record, by its own clock (Unix seconds); None when the record
-    doesn't say.
+async def _report_mismatch(identity: DialIdentity, reader: FrameReader) -> None:
+    """Send this node's hello and await the refusal, so that the peer logs the mismatch too."""
+    hello = Hello(identity.swarm, identity.schema or bytes(SCHEMA_BYTES), ())
+    with suppress(*FAULTS), trio.move_on_after(REFUSAL_S_MAX):
+        await _send(reader.stream, hello)
+        await reader.frame(LIMITS.control_frame_bytes_max, REFUSAL_S_MAX)
 
-    A record's sequence number is a time by convention only: nanoseconds in go and py, milliseconds
-    in js.
+
+def _signed_at(envelope: bytes, connection: SwarmConn) -> float | None:
+    """Return when the peer signed its record, in Unix seconds by its clock, if that is known.
+
+    A record's sequence number is a timestamp only by convention: nanoseconds in go-libp2p and
+    py-libp2p, and milliseconds in js-libp2p.
     """
-    # An Ed25519 peer's id is its key, behind two bytes.
-    own_key = connection.muxed_conn.peer_id.to_bytes()[2:]
+    # An Ed25519 peer id is the public key with a two-byte prefix.
+    peer_key = connection.muxed_conn.peer_id.to_bytes()[2:]
     try:
-        if Envelope.FromString(envelope).public_key.SerializeToString() != own_key:
-            # Before the key is parsed: others may take minutes (`host/host.py`, point 14).
+        if Envelope.FromString(envelope).public_key.SerializeToString() != peer_key:
+            # Compare before parsing, because other keys can take minutes (fix 14 in `host.py`).
             return None
         record = consume_envelope(envelope, RECORD_DOMAIN)[1]
-    except Exception:  # protobuf, keys and signatures raise a dozen kinds
+    except Exception:  # Protobuf, keys and signatures raise many different types.
         return None
-    at = record.seq / (1e9 if record.seq > 1e15 else 1e3)
-    return at if at < YEAR_2100 else None
+    signed_at = record.seq / (1e9 if record.seq > 1e15 else 1e3)
+    return signed_at if signed_at < YEAR_2100 else None
 
 
 def _printable(text: str) -> str:

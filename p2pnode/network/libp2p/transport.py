@@ -1,9 +1,8 @@
-"""The transport over libp2p: TCP, Noise and Yamux, in a trio thread of its own.
+"""The asyncio side of the libp2p transport.
 
-Owns the asyncio side: it checks addresses, queues frames and emits events. Must never touch trio
-except through `TrioThread`, never print, and never interpret a frame. The trio side is in
-`libp2p/links/engine.py` (which peers get a link), `libp2p/links/link.py` (frames over streams) and
-`libp2p/host/host.py` (the package's defects).
+This module validates addresses, queues frames and emits events. It reaches trio only through
+`TrioThread`. The trio side is in `links/engine.py` (which peers get a link), `links/link.py`
+(frames over streams) and `host/` (fixes to py-libp2p).
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from multiaddr.exceptions import Error as MultiaddrError
 
 from p2pnode.config.multiaddr import network_ips
 from p2pnode.config.rates import Rates
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode, TransportError
 from p2pnode.network.addresses import LISTEN_EXAMPLE
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.libp2p.host.host import get_yamux
@@ -46,26 +45,28 @@ from p2pnode.network.transport import OnEvent, Transport
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp, Reachable
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 
-# Until a listener is bound: milliseconds on an idle machine, above 10 s seen once on a busy one.
+# To bind the listeners. This usually takes milliseconds, but once took 10 s on a busy machine.
 START_S_MAX = 30.0
-# For a first reservation at a relay, so that the address printed at the start can be dialed.
+# For the first relay reservation, so that the address printed at startup can be dialed.
 FIRST_RELAY_S_MAX = 10.0
-STOP_S_MAX = 4.5  # send queued frames (2 s), close connections and host (1 s each), end the thread
+STOP_S_MAX = 4.5  # Send queued frames (2 s), then close connections and host (1 s each).
 
 WILDCARDS = ("/ip4/0.0.0.0/", "/ip6/::/")
 
-_threads = itertools.count(1)
+_thread_numbers = itertools.count(1)
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Reachability:
-    """Ways for peers outside the local network to reach this node.
+    """How peers outside the local network can reach this node.
 
-    `announce`: multiaddrs to tell others instead of those we listen on, for example behind NAT.
-    `via`: public relays, multiaddrs with /p2p/. `relay`: be such a relay, for any peer. `upnp`:
-    ask the router to map a port.
+    Attributes:
+        announce: Multiaddrs to advertise instead of the listen addresses, for example behind NAT.
+        via: Multiaddrs, with /p2p/, of public relays to use.
+        relay: Whether to serve as a relay for any peer.
+        upnp: Whether to ask the router for a port mapping.
     """
 
     announce: Sequence[str] = ()
@@ -75,12 +76,19 @@ class Reachability:
 
 
 class Libp2pTransport(Transport):
-    """Links over libp2p.
+    """A `Transport` over TCP, Noise and Yamux.
 
-    `identity_seed`: the 32 bytes of the Ed25519 key; `admission` None: every peer may have a link.
+    Args:
+        identity_seed: The 32-byte seed of this node's Ed25519 key.
+        listen: Multiaddrs of the form /ip4/…/tcp/… or /ip6/…/tcp/…. Port 0 picks a free port.
+        reachability: How distant peers can reach this node.
+        limits: Limits on frames, dials, connections and streams.
+        admission: Decides which peers may have a link. By default, every peer may.
+        rates: Upload and download limits.
+        directory: The data directory, from which initial weights are served to newcomers.
 
-    `listen`: /ip4/…/tcp/… or /ip6/…/tcp/…, port 0 for any free one. `directory`: the data
-    directory, with the initial weights for newcomers.
+    Raises:
+        ConfigError: An address is invalid.
     """
 
     def __init__(
@@ -98,21 +106,21 @@ class Libp2pTransport(Transport):
         rates = rates or Rates()
         self.peer = Identity(identity_seed).peer
         self._limits = limits or TransportLimits()
-        self._listen = [_listen_address(text) for text in listen]
-        self._announce = [_announce_address(text, self.peer) for text in reachability.announce]
+        self._listen = [_parse_listen_address(text) for text in listen]
+        self._announce = [
+            _parse_announce_address(text, self.peer) for text in reachability.announce
+        ]
         self._upnp = reachability.upnp
-        self._thread = TrioThread(f"libp2p-{next(_threads)}")
-        # from trio, and to it
-        self._events = Mailbox(self._wake_asyncio)
-        self._calls = Mailbox(self._thread.post)
-        emit = lambda item: self._events.post(self._on_trio_event, item)  # noqa: E731
+        self._thread = TrioThread(f"libp2p-{next(_thread_numbers)}")
+        self._events = Mailbox(self._wake_asyncio)  # From trio to asyncio.
+        self._calls = Mailbox(self._thread.post)  # From asyncio to trio.
         self._engine = Engine(
             identity_seed,
-            self._limits,
-            admission or OpenAdmission(),
-            ByteMeter(rates),
-            emit,
-            self._calls.post,
+            limits=self._limits,
+            admission=admission or OpenAdmission(),
+            meter=ByteMeter(rates),
+            emit=lambda event: self._events.post(self._on_trio_event, event),
+            wake_soon=self._calls.post,
         )
         self._add_services(reachability, rates)
         if directory is not None and admission is not None and admission.tag:
@@ -127,13 +135,13 @@ class Libp2pTransport(Transport):
 
     async def start(self, on_event: OnEvent) -> None:
         if self._loop is not None:
-            raise ConfigError("this transport was started before: make a new one")
+            raise TransportError("this transport was started before; create a new one")
         raise_file_limit(self._limits)
         self._loop = asyncio.get_running_loop()
         self._on_event = on_event
         try:
             await self._start_engine()
-        except BaseException:  # also when the caller was cancelled
+        except BaseException:  # This includes cancellation.
             await self.stop()
             raise
 
@@ -153,7 +161,7 @@ class Libp2pTransport(Transport):
             failure = self._engine_task.exception() if self._engine_task.done() else None
             if isinstance(failure, ConfigError):
                 raise failure
-            raise ConfigError(
+            raise TransportError(
                 "libp2p did not start: run again with LIBP2P_DEBUG=DEBUG to see why"
             ) from failure
         self._addresses = self._addresses or self._with_peer_id(self._direct_addresses())
@@ -164,70 +172,59 @@ class Libp2pTransport(Transport):
                     await self._thread.call(self._nat.relays_tried.wait)
 
     def _add_services(self, reachability: Reachability, rates: Rates) -> None:
-        """Add the services that run beside the links: relay client and server, AutoNAT, hole
-        punching, DHT.
-        """
+        """Add the relay client and server, AutoNAT, hole punching and the DHT to the engine."""
         engine = self._engine
-        serves = reachability.relay
-        self._via = tuple(map(_relay_address, reachability.via))
-        relays = RelayClient(engine)
-        engine.dial_circuit = relays.dial_circuit
-        self._nat = AutoNat(engine, relays, self._direct_addresses, self._via, serves)
-        self._hole_puncher = HolePuncher(engine, relays, self._nat.reachable)
-        self._dht = DhtClient(engine, self._via, lambda: self.addresses, serves=serves)
-        self._relay = RelayServer(engine, lambda: self.addresses, rates) if serves else None
-        engine.services += [relays.run, self._nat.run, self._hole_puncher.run, self._dht.run]
+        is_relay = reachability.relay
+        self._via = tuple(map(_parse_relay_address, reachability.via))
+        relay_client = RelayClient(engine)
+        engine.dial_circuit = relay_client.dial_circuit
+        self._nat = AutoNat(
+            engine, relay_client, direct=self._direct_addresses, via=self._via, is_relay=is_relay
+        )
+        self._hole_puncher = HolePuncher(engine, relay_client, self._nat.reachable)
+        self._dht = DhtClient(engine, self._via, lambda: self.addresses, serves=is_relay)
+        self._relay = RelayServer(engine, lambda: self.addresses, rates) if is_relay else None
+        engine.services += [relay_client.run, self._nat.run, self._hole_puncher.run, self._dht.run]
         if self._relay is not None:
             engine.services.append(self._relay.run)
 
     def _map_port(self) -> None:
-        """Have the router map our port, unless we listen on this machine only, or the user
-        announces an address.
-        """
-        bound = [
-            parts
-            for address in self._engine.listen_addresses
-            if (parts := str(address).split("/"))[1] == "ip4" and parts[2][:4] != "127."
-        ]
-        if not self._upnp or not bound or self._announce:
+        """Start UPnP, unless it is off, an address is announced, or only loopback is bound."""
+        if not self._upnp or self._announce:
             return
+        for address in self._engine.listen_addresses:
+            _, family, host, _, port = str(address).split("/")
+            if family == "ip4" and not host.startswith("127."):
+                self._mapping = PortMapping(int(port), self._on_mapped_address)
+                self._mapping.start()
+                return
 
-        def mapped(address: str) -> None:
-            with contextlib.suppress(BridgeClosed):
-                self._thread.post(self._nat.set_mapped_address, address)
-
-        self._mapping = PortMapping(int(bound[0][4]), mapped)
-        self._mapping.start()
+    def _on_mapped_address(self, address: str) -> None:
+        with contextlib.suppress(BridgeClosed):
+            self._thread.post(self._nat.set_mapped_address, address)
 
     @property
     def local_addresses(self) -> tuple[str, ...]:
-        """Multiaddrs where peers in the local network can dial this node."""
-        return self._with_peer_id(self._own_addresses())
+        return self._with_peer_id(self._listen_addresses())
 
     def _direct_addresses(self) -> tuple[str, ...]:
-        """Return the announced addresses, or else those of this machine."""
-        return tuple(self._announce) or self._own_addresses()
+        """Return the announced addresses if there are any, and otherwise the listen addresses."""
+        return tuple(self._announce) or self._listen_addresses()
 
-    def _own_addresses(self) -> tuple[str, ...]:
-        """Return the addresses we listen on; for 0.0.0.0 and :: those of this machine, or loopback
-        where it has no other.
-        """
-        every = [str(address) for address in self._engine.listen_addresses]
-        found = [address for one in every for address in _expanded(one)]
+    def _listen_addresses(self) -> tuple[str, ...]:
+        """Return the bound addresses with wildcards expanded. Fall back to loopback."""
+        bound = [str(address) for address in self._engine.listen_addresses]
+        expanded = [address for pattern in bound for address in _expand_wildcard(pattern)]
         loopback = [
             address.replace("/0.0.0.0/", "/127.0.0.1/").replace("/::/", "/::1/")
-            for address in every
+            for address in bound
         ]
-        return tuple(dict.fromkeys(found or loopback))
+        return tuple(dict.fromkeys(expanded or loopback))
 
     def _with_peer_id(self, addresses: Iterable[str]) -> tuple[str, ...]:
         return tuple(f"{address}/p2p/{peer_text(self.peer)}" for address in addresses)
 
     async def meet(self, rendezvous: bytes) -> tuple[str, ...]:
-        """Announce us at the public relays, and return the others' addresses.
-
-        Raises OSError when no relay answers.
-        """
         return await self._thread.call(self._dht.meet, rendezvous)
 
     def _wake_asyncio(self, drain: Callable[[], None]) -> None:
@@ -258,7 +255,7 @@ class Libp2pTransport(Transport):
             self._calls.post(self._engine.dial, peer, addresses)
 
     def send(self, peer: PeerId, frame: bytes, *, bulk: bool = False) -> bool:
-        check_frame(frame, bulk, self._limits)
+        check_frame(frame, self._limits, bulk=bulk)
         link = self._links.get(peer)
         if link is None or link.closing:
             return False
@@ -269,7 +266,7 @@ class Libp2pTransport(Transport):
 
     def has_bulk_queued(self, peer: PeerId) -> bool:
         link = self._links.get(peer)
-        return link is not None and link.bulk.waits
+        return link is not None and link.bulk.has_frames
 
     def hangup(self, peer: PeerId, reason: str) -> None:
         link = self._links.get(peer)
@@ -291,11 +288,8 @@ class Libp2pTransport(Transport):
         await self._thread.stop(START_S_MAX)
         if self._engine_task is not None:
             await asyncio.wait((self._engine_task,))
-            if (
-                not self._engine_task.cancelled()
-                and (failure := self._engine_task.exception()) is not None
-            ):
-                log.debug("libp2p ended with %r", failure)
+            if not self._engine_task.cancelled() and self._engine_task.exception() is not None:
+                log.debug("libp2p ended with %r", self._engine_task.exception())
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -316,10 +310,10 @@ class Libp2pTransport(Transport):
         return {peer: link.traffic() for peer, link in self._links.items()}
 
     def round_trips(self) -> dict[PeerId, float]:
-        found = (
+        measured = (
             (peer, get_yamux(link.connection).round_trip_s()) for peer, link in self._links.items()
         )
-        return {peer: seconds for peer, seconds in found if seconds is not None}
+        return {peer: seconds for peer, seconds in measured if seconds is not None}
 
     @property
     def total(self) -> Traffic:
@@ -333,51 +327,63 @@ class Libp2pTransport(Transport):
         )
 
 
-def _expanded(address: str) -> list[str]:
-    """Return `address`, or for a wildcard the same with each network address of this machine."""
+def _expand_wildcard(address: str) -> list[str]:
+    """Replace a wildcard IP address with each of this machine's network addresses."""
+    if not address.startswith(WILDCARDS):
+        return [address]
     _, family, _, rest = address.split("/", 3)
-    return (
-        [f"/{family}/{ip}/{rest}" for ip in network_ips(int(family[-1]))]
-        if address.startswith(WILDCARDS)
-        else [address]
-    )
+    ip_version = int(family.removeprefix("ip"))
+    return [f"/{family}/{ip}/{rest}" for ip in network_ips(ip_version)]
 
 
-def _listen_address(text: str) -> Multiaddr:
+def _parse_listen_address(text: str) -> Multiaddr:
     try:
         address = Multiaddr(text)
         names = [protocol.name for protocol in address.protocols()]
     except (MultiaddrError, ValueError) as error:
-        raise ConfigError(f"'{text}' is not a multiaddr ({error}): give {LISTEN_EXAMPLE}") from None
+        raise ConfigError(
+            f"'{text}' is not a multiaddr ({error}): give {LISTEN_EXAMPLE}",
+            code=ErrorCode.INVALID_ADDRESS,
+            subject="listen",
+        ) from None
     if names not in (["ip4", "tcp"], ["ip6", "tcp"]):
         raise ConfigError(
-            f"'{text}' can't be listened on, only TCP over an IP address can: give {LISTEN_EXAMPLE}"
+            f"'{text}' can't be listened on, only TCP over an IP address can: give "
+            f"{LISTEN_EXAMPLE}",
+            code=ErrorCode.INVALID_ADDRESS,
+            subject="listen",
         )
     return address
 
 
-def _announce_address(text: str, ourselves: PeerId) -> str:
-    where, mark, named = text.rpartition("/p2p/")
+def _parse_announce_address(text: str, local_peer: PeerId) -> str:
+    location, separator, peer_id = text.rpartition("/p2p/")
     try:
-        if mark and peer_from_text(named) != ourselves:
+        if separator and peer_from_text(peer_id) != local_peer:
             raise ConfigError(
-                f"'{text}' names another peer than this node, {peer_text(ourselves)}: leave its "
-                "/p2p/ part out"
+                f"'{text}' names another peer than this node, {peer_text(local_peer)}: leave its "
+                "/p2p/ part out",
+                code=ErrorCode.CONFLICTING_SETTINGS,
+                subject="announce",
             )
-        return str(Multiaddr(where if mark else text))
+        return str(Multiaddr(location if separator else text))
     except (MultiaddrError, ValueError) as error:
         raise ConfigError(
-            f"'{text}' is not a multiaddr to announce ({error}): give {LISTEN_EXAMPLE}"
+            f"'{text}' is not a multiaddr to announce ({error}): give {LISTEN_EXAMPLE}",
+            code=ErrorCode.INVALID_ADDRESS,
+            subject="announce",
         ) from None
 
 
-def _relay_address(text: str) -> str:
-    where, mark, named = text.rpartition("/p2p/")
+def _parse_relay_address(text: str) -> str:
+    location, separator, peer_id = text.rpartition("/p2p/")
     try:
-        peer_from_text(named)
-        return f"{Multiaddr(where)}{mark}{named}"
+        peer_from_text(peer_id)
+        return f"{Multiaddr(location)}{separator}{peer_id}"
     except (MultiaddrError, ValueError) as error:
         raise ConfigError(
-            f"via has '{text}', which is no address of a relay ({error}): paste the one that it "
-            "prints"
+            f"via has '{text}', which is not a relay's address ({error}): paste the address that "
+            "the relay prints",
+            code=ErrorCode.INVALID_ADDRESS,
+            subject="via",
         ) from None

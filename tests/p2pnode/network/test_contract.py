@@ -14,11 +14,14 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.network.limits import TransportLimits
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import peer_text
+from tests.support.errors import raises
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World, seed
+from tests.support.waiting import COME_S, until
 
 LIMITS = TransportLimits()
 CHUNK = bytes(256 * 1024)
@@ -173,9 +176,9 @@ async def test_failed_dials_say_why(world: World) -> None:
     where = two.transport.addresses[0].partition("/p2p/")[0]
     tries = [
         (two.peer, (world.nowhere(),), ""),
-        (stranger, (where,), "another peer answers there"),
-        (one.peer, one.transport.addresses, "that is ourselves"),
-        (None, one.transport.addresses, "that is ourselves"),
+        (stranger, (where,), LinkFailure.OTHER_PEER),
+        (one.peer, one.transport.addresses, LinkFailure.SELF_DIAL),
+        (None, one.transport.addresses, LinkFailure.SELF_DIAL),
         (None, (where,), "/p2p/"),
         (None, (), "no address"),
         (two.peer, (), "no address"),
@@ -195,7 +198,7 @@ async def test_failed_dials_say_why(world: World) -> None:
         assert peer is None or failed.peer == peer
     await world.link(one, two)
     one.transport.dial(two.peer, two.transport.addresses)
-    assert (await one.next(DialFailed, len(tries) + 1)).reason == "already connected"
+    assert (await one.next(DialFailed, len(tries) + 1)).reason == LinkFailure.ALREADY_CONNECTED
     assert one.all(PeerUp) == [PeerUp(two.peer, one.all(PeerUp)[0].address, True)]
 
 
@@ -206,7 +209,7 @@ async def test_two_dials_at_once_to_one_peer_bring_one_link_and_one_failure(worl
     one.transport.dial(two.peer, two.transport.addresses)
     await one.next(PeerUp)
     await one.next(DialFailed)
-    assert reason(one) == "already dialing"
+    assert reason(one) == LinkFailure.ALREADY_DIALING
 
 
 async def test_a_dial_tries_the_next_address(world: World) -> None:
@@ -223,8 +226,8 @@ async def test_a_dial_to_a_silent_peer_ends_at_its_deadline(world: World) -> Non
     world.freeze(peer)
     began = time.monotonic()
     one.transport.dial(peer, addresses)
-    assert (await one.next(DialFailed)).reason == "no answer in time"
-    assert 0.4 < time.monotonic() - began < TransportLimits().dial_address_s_max
+    assert (await one.next(DialFailed)).reason == LinkFailure.TIMEOUT
+    assert 0.4 < time.monotonic() - began < LIMITS.handshake_s_max
 
 
 async def test_dials_from_both_sides_end_in_one_link(world: World) -> None:
@@ -248,7 +251,7 @@ async def test_dials_from_both_sides_end_in_one_link(world: World) -> None:
         await one.until(lambda: len(one.all(PeerDown)) == len(one.all(PeerUp)))
         await two.until(lambda: len(two.all(PeerDown)) == len(two.all(PeerUp)))
     reasons = {event.reason for event in (*one.all(DialFailed), *two.all(DialFailed))}
-    assert reasons <= {"already connected", "already dialing"}, (
+    assert reasons <= {LinkFailure.ALREADY_CONNECTED, LinkFailure.ALREADY_DIALING}, (
         "the last round's dial may still be under way"
     )
 
@@ -290,7 +293,7 @@ async def test_a_peer_that_restarts_takes_the_place_of_a_link_that_nobody_ended(
 
 
 async def test_hangup_sends_what_is_queued_and_ends_both_sides(world: World) -> None:
-    one, two = await world.pair()
+    one, two = await world.pair(replace(LIMITS, hangup_s_max=COME_S))
     for _ in range(20):
         one.transport.send(two.peer, CHUNK, bulk=True)
         one.transport.send(two.peer, b"last words")
@@ -321,7 +324,7 @@ async def test_a_killed_peer_is_down(world: World) -> None:
     one.transport.dial(peer, addresses)
     await one.next(PeerUp)
     world.kill(peer)
-    assert (await one.next(PeerDown)).reason == "connection lost"
+    assert (await one.next(PeerDown)).reason == LinkFailure.CONNECTION_LOST
     assert not one.transport.send(peer, b"")
 
 
@@ -361,7 +364,7 @@ async def test_traffic_counts_per_link_and_in_all(world: World) -> None:
     await two.next(Frame, 2)
     await one.next(Frame)
     # A frame is counted as sent once it is written, which may be after it arrived.
-    await asyncio.sleep(0.05)
+    await until(lambda: one.transport.traffic()[two.peer].bytes_sent == 1010)
     counted = one.transport.traffic()[two.peer]
     assert (counted.bytes_sent, counted.bytes_received) == (1010, 5)
     assert two.transport.traffic()[one.peer].bytes_received == 1010
@@ -401,7 +404,7 @@ async def test_stop_is_quick_whatever_is_under_way_and_says_no_more(world: World
 
 async def test_a_transport_starts_once(world: World) -> None:
     node = await world.node(1)
-    with pytest.raises(ConfigError, match="new one"):
+    with raises(ErrorCode.TRANSPORT_FAILED):
         await node.transport.start(node)
 
 

@@ -1,6 +1,4 @@
-"""A fault's log line: its shape, the filter that fail2ban reads it with, and that a flood of faults
-can't fill the disk.
-"""
+"""The format of a fault's log line, its fail2ban filter, and its rate limits."""
 
 from __future__ import annotations
 

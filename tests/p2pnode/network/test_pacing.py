@@ -1,4 +1,4 @@
-"""The arithmetic of rates and rations, over a clock that the test turns."""
+"""The arithmetic of rate limits and data caps, on a simulated clock."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ OVERHEAD_BYTES = 30  # of a piece on the wire: 12 of Yamux, 2 and 16 of Noise
 
 
 def crossings(
-    pacer: RateLimiter,
+    limiter: RateLimiter,
     links: int,
     seconds: float,
     rng: random.Random,
@@ -31,7 +31,7 @@ def crossings(
 
     Between the times of `stall` nothing runs.
     """
-    piece = piece_bytes(pacer.rate, 65_000)
+    piece = piece_bytes(limiter.rate, 65_000)
     waiting = [(0.0, link) for link in range(links)]
     if control:
         waiting.append((0.0, -1))
@@ -42,11 +42,11 @@ def crossings(
             continue
         if link < 0:
             size = rng.randrange(40, 12_000)
-            pacer.spend(size, now)
+            limiter.spend(size, now)
             made.append((now, link, size))
             heapq.heappush(waiting, (now + size / control, link))
             continue
-        goes = now + pacer.book(piece + OVERHEAD_BYTES, now)
+        goes = now + limiter.book(piece + OVERHEAD_BYTES, now)
         goes = stall[1] if stall[0] <= goes < stall[1] else goes
         made.append((goes, link, piece + OVERHEAD_BYTES))
         heapq.heappush(waiting, (goes + rng.uniform(0, 0.002), link))  # timers are late
@@ -103,10 +103,10 @@ def test_links_take_turns() -> None:
 
 
 def test_an_idle_time_saves_up_a_tenth_of_a_second_only() -> None:
-    pacer = RateLimiter(1_000_000)
+    limiter = RateLimiter(1_000_000)
     size = piece_bytes(1_000_000, 65_000)
     burst = 0
-    while pacer.book(size, 3_600.0) == 0.0:
+    while limiter.book(size, 3_600.0) == 0.0:
         burst += size
     assert burst <= (BURST_S + PIECE_S) * 1_000_000 + size
 
@@ -118,16 +118,16 @@ def test_an_idle_time_saves_up_a_tenth_of_a_second_only() -> None:
     )
 )
 def test_what_is_given_back_never_counts(steps: list[tuple[str, int, float]]) -> None:
-    one = RateLimiter(100_000)
-    two = RateLimiter(100_000)
+    plain = RateLimiter(100_000)
+    refunded = RateLimiter(100_000)
     now = 0.0
     for kind, size, pause in steps:
         now += pause
-        for pacer in (one, two):
-            _ = pacer.book(size, now) if kind == "book" else pacer.spend(size, now)
-        two.spend(777, now)
-        two.refund(777)
-    assert two.book(1, now) == pytest.approx(one.book(1, now))
+        for limiter in (plain, refunded):
+            _ = limiter.book(size, now) if kind == "book" else limiter.spend(size, now)
+        refunded.spend(777, now)
+        refunded.refund(777)
+    assert refunded.book(1, now) == pytest.approx(plain.book(1, now))
 
 
 def test_a_ration_stops_bulk_and_then_everything_and_a_new_one_lets_it_go_on() -> None:

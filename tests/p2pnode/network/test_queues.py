@@ -1,6 +1,4 @@
-"""Queues and who waits for whom, over both transports: bounded per peer, news before history, talk
-before models.
-"""
+"""Send queues of both transports: bounded per peer, and control frames overtake bulk frames."""
 
 from __future__ import annotations
 
@@ -13,6 +11,7 @@ import pytest
 
 from p2pnode.network.limits import YAMUX_WINDOW_BYTES, TransportLimits
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp
+from tests.support.timing import also_timed
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 from tests.support.waiting import COME_S
 
@@ -35,10 +34,12 @@ class Echo(Node):
     """Answers each ping, keeps no models, and wakes the test for talk only."""
 
     models = 0
+    models_at_last_ping = 0
 
     def __call__(self, event: object) -> None:
         match event:
             case Frame(peer, data) if data.startswith(b"ping"):
+                self.models_at_last_ping = self.models
                 self.transport.send(peer, data.replace(b"ping", b"pong"))
             case Frame(_, data) if len(data) >= len(CHUNK):
                 self.models += 1
@@ -66,13 +67,10 @@ async def meet(one: Node, two: Node) -> Node:
 _numbers = itertools.count()
 
 
-async def round_trips(
-    one: Node, two: Node, count: int, meanwhile: Callable[[], object] = lambda: None
-) -> list[float]:
+async def round_trips(one: Node, two: Node, count: int) -> list[float]:
     """Seconds of each, sorted."""
     took = []
     for _ in range(count):
-        meanwhile()
         number = next(_numbers)
         began = time.perf_counter()
         one.transport.send(two.peer, b"ping%d" % number)
@@ -82,8 +80,9 @@ async def round_trips(
     return sorted(took)
 
 
+@also_timed
 async def test_talk_goes_round_quickly_beside_a_model_to_the_same_peer(
-    world: World, record_property: Callable[[str, object], None]
+    world: World, timed: bool, record_property: Callable[[str, object], None]
 ) -> None:
     one = await world.node(1)
     two = await echo(world, 2)
@@ -97,16 +96,23 @@ async def test_talk_goes_round_quickly_beside_a_model_to_the_same_peer(
 
     took: list[float] = []
     while queued < MODEL_BYTES or two.models * len(CHUNK) < MODEL_BYTES:
-        took += await round_trips(one, two, 1, feed)
+        feed()
+        models_before = two.models
+        took += await round_trips(one, two, 1)
+        # Only chunks that are already in the receiver's queue and window may precede the ping.
+        ahead_bytes = (two.models_at_last_ping - models_before) * len(CHUNK)
+        assert ahead_bytes < 0.75 * LIMITS.bulk_queue_bytes_max
     # But the slowest: a kernel that prunes a full receive queue repeats its bytes seconds later.
     *took, _ = sorted(took)
     record_property("p50_ms", round(1000 * took[len(took) // 2], 1))
     record_property("p99_ms", round(1000 * took[int(len(took) * 0.99)], 1))
-    assert took[int(len(took) * 0.99)] < PING_S_MAX
+    if timed:
+        assert took[int(len(took) * 0.99)] < PING_S_MAX
     assert one.all(PeerDown) == []
 
 
-async def test_peers_that_read_nothing_cost_the_others_no_time(world: World) -> None:
+@also_timed
+async def test_peers_that_read_nothing_cost_the_others_no_time(world: World, timed: bool) -> None:
     one = await world.node(1)
     two = await echo(world, 2)
     await meet(one, two)
@@ -122,9 +128,8 @@ async def test_peers_that_read_nothing_cost_the_others_no_time(world: World) -> 
             one.transport.send(frozen, CHUNK[:1000])
     await asyncio.sleep(0.2)
     after = await round_trips(one, two, 100)
-    assert after[50] < before[50] + NOISE_S, (
-        f"median {before[50]:.4f} s before, {after[50]:.4f} s after"
-    )
+    if timed:
+        assert after[50] < before[50] + NOISE_S
     assert one.all(PeerDown) == []
 
 
@@ -150,19 +155,19 @@ async def test_each_peer_has_a_queue_of_its_own_and_it_is_bounded(world: World) 
 
 async def test_whoever_was_refused_is_told_when_there_is_room(world: World) -> None:
     one, two = await world.pair()
-    told: asyncio.Queue[object] = asyncio.Queue()
-    one.transport.on_bulk_room(told.put_nowait)
+    notified: asyncio.Queue[object] = asyncio.Queue()
+    one.transport.on_bulk_room(notified.put_nowait)
     sent = 0
     while sent < 3 * LIMITS.bulk_queue_bytes_max:
         if one.transport.send(two.peer, CHUNK, bulk=True):
             sent += len(CHUNK)
         else:
             async with asyncio.timeout(COME_S):
-                assert await told.get() == two.peer
+                assert await notified.get() == two.peer
             assert one.transport.send(two.peer, CHUNK, bulk=True), "half of the queue is free"
             sent += len(CHUNK)
     await two.until(lambda: len(two.all(Frame)) * len(CHUNK) == sent)
-    assert told.empty(), "only who was refused is told"
+    assert notified.empty(), "only who was refused is told"
 
 
 async def test_of_a_burst_the_newest_talk_arrives_in_order_and_what_is_missing_is_counted(

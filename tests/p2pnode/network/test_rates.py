@@ -1,4 +1,4 @@
-"""Rates, held by both transports: on the wire, shared evenly, and never at the expense of talk."""
+"""Rate limits and data caps of both transports. Neither may delay control frames."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pnode.config.rates import Rates
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.rate_limit import BURST_S
 from p2pnode.network.traffic import DataCap, Flow
-from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp
+from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 from tests.support.waiting import COME_S
 
@@ -147,46 +147,46 @@ async def test_two_slow_sides_meet_at_the_slower_rate(world: World) -> None:
     began = time.monotonic()
     one.transport.send(two.peer, bytes(200_000), bulk=True)
     await two.next(Frame)
-    assert 1.6 < time.monotonic() - began < 20, "2 s where nobody else needs the CPU"
+    assert 1.6 < time.monotonic() - began < COME_S
 
 
 async def test_a_ration_of_nothing_ends_links_and_a_new_one_lets_them_come_back(
     world: World,
 ) -> None:
     one, two = await world.pair()
-    told: asyncio.Queue[Flow] = asyncio.Queue()
+    flows: asyncio.Queue[Flow] = asyncio.Queue()
     used = sum(wire(one))
-    one.transport.set_data_cap(DataCap(used + 10**9, used + 10**9), told.put_nowait)
+    one.transport.set_data_cap(DataCap(used + 10**9, used + 10**9), flows.put_nowait)
     one.transport.send(two.peer, b"talk")
     await two.next(Frame)
-    assert told.empty()
-    one.transport.set_data_cap(DataCap(0, 0), told.put_nowait)
+    assert flows.empty()
+    one.transport.set_data_cap(DataCap(0, 0), flows.put_nowait)
     async with asyncio.timeout(COME_S):
-        assert await told.get() is Flow.NOTHING
+        assert await flows.get() is Flow.NOTHING
     await one.next(PeerDown)
     await two.next(PeerDown)
     silent = sum(wire(one))
     two.transport.dial(one.peer, one.transport.addresses)
-    await asyncio.sleep(0.5)
+    await two.next(DialFailed)
     assert sum(wire(one)) - silent < 200
     assert len(one.all(PeerUp)) == 1
-    one.transport.set_data_cap(DataCap(10**9, 10**9), told.put_nowait)
+    one.transport.set_data_cap(DataCap(10**9, 10**9), flows.put_nowait)
     async with asyncio.timeout(COME_S):
-        assert await told.get() is Flow.ALL
+        assert await flows.get() is Flow.ALL
     await world.link(two, one)
 
 
 async def test_links_without_bulk_outlive_the_end_of_bulk(world: World) -> None:
     one, two = await world.pair()
-    told: asyncio.Queue[Flow] = asyncio.Queue()
-    one.transport.set_data_cap(DataCap(0, 10**9), told.put_nowait)
+    flows: asyncio.Queue[Flow] = asyncio.Queue()
+    one.transport.set_data_cap(DataCap(0, 10**9), flows.put_nowait)
     async with asyncio.timeout(COME_S):
-        assert await told.get() is Flow.CONTROL
+        assert await flows.get() is Flow.CONTROL
     assert one.transport.send(two.peer, FRAME, bulk=True)
     one.transport.send(two.peer, b"talk")
     assert (await two.next(Frame)).data == b"talk"
     await asyncio.sleep(0.2)
     assert len(two.all(Frame)) == 1, "the model waits"
-    one.transport.set_data_cap(DataCap(10**9, 10**9), told.put_nowait)
+    one.transport.set_data_cap(DataCap(10**9, 10**9), flows.put_nowait)
     assert (await two.next(Frame, 2)).data == FRAME
     assert one.all(PeerDown) == []

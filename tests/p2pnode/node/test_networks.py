@@ -177,7 +177,7 @@ async def test_system_sleep_causes_no_penalties(
     clock = fault_log._clock
     monkeypatch.setattr(fault_log, "_clock", lambda: clock() + slept[0])
     monkeypatch.setattr(fault_log, "_faults", fault_log.FaultLog())
-    monkeypatch.setattr(fault_log, "LOOK_S", 0.01)
+    monkeypatch.setattr(fault_log, "CLOCK_CHECK_INTERVAL_S", 0.01)
     woken = asyncio.create_task(fault_log.until_woken())
     await asyncio.sleep(0)
     fault_log.peer_fault("", "", "before")

@@ -1,8 +1,7 @@
-"""Runs a libp2p host with py-libp2p's defects corrected: listener, Yamux, rate limits, and the
-thread that trio runs in.
+"""A libp2p host with fixes for py-libp2p's defects, and the thread that it runs in.
 
-Owns every departure from the package. Knows nothing of links or frames.
+All deviations from py-libp2p are in this package. It knows nothing about links or frames.
 """
 
-# Of py-libp2p: this package corrects exactly this one, and the released wheel contains it.
+# The fixes apply to exactly this version of py-libp2p, which the released wheel bundles.
 VERSION = "0.8.1"

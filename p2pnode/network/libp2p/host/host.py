@@ -1,48 +1,42 @@
-"""Makes a libp2p host without the known defects of py-libp2p 0.8.1, runs and closes it, opens
-connections and streams.
+"""Create and run a libp2p host that works around the known defects of py-libp2p 0.8.1.
 
-Owns every departure from the package, for this process's own hosts only. Must never offer a
-security other than Noise, or a muxer other than Yamux. Must never change the package's own modules
-or classes, since other code in the process may use them: everything is a subclass or an argument,
-with one exception, point 10. Each point has a regression test, most of them in
-`tests/p2pnode/network/libp2p/test_patches.py`.
+The host offers only Noise and Yamux. Other code in the process may use py-libp2p too, so every fix
+except number 10 is a subclass or an argument, not a monkeypatch. Each has a regression test, mostly
+in `tests/p2pnode/network/libp2p/test_host.py`. Other modules refer to these numbers.
 
- 1. After 250 inbound connections a host refuses all others: it frees a connection's slot only when
-    the swarm stops. `SafeSwarm` frees it when the connection ends.
- 2. An exception in a stream handler stops the host. `SafeHost` resets the stream instead.
- 3. The receive window isn't enforced, so a peer can fill our memory. `SafeYamux` closes the
-    connection of a peer that sends more than it was granted, or opens too many streams, or opens
-    them too often; a stream's window grows up to a limit.
- 4. A sender is reset when its reader stalls for 5 s, and polls in the meantime. `SafeStream` waits
-    for the event, until its caller's deadline.
- 5. One stale address at the front makes a live peer undialable for 60 s, and every dial waits 250
-    ms. `connect` dials one address of the caller's choice, without the peer store, the negative
-    cache and the happy-eyeballs delay.
- 6. Leaving `host.run()` without `close()` leaks the listener. `running` closes first.
- 7. Plaintext, secio, TLS and mplex are offered unless security and muxer are given. `make_host`
-    gives Noise and Yamux only.
- 8. Listeners share their port (SO_REUSEPORT), so a second daemon on the same port silently takes
-    half of the connections; and nothing limits who connects. `listener.SafeListener` owns its port
-    and has a limiter.
-9. A host identifies every peer it meets, keeps their answers for ever, and dials peers it has heard
-   of, whatever its watermarks. `SafeHost` answers identify and ping, and sends neither;
+1. A host frees a connection's slot only when it stops, so it refuses all inbound connections after
+   the first 250. `SafeSwarm` frees the slot when the connection ends.
+2. An exception in a stream handler stops the host. `SafeHost` resets the stream instead.
+3. The receive window isn't enforced, so a peer can exhaust memory. `SafeYamux` disconnects a peer
+   that exceeds its window, or that opens too many streams or opens them too often. It also limits
+   the growth of windows.
+4. A sender polls while its reader stalls, and is reset after 5 s. `SafeStream` waits for an event
+   until the caller's deadline.
+5. One stale address makes a live peer undialable for 60 s, and every dial waits 250 ms. `connect`
+   dials a single address, without the peer store, the negative cache or the delay.
+6. Listening sockets leak unless `close()` runs to completion without being cancelled. `running`
+   always closes them.
+7. Plaintext, secio, TLS and mplex are offered by default. `make_host` offers only Noise and Yamux.
+8. Listeners use SO_REUSEPORT, so a second daemon on the same port silently takes half of the
+   connections, and nothing limits who connects. `SafeListener` binds exclusively and has a limiter.
+9. A host identifies every peer, keeps the responses forever, and dials peers that it has learned
+   of, regardless of its watermarks. `SafeHost` answers identify and ping but sends neither, and
    `IdleConnector` never dials.
 10. `swarm_connection` logs through the root logger's functions, which install a handler on stderr.
-    We bind its `logging` name to the package's logger (the one change to a module: no subclass
-    reaches it). That logger gets a NullHandler, so that it prints nothing unless the user gives
-    `logging.getLogger("libp2p")` a handler, or sets LIBP2P_DEBUG.
-11. A negotiation reads any number of lines of any announced length, and tells everybody the names
-    of all protocols (`ls`, identify). `SafeMultiselect` reads a few short lines; `SafeHost.serve`
-    can serve a protocol without listing its name.
-12. The time of a ping is noted after it was written. If the answer comes sooner, the round trip is
-    the machine's uptime, and windows grow to their limit. `SafeYamux` notes the time before.
-13. The task that reads a connection also writes the answers. When both ends do so with full
-    windows, each waits for the other for ever. `SafeYamux` queues the answers and reads on.
-14. A handshake parses any kind of key, of any size: 64 kB that claim to be an RSA key stop the
-    network thread for a minute. `SafeNoise` refuses all but Ed25519 keys by their first bytes and
-    their length.
-15. Pings are answered as fast as they come, and every peer that pinged is remembered for ever.
-    `answer_pings` pauses, and forgets.
+    No subclass can change that, so its `logging` name is rebound to the "libp2p" logger. That
+    logger is silent unless the user adds a handler or sets LIBP2P_DEBUG.
+11. A negotiation reads any number of lines of any length, and reveals all protocol names through
+    `ls` and identify. `SafeMultiselect` reads a few short lines, and `SafeHost.serve` can serve a
+    protocol without listing it.
+12. A ping's time is recorded after it is written. If the response arrives first, the round trip
+    equals the machine's uptime, and windows grow to their limit. `SafeYamux` records the time
+    first.
+13. The task that reads a connection also writes its responses, so two peers with full windows
+    deadlock. `SafeYamux` queues the responses and keeps reading.
+14. A handshake parses keys of any type and size: a fake RSA key of 64 kB blocks the network thread
+    for a minute. `SafeNoise` accepts only Ed25519 keys, by their prefix and length.
+15. Pings are answered at any rate, and every peer that sent one is remembered forever.
+    `answer_pings` limits the rate and keeps no state.
 """
 
 from __future__ import annotations
@@ -104,7 +98,7 @@ from noise.connection import NoiseConnection
 
 from p2pnode.network.libp2p.host import VERSION
 from p2pnode.network.libp2p.host.inbound import HANDSHAKE_TIMEOUT, InboundConnection
-from p2pnode.network.libp2p.host.tcp import SafeTCP
+from p2pnode.network.libp2p.host.tcp import SafeListener, SafeTCP
 from p2pnode.network.libp2p.host.yamux import NoiseSession, SafeYamux
 from p2pnode.network.limits import TransportLimits
 
@@ -112,18 +106,17 @@ assert libp2p.__version__ == VERSION, (
     f"p2pnode's corrections fit libp2p {VERSION}, not {libp2p.__version__}: see constraints.txt"
 )
 
-# Of one negotiation: each names a protocol, and clients know a few versions of one.
+# Each line names a protocol, and a client may try a few versions of it.
 NEGOTIATION_LINES_MAX = 32
-NEGOTIATION_LINE_BYTES_MAX = 1024  # a protocol's name; py-libp2p would read any length
-PING_PAUSE_S = 0.05  # between two answers in one stream: clients ping once a second
-# Decrypted, of one message: key and signature have 104 bytes, go-libp2p adds the names of its
-# muxers.
+NEGOTIATION_LINE_BYTES_MAX = 1024  # py-libp2p would read any length.
+PING_PAUSE_S = 0.05  # Between responses on one stream. Clients ping once per second.
+# Per decrypted message. Key and signature take 104 bytes, and go-libp2p adds its muxers' names.
 HANDSHAKE_BYTES_MAX = 1024
 ED25519_KEY_BYTES = 36
-ED25519_KEY_PREFIX = b"\x08\x01\x12\x20"  # protobuf: the type Ed25519, and 32 bytes
+ED25519_KEY_PREFIX = b"\x08\x01\x12\x20"  # Protobuf for "type Ed25519, length 32".
 
-MESSAGE_BYTES_MAX = 4096  # an honest message of a service is a list of a few addresses at most
-# raised by the package and the network when a dial, a handshake or a request fails
+MESSAGE_BYTES_MAX = 4096  # An honest service message has a few addresses at most.
+# What py-libp2p and the network raise when a dial, a handshake or a request fails.
 FAULTS = (
     BaseLibp2pError,
     MultiaddrError,
@@ -134,39 +127,40 @@ FAULTS = (
     trio.BrokenResourceError,
 )
 
-ANSWER_S_MAX = 10.0  # for a peer to answer a question, or to dial us in answer
-# For the package to close a stream, connection or host politely; then it is torn down.
+ANSWER_S_MAX = 10.0  # For a peer to respond to a request, or to dial back.
+# To close a stream, connection or host gracefully. Then it is torn down.
 CLOSE_S_MAX = 1.0
+REASON_CHARACTERS_MAX = 200  # An error's text may come from the peer.
 
 M = TypeVar("M", bound=Message)
 log = logging.getLogger(__name__)
 
 
 def silence_libp2p_logging() -> None:
-    """Apply point 10. May be called again."""
-    package = logging.getLogger("libp2p")
-    if not package.handlers:
-        package.addHandler(logging.NullHandler())
-    vars(swarm_connection)["logging"] = package
+    """Apply fix 10. Calling this again has no effect."""
+    logger = logging.getLogger("libp2p")
+    if not logger.handlers:
+        logger.addHandler(logging.NullHandler())
+    vars(swarm_connection)["logging"] = logger
 
 
 silence_libp2p_logging()
 
 
-class _Quiet(dict[TProtocol | None, StreamHandlerFn | None]):
-    """Handlers by protocol; `keys` leaves out the names of quiet protocols."""
+class _HandlerTable(dict[TProtocol | None, StreamHandlerFn | None]):
+    """Handlers by protocol. `keys` omits the unlisted protocols."""
 
     def __init__(self, handlers: Mapping[TProtocol | None, StreamHandlerFn | None]) -> None:
         super().__init__(handlers)
-        self.unnamed: set[TProtocol] = set()
+        self.unlisted: set[TProtocol] = set()
 
-    # `ls` and identify list the names with keys(), and look a protocol up without it.
+    # `ls` and identify use `keys`, but a lookup does not.
     def keys(self) -> Any:
-        return [name for name in self if name not in self.unnamed]
+        return [name for name in self if name not in self.unlisted]
 
 
-class _ShortLines(MultiselectCommunicator):
-    """Point 11: refuses lines that are too long, and more than `NEGOTIATION_LINES_MAX` lines."""
+class _BoundedCommunicator(MultiselectCommunicator):
+    """Limits the number and the length of a negotiation's lines (fix 11)."""
 
     def __init__(self, wrapped: IMultiselectCommunicator) -> None:
         assert isinstance(wrapped, MultiselectCommunicator)
@@ -174,7 +168,7 @@ class _ShortLines(MultiselectCommunicator):
         self._lines_left = NEGOTIATION_LINES_MAX
 
     async def read(self) -> str:
-        """Read the next line, without its end. Raises MultiselectCommunicatorError."""
+        """Return the next line without its newline. Raises `MultiselectCommunicatorError`."""
         self._lines_left -= 1
         if self._lines_left < 0:
             raise MultiselectCommunicatorError(f"more than {NEGOTIATION_LINES_MAX} lines")
@@ -183,7 +177,7 @@ class _ShortLines(MultiselectCommunicator):
                 self.read_writer, NEGOTIATION_LINE_BYTES_MAX
             )
             if not line.endswith(b"\n"):
-                raise ParseError("a line without its end")
+                raise ParseError("missing newline")
             return line[:-1].decode()
         except (ParseError, IOException, ValueError) as error:
             raise MultiselectCommunicatorError(
@@ -192,17 +186,16 @@ class _ShortLines(MultiselectCommunicator):
 
 
 class SafeMultiselect(Multiselect):
-    """Point 11, for negotiations that a peer begins."""
+    """Bounds the negotiations that a peer starts (fix 11)."""
 
     async def negotiate(
         self, communicator: IMultiselectCommunicator, negotiate_timeout: int = 10
     ) -> Any:
-        """Negotiate as the package does, with short lines."""
-        return await super().negotiate(_ShortLines(communicator), negotiate_timeout)
+        return await super().negotiate(_BoundedCommunicator(communicator), negotiate_timeout)
 
 
 class SafeMultiselectClient(MultiselectClient):
-    """Point 11, for negotiations that we begin."""
+    """Bounds the negotiations that this host starts (fix 11)."""
 
     async def select_one_of(
         self,
@@ -210,20 +203,19 @@ class SafeMultiselectClient(MultiselectClient):
         communicator: IMultiselectCommunicator,
         negotiate_timeout: int = 10,
     ) -> TProtocol:
-        """Negotiate as the package does, with short lines."""
-        return await super().select_one_of(protocols, _ShortLines(communicator), negotiate_timeout)
+        return await super().select_one_of(
+            protocols, _BoundedCommunicator(communicator), negotiate_timeout
+        )
 
 
 def bound_negotiation(selector: Any) -> None:
-    """Apply point 11 to a host, or to a selector of securities or muxers."""
+    """Apply fix 11 to a host, or to a selector of security transports or muxers."""
     selector.multiselect = SafeMultiselect(selector.multiselect.handlers)
     selector.multiselect_client = SafeMultiselectClient()
 
 
 class SafeMuxer(MuxerMultistream):
-    """Makes a `SafeYamux` of each connection; the package makes its own `Yamux`, whatever class it
-    is given.
-    """
+    """Creates a `SafeYamux` per connection. py-libp2p ignores the class that it is given."""
 
     def __init__(self, limits: TransportLimits) -> None:
         super().__init__({TProtocol(YAMUX_ID): Yamux}, whole_seconds(limits.handshake_s_max))
@@ -235,14 +227,11 @@ class SafeMuxer(MuxerMultistream):
         return SafeYamux(NoiseSession.adopt(conn), peer_id, self._limits)
 
 
-class _CheckedHandshake(NoiseConnection):  # type: ignore[misc]  # the package has no types
-    """Point 14. Instances are made by changing the class of a connection."""
+class _CheckedHandshake(NoiseConnection):  # type: ignore[misc]  # The library has no types.
+    """Accepts only Ed25519 keys (fix 14). Instances are created by assigning `__class__`."""
 
     def read_message(self, data: bytes) -> bytes:
-        """Decrypt a message of a handshake.
-
-        Raises ValueError unless it holds an Ed25519 key, or nothing.
-        """
+        """Decrypt a handshake message. Raises `ValueError` for any key but Ed25519."""
         payload = bytes(super().read_message(data))
         if len(payload) > HANDSHAKE_BYTES_MAX:
             raise ValueError(f"a handshake of {len(payload)} bytes")
@@ -267,32 +256,35 @@ class _CheckedPattern(PatternXX):
 
 
 class SafeNoise(NoiseTransport):
-    """Point 14: accepts only Ed25519 keys."""
+    """The Noise transport, restricted to Ed25519 keys (fix 14)."""
 
     def get_pattern(self) -> PatternXX:
         return _CheckedPattern(self.local_peer, self.libp2p_privkey, self.noise_privkey)
 
 
 class IdleConnector(AutoConnector):
-    """Point 9: connects to no peer by itself."""
+    """Never dials on its own (fix 9)."""
 
     async def maybe_connect(self) -> None:
         """Do nothing: the core decides which peers to dial."""
 
     def record_disconnect(self, peer_id: ID) -> None:
-        """Remember nothing: a hostile peer can have any number of ids."""
+        """Keep no state, because a malicious peer can have any number of ids."""
 
     def record_failed_connection(self, peer_id: ID) -> None:
-        """Remember nothing, for the same reason."""
+        """Keep no state, as in `record_disconnect`."""
 
 
 class SafeSwarm(Swarm):
-    """Point 1. `on_connection` is called with each new connection, in either direction."""
+    """Frees a connection's slot when the connection ends (fix 1).
+
+    Attributes:
+        on_connection: Called with each new connection, inbound or outbound.
+    """
 
     on_connection: Callable[[INetConn], None] | None = None
 
     async def notify_connected(self, conn: INetConn) -> None:
-        """Tell `on_connection` of a new connection."""
         if self.on_connection is not None:
             self.on_connection(conn)
         await super().notify_connected(conn)
@@ -304,11 +296,11 @@ class SafeSwarm(Swarm):
     async def upgrade_outbound_raw_conn(
         self, raw_conn: IRawConnection, peer_id: ID, pre_scope: Any = None
     ) -> SwarmConn:
-        """Upgrade as the package does, with a deadline for the Noise handshake too."""
+        """Upgrade a connection, with a deadline that also covers the Noise handshake."""
         try:
             with trio.fail_after(self.connection_config.outbound_upgrade_timeout):
                 return await super().upgrade_outbound_raw_conn(raw_conn, peer_id, pre_scope)
-        except BaseException:  # a cancelled handshake must not leave its socket open
+        except BaseException:  # A cancelled handshake must not leak its socket.
             with shielded():
                 await raw_conn.close()
             raise
@@ -316,43 +308,41 @@ class SafeSwarm(Swarm):
     async def upgrade_inbound_raw_conn(
         self, raw_conn: IRawConnection, maddr: Multiaddr
     ) -> IMuxedConn:
-        """Upgrade as the package does, but return only when the connection has ended: the caller
-        holds its slot until then.
-        """
-        inbound: InboundConnection | None = getattr(
-            getattr(raw_conn, "stream", None), "inbound", None
-        )
+        """Upgrade a connection and wait until it ends. The caller holds its slot until then."""
+        stream = getattr(raw_conn, "stream", None)
+        inbound: InboundConnection | None = getattr(stream, "inbound", None)
         try:
             muxed = await super().upgrade_inbound_raw_conn(raw_conn, maddr)
         except Exception as error:
-            # As a dialer does that expected another peer here.
-            has_left = isinstance(causes(error)[-1], IncompleteReadError)
-            if inbound is not None and not has_left:
+            # A dialer that expected another peer closes the connection. That is not a fault.
+            was_closed = isinstance(causes(error)[-1], IncompleteReadError)
+            if inbound is not None and not was_closed:
                 reason = root_cause_text(error)
-                inbound.handshake_failed(
-                    HANDSHAKE_TIMEOUT if "timeout" in reason else f"bad handshake: {reason}"[:200]
-                )
+                timed_out = "timeout" in reason  # py-libp2p has no exception type for this.
+                message = HANDSHAKE_TIMEOUT if timed_out else f"bad handshake: {reason}"
+                inbound.handshake_failed(message[:REASON_CHARACTERS_MAX])
             raise
         assert isinstance(muxed, SafeYamux)
         await muxed.event_closed.wait()
-        # Else the caller would wait until the swarm stops.
+        # Without an exception, the caller would wait until the swarm stops.
         raise OpenConnectionError("the connection has ended")
 
 
 def causes(error: BaseException) -> list[BaseException]:
-    """Return an exception and the chain of its causes, the innermost last."""
+    """Return an exception and its chain of causes, innermost last."""
     return [error] if error.__cause__ is None else [error, *causes(error.__cause__)]
 
 
 def root_cause_text(error: BaseException) -> str:
-    """Return the text of the innermost cause."""
+    """Return the message of the innermost cause, or the name of its type."""
     innermost = causes(error)[-1]
     return str(innermost) or type(innermost).__name__
 
 
 async def answer_pings(stream: INetStream) -> None:
-    """Answer pings with pauses, and forget the peer afterwards (point 15)."""
-    # js-libp2p sends one ping in each stream, and none before the last stream is closed.
+    """Answer the pings on one stream at a limited rate (fix 15)."""
+    # The first ping has no delay: js-libp2p sends one per stream, and waits for the stream to
+    # close.
     pause_s = 0.0
     while await _handle_ping(stream, stream.muxed_conn.peer_id):
         await trio.sleep(pause_s)
@@ -361,12 +351,12 @@ async def answer_pings(stream: INetStream) -> None:
 
 
 class SafeHost(BasicHost):
-    """Points 2, 9, 11 and 15."""
+    """A host with fixes 2, 9, 11 and 15."""
 
     def __init__(self, swarm: SafeSwarm) -> None:
         super().__init__(swarm, disable_identify_address_discovery=True)
         self.swarm = swarm
-        self.multiselect.handlers = self._quiet = _Quiet(self.multiselect.handlers)
+        self.multiselect.handlers = self._handlers = _HandlerTable(self.multiselect.handlers)
         bound_negotiation(self)
         self.set_stream_handler(PING, answer_pings)
 
@@ -377,9 +367,12 @@ class SafeHost(BasicHost):
         *,
         listed: bool = False,
     ) -> None:
-        """Have `handler` serve each stream of `mode`, and close or reset the stream at the end.
+        """Register a handler for a protocol. Each stream is closed or reset afterwards.
 
-        If the protocol isn't `listed`, only peers that know its name can ask for it.
+        Args:
+            protocol: The protocol's name.
+            handler: Serves one stream.
+            listed: Whether `ls` and identify reveal the name. If not, a peer must already know it.
         """
 
         async def handle(stream: INetStream) -> None:
@@ -394,7 +387,7 @@ class SafeHost(BasicHost):
                 await stream.reset()
 
         if not listed:
-            self._quiet.unnamed.add(protocol)
+            self._handlers.unlisted.add(protocol)
         self.set_stream_handler(protocol, handle)
 
     async def _swarm_stream_handler(self, net_stream: INetStream) -> None:
@@ -402,30 +395,25 @@ class SafeHost(BasicHost):
             await super()._swarm_stream_handler(net_stream)
         except Exception:
             log.debug("a stream handler failed", exc_info=True)
-            with trio.move_on_after(1.0):
+            with trio.move_on_after(CLOSE_S_MAX):
                 await net_stream.reset()
 
     def _schedule_identify(self, peer_id: ID, *, reason: str) -> None:
-        """Send no identify request: Noise has proved the peer's id, and our own protocol says the
-        rest.
-        """
+        """Send no identify request. Noise authenticates the peer, and the hello has the rest."""
 
 
 def shielded() -> trio.CancelScope:
-    """Make a scope that gives a cancelled task `CLOSE_S_MAX` to close its streams."""
+    """Return a scope that gives a cancelled task `CLOSE_S_MAX` to clean up."""
     return trio.CancelScope(deadline=trio.current_time() + CLOSE_S_MAX, shield=True)
 
 
 def whole_seconds(seconds: float) -> int:
-    """Round up, for deadlines that the package keeps in whole seconds: 0 would mean at once."""
+    """Round a timeout up, because py-libp2p takes whole seconds and 0 would expire at once."""
     return max(1, math.ceil(seconds))
 
 
 def make_host(seed: bytes, tcp: SafeTCP, limits: TransportLimits) -> SafeHost:
-    """Make a host that speaks TCP, Noise and Yamux only, and dials no peer by itself.
-
-    Run it with `running`.
-    """
+    """Create a host for TCP, Noise and Yamux that never dials on its own. Run it with `running`."""
     keys = create_new_key_pair(seed)
     peer_id = ID.from_pubkey(keys.public_key)
     peers = PeerStore()
@@ -436,9 +424,9 @@ def make_host(seed: bytes, tcp: SafeTCP, limits: TransportLimits) -> SafeHost:
     upgrader.muxer_multistream = SafeMuxer(limits)
     config = ConnectionConfig(
         max_connections=limits.connections_max,
-        min_connections=0,  # all slots are open to inbound connections
+        min_connections=0,  # All slots are available to inbound connections.
         low_watermark=0,
-        # Never prune: our own code decides which connection to close.
+        # Never prune. `IdleConnections` decides what to close.
         high_watermark=limits.connections_max,
         inbound_upgrade_timeout=limits.handshake_s_max,
         outbound_upgrade_timeout=limits.handshake_s_max,
@@ -452,36 +440,41 @@ def make_host(seed: bytes, tcp: SafeTCP, limits: TransportLimits) -> SafeHost:
 
 @asynccontextmanager
 async def running(host: SafeHost, listen: Sequence[Multiaddr]) -> AsyncIterator[None]:
-    """Run `host` in this block; at its end close connections, listeners and tasks (point 6)."""
-    async with host.run(listen):
-        try:
-            yield
-        finally:
-            with shielded():
-                await host.close()
+    """Run `host` for the duration of the context, then close its connections and listeners."""
+    try:
+        async with host.run(listen):
+            try:
+                yield
+            finally:
+                with shielded():
+                    await host.close()
+    finally:
+        # Fix 6. The listeners are still open if the host was cancelled while it started, or if
+        # closing its connections used up the deadline.
+        for listener in host.swarm.listeners.values():
+            assert isinstance(listener, SafeListener)
+            listener.abort()
 
 
 async def connect(host: SafeHost, address: Multiaddr, peer: ID) -> SwarmConn:
-    """Dial one address (point 5).
-
-    The deadline is the caller's. Raises the package's SwarmException.
-    """
+    """Dial a single address (fix 5). The caller sets the deadline. Raises `SwarmException`."""
     connection = await host.swarm.dial_addr(address, peer)
     assert isinstance(connection, SwarmConn)
     return connection
 
 
 async def open_stream(connection: SwarmConn, protocol: TProtocol, seconds: float) -> NetStream:
-    """Open a stream on this very connection of the peer.
+    """Open a stream on this specific connection.
 
-    Raises MultiselectClientError when it doesn't speak `mode`.
+    Raises:
+        MultiselectClientError: The peer does not support `protocol`.
     """
     stream = await connection.new_stream()
     try:
         await SafeMultiselectClient().select_one_of(
             [protocol], MultiselectCommunicator(stream), whole_seconds(seconds)
         )
-    except BaseException:  # until it is reset, it counts towards the connection's streams
+    except BaseException:  # The stream counts against the connection's limit until it is reset.
         with shielded():
             await stream.reset()
         raise
@@ -489,70 +482,70 @@ async def open_stream(connection: SwarmConn, protocol: TProtocol, seconds: float
     return stream
 
 
-async def read_message(stream: INetStream, kind: type[M], bytes_max: int = MESSAGE_BYTES_MAX) -> M:
-    """Read a message with its length before it. Raises FAULTS; the deadline is the caller's."""
-    return kind.FromString(await read_varint_prefixed_bytes_limited(stream, bytes_max))
+async def read_message(
+    stream: INetStream, message_type: type[M], bytes_max: int = MESSAGE_BYTES_MAX
+) -> M:
+    """Read a length-prefixed protobuf message. The caller sets the deadline. Raises `FAULTS`."""
+    return message_type.FromString(await read_varint_prefixed_bytes_limited(stream, bytes_max))
 
 
 async def write_message(stream: INetStream, message: Message) -> None:
-    """Write a message with its length before it."""
+    """Write a length-prefixed protobuf message."""
     await stream.write(encode_varint_prefixed(message.SerializeToString()))
 
 
 async def request_response(
     connection: SwarmConn,
     protocol: TProtocol,
-    question: Message | None,
-    answer: type[M],
+    request: Message | None,
+    response_type: type[M],
     bytes_max: int = MESSAGE_BYTES_MAX,
 ) -> M:
-    """Ask the peer one question over a stream of its own; None if opening the stream is the
-    question.
+    """Send one request on a new stream, and return the response. Raises `FAULTS`.
 
-    Raises FAULTS.
+    `request` is None for protocols in which opening the stream is the request.
     """
     with trio.fail_after(ANSWER_S_MAX):
         stream = await open_stream(connection, protocol, ANSWER_S_MAX)
-        if question is not None:
-            await write_message(stream, question)
-        found = await read_message(stream, answer, bytes_max)
+        if request is not None:
+            await write_message(stream, request)
+        response = await read_message(stream, response_type, bytes_max)
         await stream.close()
-    return found
+    return response
 
 
 async def disconnect(connection: SwarmConn) -> None:
-    """Close a connection, by force if the peer delays that by `CLOSE_S_MAX`, and have the host
-    forget it.
-    """
+    """Close a connection and remove it from the host. Use force after `CLOSE_S_MAX`."""
     muxed = get_yamux(connection)
     with trio.CancelScope(shield=True):
         with trio.move_on_after(CLOSE_S_MAX):
             await connection.close()
         if not muxed.is_closed:
-            await muxed.secured_conn.close()  # this wakes the reader, which closes the rest
+            await muxed.secured_conn.close()  # This wakes the reader, which closes the rest.
     connection.swarm.remove_conn(connection)
 
 
 class Circuit(RawConnection):
-    """Connection through a relay, over a stream to that relay.
+    """A connection to a peer that is tunneled through a stream to a relay.
 
-    `address`: the peer's relayed address, up to /p2p-circuit.
+    Attributes:
+        address: The peer's relayed address, up to and including /p2p-circuit.
     """
 
-    def __init__(self, stream: NetStream, initiator: bool, address: str) -> None:
+    def __init__(self, stream: NetStream, address: str, *, initiator: bool) -> None:
         super().__init__(stream, initiator, ConnectionType.RELAYED)
         self.address = address
         self._reading = trio.CancelScope()
         self._closed = False
 
     def get_remote_address(self) -> tuple[str, int] | None:
-        """Return None: the relay's address must not be taken for the peer's."""
+        """Return None, so that the relay's address is not mistaken for the peer's."""
         return None
 
     async def read(self, n: int | None = None) -> bytes:
-        """Read as a raw connection does, one caller at a time.
+        """Read up to `n` bytes, one caller at a time.
 
-        Ends at `close`; the package's stream would wait for ever.
+        Unlike in py-libp2p, `close` interrupts this.
         """
         if not self._closed:
             with trio.CancelScope() as self._reading:
@@ -560,20 +553,20 @@ class Circuit(RawConnection):
         raise RawConnError("the circuit is closed")
 
     async def close(self) -> None:
-        """Close both directions at once; the relay then ends the circuit."""
+        """Close both directions, which makes the relay end the circuit."""
         self._closed = True
         self._reading.cancel()
         await self.stream.reset()  # type: ignore[attr-defined]  # it is a NetStream
 
 
 def circuit_address(connection: INetConn) -> str:
-    """Return the relayed address that `connection` uses, or '' when it is direct."""
+    """Return the relayed address of `connection`, or an empty string if it is direct."""
     raw = get_yamux(connection).session.raw
     return raw.address if isinstance(raw, Circuit) else ""
 
 
 def get_yamux(connection: INetConn) -> SafeYamux:
-    """Return the muxer of a connection of our hosts, which have no other."""
+    """Return the muxer of a connection."""
     muxed = connection.muxed_conn
     assert isinstance(muxed, SafeYamux)
     return muxed

@@ -1,4 +1,22 @@
-"""TODO."""
+"""Limit inbound connections by address, by subnet and in total.
+
+An inbound connection is *pending* until it has a link or a service uses it. A new connection is
+refused before any byte is exchanged if one of these holds:
+
+1. Its address has connected too often recently.
+2. Its address, its subnet or the table of pending connections is at its limit, and no pending
+   connection can be evicted.
+
+The limiter evicts the oldest pending connection of the busiest subnet, but none in its first
+second. So a flood from one subnet only evicts its own connections, and a distributed flood cannot
+evict faster than an honest handshake completes. Addresses that have had a link take precedence: an
+unknown address never evicts them, and they may evict an unknown address immediately.
+
+Decisions never depend on the peer id, which is only known after the handshake. An IPv4 address is
+grouped by itself and its /24, an IPv6 address by its /64 (one household) and its /48.
+
+The eviction rule follows TCP SYN caches (Lemon 2002) and Bitcoin Core's `AttemptToEvictConnection`.
+"""
 
 from __future__ import annotations
 
@@ -15,22 +33,20 @@ from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 
 HANDSHAKE_TIMEOUT = "no handshake in time"
+_EVICTED = "others wait, and it has no link"
 
 
 def multiaddr_text(remote: tuple[str, int] | None) -> str:
-    """Return a TCP endpoint as a multiaddr, the form of our log lines and of fail2ban's filter; ''
-    for None.
-    """
+    """Format a TCP endpoint as a multiaddr for the fault log. None gives an empty string."""
     if remote is None:
         return ""
-    host = remote[0].partition("%")[0]  # fe80::1%eth0
-    return f"/{'ip6' if ':' in host else 'ip4'}/{host}/tcp/{remote[1]}"
+    host = remote[0].partition("%")[0]  # Strip the zone, as in fe80::1%eth0.
+    family = "ip6" if ":" in host else "ip4"
+    return f"/{family}/{host}/tcp/{remote[1]}"
 
 
 def address_groups(host: str) -> tuple[str, str, bool]:
-    """Return the address and the subnet whose caps apply to `host`, and whether it is this
-    machine.
-    """
+    """Return the address and the subnet that `host` counts against, and whether it is loopback."""
     try:
         ip = ipaddress.ip_address(host.partition("%")[0])
     except ValueError:
@@ -44,14 +60,25 @@ def address_groups(host: str) -> tuple[str, str, bool]:
     return text, text.rpartition(".")[0] + ".0/24", ip.is_loopback
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, kw_only=True)
 class InboundConnection:
-    """One inbound connection, until its socket is closed."""
+    """An open inbound connection.
 
-    remote: tuple[str, int]  # IP address and port
+    Attributes:
+        remote: The peer's IP address and port.
+        address: The address that the connection counts against; see `address_groups`.
+        subnet: The subnet that the connection counts against.
+        linked_before: Whether the address has had a link before.
+        since: When the connection was accepted.
+        scope: Cancelling this closes the connection.
+        pending: Whether neither a link nor a service uses the connection yet.
+        received: Bytes received while pending.
+    """
+
+    remote: tuple[str, int]
     address: str
     subnet: str
-    linked_before: bool  # whether its address had a link before
+    linked_before: bool
     since: float
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     pending: bool = True
@@ -62,26 +89,21 @@ class InboundConnection:
         peer_fault("", multiaddr_text(self.remote), reason)
 
     def handshake_failed(self, reason: str) -> None:
-        """Log a failed handshake, unless the other side sent nothing: that is a port check, and no
-        fault.
-        """
+        """Log a failed handshake. A client that closes without sending anything is not logged."""
         if self.received or reason == HANDSHAKE_TIMEOUT:
             self.fault(reason)
 
 
 class InboundLimiter:
-    """Keeps the table of inbound connections, and decides which new ones to accept.
-
-    Call all methods in the trio thread.
-    """
+    """Tracks inbound connections and decides which to accept. Use it only in the trio thread."""
 
     def __init__(
         self, limits: TransportLimits, clock: Callable[[], float] = trio.current_time
     ) -> None:
         self.limits = limits
         self._clock = clock
-        self._connections: dict[InboundConnection, None] = {}  # oldest first
-        self._linked_addresses: dict[str, None] = {}  # the latest last
+        self._connections: dict[InboundConnection, None] = {}  # An ordered set, oldest first.
+        self._linked_addresses: dict[str, None] = {}  # An ordered set, most recent last.
         self._accepts = TokenBuckets[str](
             limits.address_accepts_per_s,
             limits.address_accepts_burst,
@@ -91,99 +113,107 @@ class InboundLimiter:
     @property
     def pending_count(self) -> int:
         """The number of inbound connections without a link."""
-        return sum(one.pending for one in self._connections)
+        return sum(connection.pending for connection in self._connections)
 
     def __len__(self) -> int:
         return len(self._connections)
 
     def admit(self, host: str, port: int) -> InboundConnection | None:
-        """Accept a new connection into the table.
-
-        Returns None, and logs the reason, when the caller must close it.
-        """
+        """Add a new connection to the table, or log why it is refused and return None."""
         now = self._clock()
-        limits = self.limits
-        address, subnet, ours = address_groups(host)
-        new = InboundConnection(
-            (host, port), address, subnet, address in self._linked_addresses, now
+        address, subnet, is_loopback = address_groups(host)
+        connection = InboundConnection(
+            remote=(host, port),
+            address=address,
+            subnet=subnet,
+            linked_before=address in self._linked_addresses,
+            since=now,
         )
-        capped = limits.loopback_capped or not ours
-        if capped and not self._accepts.take(address, now):
-            new.fault("connects too often")
-        elif capped and not self._make_room(
-            new, self._count(address) < limits.address_connections_max, address
-        ):
-            new.fault("too many connections from its address")
-        elif capped and not self._make_room(
-            new, self._count(subnet) < limits.subnet_connections_max, subnet
-        ):
-            new.fault("too many connections from its subnet")
-        elif not self._make_room(
-            new,
-            self.pending_count < limits.pending_connections_max
-            and len(self) < limits.connections_max,
-        ):
-            new.fault("too many connections")
-        else:
-            new.scope.deadline = now + limits.handshake_s_max + limits.link_setup_s_max
-            self._connections[new] = None
-            return new
-        return None
+        if reason := self._make_room(connection, is_loopback=is_loopback):
+            connection.fault(reason)
+            return None
+        connection.scope.deadline = now + self.limits.handshake_s_max + self.limits.link_setup_s_max
+        self._connections[connection] = None
+        return connection
 
     def _count(self, group: str) -> int:
         """Return the number of connections from an address or subnet."""
-        return sum(group in (one.address, one.subnet) for one in self._connections)
+        return sum(
+            group in (connection.address, connection.subnet) for connection in self._connections
+        )
 
-    def _make_room(self, new: InboundConnection, free: bool, group: str = "") -> bool:
-        """Return True if there is room, if need be after evicting a pending connection (of `group`,
-        an address or subnet).
-        """
-        return free or self.evict("others wait, and it has no link", new, group)
+    def _make_room(self, new: InboundConnection, *, is_loopback: bool) -> str:
+        """Evict connections until `new` fits. Return why it doesn't, or an empty string."""
+        limits = self.limits
+        if limits.loopback_capped or not is_loopback:
+            if not self._accepts.take(new.address, new.since):
+                return "connects too often"
+            is_full = self._count(new.address) >= limits.address_connections_max
+            if is_full and not self.evict(_EVICTED, new, new.address):
+                return "too many connections from its address"
+            is_full = self._count(new.subnet) >= limits.subnet_connections_max
+            if is_full and not self.evict(_EVICTED, new, new.subnet):
+                return "too many connections from its subnet"
+        is_full = (
+            self.pending_count >= limits.pending_connections_max
+            or len(self) >= limits.connections_max
+        )
+        if is_full and not self.evict(_EVICTED, new):
+            return "too many connections"
+        return ""
 
     def evict(self, reason: str, new: InboundConnection | None = None, group: str = "") -> bool:
-        """Close the oldest pending connection of the busiest subnet, in favour of `new`.
+        """Close the oldest pending connection of the busiest subnet.
 
-        Returns False if none may be closed.
+        Args:
+            reason: The reason to log.
+            new: The connection to make room for. If None, no pending connection is protected.
+            group: If not empty, only evict from this address or subnet.
+
+        Returns:
+            False if no connection may be evicted.
         """
-        old = self._clock() - self.limits.pending_s_min
+        protected_since = self._clock() - self.limits.pending_s_min
 
-        def protected(one: InboundConnection) -> bool:
-            if new is None or one.linked_before < new.linked_before:
+        def is_protected(connection: InboundConnection) -> bool:
+            if new is None or connection.linked_before < new.linked_before:
                 return False
-            return one.linked_before > new.linked_before or one.since > old
+            return (
+                connection.linked_before > new.linked_before or connection.since > protected_since
+            )
 
         candidates = [
-            one
-            for one in self._connections
-            if one.pending and group in ("", one.address, one.subnet) and not protected(one)
+            connection
+            for connection in self._connections
+            if connection.pending
+            and group in ("", connection.address, connection.subnet)
+            and not is_protected(connection)
         ]
         if not candidates:
             return False
-        crowds = Counter(one.subnet for one in self._connections)
-        # max() returns the first of equals, which is the oldest
-        victim = max(candidates, key=lambda one: (not one.linked_before, crowds[one.subnet]))
+        subnet_sizes = Counter(connection.subnet for connection in self._connections)
+        # On a tie, `max` returns the first candidate, which is the oldest.
+        victim = max(
+            candidates,
+            key=lambda connection: (not connection.linked_before, subnet_sizes[connection.subnet]),
+        )
         victim.fault(reason)
         victim.scope.cancel()
         self.remove(victim)
         return True
 
     def mark_in_use(self, remote: tuple[str, int] | None, *, linked: bool = True) -> None:
-        """Note that the connection from `remote` isn't pending: it has a link, or (not `linked`)
-        one of our services uses it.
-        """
-        for one in self._connections:
-            if one.pending and one.remote == remote:
-                one.pending = False
-                one.scope.deadline = math.inf
+        """Mark a connection as no longer pending. `linked` is False if only a service uses it."""
+        for connection in self._connections:
+            if connection.pending and connection.remote == remote:
+                connection.pending = False
+                connection.scope.deadline = math.inf
                 if linked:
-                    self._linked_addresses.pop(one.address, None)
-                    self._linked_addresses[one.address] = None
+                    self._linked_addresses.pop(connection.address, None)
+                    self._linked_addresses[connection.address] = None
         if len(self._linked_addresses) > self.limits.addresses_remembered_max:
             del self._linked_addresses[next(iter(self._linked_addresses))]
 
     def remove(self, connection: InboundConnection) -> None:
-        """Take a connection out of the table when its socket is closed, or about to be.
-
-        May be called again.
-        """
+        """Remove a closed connection from the table. Calling this again has no effect."""
         self._connections.pop(connection, None)

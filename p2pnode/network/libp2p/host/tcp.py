@@ -1,4 +1,8 @@
-"""TODO."""
+"""The TCP transport of a libp2p host: listeners, outbound dials, and metered sockets.
+
+No connection delays the next one, and no error from accept(2) stops a listener. Refused connections
+are closed with RST, so that the kernel keeps no state for them.
+"""
 
 from __future__ import annotations
 
@@ -25,21 +29,26 @@ from p2pnode.network.libp2p.host.shaping import ByteMeter
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.reasons import LinkFailure
 
-# One read of a pending connection, whatever length it announces: one Noise message.
+# Read size on a pending connection, whatever length it announces: one Noise message.
 PENDING_READ_BYTES = 64 * 1024
-LINK_READ_BYTES = 256 * 1024  # one read of any other connection: a chunk
-RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER
+LINK_READ_BYTES = 256 * 1024  # Read size on other connections: one chunk.
+RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # The value for SO_LINGER.
 NO_DESCRIPTORS = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
-NO_DESCRIPTORS_LOG_S = 60.0  # between two log lines about missing file descriptors
+NO_DESCRIPTORS_LOG_S = 60.0  # Minimum interval between warnings about file descriptors.
+
+# Tunnels and PPPoE links often drop 1,500-byte packets silently. This segment size applies in both
+# directions and keeps packets within 1,280 bytes, the minimum that IPv6 and QUIC require of a path.
+# It costs 0.6% more in headers.
+SEGMENT_BYTES_MAX = 1220
 
 log = logging.getLogger(__name__)
 
 
 class CountingStream(TrioTCPStream):
-    """A TCP stream that counts its bytes, detects a dead remote host, and limits what a pending
-    connection may send.
+    """A TCP stream that counts bytes, detects dead hosts, and limits pending connections.
 
-    `inbound`: the table's entry for this connection; None when we dialed.
+    Attributes:
+        inbound: The limiter's entry for this connection, or None if it is outbound.
     """
 
     def __init__(
@@ -48,20 +57,19 @@ class CountingStream(TrioTCPStream):
         super().__init__(stream)
         self.inbound = inbound
         self._tcp = tcp
-        # an IPv6 address has four parts, which the package doesn't expect
+        # py-libp2p does not expect the four-part address of an IPv6 socket.
         self._cached_remote_address = inbound.remote if inbound else stream.socket.getpeername()[:2]
         set_keepalive(stream.socket, tcp.limits.keepalive_s_max)
 
     async def read(self, n: int | None = None) -> bytes:
-        """Read up to `n` bytes.
-
-        Returns b'' at the end, and when a pending connection has sent more than it may.
-        """
+        """Read up to `n` bytes. Return no bytes at the end, or when a limit is exceeded."""
         pending = self.inbound is not None and self.inbound.pending
-        cap = PENDING_READ_BYTES if pending else LINK_READ_BYTES
+        size_max = PENDING_READ_BYTES if pending else LINK_READ_BYTES
         try:
-            # One reader: it needs no lock.
-            data = bytes(await self.stream.receive_some(cap if n is None else min(n, cap)))
+            # There is only one reader, so no lock is needed.
+            data = bytes(
+                await self.stream.receive_some(size_max if n is None else min(n, size_max))
+            )
         except trio.BrokenResourceError as error:
             raise ConnectionClosedError(
                 f"the connection broke: {error}", transport="tcp"
@@ -85,7 +93,7 @@ class CountingStream(TrioTCPStream):
         if self._tcp.meter.exhausted:
             raise IOException(LinkFailure.DATA_CAP_REACHED)
         try:
-            await self.stream.send_all(data)  # one writer at a time: it needs no lock
+            await self.stream.send_all(data)  # Callers serialize their writes.
         except trio.BrokenResourceError as error:
             raise ConnectionClosedError(
                 f"the connection broke: {error}", transport="tcp"
@@ -96,9 +104,7 @@ class CountingStream(TrioTCPStream):
 
 
 def set_keepalive(sock: Any, seconds: float) -> None:
-    """Have the kernel break a connection when the remote host acknowledges nothing for `seconds`:
-    it is gone without a FIN.
-    """
+    """Make the kernel break the connection if the peer acknowledges nothing for `seconds`."""
     idle = "TCP_KEEPALIVE" if sys.platform == "darwin" else "TCP_KEEPIDLE"
     options = {
         idle: seconds / 2,
@@ -109,22 +115,14 @@ def set_keepalive(sock: Any, seconds: float) -> None:
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in options.items():
-            if hasattr(socket, name):  # not all systems have all of them
+            if hasattr(socket, name):  # Not every platform has every option.
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), max(1, int(value)))
     except OSError:
         log.debug("this connection has no keepalive", exc_info=True)
 
 
-# Tunnels and PPPoE links often drop packets of 1,500 bytes without a word. With this maximum
-# segment size, which holds for both directions, packets have at most 1,280 bytes: the least that
-# IPv6 and QUIC require of a path. Headers take 0.6 % more.
-SEGMENT_BYTES_MAX = 1220
-
-
 class SafeListener(TCPListener):
-    """Listens on a port of its own (the package shares ports), and serves the connections that the
-    limiter accepts.
-    """
+    """Binds a port exclusively, and serves the connections that the limiter admits."""
 
     def __init__(self, tcp: SafeTCP, handler: Any) -> None:
         super().__init__(handler)
@@ -132,38 +130,43 @@ class SafeListener(TCPListener):
         self._warned_at = float("-inf")
 
     async def listen(self, maddr: Multiaddr) -> None:
-        """Bind the port of `maddr`.
+        """Bind and listen on `maddr`.
 
-        Raises OSError; the swarm swallows it, so `SafeTCP.listen_error` keeps it too.
+        Raises:
+            OSError: Binding failed. The swarm swallows this, so it is also stored in
+                `SafeTCP.listen_error`.
         """
-        host = maddr.value_for_protocol(
-            "ip6" if any(p.name == "ip6" for p in maddr.protocols()) else "ip4"
-        )
+        is_ipv6 = any(protocol.name == "ip6" for protocol in maddr.protocols())
+        host = maddr.value_for_protocol("ip6" if is_ipv6 else "ip4")
+        port = int(maddr.value_for_protocol("tcp") or 0)
         try:
-            listeners = await trio.open_tcp_listeners(
-                int(maddr.value_for_protocol("tcp") or 0), host=host
-            )
+            listeners = await trio.open_tcp_listeners(port, host=host)
         except OSError as error:
             self._tcp.listen_error = (str(maddr), error)
             raise
-        # Ours to close from here on, also when what follows is cancelled.
+        # Register the sockets before the next checkpoint, so that `abort` finds them.
         self.listeners.extend(listeners)
         if self._nursery is None:
             await self._spawn_background_task()
         assert self._nursery is not None
         for listener in listeners:
             if not ipaddress.ip_address(host).is_loopback:
-                with suppress(OSError):  # macOS takes it only on connected sockets
+                with suppress(OSError):  # macOS accepts this only on connected sockets.
                     listener.socket.setsockopt(
                         socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES_MAX
                     )
             self._nursery.start_soon(self._accept, listener)
 
-    async def _accept(self, listener: trio.SocketListener) -> None:
-        """Accept connections until the listener is closed.
+    def abort(self) -> None:
+        """Close the sockets immediately. Unlike `close`, this also works in a cancelled task."""
+        for listener in self.listeners:
+            listener.socket.close()
+        self.listeners.clear()
+        if self._nursery is not None:
+            self._nursery.cancel_scope.cancel()
 
-        A failed accept ends that connection, never the listener.
-        """
+    async def _accept(self, listener: trio.SocketListener) -> None:
+        """Accept connections until the listener is closed, whatever errors occur."""
         while True:
             try:
                 sock, remote = await listener.socket.accept()
@@ -175,14 +178,12 @@ class SafeListener(TCPListener):
                 if error.errno in NO_DESCRIPTORS:
                     self._on_no_descriptors(error)
                     await trio.sleep(self._tcp.limits.accept_retry_s)
-                else:  # the connection has ended already, or a firewall forbids it (accept(2))
+                else:  # The connection was aborted or blocked by a firewall; see accept(2).
                     await trio.lowlevel.checkpoint()
                 continue
-            inbound = (
-                None
-                if self._tcp.meter.exhausted
-                else self._tcp.limiter.admit(str(remote[0]), int(remote[1]))
-            )
+            inbound = None
+            if not self._tcp.meter.exhausted:
+                inbound = self._tcp.limiter.admit(str(remote[0]), int(remote[1]))
             if inbound is None or self._nursery is None:
                 reset_socket(sock)
             else:
@@ -217,7 +218,7 @@ class SafeListener(TCPListener):
 
 
 def reset_socket(sock: Any) -> None:
-    """Close a socket by RST, so that our kernel keeps no state of it."""
+    """Close a socket with RST, so that the kernel keeps no state for it."""
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
     except OSError:
@@ -226,9 +227,7 @@ def reset_socket(sock: Any) -> None:
 
 
 class SafeTCP(TCP):
-    """The TCP transport of a host: it counts bytes, owns the ports it listens on, and limits
-    inbound connections.
-    """
+    """A TCP transport with metered sockets, exclusive ports and limits on inbound connections."""
 
     def __init__(
         self, limits: TransportLimits | None = None, meter: ByteMeter | None = None
@@ -240,25 +239,24 @@ class SafeTCP(TCP):
         self.listen_error: tuple[str, OSError] | None = None
 
     async def dial(self, maddr: Multiaddr) -> IRawConnection:
-        """Connect to `maddr`. Raises OpenConnectionError, TooSlowError.
+        """Connect to `maddr`. Raises `OpenConnectionError` or `TooSlowError`.
 
-        The system resolves names, so /etc/hosts and `.local` count; the package would ask DNS
-        servers only.
+        This uses the system's resolver, so /etc/hosts and `.local` names work. py-libp2p would only
+        query DNS servers.
         """
         if self.meter.exhausted:
             raise OpenConnectionError(LinkFailure.DATA_CAP_REACHED)
-        host, port = str(maddr).split("/")[2:5:2]
+        _, _, host, _, port, *_ = str(maddr).split("/")
         try:
             with trio.fail_after(self.limits.tcp_connect_s_max):
                 stream = await trio.open_tcp_stream(host, int(port))
         except (OSError, ValueError) as error:
             raise OpenConnectionError(f"no connection to {maddr}") from error
         try:
-            return RawConnection(CountingStream(stream, self), True)
-        except OSError as error:  # the connection has ended already
+            return RawConnection(CountingStream(stream, self), initiator=True)
+        except OSError as error:  # The connection has already ended.
             await trio.aclose_forcefully(stream)
             raise OpenConnectionError(f"the connection to {maddr} broke: {error}") from error
 
     def create_listener(self, handler_function: Any) -> TCPListener:
-        """Make a `SafeListener`, which the swarm then starts."""
         return SafeListener(self, handler_function)

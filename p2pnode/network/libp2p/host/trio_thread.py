@@ -1,14 +1,11 @@
-"""Runs trio in a thread of its own, and passes calls and messages between it and an asyncio loop.
+"""Run trio in a separate thread, and pass calls and messages between it and an asyncio loop.
 
-Owns the thread, the hand-over in both directions, and what happens to pending calls when either
-side stops. Must never know the meaning of a message. Nothing outside `p2pnode/network/libp2p/` may
-import trio.
+py-libp2p needs trio, while the rest of the node uses asyncio. A message changes threads once, not
+once per chunk, and a burst of messages wakes the other side once. A separate thread moves 402 MB/s.
+trio's guest mode moves only 163 MB/s, because it needs a thread hop for each I/O wait.
 
-A message crosses threads once, not once per chunk, and a burst of messages wakes the other side
-once. A thread of its own moves 402 MB/s; trio's guest mode moves 163 MB/s, because epoll in guest
-mode costs a thread hop per I/O wait.
-
-Idea: anyio's blocking portal, with cancellation that waits for the trio side to unwind.
+The design follows anyio's blocking portal, except that cancellation waits for the trio side to
+unwind.
 """
 
 from __future__ import annotations
@@ -28,20 +25,22 @@ import trio
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-START_S_MAX = 30.0  # trio needs milliseconds; a machine that is this late is broken
+START_S_MAX = 30.0  # trio starts in milliseconds.
 
 log = logging.getLogger(__name__)
 
 
 class BridgeClosed(RuntimeError):
-    """The trio thread has stopped, or stopped before a call was finished."""
+    """The trio thread is not running, or stopped before a call finished."""
 
 
 class Mailbox:
-    """Passes calls from one thread to another, in order; a burst wakes the reader once.
+    """Passes calls from one thread to another, in order. A burst wakes the reader once.
 
-    `wake(drain)` must have `drain` called soon in the reader's thread. One thread posts, one thread
-    reads. An exception of a call is logged, and the next call is made.
+    An exception in one call is logged and does not affect the next.
+
+    Args:
+        wake: Schedules its argument to be called in the reader's thread.
     """
 
     def __init__(self, wake: Callable[[Callable[[], None]], None]) -> None:
@@ -50,10 +49,7 @@ class Mailbox:
         self._scheduled = False
 
     def post(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
-        """Queue the call `function(*args)`.
-
-        Never waits, never raises: when the reader has stopped, calls are dropped.
-        """
+        """Queue `function(*args)` without blocking. It is dropped if the reader has stopped."""
         self._messages.append(partial(function, *args))
         if not self._scheduled:
             self._schedule()
@@ -62,12 +58,12 @@ class Mailbox:
         self._scheduled = True
         try:
             self._wake(self._drain)
-        except RuntimeError:  # the loop is closed, or trio has finished (BridgeClosed)
+        except RuntimeError:  # The loop is closed, or trio has finished.
             self._messages.clear()
 
     def _drain(self) -> None:
-        # Clear the flag before emptying the queue: a message posted meanwhile is then seen here, or
-        # wakes us again.
+        # Clear the flag first, so that a concurrent message is either seen here or wakes the reader
+        # again.
         self._scheduled = False
         for _ in range(len(self._messages)):
             try:
@@ -75,14 +71,14 @@ class Mailbox:
             except Exception:
                 log.exception("a message across the bridge was not handled")
         if self._messages and not self._scheduled:
-            # Newer messages wait for another turn, so that a flood can't block the loop.
+            # Leave newer messages for the next turn, so that a flood cannot block the loop.
             self._schedule()
 
 
 class TrioThread:
     """Runs `trio.run` in a daemon thread.
 
-    Call all methods on the asyncio side; `post` may be called from any thread.
+    Call the methods from asyncio, except `post`, which is safe in any thread.
     """
 
     def __init__(self, name: str) -> None:
@@ -97,7 +93,7 @@ class TrioThread:
         """Start the thread and wait until trio runs in it."""
         assert self._thread is None, "a trio thread starts once"
         for future in (self._ready, self._done):
-            # Else cancelling a waiter on the asyncio side would cancel it.
+            # Otherwise, cancelling an asyncio waiter would cancel the future.
             future.set_running_or_notify_cancel()
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
         self._thread.start()
@@ -121,9 +117,10 @@ class TrioThread:
             await trio.sleep_forever()
 
     def post(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
-        """Have `function(*args)` called in the trio thread.
+        """Schedule `function(*args)` in the trio thread. Its exceptions are logged.
 
-        Exceptions are logged. Raises BridgeClosed when trio doesn't run.
+        Raises:
+            BridgeClosed: The trio thread is not running.
         """
 
         def guarded() -> None:
@@ -140,14 +137,16 @@ class TrioThread:
             raise BridgeClosed("the trio thread has stopped") from None
 
     async def call(self, function: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
-        """Run an async trio function in the trio thread and return what it returns, or raise what
-        it raises.
+        """Run an async function in the trio thread, and return its result or raise its exception.
 
-        When the awaiting task is cancelled, the trio task is cancelled and has unwound before the
-        await ends. Raises BridgeClosed when the thread stops first.
+        If the awaiting task is cancelled, the trio task is cancelled too, and this waits until it
+        has unwound.
+
+        Raises:
+            BridgeClosed: The thread stopped before the call finished.
         """
         done: concurrent.futures.Future[T] = concurrent.futures.Future()
-        done.set_running_or_notify_cancel()  # else cancelling the awaiting task would cancel it
+        done.set_running_or_notify_cancel()  # See `start`.
         scope = trio.CancelScope()
 
         async def run() -> None:
@@ -166,32 +165,34 @@ class TrioThread:
             assert self._nursery is not None
             try:
                 self._nursery.start_soon(run)
-            except RuntimeError:  # the nursery is closed
+            except RuntimeError:  # The nursery is closed.
                 done.set_exception(BridgeClosed("the trio thread has stopped"))
 
         self.post(spawn)
-        answer = asyncio.wrap_future(done)
+        result = asyncio.wrap_future(done)
         try:
-            return await asyncio.shield(answer)
+            return await asyncio.shield(result)
         except asyncio.CancelledError:
-            if not answer.done():
+            if not result.done():
                 with suppress(BridgeClosed):
                     self.post(scope.cancel)
-                while not answer.done():
+                while not result.done():
                     # Cancelled again; the trio side is already unwinding.
                     with suppress(asyncio.CancelledError):
-                        await asyncio.wait([answer])
-            answer.exception()  # mark it as retrieved: our own cancellation takes precedence
+                        await asyncio.wait([result])
+            # Mark the exception as retrieved. The cancellation takes precedence.
+            result.exception()
             raise
 
     async def stop(self, seconds: float) -> None:
-        """Cancel what runs in the thread and wait for its end.
+        """Cancel everything in the thread and wait for it to end. This may be called again.
 
-        May be called twice. Raises TimeoutError after `seconds`.
+        Raises:
+            TimeoutError: The thread did not end within `seconds`.
         """
         if self._thread is None:
             return
-        # `stop` may be called while a cancelled `start` is still under way.
+        # A cancelled `start` may still be in progress.
         async with asyncio.timeout(seconds):
             await asyncio.wait((asyncio.wrap_future(self._ready),))
         if self._nursery is None:

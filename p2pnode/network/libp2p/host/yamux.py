@@ -1,17 +1,14 @@
-"""Yamux of py-libp2p 0.8.1, faster and corrected: no peer can send more than it was granted, no
-reading waits for writing.
+"""A faster and stricter version of py-libp2p's Yamux.
 
-Owns the windows of a stream and the limits of a connection: points 3, 4, 12 and 13 of `host.py`,
-whose rules hold here too. Must never keep a byte that wasn't granted.
+This module implements fixes 3, 4, 12 and 13 in `host.py`: it never buffers a byte beyond the
+granted window, and reading never waits for writing. The wire format follows the Yamux and Noise
+specifications exactly, so it works with any libp2p peer.
 
-**Speed.** The package takes 11.2 s of CPU time per GB, this 7.1. The package passes 64 KiB at a
-time through seven locks, each of which costs a turn of trio's loop, and builds log lines that
-nobody reads; one turn costs more than encrypting the piece. Here a frame may be longer than a Noise
-message, messages that are encrypted together are written together, and all frames of one `recv` are
-handled at once. Frames that open, close or reset a stream take the package's path.
-
-The wire format is that of the specifications, byte for byte (Yamux, Noise): any libp2p peer can be
-at the other end.
+It needs 7.1 s of CPU time per GB, and py-libp2p needs 11.2 s. py-libp2p passes each 64 KiB through
+seven locks, and each lock costs a turn of trio's loop, which is slower than encrypting the data.
+Here a frame may span several Noise messages, those messages are written together, and all frames
+from one `recv` are handled at once. Frames that open, close or reset a stream still take
+py-libp2p's path.
 """
 
 from __future__ import annotations
@@ -55,27 +52,27 @@ from p2pnode.network.limits import YAMUX_WINDOW_BYTES, TransportLimits
 from p2pnode.network.rate_limit import PIECE_S
 from p2pnode.protocols.api.token_buckets import TokenBucket
 
-FRAME_BYTES = 65_507  # with Yamux's header it fills one Noise message exactly; any window is larger
-# Queued answers to a peer's pings, 341 of them; above it we read no further until some are written.
-ANSWER_BYTES_MAX = 4096
+FRAME_BYTES = 65_507  # With its header, this fills exactly one Noise message.
+# Limit on queued ping responses (341 of them). Above it, reading waits for writing.
+RESPONSE_BYTES_MAX = 4096
 
-RECV_BYTES = 256 * 1024  # one read of the socket
-# A chunk, its proof and header in one frame of five Noise messages.
+RECV_BYTES = 256 * 1024  # Size of one socket read.
+# Five Noise messages, which fit a chunk with its proof and header.
 LONG_FRAME_BYTES = 5 * MAX_PLAINTEXT_LENGTH - HEADER_SIZE
-# On the slowest line; also the first frame of a connection, whose speed isn't known yet.
+# For the lowest bandwidth, and for the first frame, when the bandwidth is unknown.
 SHORT_FRAME_BYTES = 4096
-# Frames get shorter when writing one takes longer: a control frame waits for one data frame.
+# Frames shrink if a write takes longer, because a control frame waits for one data frame.
 QUICK_S = 0.005
-NEAR_S = 0.001  # the longest round trip to a peer on this machine or in this building
-# 0.86 to 0.95 of a bare stream's speed; 256 KiB: 0.66 to 0.73, and control frames wait 1 ms less.
+NEAR_S = 0.001  # Maximum round-trip time of a peer on this machine or in the local network.
+# This reaches 86 to 95% of a bare stream's speed. 256 KiB reaches 66 to 73%, and saves control
+# frames 1 ms.
 NEAR_WINDOW_BYTES = 512 * 1024
-# offsets of tcpi_rtt (smoothed) and tcpi_min_rtt in Linux's struct tcp_info (linux/tcp.h)
-RTT_AT = 68
-MIN_RTT_AT = 148
-# A reader grants new credit after half of its window (go-yamux; the package does so after each
-# read).
+# Offsets of tcpi_rtt (smoothed) and tcpi_min_rtt in Linux's struct tcp_info (linux/tcp.h).
+RTT_OFFSET = 68
+MIN_RTT_OFFSET = 148
+# Credit is granted after half of the window, as in go-yamux. py-libp2p grants it after each read.
 GRANT_SHARE = 2
-# Handled before other tasks get a turn (1 ms): a flood of empty frames must not block the loop.
+# Frames handled before yielding (1 ms), so that a flood of empty frames cannot block the loop.
 FRAMES_AT_ONCE = 256
 
 HEADER = struct.Struct(YAMUX_HEADER_FORMAT)
@@ -85,34 +82,32 @@ log = logging.getLogger(__name__)
 
 
 class WindowExceeded(trio.TooSlowError):
-    """A peer sent more than it was granted.
+    """A peer exceeded its window or another limit of the connection.
 
-    `Yamux.handle_incoming` closes the connection on TooSlowError, and on no other.
+    This is a `TooSlowError` because `Yamux.handle_incoming` closes the connection only on that.
     """
 
 
 class NoiseSession(SecureSession):
     """A Noise session that reads and writes many messages at a time.
 
-    Instances are made by changing the class of a session whose handshake is done. Bytes that wait
-    for decryption begin at `_encrypted_at` in `_encrypted`; decrypted bytes that wait for a reader
-    begin at `_decrypted_at` in `_decrypted`.
+    Create one with `adopt`, after the handshake.
     """
 
-    # Handles frames until the package must handle one; returns its header.
+    # Handles frames until one needs py-libp2p's path, and returns that frame's header.
     next_header: Callable[[], Awaitable[bytes]] | None
     raw: ReadWriteCloser
     _noise: Any
-    _encrypted: bytes  # received bytes; those not decrypted yet begin at `_encrypted_at`
+    _encrypted: bytes  # Unprocessed bytes start at `_encrypted_at`.
     _encrypted_at: int
-    _decrypted: bytes  # decrypted bytes; those not read yet begin at `_decrypted_at`
+    _decrypted: bytes  # Unread bytes start at `_decrypted_at`.
     _decrypted_at: int
 
     @classmethod
     def adopt(cls, session: ISecureConn) -> NoiseSession:
-        """Turn a session of the package into one of this class."""
+        """Convert a py-libp2p session to this class, in place."""
         assert isinstance(session, SecureSession)
-        assert isinstance(session.conn, NoiseTransportReadWriter), "only Noise is spoken here"
+        assert isinstance(session.conn, NoiseTransportReadWriter), "only Noise is offered"
         session.__class__ = cls
         assert isinstance(session, NoiseSession)
         session.next_header = None
@@ -127,14 +122,12 @@ class NoiseSession(SecureSession):
     async def read(self, n: int | None = None) -> bytes:
         """Read exactly `n` bytes.
 
-        A read of a header's size returns the header of the next frame that the package must handle.
+        A read of `HEADER_SIZE` returns the header of the next frame that py-libp2p must handle.
         """
-        assert n is not None, "Yamux always says how much"
-        return await (
-            self.next_header()
-            if self.next_header is not None and n == HEADER_SIZE
-            else self.read_exactly(n)
-        )
+        assert n is not None, "Yamux always passes a size"
+        if self.next_header is not None and n == HEADER_SIZE:
+            return await self.next_header()
+        return await self.read_exactly(n)
 
     async def read_exactly(self, size: int) -> bytes:
         """Read exactly `size` bytes. Raises IncompleteReadError at the end of the connection."""
@@ -150,17 +143,14 @@ class NoiseSession(SecureSession):
         return b"".join(parts)
 
     def take_decrypted(self, size: int) -> memoryview:
-        """Take up to `size` bytes that are decrypted already."""
+        """Take up to `size` bytes that are already decrypted."""
         begin = self._decrypted_at
         end = self._decrypted_at + size
         self._decrypted_at = min(end, len(self._decrypted))
         return memoryview(self._decrypted)[begin:end]
 
     async def decrypt_next(self) -> bool:
-        """Decrypt the next message, when all decrypted bytes are taken.
-
-        Returns False at the end of the connection.
-        """
+        """Decrypt the next message, after the last one was consumed. Return False at the end."""
         while True:
             encrypted = self._encrypted
             at = self._encrypted_at
@@ -171,14 +161,14 @@ class NoiseSession(SecureSession):
                 self._decrypted = self._noise.decrypt(encrypted[begin:end])
                 self._decrypted_at = 0
                 return True
-            came = await self.raw.read(RECV_BYTES)
-            if not came:
+            received = await self.raw.read(RECV_BYTES)
+            if not received:
                 return False
-            self._encrypted = encrypted[at:] + came
+            self._encrypted = encrypted[at:] + received
             self._encrypted_at = 0
 
     async def write(self, data: bytes) -> None:
-        """Send all of `data` with one write, as several Noise messages if need be."""
+        """Encrypt `data` into as many Noise messages as needed, and send them in one write."""
         parts: list[bytes] = []
         for start in range(0, len(data), MAX_PLAINTEXT_LENGTH):
             message = self._noise.encrypt(data[start : start + MAX_PLAINTEXT_LENGTH])
@@ -187,18 +177,17 @@ class NoiseSession(SecureSession):
 
 
 class SafeStream(YamuxStream):
-    """Points 3 and 4; reads and writes in one turn of trio's loop.
+    """A stream with fixes 3 and 4, which reads and writes in one turn of trio's loop.
 
-    Instances are made by changing the class of a stream, because `Yamux` names its stream class
-    itself.
+    Create one with `adopt`, because `Yamux` hard-codes its stream class.
     """
 
     conn: SafeYamux
     _credit: int
     _credit_event: trio.Event
     _received_callback: Callable[[int], None]
-    _bytes_received: int  # the window grows only for streams that receive something
-    # For a rate-limited window: growth in bytes at this round trip (s).
+    _bytes_received: int  # The window only grows on streams that receive data.
+    # With a rate limit: maps the window and the round-trip time to the window's growth.
     _window_growth: Callable[[int, float], int] | None
 
     def on_received(self, size: int) -> None:
@@ -208,7 +197,7 @@ class SafeStream(YamuxStream):
 
     @classmethod
     def adopt(cls, stream: YamuxStream) -> None:
-        """Turn a new stream of the package into one of this class."""
+        """Convert a new py-libp2p stream to this class, in place."""
         credit = stream.__dict__.pop("send_window")
         stream.__class__ = cls
         assert isinstance(stream, SafeStream)
@@ -220,7 +209,7 @@ class SafeStream(YamuxStream):
 
     @property
     def send_window(self) -> int:
-        """Bytes that the peer lets us send now."""
+        """The bytes that the peer currently allows this side to send."""
         return self._credit
 
     @send_window.setter
@@ -232,32 +221,34 @@ class SafeStream(YamuxStream):
 
     def set_first_windows(
         self,
-        ours: int,
-        theirs: int,
+        *,
+        receive_window: int,
+        send_window: int,
         on_received: Callable[[int], None],
         window_growth: Callable[[int, float], int],
     ) -> None:
-        """Shrink the specification's first windows on both sides.
+        """Shrink both initial windows. Call this right after the protocol negotiation.
 
-        Call it while nothing but the negotiation has crossed.
-
-        `ours`: bytes that the peer may send us; `theirs`: bytes that we may send it. `on_received`
-        is called with the size of each piece that comes later.
+        Args:
+            receive_window: Bytes that the peer may send.
+            send_window: Bytes that this side may send.
+            on_received: Called with the size of each piece that arrives from now on.
+            window_growth: Maps the receive window and the round-trip time to the window's growth.
         """
-        self.recv_window -= YAMUX_WINDOW_BYTES - ours
-        self.send_window -= YAMUX_WINDOW_BYTES - theirs
-        if ours < YAMUX_WINDOW_BYTES:
-            self.target_recv_window = ours
+        self.recv_window -= YAMUX_WINDOW_BYTES - receive_window
+        self.send_window -= YAMUX_WINDOW_BYTES - send_window
+        if receive_window < YAMUX_WINDOW_BYTES:
+            self.target_recv_window = receive_window
             self._window_growth = window_growth
         self._received_callback = on_received
 
     async def write(self, data: bytes) -> None:
-        """Send all of `data` (any buffer). One caller at a time; the deadline is the caller's."""
+        """Send all of `data`, one caller at a time. The caller sets the deadline."""
         rest = memoryview(data)
         while rest:
-            least = min(len(rest), FRAME_BYTES)
-            while self.send_window < least and not (self.closed or self.send_closed):
-                # For a full frame: small credits would make many small frames.
+            frame_size = min(len(rest), FRAME_BYTES)
+            while self.send_window < frame_size and not (self.closed or self.send_closed):
+                # Wait for a full frame, because small credits would cause many small frames.
                 await self._credit_event.wait()
             if self.closed or self.send_closed:
                 raise MuxedStreamError("the stream is closed")
@@ -267,27 +258,28 @@ class SafeStream(YamuxStream):
             rest = rest[size:]
 
     async def read(self, n: int | None = -1) -> bytes:
-        """Read up to `n` bytes, as the package does: bytes that have arrived already, or else the
-        next ones.
-        """
-        number = self.stream_id
+        """Return up to `n` buffered bytes, waiting for some if there are none."""
+        stream_id = self.stream_id
         events = self.conn.stream_events
         while (
-            n is not None and n > 0 and not (self.closed or self.recv_closed) and number in events
+            n is not None
+            and n > 0
+            and not (self.closed or self.recv_closed)
+            and stream_id in events
         ):
-            if buffer := self.conn.stream_buffers[number]:
+            if buffer := self.conn.stream_buffers[stream_id]:
                 with memoryview(buffer) as view:
                     data = bytes(view[:n])
                 del buffer[:n]
                 await self._auto_tune_and_send_window_update(bytes_read=len(data))
                 return data
-            await events[number].wait()
-            if number in events:
-                events[number] = trio.Event()
-        return await super().read(n)  # the package handles every kind of end
+            await events[stream_id].wait()
+            if stream_id in events:
+                events[stream_id] = trio.Event()
+        return await super().read(n)  # py-libp2p handles closed and reset streams.
 
     async def _auto_tune_and_send_window_update(self, *, bytes_read: int = 0) -> None:
-        """Grant credit for the bytes read once that is worth a frame, and let the window grow."""
+        """Grant credit once half of the window has been read, and let the window grow."""
         self._pending_recv_release += bytes_read
         if self._pending_recv_release * GRANT_SHARE < self.target_recv_window:
             return
@@ -301,24 +293,24 @@ class SafeStream(YamuxStream):
 
     def _apply_autotune_epoch(self, buffered: int) -> int:
         if self._window_growth is not None:
-            more = self._window_growth(self.target_recv_window, self.conn.rtt())
-            self.target_recv_window += more
-            self.recv_window += more
-            return more
-        most = self.conn.limits.stream_window_bytes_max
-        if self._bytes_received < YAMUX_WINDOW_BYTES or self.target_recv_window >= most:
+            growth = self._window_growth(self.target_recv_window, self.conn.rtt())
+            self.target_recv_window += growth
+            self.recv_window += growth
+            return growth
+        window_max = self.conn.limits.stream_window_bytes_max
+        if self._bytes_received < YAMUX_WINDOW_BYTES or self.target_recv_window >= window_max:
             return 0
         if self.target_recv_window >= NEAR_WINDOW_BYTES and self.conn.is_near:
             return 0
         return super()._apply_autotune_epoch(buffered)
 
     def wake(self) -> None:
-        """Wake a writer that waits for credit, so that it notices the end of the connection."""
+        """Wake a writer that is waiting for credit, so that it notices a closed connection."""
         self._credit_event.set()
 
 
 class _BoundedBuffer(bytearray):
-    """Bytes that a stream has received and its reader hasn't taken yet."""
+    """A stream's received but unread bytes. Refuses bytes beyond the window."""
 
     def __init__(self, stream: YamuxStream) -> None:
         assert isinstance(stream, SafeStream)
@@ -331,10 +323,8 @@ class _BoundedBuffer(bytearray):
             raise conn.limit_exceeded(
                 f"sent {len(data)} bytes where {self._stream.recv_window} were granted"
             )
-        if (
-            len(data) + sum(map(len, conn.stream_buffers.values()))
-            > conn.limits.connection_bytes_max
-        ):
+        buffered = sum(map(len, conn.stream_buffers.values()))
+        if buffered + len(data) > conn.limits.connection_bytes_max:
             raise conn.limit_exceeded(
                 f"has more than {conn.limits.connection_bytes_max} unread bytes under way"
             )
@@ -349,26 +339,26 @@ class _BoundedStreams(dict[int, YamuxStream]):
         self._conn = conn
         self._opens = TokenBucket(limits.stream_opens_per_s, limits.stream_opens_burst)
 
-    def __setitem__(self, number: int, stream: YamuxStream) -> None:
+    def __setitem__(self, stream_id: int, stream: YamuxStream) -> None:
         if len(self) >= self._conn.limits.connection_streams_max:
             raise self._conn.limit_exceeded(
                 f"more than {len(self)} streams are open in one connection"
             )
-        theirs = number % 2 != self._conn.next_stream_id % 2
-        if theirs and not self._opens.take(trio.current_time()):
+        is_remote = stream_id % 2 != self._conn.next_stream_id % 2
+        if is_remote and not self._opens.take(trio.current_time()):
             raise self._conn.limit_exceeded("opens streams too often")
         SafeStream.adopt(stream)
-        super().__setitem__(number, stream)
+        super().__setitem__(stream_id, stream)
 
-    def pop(self, number: int, default: YamuxStream | None = None) -> YamuxStream | None:  # type: ignore[override]
-        stream = super().pop(number, None)
+    def pop(self, stream_id: int, default: YamuxStream | None = None) -> YamuxStream | None:  # type: ignore[override]
+        stream = super().pop(stream_id, None)
         if isinstance(stream, SafeStream):
             stream.wake()
         return stream or default
 
     def clear(self) -> None:
-        for number in list(self):
-            self.pop(number)
+        for stream_id in list(self):
+            self.pop(stream_id)
 
 
 class _BoundedBuffers(dict[int, bytearray]):
@@ -376,15 +366,15 @@ class _BoundedBuffers(dict[int, bytearray]):
         super().__init__()
         self._streams = streams
 
-    def __setitem__(self, number: int, buffer: bytearray) -> None:
+    def __setitem__(self, stream_id: int, buffer: bytearray) -> None:
         assert not buffer, "a stream starts with nothing received"
-        super().__setitem__(number, _BoundedBuffer(self._streams[number]))
+        super().__setitem__(stream_id, _BoundedBuffer(self._streams[stream_id]))
 
 
 class SafeYamux(Yamux):
-    """Points 3, 12 and 13.
+    """A Yamux connection with fixes 3, 12 and 13.
 
-    Handles plain data frames and window updates, and leaves every other frame to the package.
+    It handles plain data frames and window updates itself, and leaves all others to py-libp2p.
     """
 
     def __init__(self, session: NoiseSession, peer_id: ID, limits: TransportLimits) -> None:
@@ -397,22 +387,17 @@ class SafeYamux(Yamux):
         self.streams = streams
         self.stream_buffers = _BoundedBuffers(streams)
         self._reader: trio.lowlevel.Task | None = None
-        self._queued_answers = b""  # frames that the reader has to send, not written yet
-        self._writing_answers = False
+        self._queued_responses = b""  # Unwritten frames from the reader task.
+        self._is_writing_responses = False
         self._rare_frames = TokenBucket(limits.rare_frames_per_s, limits.rare_frames_burst)
 
     def count_rare_frame(self) -> None:
-        """Count a frame that carries neither data nor credit.
-
-        Raises WindowExceeded when they come too often.
-        """
+        """Count a frame without data or credit. Raises `WindowExceeded` if there are too many."""
         if not self._rare_frames.take(trio.current_time()):
             raise self.limit_exceeded("sends too many frames without data")
 
     def limit_exceeded(self, reason: str) -> WindowExceeded:
-        """Log the peer's fault, and return the exception that closes the connection when
-        `handle_incoming` raises it.
-        """
+        """Log the peer's fault, and return an exception that closes the connection when raised."""
         peer_fault(str(self.peer_id), multiaddr_text(self.get_remote_address()), reason)
         return WindowExceeded(reason)
 
@@ -422,7 +407,7 @@ class SafeYamux(Yamux):
         await super().handle_incoming()
 
     async def _read_data_body(self, length: int) -> bytes:
-        # Before it is read: twice, for the package may grant a little more.
+        # Check before reading. The factor allows for py-libp2p granting a little more.
         if length > 2 * self.limits.stream_window_bytes_max:
             raise self.limit_exceeded(f"announced a frame of {length} bytes")
         self.session.next_header = None
@@ -436,86 +421,80 @@ class SafeYamux(Yamux):
             self._ping_sent_time = trio.current_time()
         if (
             trio.lowlevel.current_task() is self._reader
-            and len(self._queued_answers) < ANSWER_BYTES_MAX
+            and len(self._queued_responses) < RESPONSE_BYTES_MAX
         ):
-            self._queue_answer(data)
+            self._queue_response(data)
             return
         try:
             self._write_lock.acquire_nowait()
         except trio.WouldBlock:
             await self._write_lock.acquire()
         try:
-            if self._queued_answers:
-                data = self._queued_answers + data
-                self._queued_answers = b""
+            if self._queued_responses:
+                data = self._queued_responses + data
+                self._queued_responses = b""
             await self.secured_conn.write(data)
         finally:
             self._write_lock.release()
 
-    def _queue_answer(self, answer: bytes) -> None:
-        """Queue a frame of the reader, to be written before all others, so that the reader can go
-        on.
+    def _queue_response(self, response: bytes) -> None:
+        """Queue a frame from the reader task ahead of all others, so that reading can continue.
 
-        If both ends read only after they have written, they wait for each other for ever: models
-        under way in both directions and one ping are enough
-        (`tests/p2pnode/network/libp2p/test_yamux.py`).
+        If both ends had to write before reading on, models in both directions and one ping would be
+        enough for a deadlock.
         """
-        self._queued_answers += answer
-        if not self._writing_answers and self._nursery is not None:
-            self._writing_answers = True
-            self._nursery.start_soon(self._write_answers)
+        self._queued_responses += response
+        if not self._is_writing_responses and self._nursery is not None:
+            self._is_writing_responses = True
+            self._nursery.start_soon(self._write_responses)
 
-    async def _write_answers(self) -> None:
+    async def _write_responses(self) -> None:
         try:
-            while self._queued_answers:  # more may come while these are written
+            while self._queued_responses:  # More may be queued during the write.
                 await self._write_frame(b"")
         except (IOException, RawConnError):
-            # The reader notices its end.
+            # The reader will notice this too.
             log.debug("a connection broke before its last answers were written")
         finally:
-            self._writing_answers = False
+            self._is_writing_responses = False
 
     @property
     def is_near(self) -> bool:
-        """True if the round trip measured by the kernel is so short that a larger window would only
-        make a longer queue.
-        """
-        return 0 < (self.round_trip_s(MIN_RTT_AT) or 0.0) < NEAR_S
+        """True if the round trip is so short that a larger window would only add queueing."""
+        return 0 < (self.round_trip_s(MIN_RTT_OFFSET) or 0.0) < NEAR_S
 
-    def round_trip_s(self, at: int = RTT_AT) -> float | None:
-        """Return the round trip that the kernel measured; None through a relay, and where the
-        system doesn't tell.
-        """
+    def round_trip_s(self, offset: int = RTT_OFFSET) -> float | None:
+        """Return the kernel's round-trip time, or None if it is unknown, as through a relay."""
         if not sys.platform.startswith("linux"):
             return None
         try:
-            raw: Any = self.session.raw  # a SafeTCP connection
+            raw: Any = self.session.raw  # A `SafeTCP` connection, unless it is relayed.
             sock: socket.socket = raw.stream.stream.socket
-            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, at + 4)
-        except (AttributeError, OSError):  # a relayed connection, or closed
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, offset + 4)
+        except (AttributeError, OSError):  # The connection is relayed or closed.
             return None
-        # In microseconds.
-        return int.from_bytes(info[at:], sys.byteorder) / 1e6 if len(info) == at + 4 else None
+        if len(info) != offset + 4:
+            return None
+        microseconds = int.from_bytes(info[offset:], sys.byteorder)
+        return microseconds / 1e6
 
-    async def send_data(self, number: int, payload: memoryview) -> None:
-        """Send one data frame on stream `number`, and adapt the frame size to the time it took."""
-        began = trio.current_time()
-        await self._write_frame(HEADER.pack(0, TYPE_DATA, 0, number, len(payload)) + payload)
-        took_s = trio.current_time() - began
+    async def send_data(self, stream_id: int, payload: memoryview) -> None:
+        """Send one data frame, and adapt the frame size to how long that took."""
+        started_at = trio.current_time()
+        await self._write_frame(HEADER.pack(0, TYPE_DATA, 0, stream_id, len(payload)) + payload)
+        elapsed_s = trio.current_time() - started_at
         size = len(payload)
-        if took_s < QUICK_S:
+        if elapsed_s < QUICK_S:
             self.frame_bytes = (
                 LONG_FRAME_BYTES if size >= FRAME_BYTES else max(self.frame_bytes, 2 * size)
             )
-        elif size >= SHORT_FRAME_BYTES:  # a shorter frame has only waited for other writers
+        elif size >= SHORT_FRAME_BYTES:  # A shorter frame only waited for other writers.
             self.frame_bytes = max(
-                SHORT_FRAME_BYTES, min(FRAME_BYTES, int(PIECE_S * size / took_s))
+                SHORT_FRAME_BYTES, min(FRAME_BYTES, int(PIECE_S * size / elapsed_s))
             )
 
     async def _next_header(self) -> bytes:
-        """Handle frames until a ping, or a frame that opens, closes or resets a stream; return its
-        header.
-        """
+        """Handle data frames and window updates, and return the header of the next other frame."""
         taken = 0
         while True:
             taken += 1
@@ -534,9 +513,7 @@ class SafeYamux(Yamux):
                 stream.send_window += length
 
     async def _deliver(self, stream: SafeStream | None, length: int) -> None:
-        """Append the body of a frame to the stream's buffer; throw it away when the stream is
-        closed (None).
-        """
+        """Append a frame's body to the stream's buffer, or discard it if the stream is closed."""
         granted = self.limits.stream_window_bytes_max if stream is None else stream.recv_window
         if length > granted:
             raise self.limit_exceeded(f"announced {length} bytes where {granted} were granted")
@@ -550,7 +527,7 @@ class SafeYamux(Yamux):
                         )
                 continue
             length -= len(piece)
-            # Else no reader is left.
+            # The stream may have been closed in the meantime.
             if stream is not None and self.streams.get(stream.stream_id) is stream:
                 self.stream_buffers[stream.stream_id].extend(piece)
                 stream.recv_window -= len(piece)
@@ -558,9 +535,9 @@ class SafeYamux(Yamux):
 
 
 async def read_stream(stream: NetStream, size: int) -> bytes:
-    """Read up to `size` bytes of a stream, without `NetStream`'s lock.
+    """Read up to `size` bytes, bypassing `NetStream`'s lock.
 
-    Raises StreamEOF, StreamReset.
+    Raises `StreamEOF` or `StreamReset`.
     """
     try:
         return await stream.muxed_stream.read(size)
@@ -571,7 +548,7 @@ async def read_stream(stream: NetStream, size: int) -> bytes:
 
 
 async def write_stream(stream: NetStream, data: bytes) -> None:
-    """Write all of `data` to a stream, without `NetStream`'s lock. Raises StreamReset."""
+    """Write all of `data`, bypassing `NetStream`'s lock. Raises `StreamReset`."""
     try:
         await stream.muxed_stream.write(data)
     except MuxedStreamError as error:

@@ -1,5 +1,1 @@
-"""Turns libp2p connections into links: dials, handshakes, one link for each peer, frames over two
-streams.
-
-Owns the decision which connection becomes a link. `services` helps peers behind routers to connect.
-"""
+"""Turns libp2p connections into links: dialing, handshakes, framing, and one link per peer."""

@@ -1,4 +1,4 @@
-"""TODO."""
+"""Close connections that nothing uses, because each takes a slot that another peer may need."""
 
 from __future__ import annotations
 
@@ -22,25 +22,28 @@ from p2pnode.network.limits import TransportLimits
 
 
 def remote_address(connection: SwarmConn) -> str:
-    """Return the address that a peer dialed us from, without its /p2p/ part."""
+    """Return the address that a peer dialed from, without its /p2p/ part."""
     return circuit_address(connection) or multiaddr_text(get_yamux(connection).get_remote_address())
 
 
 def log_fault(connection: SwarmConn, reason: str) -> None:
-    """Log a fault of a peer that dialed us."""
+    """Log a fault of the peer on an inbound connection."""
     peer_fault(str(connection.muxed_conn.peer_id), remote_address(connection), reason)
 
 
 class IdleConnections:
-    """Closes idle connections. Call all methods in the trio thread, and `begin` first."""
+    """Tracks which connections a link, a dial or a service uses, and closes the others.
+
+    Call `begin` first. Use this class only in the trio thread.
+    """
 
     def __init__(self, limits: TransportLimits, limiter: InboundLimiter) -> None:
         self._limits = limits
         self._limiter = limiter
         self._nursery: trio.Nursery
-        # Used by a link, or by a dial of ours.
+        # Connections that a link or a dial uses.
         self._linked: weakref.WeakSet[SwarmConn] = weakref.WeakSet()
-        # Used by services; how many of them.
+        # The number of services that use each connection.
         self._held: weakref.WeakKeyDictionary[SwarmConn, int] = weakref.WeakKeyDictionary()
 
     def begin(self, host: SafeHost, nursery: trio.Nursery) -> None:
@@ -49,7 +52,7 @@ class IdleConnections:
         host.swarm.on_connection = self._watch_soon
 
     def mark_linked(self, connection: SwarmConn) -> None:
-        """Keep `connection`, which has a link or may have one soon."""
+        """Keep `connection` open, because it has a link or is about to."""
         self._linked.add(connection)
 
     async def close(self, connection: SwarmConn) -> None:
@@ -58,12 +61,12 @@ class IdleConnections:
         await disconnect(connection)
 
     def close_soon(self, connection: SwarmConn) -> None:
-        """Close `connection` in a task of its own."""
+        """Close `connection` in a background task."""
         self._nursery.start_soon(self.close, connection)
 
     @contextmanager
     def hold(self, connection: SwarmConn) -> Iterator[None]:
-        """Keep `connection` open while the block runs, though it has no link."""
+        """Keep `connection` open for the duration of the context, even without a link."""
         self._held[connection] = self._held.get(connection, 0) + 1
         self._limiter.mark_in_use(get_yamux(connection).get_remote_address(), linked=False)
         try:
@@ -80,11 +83,8 @@ class IdleConnections:
         """Close a connection that is still unused after `link_setup_s_max`."""
         with trio.move_on_after(self._limits.link_setup_s_max):
             await connection.event_closed.wait()
-        if (
-            connection not in self._linked
-            and not self._held.get(connection)
-            and not connection.is_closed
-        ):
-            if connection not in self._held and not connection.muxed_conn.is_initiator:
-                log_fault(connection, "no link in time")
-            await disconnect(connection)
+        if connection in self._linked or self._held.get(connection) or connection.is_closed:
+            return
+        if connection not in self._held and not connection.muxed_conn.is_initiator:
+            log_fault(connection, "no link in time")
+        await disconnect(connection)

@@ -1,21 +1,15 @@
-"""Dials the addresses of a peer: several in parallel, and none too often.
+"""Dial a peer's addresses in parallel, with a backoff for addresses that fail.
 
-Owns the order in time of one dial's attempts, and the backoff of an address after a failure. Must
-never choose addresses by the peer expected there: made-up contacts name any peer, and the address
-of a third party.
+**Happy eyeballs** (RFC 8305 §5). Each attempt starts shortly after the previous one, or immediately
+if all previous ones have failed. So an unresponsive address costs a quarter of a second instead of
+its whole timeout. A relayed address waits four times as long, because a direct connection is
+better.
 
-**Happy eyeballs.** Attempts run in parallel, each a little after the one before it, or at once when
-all before it have failed. So an address that doesn't answer costs a quarter of a second and not its
-whole timeout. A relayed address waits four times as long, since a direct connection is better.
-
-**Backoff.** An address where no peer or another peer answered isn't dialed again for
-`address_backoff_s`, whichever peer is expected there. When `address_ports_max` ports of one host
-are in backoff, the whole host is. So a peer can't make us dial a third party more often than that.
-The time is short, so that a peer that comes back is found soon. There is no backoff for an address
-that answered as expected, for this machine, or for relayed addresses (a relay limits its clients
-itself).
-
-Source: RFC 8305 (happy eyeballs), §5.
+**Backoff.** An address where no peer or the wrong peer responded is not dialed again for
+`address_backoff_s`. If `address_ports_max` ports of a host are in backoff, the whole host is.
+Backoff ignores the expected peer id, because a forged contact can pair any id with a third party's
+address. So no peer can make this node flood a third party. Loopback and relayed addresses have no
+backoff; a relay limits its clients itself.
 """
 
 from __future__ import annotations
@@ -32,16 +26,16 @@ from p2pnode.network.addresses import LOOPBACK
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.reasons import LinkFailure
 
-CircuitDialer = Callable[[str, ID], Awaitable[SwarmConn]]  # dials an address with /p2p-circuit
+CircuitDialer = Callable[[str, ID], Awaitable[SwarmConn]]  # Dials an address with /p2p-circuit.
 
 
-RELAY_STAGGERS = 4
+RELAY_STAGGER_FACTOR = 4
 
-TimedAddress = tuple[str, float]  # an address and its timeout (s)
+TimedAddress = tuple[str, float]  # An address and its timeout in seconds.
 
 
 class AddressBackoff:
-    """Remembers addresses that failed a moment ago."""
+    """Remembers addresses that failed recently."""
 
     def __init__(
         self, limits: TransportLimits, clock: Callable[[], float] = trio.current_time
@@ -51,34 +45,34 @@ class AddressBackoff:
         self._until: dict[str, float] = {}
 
     def ready(self, timeouts: Sequence[TimedAddress]) -> list[TimedAddress]:
-        """Leave out the addresses that are in backoff."""
-        self._forget()
-        ports = Counter(map(_host_of, self._until))
-        full = self._limits.address_ports_max
+        """Return the addresses that are not in backoff."""
+        self._drop_expired()
+        failed_ports = Counter(map(_host_prefix, self._until))
         return [
-            (where, s)
-            for where, s in timeouts
-            if where not in self._until and ports[_host_of(where)] < full
+            (address, timeout_s)
+            for address, timeout_s in timeouts
+            if address not in self._until
+            and failed_ports[_host_prefix(address)] < self._limits.address_ports_max
         ]
 
     def failed(self, address: str) -> None:
-        """Start the backoff of an address where no peer or another peer answered."""
+        """Start the backoff of an address where no peer or the wrong peer responded."""
         if CIRCUIT in address or address.startswith(LOOPBACK):
             return
-        self._forget()
+        self._drop_expired()
         self._until[address] = self._clock() + self._limits.address_backoff_s
 
     def reached(self, address: str) -> None:
-        """End the backoff of an address where the expected peer answered."""
+        """End the backoff of an address where the expected peer responded."""
         self._until.pop(address, None)
 
-    def _forget(self) -> None:
+    def _drop_expired(self) -> None:
         now = self._clock()
         self._until = {address: until for address, until in self._until.items() if until > now}
 
 
-def _host_of(address: str) -> str:
-    """Return the host in /ip4/<host>/tcp/…; any text is allowed."""
+def _host_prefix(address: str) -> str:
+    """Return "/ip4/<host>" for "/ip4/<host>/tcp/<port>". Accepts any text."""
     return "/".join(address.split("/")[:3])
 
 
@@ -87,29 +81,36 @@ async def happy_eyeballs(
     timeouts: Sequence[TimedAddress],
     stagger_s: float,
 ) -> str:
-    """Run attempts in parallel until one returns ''.
+    """Run staggered attempts in parallel until one succeeds.
 
-    If none does, return the reason of the last address.
+    Args:
+        attempt: Dials an address within a timeout. Returns why it failed, or an empty string.
+        timeouts: The addresses and their timeouts, in order of preference.
+        stagger_s: The delay between the starts of two attempts.
+
+    Returns:
+        An empty string on success, and otherwise the last address's reason.
     """
     reasons: list[str] = [LinkFailure.TIMEOUT] * len(timeouts)
-    running = 0
+    num_running = 0
     idle = trio.Event()
     async with trio.open_nursery() as nursery:
 
-        async def run(number: int, share: TimedAddress) -> None:
-            nonlocal running
-            reasons[number] = await attempt(*share)
-            running -= 1
-            if not reasons[number]:
+        async def run(index: int, address: str, timeout_s: float) -> None:
+            nonlocal num_running
+            reasons[index] = await attempt(address, timeout_s)
+            num_running -= 1
+            if not reasons[index]:
                 nursery.cancel_scope.cancel()
-            elif not running:
+            elif not num_running:
                 idle.set()
 
-        for number, share in enumerate(timeouts):
-            if running:
-                with trio.move_on_after(stagger_s * (RELAY_STAGGERS if CIRCUIT in share[0] else 1)):
+        for index, (address, timeout_s) in enumerate(timeouts):
+            if num_running:
+                factor = RELAY_STAGGER_FACTOR if CIRCUIT in address else 1
+                with trio.move_on_after(stagger_s * factor):
                     await idle.wait()
             idle = trio.Event()
-            running += 1
-            nursery.start_soon(run, number, share)
+            num_running += 1
+            nursery.start_soon(run, index, address, timeout_s)
     return "" if "" in reasons else reasons[-1]

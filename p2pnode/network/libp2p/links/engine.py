@@ -1,26 +1,22 @@
-"""Runs the trio side of the transport: hosts, dials, handshakes, and the decision which connection
-becomes a link.
+"""The trio side of the transport: runs the host, dials peers, and keeps one link per peer.
 
-Owns the host and its restart, every dial, and the rule that two peers share at most one link. Must
-never call into asyncio except through `emit`, and never let one peer's connection wait for
-another's.
+The engine reaches asyncio only through `emit`. No peer's connection waits for another's.
 
-**Handshake.** The dialer opens the control and the bulk stream and sends a hello on the first
-(`dialer.py`). A peer that the gate refuses gets no answer. Any other gets a verdict, and if it is
-good also our process and the number of our latest dial: all our dials up to that number are void.
-From then on both streams carry frames.
+**Handshake.** The dialer opens the control and bulk streams and sends a hello (`handshake.py`). The
+listener's hello contains the number of its latest dial, which voids all of its dials up to that
+number. From then on, both streams carry frames.
 
-**One link.** When both peers dial at the same time, the connection dialed by the lower peer id
-survives. The higher peer accepts the hello and cancels its own dial. The lower peer cancels its
-dial if it has sent no hello yet; else the other's hello waits until ours is answered. When a hello
-arrives while there is a link, it is refused if its dial is void or older than the link. Any other
-comes from a peer that has lost the link, by a restart for example, and replaces it. Dials are
-compared by number, not by time. A process that dials again after another process has replaced its
-link is no restart: the data directory was copied, and the dialer is told so. Otherwise the two
-processes would replace each other's links for ever.
+**Simultaneous dials.** The connection dialed by the lower peer id survives. The higher peer accepts
+the hello and cancels its dial. The lower peer cancels its dial if it has not sent a hello yet, and
+otherwise holds the other hello until its own is answered.
 
-Source: go-libp2p keeps both connections; the numbers are TCP's initial sequence numbers against old
-duplicates (RFC 793 §3.3).
+**A hello during a link.** It is refused if its dial is void or older than the link. Otherwise the
+peer has lost the link, for example in a restart, and the new connection replaces it. Dials are
+compared by number, not by time, like TCP's initial sequence numbers (RFC 793 §3.3).
+
+**Copied identities.** If a process dials again after another process replaced its link, both are
+running with copies of one data directory. The dialer is refused with `IN_USE`, because the two
+would otherwise replace each other's links forever.
 """
 
 from __future__ import annotations
@@ -40,7 +36,7 @@ from multiaddr import Multiaddr
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.errors import ConfigError
-from p2pnode.network.addresses import explain_bind_error
+from p2pnode.network.addresses import bind_error
 from p2pnode.network.admission import AdmissionCheck
 from p2pnode.network.dial_plan import address_timeouts, plan_dial, reason_not_to_dial
 from p2pnode.network.libp2p.host.host import (
@@ -77,22 +73,37 @@ from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 
-# Before a failed host is replaced: long enough not to spin, short compared to any redial.
+# Delay before a failed host is replaced: long enough not to spin, and short for a redial.
 RESTART_S = 1.0
 
-# Runs beside the links on every host: relay, reachability, DHT. Sets stream handlers, and works
-# until it is cancelled. An exception is logged, and ends only this service
+# A background task on each host, such as the relay or the DHT. It registers its stream handlers and
+# runs until cancelled. An exception is logged and ends only that service.
 Service = Callable[[], Awaitable[None]]
 
 log = logging.getLogger(__name__)
 
 
 class Engine:
-    """Runs hosts and links in trio. Call all methods in the trio thread."""
+    """Runs the libp2p host and its links. Call all methods in the trio thread.
+
+    Args:
+        seed: The 32-byte seed of this node's Ed25519 key.
+        limits: The transport's limits.
+        admission: Decides which peers may have a link.
+        meter: Counts the bytes on all sockets.
+        emit: Passes an event to the asyncio side.
+        wake_soon: Schedules a call in the trio thread from the asyncio side.
+
+    Attributes:
+        services: The background services. Set these before `serve`.
+        dial_circuit: Dials a relayed address. Set this before `serve`.
+        host: The current host.
+    """
 
     def __init__(
         self,
         seed: bytes,
+        *,
         limits: TransportLimits,
         admission: AdmissionCheck,
         meter: ByteMeter,
@@ -103,15 +114,17 @@ class Engine:
         self.meter = meter
         self.tcp = SafeTCP(limits, meter)
         self.connections = IdleConnections(limits, self.tcp.limiter)
-        self.services: list[Service] = []  # set this and the next before `serve`
+        self.services: list[Service] = []
         self.dial_circuit: CircuitDialer
-        self.host: SafeHost  # that runs now
+        self.host: SafeHost
         self._admission = admission
         self._control, self._bulk = link_protocols(admission.tag)
         self._seed = seed
         self._limits = limits
         self.emit = emit
-        self._new_link = functools.partial(PeerLink, limits, meter, wake_soon, self._on_frame)
+        self._new_link = functools.partial(
+            PeerLink, limits=limits, meter=meter, wake_soon=wake_soon, on_frame=self._on_frame
+        )
         self._nursery: trio.Nursery
         self._stopping = trio.Event()
         self.listen_addresses: list[Multiaddr] = []
@@ -119,23 +132,23 @@ class Engine:
         self._links: dict[PeerId, PeerLink] = {}
         self._dials: dict[PeerId, PendingDial] = {}
         self._backoff = AddressBackoff(limits)
-        # That dial: several may belong to one dial.
+        # Limits connection attempts. One dial may have several.
         self._sockets = trio.CapacityLimiter(limits.dials_max)
         self._inbound_streams: weakref.WeakKeyDictionary[SwarmConn, InboundStreams] = (
             weakref.WeakKeyDictionary()
         )
         self._instance = os.urandom(INSTANCE_BYTES)
-        self._last_dial_number = 0  # dials to all peers are counted together
+        self._last_dial_number = 0  # One sequence for all peers.
 
-    # --- the host ---
+    # The host
 
     async def serve(self, listen: list[Multiaddr]) -> None:
-        """Run a host until `stop`.
+        """Run a host until `stop`, and replace it on the same ports if it fails.
 
-        When the package stops it by a failure, start another one on the same ports.
+        `listening` is set once the addresses are bound.
 
-        Sets `listening` once the addresses are bound. Raises ConfigError if the first host couldn't
-        bind.
+        Raises:
+            ConfigError: The first host could not bind an address.
         """
         async with trio.open_nursery() as self._nursery:
             failure = await self._run_host(listen)
@@ -152,10 +165,7 @@ class Engine:
             raise failure
 
     async def _run_host(self, listen: list[Multiaddr]) -> ConfigError | None:
-        """Run one host until `stop`, or until it fails.
-
-        Returns an exception if it couldn't listen.
-        """
+        """Run one host until it stops or fails. Return an error if it could not listen."""
         host = make_host(self._seed, self.tcp, self._limits)
         for protocol, handler in ((self._control, self._on_control), (self._bulk, self._on_bulk)):
             host.serve(protocol, handler, listed=not self._admission.tag)
@@ -166,19 +176,19 @@ class Engine:
         try:
             async with running(host, listen):
                 if self.tcp.listen_error is not None:
-                    return ConfigError(": ".join(explain_bind_error(*self.tcp.listen_error)))
-                # In the given order.
+                    return bind_error(*self.tcp.listen_error)
+                # Preserve the configured order.
                 listeners = (host.swarm.listeners[text] for text in dict.fromkeys(map(str, listen)))
                 self.listen_addresses = [
                     address for listener in listeners for address in listener.get_addrs()
                 ]
                 self.listening.set()
-                async with trio.open_nursery() as beside:
+                async with trio.open_nursery() as services:
                     for service in self.services:
-                        beside.start_soon(self._run_service, service)
+                        services.start_soon(self._run_service, service)
                     await self._stopping.wait()
-                    await self._say_goodbye()
-                    beside.cancel_scope.cancel()
+                    await self._close_links()
+                    services.cancel_scope.cancel()
         except Exception:
             log.debug("the libp2p host failed", exc_info=True)
         return None
@@ -189,7 +199,7 @@ class Engine:
         except Exception:
             log.exception("%s failed", service)
 
-    async def _say_goodbye(self) -> None:
+    async def _close_links(self) -> None:
         links = self.links()
         for link in links:
             link.close("we stopped")
@@ -197,79 +207,80 @@ class Engine:
             await link.done.wait()
 
     def stop(self) -> None:
-        """Close all links after their queued frames are sent, within `hangup_s_max`; then end
-        `serve`.
-        """
+        """Send each link's queued frames for at most `hangup_s_max`, then make `serve` return."""
         self._stopping.set()
 
-    # --- dials ---
+    # Outbound connections
 
     def dial(self, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
-        """Begin a dial, as `Transport.dial` says."""
+        """See `Transport.dial`."""
         plan = plan_dial(peer, addresses, self._limits)
         reason = reason_not_to_dial(
-            plan, self._limits, self._admission, self.peer, self._links, self._dials
+            plan,
+            limits=self._limits,
+            admission=self._admission,
+            local_peer=self.peer,
+            links=self._links,
+            dials=self._dials,
         )
         if self.meter.exhausted and plan.peer is not None:
             reason = LinkFailure.DATA_CAP_REACHED
         if reason or plan.peer is None:
             self.emit(EngineEvent(DialFailed(plan.peer, addresses, reason)))
             return
-        self._nursery.start_soon(
-            self._dial, plan.peer, plan.addresses, addresses, self._begin(plan.peer)
-        )
+        pending = self._register_dial(plan.peer)
+        self._nursery.start_soon(self._dial, plan.peer, plan.addresses, addresses, pending)
 
     async def _dial(
-        self, peer: PeerId, usable: tuple[str, ...], given: tuple[str, ...], dialing: PendingDial
+        self,
+        peer: PeerId,
+        usable: tuple[str, ...],
+        requested: tuple[str, ...],
+        pending: PendingDial,
     ) -> None:
         reason: str = LinkFailure.TIMEOUT
-        with self._until_done(peer, dialing):
+        with self._dial_scope(peer, pending):
             timeouts = self._backoff.ready(address_timeouts(usable, self._limits))
-            attempt = functools.partial(self._attempt, peer, dialing)
-            reason = (
-                await happy_eyeballs(attempt, timeouts, self._limits.dial_stagger_s)
-                if timeouts
-                else LinkFailure.BACKING_OFF
-            )
-        if reason and not dialing.superseded:
-            self.emit(EngineEvent(DialFailed(peer, given, reason)))
+            attempt = functools.partial(self._attempt, peer, pending)
+            if timeouts:
+                reason = await happy_eyeballs(attempt, timeouts, self._limits.dial_stagger_s)
+            else:
+                reason = LinkFailure.BACKING_OFF
+        if reason and not pending.superseded:
+            self.emit(EngineEvent(DialFailed(peer, requested, reason)))
 
     async def upgrade_link(self, peer: PeerId, address: str, connection: SwarmConn) -> str:
-        """Replace the relayed link to `peer` by one over `connection`, which we opened.
+        """Replace the relayed link to `peer` with one over the outbound `connection`.
 
-        Returns '', or why this failed.
+        Returns:
+            Why this failed, or an empty string.
         """
         if peer in self._dials or self._stopping.is_set() or not self._admission.allows(peer):
             self.connections.close_soon(connection)
             return LinkFailure.ALREADY_DIALING
-        dialing = self._begin(peer)
-        with self._until_done(peer, dialing):
-            return await self._attempt(peer, dialing, address, 0, connection)
+        pending = self._register_dial(peer)
+        with self._dial_scope(peer, pending):
+            return await self._attempt(peer, pending, address, seconds=0, connection=connection)
         return LinkFailure.TIMEOUT
 
-    def _begin(self, peer: PeerId) -> PendingDial:
+    def _register_dial(self, peer: PeerId) -> PendingDial:
         self._last_dial_number += 1
-        dialing = self._dials[peer] = PendingDial(self._last_dial_number)
-        return dialing
+        pending = self._dials[peer] = PendingDial(self._last_dial_number)
+        return pending
 
     @contextmanager
-    def _until_done(self, peer: PeerId, dialing: PendingDial) -> Iterator[None]:
-        """Run the work of a dial in this block, which is left early after `dial_s_max`, or when the
-        dial is superseded.
-        """
-        dialing.scope.deadline = trio.current_time() + self._limits.dial_s_max
+    def _dial_scope(self, peer: PeerId, pending: PendingDial) -> Iterator[None]:
+        """Context for a dial's work. It exits early after `dial_s_max`, or if it is superseded."""
+        pending.scope.deadline = trio.current_time() + self._limits.dial_s_max
         try:
-            with dialing.scope:
+            with pending.scope:
                 yield
         finally:
             del self._dials[peer]
-            dialing.done.set()
+            pending.done.set()
 
     async def _connect(self, peer: ID, address: str, seconds: float) -> SwarmConn:
-        """Connect to `peer` at `address`.
-
-        Raises one of FAULTS when no peer or another peer answers there.
-        """
+        """Connect to `peer` at `address`. Raises `FAULTS` if that peer does not respond there."""
         async with self._sockets:
             try:
                 with trio.fail_after(seconds):
@@ -285,56 +296,52 @@ class Engine:
     async def _attempt(
         self,
         peer: PeerId,
-        dialing: PendingDial,
+        pending: PendingDial,
         address: str,
         seconds: float,
         connection: SwarmConn | None = None,
     ) -> str:
-        """Dial one address and shake hands.
-
-        Returns '' when there is a link, else why there is none.
-        """
+        """Connect to one address and open a link. Return why this failed, or an empty string."""
         reason: str = LinkFailure.TIMEOUT
         try:
             if connection is None:
                 connection = await self._connect(ID.from_base58(peer_text(peer)), address, seconds)
             self.connections.mark_linked(connection)
-            async with dialing.turn:
-                dialing.hello_sent = False
-                await self._shake_hands(connection, peer, address, dialing)
+            async with pending.handshake_lock:
+                pending.hello_sent = False
+                await self._handshake(connection, peer, address, pending)
             reason = ""
         except FAULTS as error:
             reason = describe_dial_error(error, peer_text(self.peer))
         except Exception:
             log.exception("a dial failed")
-            reason = "internal error"
+            reason = LinkFailure.INTERNAL_ERROR
         finally:
             if connection is not None and reason:
                 self.connections.close_soon(connection)
         return reason
 
-    async def _shake_hands(
-        self, connection: SwarmConn, peer: PeerId, address: str, dialing: PendingDial
+    async def _handshake(
+        self, connection: SwarmConn, peer: PeerId, address: str, pending: PendingDial
     ) -> None:
         control = await open_stream(connection, self._control, self._limits.link_setup_s_max)
         bulk = await open_stream(connection, self._bulk, self._limits.link_setup_s_max)
-        dialing.hello_sent = True
+        pending.hello_sent = True
         reader = FrameReader(control)
-        hello = LinkHello(
-            self._instance,
-            dialing.number,
-            self._admission.credentials(peer),
-            *self.meter.announced_rates,
-        )
+        hello = self._make_hello(pending.number, self._admission.credentials(peer))
         remote = await request_link(control, reader, hello, self._admission, peer)
         address = f"{address}/p2p/{peer_text(peer)}"
-        link = self._new_link(peer, address, reader, bulk)
-        while (relayed := self._links.get(peer)) is not None:  # this dial is an upgrade
+        link = self._new_link(peer, address, control=reader, bulk=bulk)
+        while (relayed := self._links.get(peer)) is not None:  # This dial upgrades a relayed link.
             relayed.abort("a direct link takes its place")
             await relayed.done.wait()
         self._start_link(link, remote, b"", dialed=True)
 
-    # --- peers that dial us ---
+    def _make_hello(self, dial_number: int, credentials: bytes) -> LinkHello:
+        upload, download = self.meter.announced_rates
+        return LinkHello(self._instance, dial_number, credentials, upload=upload, download=download)
+
+    # Inbound connections
 
     async def _on_bulk(self, stream: NetStream, connection: SwarmConn) -> None:
         inbound = self._inbound_streams.setdefault(connection, InboundStreams())
@@ -342,10 +349,9 @@ class Engine:
             await stream.reset()
             return
         inbound.bulk = stream
-        inbound.bulk_came.set()
-        await connection.event_closed.wait()  # the package forgets a stream whose handler returns
-        # The stream knows its connection, which would stay for ever as the key of
-        # `_inbound_streams`.
+        inbound.bulk_opened.set()
+        await connection.event_closed.wait()  # py-libp2p drops a stream when its handler returns.
+        # The stream references its connection, which would keep the weak key alive forever.
         inbound.bulk = None
 
     async def _on_control(self, stream: NetStream, connection: SwarmConn) -> None:
@@ -362,80 +368,76 @@ class Engine:
         await connection.event_closed.wait()
 
     async def _answer_hello(self, connection: SwarmConn, stream: NetStream) -> bool:
-        """Read a hello and open the link or refuse it.
-
-        A peer that the gate refuses gets no answer.
-        """
+        """Read a hello, and open the link or refuse it. Return True if it was opened."""
         peer = peer_from_text(str(connection.muxed_conn.peer_id))
         address = f"{remote_address(connection)}/p2p/{peer_text(peer)}"
         inbound = self._inbound_streams.setdefault(connection, InboundStreams())
         reader = FrameReader(stream)
         hello = await read_hello(reader)
-        await inbound.bulk_came.wait()
-        reply = (
-            self._admission.verify(peer, hello.credentials)
-            if self._admission.allows(peer)
-            else None
-        )
+        await inbound.bulk_opened.wait()
+        reply = None
+        if self._admission.allows(peer):
+            reply = self._admission.verify(peer, hello.credentials)
         if reply is None:
             log_fault(connection, "not let in")
             return False
-        verdict, replaced = await self._becomes_link(peer, hello)
+        verdict, replaced = await self._resolve_conflicts(peer, hello)
         if verdict != ACCEPTED or inbound.bulk is None:
             await stream.write(verdict if verdict != ACCEPTED else REFUSED)
-            # Closed at once, the connection would take the answer with it.
+            # Closing immediately would discard the verdict.
             with trio.move_on_after(self._limits.hangup_s_max):
                 await connection.event_closed.wait()
             return False
-        if (dialing := self._dials.get(peer)) is not None:
-            dialing.superseded = True
-            dialing.scope.cancel()
+        if (pending := self._dials.get(peer)) is not None:
+            pending.superseded = True
+            pending.scope.cancel()
         self.tcp.limiter.mark_in_use(stream.get_remote_address())
-        link = self._new_link(peer, address, reader, inbound.bulk)
+        link = self._new_link(peer, address, control=reader, bulk=inbound.bulk)
         link.replaced_instances = replaced
-        answer = LinkHello(
-            self._instance, self._last_dial_number, reply, *self.meter.announced_rates
-        )
+        answer = self._make_hello(self._last_dial_number, reply)
         self._start_link(link, hello, ACCEPTED + answer.encode(), dialed=False)
         return True
 
-    async def _becomes_link(self, peer: PeerId, hello: LinkHello) -> tuple[bytes, frozenset[bytes]]:
-        """Decide whether a connection with this hello becomes the link; close the link that it
-        replaces.
+    async def _resolve_conflicts(
+        self, peer: PeerId, hello: LinkHello
+    ) -> tuple[bytes, frozenset[bytes]]:
+        """Decide whether a hello opens the link, and close any link that it replaces.
 
-        Returns the verdict, and the peer's processes whose links were replaced. When the verdict is
-        ACCEPTED, there is no link to `peer`, and our own dial to it is void. Await nothing before
-        `_start_link`.
+        After `ACCEPTED`, there is no link to `peer` and any dial to it is void. The caller must
+        reach `_start_link` without awaiting anything.
+
+        Returns:
+            The verdict, and the peer's instances whose links have been replaced.
         """
         replaced: frozenset[bytes] = frozenset()
         while not self._stopping.is_set() and peer != self.peer:
             link = self._links.get(peer)
-            dialing = self._dials.get(peer)
+            pending = self._dials.get(peer)
             if link is not None:
                 if hello.instance in link.replaced_instances:
                     self.emit(EngineEvent(IdentityShared(peer), link))
-                    # A process that was restarted doesn't come back: these two run at once.
+                    # A replaced process is dialing again, so two are running at once.
                     return IN_USE, replaced
                 if (
                     hello.instance == link.remote_instance
                     and hello.number <= link.remote_dial_number
                 ):
-                    return REFUSED, replaced  # the dial is void, or older than the link
+                    return REFUSED, replaced  # The dial is void, or older than the link.
                 replaced = link.replaced_instances | ({link.remote_instance} - {hello.instance})
                 link.abort("the peer dialed again")
                 await link.done.wait()
-            elif dialing is not None and dialing.hello_sent and self.peer < peer:
-                await dialing.done.wait()  # our dial becomes the link, if it succeeds
+            elif pending is not None and pending.hello_sent and self.peer < peer:
+                await pending.done.wait()  # This node's dial wins if it succeeds.
             else:
                 return ACCEPTED, replaced
         return REFUSED, replaced
 
-    # --- links ---
+    # Open links
 
     def _start_link(
         self, link: PeerLink, remote: LinkHello, preamble: bytes, *, dialed: bool
     ) -> None:
-        assert link.peer not in self._links, "one link a peer"
+        assert link.peer not in self._links, "at most one link per peer"
         link.remote_instance = remote.instance
         link.remote_dial_number = remote.number
         link.dialed = dialed
@@ -459,10 +461,7 @@ class Engine:
         self.emit(EngineEvent(Frame(link.peer, frame), link, received))
 
     def set_data_cap(self, cap: DataCap, changed: Callable[[Flow], None]) -> None:
-        """Limit the wire bytes, as `Transport.set_data_cap` says.
-
-        `changed` is called in the trio thread.
-        """
+        """See `Transport.set_data_cap`. `changed` is called in the trio thread."""
 
         def on_flow(flow: Flow) -> None:
             for link in self.links():

@@ -1,4 +1,11 @@
-"""TODO."""
+"""The handshake that turns a libp2p connection into a link.
+
+The dialer sends a `LinkHello` on the control stream. The listener responds with a one-byte verdict
+and, if it accepts, with a `LinkHello` too. A peer that fails the admission check gets no response.
+
+A hello is encoded as the instance (16 bytes), the dial number (8), the upload and download rates (4
+each), the length of the credentials (2), and the credentials.
+"""
 
 from __future__ import annotations
 
@@ -19,24 +26,31 @@ from p2pnode.network.libp2p.links.link import FrameReader
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.wire.identity import PeerId
 
-# in use: the dialer's identity, by another process that has a link
+# The listener's verdicts.
 ACCEPTED = b"\x01"
 REFUSED = b"\x00"
-IN_USE = b"\x02"
+IN_USE = b"\x02"  # Another process with the dialer's identity has a link.
+
 INSTANCE_BYTES = 16
-HEAD = struct.Struct(f">{INSTANCE_BYTES}sQIIH")  # all of a hello before the bytes for the gate
-ECHO_BYTES = 3000  # fills two packets on Ethernet
-RATE_MAX = 2**32 - 1  # 4 GB/s: no limit in practice
+HEAD = struct.Struct(f">{INSTANCE_BYTES}sQIIH")  # Everything before the credentials.
+ECHO_BYTES = 3000  # Fills two Ethernet packets.
+RATE_MAX = 2**32 - 1  # 4 GB/s, which is effectively unlimited.
 
 
 class BadHello(ValueError):
-    """A peer sent something else than a hello."""
+    """A peer sent a malformed hello."""
 
 
 @dataclass(frozen=True, slots=True)
 class LinkHello:
-    """A hello: the sender's process, the number of the dial, the bytes for the gate, and the
-    sender's own rates.
+    """The first message in each direction of a new link.
+
+    Attributes:
+        instance: A random id of the sender's process.
+        number: The number of this dial, or from the listener the number of its latest dial.
+        credentials: The credentials or the reply of the admission check.
+        upload: The sender's upload limit in bytes per second (0: unlimited).
+        download: The sender's download limit in bytes per second (0: unlimited).
     """
 
     instance: bytes
@@ -46,35 +60,31 @@ class LinkHello:
     download: int = 0
 
     def encode(self) -> bytes:
-        """Return the hello as wire bytes.
-
-        Raises ValueError when the gate's part is too long: our own mistake.
-        """
-        if len(self.credentials) > CREDENTIALS_BYTES_MAX:
-            raise ValueError(f"{len(self.credentials)} bytes are too many for the gate")
+        """Return the wire bytes. Raises `ValueError` if the credentials are too long."""
+        size = len(self.credentials)
+        if size > CREDENTIALS_BYTES_MAX:
+            raise ValueError(f"credentials have at most {CREDENTIALS_BYTES_MAX} bytes, not {size}")
         upload = min(self.upload, RATE_MAX)
         download = min(self.download, RATE_MAX)
-        return (
-            HEAD.pack(self.instance, self.number, upload, download, len(self.credentials))
-            + self.credentials
-        )
+        return HEAD.pack(self.instance, self.number, upload, download, size) + self.credentials
 
 
 async def read_hello(reader: FrameReader) -> LinkHello:
-    """Read the next hello.
-
-    Raises BadHello, or what the stream raises; the deadline is the caller's.
-    """
+    """Read a hello. The caller sets the deadline. Raises `BadHello` or `FAULTS`."""
     instance, number, upload, download, size = HEAD.unpack(await reader.exactly(HEAD.size))
     if size > CREDENTIALS_BYTES_MAX:
         raise BadHello(
-            f"a hello with {size} bytes for the gate, above the cap of {CREDENTIALS_BYTES_MAX}"
+            f"a hello with {size} bytes of credentials, above the cap of {CREDENTIALS_BYTES_MAX}"
         )
     return LinkHello(instance, number, await reader.exactly(size), upload, download)
 
 
 class LinkRefused(ValueError):
-    """The peer that we dialed refuses the link, or is no member; the text says why."""
+    """The dialed peer refused the link, or did not prove that it is a member."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
 
 
 async def request_link(
@@ -84,44 +94,39 @@ async def request_link(
     admission: AdmissionCheck,
     peer: PeerId,
 ) -> LinkHello:
-    """Send our hello to `peer`, and return its answer.
+    """Send a hello to `peer` and return its hello. The caller sets the deadline.
 
-    Raises LinkRefused, or FAULTS; the deadline is the caller's.
+    Raises:
+        LinkRefused: Either side refused the other.
     """
     await control.write(hello.encode())
     try:
         verdict = await reader.exactly(len(ACCEPTED))
     except IOException:
-        # The gate refuses by closing the connection without an answer.
+        # A failed admission check closes the connection without a response.
         raise LinkRefused(LinkFailure.NOT_ADMITTED) from None
     if verdict != ACCEPTED:
         raise LinkRefused(
             LinkFailure.IDENTITY_IN_USE if verdict == IN_USE else LinkFailure.LINK_REFUSED
         )
-    answer = await read_hello(reader)
-    if why := admission.verify_reply(peer, answer.credentials):
-        raise LinkRefused(why)
-    return answer
+    reply = await read_hello(reader)
+    if reason := admission.verify_reply(peer, reply.credentials):
+        raise LinkRefused(reason)
+    return reply
 
 
 def side_protocol(tag: str, name: str) -> TProtocol:
-    """Return the name of a protocol that needs no link, in a swarm with this tag."""
+    """Return the name of one of the swarm's protocols that need no link."""
     return TProtocol(link_protocols(tag)[0].removesuffix("control") + name)
 
 
 async def answer_echo(stream: NetStream, connection: SwarmConn) -> None:
-    """Send a peer's bytes back, so that its `doctor` can test full-sized packets in both
-    directions.
-
-    Raises FAULTS.
-    """
+    """Echo a peer's bytes, so that its `doctor` can test full-sized packets in both directions."""
     with trio.fail_after(ANSWER_S_MAX):
         await stream.write(await FrameReader(stream).exactly(ECHO_BYTES))
 
 
 def link_protocols(tag: str) -> tuple[TProtocol, TProtocol]:
-    """Return the names of the control and the bulk protocol in a swarm with this tag ('' when it is
-    open).
-    """
+    """Return the names of the control and bulk protocols. An open swarm's `tag` is empty."""
     base = f"/p2pnode/1/{tag}" if tag else "/p2pnode/1"
     return TProtocol(f"{base}/control"), TProtocol(f"{base}/bulk")

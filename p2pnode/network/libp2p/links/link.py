@@ -1,15 +1,11 @@
-"""Carries frames over one libp2p connection, in a control stream and a bulk stream.
+"""Carry frames over one libp2p connection, in a control stream and a bulk stream.
 
-Owns framing (4 bytes of length, big-endian, checked before anything is kept), the two send queues,
-the limit on frames that were read and not yet taken, and every deadline of an open link. Must never
-decide which peers may have a link (`engine.py` does), and never wait in a method that the asyncio
-side calls.
+Each frame has a 4-byte big-endian length, which is checked before anything is buffered. Methods
+that the asyncio side calls never wait.
 
-Two threads share a link without a lock: every counter has one writer, one side appends to a deque
-and the other empties it, and each side looks for more work once again after it has set the flag
-that makes the other side wake it.
-
-Source: `shared/research/libp2p.md` §3.1 for `PIECE_BYTES`.
+The asyncio and trio threads share a link without a lock. Every counter has a single writer, one
+side appends to a deque while the other empties it, and each side checks for work again after it
+sets the flag that makes the other side wake it.
 """
 
 from __future__ import annotations
@@ -41,14 +37,12 @@ from p2pnode.network.traffic import Flow, Traffic
 from p2pnode.protocols.wire.identity import PeerId
 
 LENGTH_BYTES = 4
-READ_BYTES = 256 * 1024  # one read of a stream: fewer window updates than with 64 KiB
-# A queued frame's memory besides its content (measured: under 150), so that empty frames are
-# limited too.
+READ_BYTES = 256 * 1024  # Size of one read. It needs fewer window updates than 64 KiB.
+# Memory overhead of a queued frame (measured: under 150), so that empty frames are limited too.
 FRAME_COST_BYTES = 256
-PIECE_BYTES = FRAME_BYTES  # 64 KiB would make two Noise messages of each piece, and halve the speed
+PIECE_BYTES = FRAME_BYTES  # 64 KiB would need two Noise messages, and halve the speed.
 
-# A transfer whose last bytes crossed so recently may still go on: a peer answers a want within
-# seconds.
+# A transfer that moved data this recently may still be in progress.
 BULK_RECENT_S = 10.0
 
 WakeSoon = Callable[[Callable[[], None]], None]
@@ -57,23 +51,23 @@ log = logging.getLogger(__name__)
 
 
 class FrameTooLong(Exception):
-    """A peer announced a frame above its queue's cap."""
+    """A peer announced a frame that is larger than its queue allows."""
 
 
 class FrameReader:
-    """Reads whole frames from a stream. `shaper`: limits the rate of reading, if given."""
+    """Reads whole frames from a stream, at the rate that `shaper` allows if one is given."""
 
     def __init__(self, stream: NetStream, shaper: LinkShaper | None = None) -> None:
         self.stream = stream
         self._shaper = shaper
-        self._scope = trio.CancelScope()  # with the deadline of the frame that is being read
+        self._scope = trio.CancelScope()  # Has the deadline of the current frame.
         self._unread = bytearray()
 
     async def _fill(self) -> None:
-        data = await read_stream(
-            self.stream,
-            READ_BYTES if self._shaper is None else await self._shaper.wait_to_read(self._scope),
-        )
+        size = READ_BYTES
+        if self._shaper is not None:
+            size = await self._shaper.wait_to_read(self._scope)
+        data = await read_stream(self.stream, size)
         if self._shaper is not None:
             self._shaper.finished_read(len(data), self._scope)
         if not data:
@@ -88,47 +82,48 @@ class FrameReader:
         del self._unread[:size]
         return data
 
-    async def frame(self, cap: int, seconds: float) -> bytes:
-        """Read the next frame: no limit until its first byte, then `seconds`.
+    async def frame(self, bytes_max: int, seconds: float) -> bytes:
+        """Read the next frame. The timeout of `seconds` starts at its first byte.
 
-        Raises FrameTooLong, TooSlowError.
+        Raises:
+            FrameTooLong: The frame is larger than `bytes_max`.
+            TooSlowError: The frame did not arrive in time.
         """
         if not self._unread:
             await self._fill()
         with trio.fail_after(seconds) as self._scope:
             size = int.from_bytes(await self.exactly(LENGTH_BYTES), "big")
-            if size > cap:
-                raise FrameTooLong(f"a frame of {size} bytes, above the cap of {cap}")
+            if size > bytes_max:
+                raise FrameTooLong(f"a frame of {size} bytes, above the cap of {bytes_max}")
             return await self.exactly(size)
 
 
 class SendQueue:
-    """Frames that wait to be written.
+    """Frames that are waiting to be written.
 
-    Call `put` and `put_dropping` on the asyncio side, the rest on the trio side.
+    Call `put` and `put_dropping` on the asyncio side, and the other methods on the trio side.
     """
 
     def __init__(self, wake_soon: WakeSoon) -> None:
         self._wake_soon = wake_soon
         self._frames: deque[bytes] = deque()
-        self._bytes_in = 0  # written by the asyncio side only
-        self._bytes_out = 0  # written by the trio side only
-        self._signalled = False
-        self._more = trio.Event()
-        # Call `on_room` when no more bytes than this are queued; -1: no frame was refused.
+        self._bytes_in = 0  # Only the asyncio side writes this.
+        self._bytes_out = 0  # Only the trio side writes this.
+        self._signaled = False
+        self._wakeup = trio.Event()
+        # `on_room` is due at this many queued bytes. -1 means that no frame was refused.
         self._room_at = -1
-        self.on_room: Callable[[], None] = lambda: None  # called on the trio side
+        self.on_room: Callable[[], None] = lambda: None  # Called on the trio side.
         self.dropped = 0
 
     def put(self, frame: bytes, bytes_max: int) -> bool:
-        """Queue `frame`.
+        """Queue `frame`, or return False if the queue would exceed `bytes_max`.
 
-        False when more than `bytes_max` would be queued; `on_room` is called once half of that is
-        sent.
+        After a refusal, `on_room` is called when the queue is half empty.
         """
         if self._bytes_in - self._bytes_out + len(frame) > bytes_max:
             self._room_at = bytes_max // 2
-            # Still full, so the writer will see `_room_at`.
+            # Check again. If the queue is still full, the writer is sure to see `_room_at`.
             if self._bytes_in - self._bytes_out + len(frame) > bytes_max:
                 return False
             self._room_at = -1
@@ -136,47 +131,49 @@ class SendQueue:
         return True
 
     def put_dropping(self, frame: bytes, frames_max: int) -> None:
-        """Queue `frame`; drop the oldest when `frames_max` are queued."""
+        """Queue `frame`, and drop the oldest frame if `frames_max` are already queued."""
         if len(self._frames) >= frames_max:
             try:
                 self._bytes_in -= len(self._frames.popleft())
                 self.dropped += 1
             except IndexError:
-                pass  # the writer was quicker
+                pass  # The writer emptied the queue in the meantime.
         self._push(frame)
 
     @property
-    def waits(self) -> bool:
-        """True if a frame is queued (callable on any side)."""
+    def has_frames(self) -> bool:
+        """True if a frame is queued. Safe on either side."""
         return bool(self._frames)
 
     def _push(self, frame: bytes) -> None:
         self._frames.append(frame)
         self._bytes_in += len(frame)
-        if not self._signalled:
-            self._signalled = True
+        if not self._signaled:
+            self._signaled = True
             self._wake_soon(self.wake)
 
     def wake(self) -> None:
-        """Have the writer look for frames again."""
-        self._more.set()
+        """Make the writer check for frames."""
+        self._wakeup.set()
 
     async def wait(self) -> None:
         """Wait until there may be something to write."""
-        self._signalled = False
+        self._signaled = False
         if not self._frames:
-            await self._more.wait()
-        self._more = trio.Event()
+            await self._wakeup.wait()
+        self._wakeup = trio.Event()
 
     def take(self) -> list[bytes]:
-        """Take the frames to write together: one, or as many small ones as fit into a piece."""
+        """Take the next frames to write: one large frame, or about a piece's worth of small
+        ones.
+        """
         taken: list[bytes] = []
         size = 0
         while self._frames and size < PIECE_BYTES:
             try:
                 frame = self._frames.popleft()
             except IndexError:
-                break  # dropped by the asyncio side just now
+                break  # The asyncio side just dropped it.
             taken.append(frame)
             size += len(frame) + LENGTH_BYTES
             self._bytes_out += len(frame)
@@ -187,16 +184,14 @@ class SendQueue:
 
 
 class ReceiveQueue:
-    """Counts frames that were read from one stream and not yet taken by the driver; makes the
-    reader wait above a limit.
-    """
+    """Counts a stream's frames that the driver has not taken yet, and applies backpressure."""
 
     def __init__(self, bytes_max: int, wake_soon: WakeSoon, traffic: Traffic) -> None:
         self._traffic = traffic
         # Only the asyncio side writes this, and the received bytes in `traffic`.
         self._cost_taken = 0
         self._bytes_max = bytes_max
-        self._cost_read = 0  # only the trio side writes these two
+        self._cost_read = 0  # Only the trio side writes this and `_blocked`.
         self._blocked = False
         self._room = trio.Event()
         self._wake_soon = wake_soon
@@ -212,8 +207,9 @@ class ReceiveQueue:
         self._room.set()
 
     async def add(self, size: int) -> None:
-        """Count a frame that was read, and wait while there are too many: the stream's window then
-        stops the peer.
+        """Count a frame that was read, and wait while too many are queued.
+
+        During the wait, the stream's window stops the peer.
         """
         self._cost_read += size + FRAME_COST_BYTES
         while self._cost_read - self._cost_taken > self._bytes_max:
@@ -225,88 +221,97 @@ class ReceiveQueue:
 
 
 class PeerLink:
-    """An open link to a peer.
+    """An open link to a peer. `run` carries its frames on the trio side.
 
-    `run` carries its frames, on the trio side. `control`: has read the hello, and perhaps more.
+    Args:
+        peer: The peer's id.
+        address: The peer's multiaddr.
+        control: The reader of the control stream. It may have buffered bytes after the hello.
+        bulk: The bulk stream.
+        limits: The transport's limits.
+        meter: The transport's byte meter.
+        wake_soon: Schedules a call in the trio thread.
+        on_frame: Called with each received frame and the queue that counts it.
 
-    `wake_soon(f)` has `f` called in the trio thread. `on_frame` gets each frame that is read, with
-    the queue that counts it.
+    Attributes:
+        remote_instance: Identifies the peer's process.
+        remote_dial_number: The peer's dials up to this number are void.
+        replaced_instances: The peer's earlier processes whose links this one replaced.
+        dialed: Whether this node dialed.
+        closing: Set by the asyncio side once it accepts no more frames for this link.
     """
 
     def __init__(
         self,
+        peer: PeerId,
+        address: str,
+        *,
+        control: FrameReader,
+        bulk: NetStream,
         limits: TransportLimits,
         meter: ByteMeter,
         wake_soon: WakeSoon,
         on_frame: Callable[[PeerLink, bytes, ReceiveQueue], None],
-        peer: PeerId,
-        address: str,
-        control: FrameReader,
-        bulk: NetStream,
     ) -> None:
         self.peer = peer
         self.address = address
         assert bulk.swarm_conn is not None
         self.connection: SwarmConn = bulk.swarm_conn
-        self.remote_instance = b""  # identifies the peer's process
-        self.remote_dial_number = 0  # the peer's dials up to this one are void
-        # Earlier processes of the peer, whose links this one replaced.
+        self.remote_instance = b""
+        self.remote_dial_number = 0
         self.replaced_instances: frozenset[bytes] = frozenset()
-        self.dialed = False  # whether we dialed
+        self.dialed = False
         self.done = trio.Event()
         self.control = SendQueue(wake_soon)
         self.bulk = SendQueue(wake_soon)
-        self.closing = False  # written by the asyncio side: no more frames are taken
+        self.closing = False
         self._wake_soon = wake_soon
         self._on_frame = on_frame
-        self._shaper = LinkShaper(meter, limits, LONG_FRAME_BYTES, READ_BYTES)
+        self._shaper = LinkShaper(
+            meter, limits, piece_bytes_max=LONG_FRAME_BYTES, read_bytes_max=READ_BYTES
+        )
         self._control_reader = control
         self._bulk_stream = bulk
         self._limits = limits
         self._scope = trio.CancelScope()
         self._reason = ""
-        self._closing_politely = False
+        self._is_draining = False
         self._one_stream_ended = False
         self._traffic = Traffic()
 
     def traffic(self) -> Traffic:
-        """Return the counts of this link (callable on any side)."""
+        """Return this link's counters. Safe on either side."""
         return replace(self._traffic, frames_dropped=self.control.dropped)
 
     def apply_peer_rates(self, upload: int, download: int) -> None:
-        """Adapt windows, pieces and deadlines to the rates in the peer's hello.
-
-        Call it before any bulk crosses.
-        """
+        """Adapt to the rates in the peer's hello. Call this before any bulk is transferred."""
         stream = self._bulk_stream.muxed_stream
         assert isinstance(stream, SafeStream)
+        receive_window, send_window = self._shaper.apply_peer_rates(upload, download)
         stream.set_first_windows(
-            *self._shaper.apply_peer_rates(upload, download),
-            self._shaper.received,
-            self._shaper.window_growth,
+            receive_window=receive_window,
+            send_window=send_window,
+            on_received=self._shaper.received,
+            window_growth=self._shaper.window_growth,
         )
 
     def on_flow(self, flow: Flow) -> None:
-        """Close the link when the cap stops its frames.
-
-        After recent bulk, more of the same transfer would come.
-        """
+        """Close the link if the data cap stops all traffic, or stops a transfer in progress."""
+        is_transferring = self._shaper.last_bulk_at > trio.current_time() - BULK_RECENT_S
         if flow is Flow.NOTHING:
             self.abort(LinkFailure.DATA_CAP_REACHED)
-        elif (
-            flow is Flow.CONTROL and self._shaper.last_bulk_at > trio.current_time() - BULK_RECENT_S
-        ):
+        elif flow is Flow.CONTROL and is_transferring:
             self.abort(LinkFailure.BULK_CAP_REACHED)
 
     def abort(self, reason: str) -> None:
-        """Close without sending the queued frames. The first reason counts."""
+        """Close without sending the queued frames. The first reason given is kept."""
         self._reason = self._reason or reason
         self._scope.cancel()
 
     def close(self, reason: str) -> None:
         """Send the queued frames, then close, within `hangup_s_max`."""
         self._reason = self._reason or reason
-        self._closing_politely = True
+        self._is_draining = True
         self._scope.deadline = min(
             self._scope.deadline, trio.current_time() + self._limits.hangup_s_max
         )
@@ -314,10 +319,7 @@ class PeerLink:
         self.bulk.wake()
 
     async def run(self, preamble: bytes) -> str:
-        """Carry frames until the link closes; returns the reason.
-
-        `preamble` is written before the first control frame.
-        """
+        """Write `preamble`, carry frames until the link closes, and return the reason."""
         limits = self._limits
         control = self._control_reader
         bulk = FrameReader(self._bulk_stream, self._shaper)
@@ -333,35 +335,32 @@ class PeerLink:
         return self._reason or LinkFailure.HUNG_UP
 
     async def _guard(self, work: Callable[..., object], *args: object) -> None:
-        """Run the reader or writer of one stream. Its failure closes the link, with a reason."""
+        """Run a stream's reader or writer, and close the link if it fails."""
         try:
             await work(*args)  # type: ignore[misc]
         except FrameTooLong as error:
             self.abort(str(error))
         except trio.TooSlowError:
-            self.abort("a frame took too long")
+            self.abort(LinkFailure.FRAME_TIMEOUT)
         except (IOException, OSError):
-            self.abort("connection lost")
+            self.abort(LinkFailure.CONNECTION_LOST)
         except Exception:
             log.exception("a link failed")
-            self.abort("internal error")
+            self.abort(LinkFailure.INTERNAL_ERROR)
 
-    async def _read(self, reader: FrameReader, cap: int, seconds: float) -> None:
-        """Read frames.
-
-        Close the link when the peer has closed both streams, or `hangup_s_max` after the first.
-        """
+    async def _read(self, reader: FrameReader, bytes_max: int, seconds: float) -> None:
+        """Read frames. Close the link when both streams have ended, or soon after the first."""
         received = ReceiveQueue(
             self._limits.receive_queue_bytes_max, self._wake_soon, self._traffic
         )
         try:
             while True:
-                frame = await reader.frame(cap, seconds)
+                frame = await reader.frame(bytes_max, seconds)
                 self._on_frame(self, frame, received)
                 await received.add(len(frame))
         except StreamEOF:
             if self.connection.muxed_conn.is_closed:
-                # The connection broke: the package ends its streams as if the peer had closed them.
+                # The connection broke. py-libp2p reports that like a clean end of the stream.
                 raise
         if not self._one_stream_ended:
             self._one_stream_ended = True
@@ -379,7 +378,7 @@ class PeerLink:
                 else:
                     await self._write_all(stream, _pieces(frames))
                 self._traffic.bytes_sent += sum(map(len, frames))
-            elif self._closing_politely:
+            elif self._is_draining:
                 await stream.close_write()
                 return
             else:
@@ -399,7 +398,7 @@ class PeerLink:
 
 
 def _pieces(frames: list[bytes], size: int = PIECE_BYTES) -> Iterator[bytes]:
-    """Put frames and their lengths into pieces of `size` bytes."""
+    """Prefix each frame with its length, and split the result into pieces of `size` bytes."""
     data = b"".join(
         part for frame in frames for part in (len(frame).to_bytes(LENGTH_BYTES, "big"), frame)
     )

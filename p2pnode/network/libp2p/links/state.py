@@ -1,4 +1,4 @@
-"""TODO."""
+"""The engine's records of dials in progress, new connections and outgoing events."""
 
 from __future__ import annotations
 
@@ -13,8 +13,12 @@ from p2pnode.network.transport import TransportEvent
 
 @dataclass(slots=True)
 class EngineEvent:
-    """An event for the asyncio side, with the link it belongs to, and for a frame the queue that
-    counts it.
+    """A transport event on its way from the trio thread to asyncio.
+
+    Attributes:
+        event: The event for the driver.
+        link: The link that the event belongs to, if any.
+        received: For a frame, the queue that counts it until the driver takes it.
     """
 
     event: TransportEvent
@@ -24,23 +28,28 @@ class EngineEvent:
 
 @dataclass(slots=True)
 class PendingDial:
-    """Dial in progress."""
+    """A dial in progress.
+
+    Attributes:
+        number: The dial's sequence number.
+        scope: Cancelling this ends the dial.
+        hello_sent: If True, the peer may already have opened the link on its side.
+        superseded: Whether the peer's dial became the link instead.
+        done: Set when the dial has ended.
+        handshake_lock: Attempts connect in parallel, but only one at a time sends a hello.
+    """
 
     number: int
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    hello_sent: bool = False  # the peer may have answered since, and opened the link on its side
-    superseded: bool = False  # the peer's own dial became the link
+    hello_sent: bool = False
+    superseded: bool = False
     done: trio.Event = field(default_factory=trio.Event)
-    # Attempts connect in parallel, but shake hands one after the other.
-    turn: trio.Lock = field(default_factory=trio.Lock)
+    handshake_lock: trio.Lock = field(default_factory=trio.Lock)
 
 
 class InboundStreams:
-    """A connection that a peer opened.
-
-    Its bulk stream has a handler of its own, which may run before the control stream's.
-    """
+    """The bulk stream of an inbound connection. It may arrive before the control stream."""
 
     def __init__(self) -> None:
         self.bulk: NetStream | None = None
-        self.bulk_came = trio.Event()
+        self.bulk_opened = trio.Event()

@@ -1,5 +1,4 @@
-"""Connects nodes that can't be dialed directly: relays, AutoNAT, hole punching, UPnP, and a DHT
-where members find each other.
+"""NAT traversal and lookup: relays, AutoNAT, hole punching, UPnP and the DHT.
 
-Owns libp2p's public protocols, each with its own limits: any peer on the Internet may use them.
+These are libp2p's public protocols. Any peer on the Internet may use them, so each has limits.
 """

@@ -1,12 +1,10 @@
-"""Finds out whether peers can reach this node, and reserves a place at a relay when they can't.
+"""Find out whether peers can reach this node, and reserve a slot at a relay if they cannot.
 
-Owns the relays (public nodes that relay and dial back: those of `via`, or suitable members), their
-answers, and our reservations. Must never trust a relay more than necessary: an address counts as
-reachable only when a relay says that it has dialed it and found us. Sends requests to relays only
-(`libp2p/host/host.py`, point 9).
+Relays come from the `via` setting, or are found among the members. Requests go only to these
+relays. An address counts as verified only if a relay reports that it dialed this node there.
 
-Source: libp2p specifications autonat-v1 and circuit-v2; go-libp2p's autorelay also uses a relay
-only while no peer can dial us.
+See the libp2p specifications autonat-v1 and circuit-v2. Like go-libp2p's autorelay, this uses a
+relay only while no peer can dial this node.
 """
 
 from __future__ import annotations
@@ -42,36 +40,52 @@ from p2pnode.network.libp2p.services.relay_client import (
     is_global,
 )
 from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.status import NatMapping, NatStatus, ReachabilityState, RelayStatus
 from p2pnode.protocols.api.events import Reachable
 from p2pnode.protocols.wire.identity import peer_text
 
-RELAYS_MAX = 4  # of `via` that are used
-RESERVATIONS_MAX = 2  # reservations at the same time: one relay may fail
-MEMBER_RELAYS_MAX = 2  # found among the members
-# A reservation is renewed this often; it also keeps routers from forgetting the connection.
+RELAYS_MAX = 4  # Relays in `via` that are used.
+RESERVATIONS_MAX = 2  # Concurrent reservations, so that one relay may fail.
+MEMBER_RELAYS_MAX = 2  # Relays that are found among the members.
+# Interval for renewing a reservation. This also keeps NAT mappings alive.
 RENEW_S = 60.0
-# Between two dial-back requests to a relay: a verdict on our reachability is never older.
+# Interval between dial-back requests to one relay.
 DIAL_BACK_S = 300.0
-# between two attempts to connect to a relay
+# Backoff between attempts to connect to a relay.
 RETRY_S_MIN = 1.0
 RETRY_S_MAX = 60.0
-SEARCH_S = 20.0  # between two searches for relays among the members
-# In a row; then a relay found among the members is dropped, one of `via` never is.
+SEARCH_S = 20.0  # Interval between searches for relays among the members.
+
+# Consecutive failures before a relay is dropped. Relays in `via` are never dropped.
 FAILURES_MAX = 3
+CANDIDATES_MAX = 8  # Addresses in one dial-back request.
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class RelayNode:
-    """A public node that relays and dials back, or is expected to."""
+    """The state of a public node that this node uses for relaying and dial-backs.
+
+    Attributes:
+        address: The relay's multiaddr, with /p2p/.
+        configured: True if the relay is in `via`, and False if it was found among the members.
+        connected: Whether a connection to the relay is open.
+        reachable: The address at which the relay dialed this node, if any.
+        verdict: Whether the relay could dial this node, or None if it has not tried yet.
+        reserved: Whether this node has a reservation at the relay.
+        tried: Whether the first attempt to use the relay is over.
+        failures: The number of consecutive failed connections.
+        error: Why the last connection failed, or an empty string.
+        next_dial_back_at: When to request the next dial-back.
+    """
 
     address: str
-    configured: bool  # named in `via`; else found among the members
+    configured: bool
     connected: bool = False
-    reachable: str = ""  # the address at which it has dialed us
-    verdict: bool | None = None  # whether it could dial us; None: not tried yet
+    reachable: str = ""
+    verdict: bool | None = None
     reserved: bool = False
     tried: bool = False
     failures: int = 0
@@ -80,114 +94,133 @@ class RelayNode:
 
     @property
     def peer(self) -> ID:
-        """Peer id of the relay."""
         return ID.from_base58(self.address.rpartition("/p2p/")[2])
+
+    def status(self) -> RelayStatus:
+        return RelayStatus(
+            address=self.address,
+            configured=self.configured,
+            connected=self.connected,
+            reserved=self.reserved,
+            error=self.error if self.tried and self.error else None,
+        )
 
 
 class AutoNat:
-    """Keeps this node reachable.
+    """Keeps this node reachable, and tracks the addresses to announce.
 
-    `direct`: returns the addresses that we listen on or announce at present, without /p2p/.
+    Args:
+        engine: The engine whose host is used.
+        relay_client: Provides connections to relays.
+        direct: Returns the current listen or announce addresses, without /p2p/.
+        via: Multiaddrs of the configured relays.
+        is_relay: Whether this node is a relay itself. If so, it makes no reservations.
+
+    Attributes:
+        relays_tried: Set once every configured relay has been tried.
+        status: The reachability and the state of each relay.
     """
 
     def __init__(
         self,
         engine: Engine,
         relay_client: RelayClient,
+        *,
         direct: Callable[[], tuple[str, ...]],
         via: tuple[str, ...],
-        serves: bool,
+        is_relay: bool,
     ) -> None:
         self._direct = direct
-        # The external address that the router maps to us (UPnP), without /p2p/.
+        # The external address from UPnP, without /p2p/.
         self._mapped: tuple[str, ...] = ()
-        self.relays_tried = trio.Event()  # set when every relay of `via` was tried once
+        self.relays_tried = trio.Event()
         self._engine = engine
         self._relay_client = relay_client
-        self._serves = serves
+        self._is_relay = is_relay
         self._relays = [RelayNode(address, configured=True) for address in via[:RELAYS_MAX]]
-        # One relay at a time checks whether we need another reservation.
+        # Serializes the decision to make another reservation.
         self._reserving = trio.Lock()
-        # Links to members that were asked whether they relay.
+        # Links to members that were already checked for relay support.
         self._asked_members: weakref.WeakSet[PeerLink] = weakref.WeakSet()
-        # None: the transport knows the first addresses itself.
+        # None at first, because the transport computes the initial addresses itself.
         self._announced: tuple[str, ...] | None = None
         self.status = NatStatus()
 
     async def run(self) -> None:
-        """Request dial-backs, reserve places at relays and renew them, until cancelled."""
+        """Request dial-backs and maintain reservations until cancelled."""
         self._announce()
         async with trio.open_nursery() as nursery:
             for relay in self._relays:
                 nursery.start_soon(self._maintain, relay)
             while True:
                 await trio.sleep(SEARCH_S * random.uniform(0.7, 1.3))
-                self._announce()  # network interfaces come and go
-                if not self._serves:
+                self._announce()  # Network interfaces may have changed.
+                if not self._is_relay:
                     await self._search_members(nursery)
 
     @property
     def public(self) -> bool:
-        """True if a relay could dial us."""
+        """True if a relay could dial this node."""
         return any(relay.verdict for relay in self._relays)
 
     def reachable(self) -> list[str]:
-        """Return addresses where any peer can dial us: dialed by a relay, mapped by the router, or
-        public listen addresses.
-        """
+        """Return the addresses that any peer can dial: verified, mapped by UPnP, or public."""
         listened = [address for address in self._direct() if is_public(address)]
         return list(dict.fromkeys([*self._verified(), *self._mapped, *listened]))
 
     def _verified(self) -> list[str]:
-        """Return the addresses at which relays have dialed us."""
+        """Return the addresses at which relays have dialed this node."""
         return [relay.reachable for relay in self._relays if relay.reachable]
 
     def set_mapped_address(self, address: str) -> None:
-        """Set the external address that the router maps to us; '' when there is none any more."""
+        """Set the external address from UPnP. An empty string removes it."""
         self._mapped = (address,) if address else ()
         for relay in self._relays:
             relay.next_dial_back_at = 0.0
         self._announce()
 
-    # --- relays ---
+    # Relays
 
     async def _maintain(self, relay: RelayNode) -> None:
-        """Stay connected to a relay and use it.
+        """Use a relay and reconnect to it.
 
-        Drop it after some failures, if it was found among the members.
+        One that is not configured is dropped if it keeps failing.
         """
-        pause_s = RETRY_S_MIN
+        delay_s = RETRY_S_MIN
         while relay.configured or relay.failures < FAILURES_MAX:
-            began = trio.current_time()
+            started_at = trio.current_time()
             try:
                 async with self._relay_client.connect(relay.address) as connection:
                     relay.connected = True
                     relay.error = ""
                     if not await self._use(relay, connection):
-                        relay.error = "connection lost"
+                        relay.error = LinkFailure.CONNECTION_LOST
             except FAULTS as error:
                 relay.error = describe_dial_error(error)
             finally:
                 relay.connected = relay.reserved = False
                 self._relay_client.reserved_addresses.pop(relay.peer, None)
-                relay.failures = 0 if trio.current_time() > began + RENEW_S else relay.failures + 1
+                was_stable = trio.current_time() > started_at + RENEW_S
+                relay.failures = 0 if was_stable else relay.failures + 1
                 self._mark_tried(relay)
-            pause_s = RETRY_S_MIN if relay.failures <= 1 else min(2 * pause_s, RETRY_S_MAX)
+            delay_s = RETRY_S_MIN if relay.failures <= 1 else min(2 * delay_s, RETRY_S_MAX)
             if not relay.error:
                 next_dial_back_s = relay.next_dial_back_at - trio.current_time()
                 relay.failures = 0
-                pause_s = max(RETRY_S_MAX, next_dial_back_s) if self.public else RETRY_S_MAX
-            await trio.sleep(pause_s * random.uniform(0.7, 1.3))
+                delay_s = max(RETRY_S_MAX, next_dial_back_s) if self.public else RETRY_S_MAX
+            await trio.sleep(delay_s * random.uniform(0.7, 1.3))
         self._relays.remove(relay)
 
     async def _use(self, relay: RelayNode, connection: SwarmConn) -> bool:
-        """Reserve and request dial-backs until the connection ends (False), or until we don't need
-        it now (True).
+        """Renew the reservation and request dial-backs for as long as the relay is needed.
+
+        Returns:
+            True if the relay is no longer needed, and False if the connection ended.
         """
         while not connection.is_closed:
             async with self._reserving:
                 others = sum(other.reserved for other in self._relays if other is not relay)
-                wanted = not self.public and not self._serves and others < RESERVATIONS_MAX
+                wanted = not self.public and not self._is_relay and others < RESERVATIONS_MAX
                 if wanted:
                     await self._reserve(relay, connection)
                     self._announce()
@@ -196,7 +229,7 @@ class AutoNat:
                     await self._request_dial_back(relay, connection)
                 except FAULTS as error:
                     log.debug(
-                        "a relay doesn't say whether we can be reached: %s",
+                        "a dial-back request failed: %s",
                         describe_dial_error(error),
                     )
             if not wanted or self.public:
@@ -207,7 +240,7 @@ class AutoNat:
         return False
 
     async def _request_dial_back(self, relay: RelayNode, connection: SwarmConn) -> None:
-        """Have the relay dial us, and note whether it could."""
+        """Ask the relay to dial this node, and record the result."""
         request = NatMessage(type=NatMessage.DIAL)
         request.dial.peer.id = self._engine.host.get_id().to_bytes()
         request.dial.peer.addrs.extend(
@@ -215,22 +248,19 @@ class AutoNat:
         )
         relay.next_dial_back_at = trio.current_time() + RENEW_S / 2
         try:
-            answer = (await request_response(connection, AUTONAT, request, NatMessage)).dialResponse
+            response = (
+                await request_response(connection, AUTONAT, request, NatMessage)
+            ).dialResponse
         except MultiselectClientError:
-            return  # it may relay, but doesn't dial back
-        if answer.status in (NatMessage.OK, NatMessage.E_DIAL_ERROR):
-            relay.verdict = answer.status == NatMessage.OK
-            relay.reachable = (
-                str(Multiaddr(answer.addr))
-                if relay.verdict and answer.addr in request.dial.peer.addrs
-                else ""
-            )
+            return  # This relay does not support AutoNAT.
+        if response.status in (NatMessage.OK, NatMessage.E_DIAL_ERROR):
+            relay.verdict = response.status == NatMessage.OK
+            is_verified = relay.verdict and response.addr in request.dial.peer.addrs
+            relay.reachable = str(Multiaddr(response.addr)) if is_verified else ""
             relay.next_dial_back_at = trio.current_time() + DIAL_BACK_S
 
     def _candidates(self) -> list[str]:
-        """Return addresses for the relay to dial: announced ones, the router's mapping, and our
-        port at our observed IP.
-        """
+        """Return the addresses for a dial-back, including the listen ports at observed IPs."""
         ports = dict.fromkeys(
             address.partition("/tcp/")[2]
             for address in self._direct()
@@ -238,11 +268,11 @@ class AutoNat:
         )
         seen = dict.fromkeys(ip for ip, _ in self._relay_client.observed_endpoints.values())
         guesses = [f"/ip4/{ip}/tcp/{port}" for ip in seen for port in ports]
-        return list(dict.fromkeys([*self._mapped, *guesses, *self._direct()]))[:8]
+        return list(dict.fromkeys([*self._mapped, *guesses, *self._direct()]))[:CANDIDATES_MAX]
 
     async def _reserve(self, relay: RelayNode, connection: SwarmConn) -> None:
-        """Reserve a place at this relay. Raises FAULTS."""
-        # A circuit may come before the answer.
+        """Reserve a slot at a relay. Raises `FAULTS`."""
+        # A circuit may arrive before the response.
         self._relay_client.reserved_addresses[relay.peer] = relay.address + CIRCUIT
         check_accepted(
             await request_response(connection, HOP, HopMessage(type=HopMessage.RESERVE), HopMessage)
@@ -250,23 +280,20 @@ class AutoNat:
         relay.reserved = True
 
     async def _search_members(self, nursery: trio.Nursery) -> None:
-        """Find a relay among members that we dialed at public addresses, unless we are reachable
-        or have enough.
-        """
-        found = [relay for relay in self._relays if not relay.configured]
+        """Look for a relay among the members that were dialed at public addresses."""
+        member_relays = [relay for relay in self._relays if not relay.configured]
         if (
             self.public
-            or len(found) >= MEMBER_RELAYS_MAX
+            or len(member_relays) >= MEMBER_RELAYS_MAX
             or any(relay.reserved for relay in self._relays)
         ):
             return
         for link in self._engine.links():
             if link in self._asked_members or not link.dialed or not is_public(link.address):
                 continue
-            self._asked_members.add(link)  # each member is asked once
-            if all(
-                relay.address != link.address for relay in self._relays
-            ) and await self._offers_relay(link):
+            self._asked_members.add(link)  # Check each member only once.
+            is_known = any(relay.address == link.address for relay in self._relays)
+            if not is_known and await self._offers_relay(link):
                 relay = RelayNode(link.address, configured=False)
                 self._relays.append(relay)
                 nursery.start_soon(self._maintain, relay)
@@ -275,63 +302,55 @@ class AutoNat:
     async def _offers_relay(self, link: PeerLink) -> bool:
         try:
             with trio.fail_after(ANSWER_S_MAX):
-                await (await open_stream(link.connection, HOP, ANSWER_S_MAX)).reset()
+                stream = await open_stream(link.connection, HOP, ANSWER_S_MAX)
+                await stream.reset()
         except FAULTS:
             return False
         return True
 
-    # --- announced addresses ---
+    # Announced addresses
 
     def _mark_tried(self, relay: RelayNode) -> None:
         relay.tried = True
-        if all(one.tried for one in self._relays):
+        if all(other.tried for other in self._relays):
             self.relays_tried.set()
         self._announce()
 
     def _announce(self) -> None:
-        """Emit the addresses where peers can reach us now: verified ones, the router's mapping,
-        relays, and where we listen.
-        """
-        us = peer_text(self._engine.peer)
+        """Update the status, and emit `Reachable` if this node's addresses have changed."""
+        peer_id = peer_text(self._engine.peer)
         verified = self._verified()
         relayed = [relay.address + CIRCUIT for relay in self._relays if relay.reserved]
         addresses = dict.fromkeys([*verified, *self._mapped, *relayed, *self._direct()])
-        announced = tuple(f"{address}/p2p/{us}" for address in addresses)
+        announced = tuple(f"{address}/p2p/{peer_id}" for address in addresses)
         self.status = self._status(verified, relayed)
         if self._announced is not None and announced != self._announced:
             self._engine.emit(EngineEvent(Reachable(announced)))
         self._announced = announced
 
     def _status(self, verified: list[str], relayed: list[str]) -> NatStatus:
-        verdicts = {relay.verdict for relay in self._relays}
-        reachability = ReachabilityState.UNKNOWN
-        if True in verdicts or self._serves:
-            reachability = ReachabilityState.PUBLIC
-        elif False in verdicts:
-            reachability = ReachabilityState.PRIVATE
-
-        endpoints = set(self._relay_client.observed_endpoints.values())
-        mapping = NatMapping.UNKNOWN
-        if len(self._relay_client.observed_endpoints) >= 2:
-            mapping = NatMapping.SAME if len(endpoints) == 1 else NatMapping.DIFFERS
-
+        observed = set(self._relay_client.observed_endpoints.values())
         return NatStatus(
-            reachability=reachability,
+            reachability=self._reachability(),
             reachable=tuple(verified),
-            seen_as=tuple(sorted(f"{ip}:{port}" for ip, port in endpoints)),
-            mapping=mapping,
+            seen_as=tuple(sorted(f"{ip}:{port}" for ip, port in observed)),
+            mapping=self._mapping_behavior(),
             relays=tuple(relayed),
-            relay_nodes=tuple(
-                RelayStatus(
-                    address=relay.address,
-                    configured=relay.configured,
-                    connected=relay.connected,
-                    reserved=relay.reserved,
-                    error=relay.error if relay.tried and relay.error else None,
-                )
-                for relay in self._relays
-            ),
+            relay_nodes=tuple(relay.status() for relay in self._relays),
         )
+
+    def _reachability(self) -> ReachabilityState:
+        if self.public or self._is_relay:
+            return ReachabilityState.PUBLIC
+        if any(relay.verdict is False for relay in self._relays):
+            return ReachabilityState.PRIVATE
+        return ReachabilityState.UNKNOWN
+
+    def _mapping_behavior(self) -> NatMapping:
+        endpoints = list(self._relay_client.observed_endpoints.values())
+        if len(endpoints) < 2:
+            return NatMapping.UNKNOWN
+        return NatMapping.SAME if len(set(endpoints)) == 1 else NatMapping.DIFFERS
 
 
 def is_public(address: str) -> bool:

@@ -1,4 +1,13 @@
-"""TODO."""
+"""Find distant members through the Kademlia DHT.
+
+A node announces itself as a provider of the swarm's key and requests the other providers, both on
+one stream. The key is a hash, so it reveals neither the swarm's name nor its rendezvous key.
+
+A lookup queries the configured relays, and a bounded number of servers that they refer to. These
+can be p2pnode relays (`dht_server.py`) or any libp2p DHT server. No state is kept between lookups.
+
+See the libp2p specification kad-dht, and Maymounkov and Mazières (2002).
+"""
 
 from __future__ import annotations
 
@@ -36,37 +45,39 @@ from p2pnode.network.libp2p.services.dht_server import (
 )
 from p2pnode.protocols.wire.identity import peer_text
 
-PARALLEL_MAX = 3  # servers asked at the same time (Kademlia's alpha)
-# Servers asked in one lookup: enough to get to the closest of some ten thousand, three at a time.
+PARALLEL_MAX = 3  # Concurrent queries (Kademlia's alpha).
+# Servers per lookup: enough to reach the closest of about 10,000, three at a time.
 SERVERS_MAX = 12
-# Servers named to us and not asked yet, in one lookup; the farthest are dropped.
+# Servers that are known but not queried yet. The farthest are dropped.
 CANDIDATES_MAX = 64
-SERVER_S_MAX = 10.0  # for one server, dial included
-LOOKUP_S_MAX = 30.0  # for the whole lookup
-FOUND_MAX = 64  # addresses that one lookup returns; discovery uses no more
-DIALS_MAX = 3  # addresses of one server that are tried
+SERVER_S_MAX = 10.0  # Per server, including the dial.
+LOOKUP_S_MAX = 30.0
+FOUND_MAX = 64  # Addresses per lookup. Discovery uses no more.
+DIALS_MAX = 3  # Addresses that are tried per server.
 
 log = logging.getLogger(__name__)
 
 
 def dht_key(rendezvous: bytes) -> bytes:
-    """Return the DHT key of a swarm: a SHA-256 multihash made from its 20-byte rendezvous."""
+    """Return a swarm's DHT key: a SHA-256 multihash of its rendezvous key."""
     return b"\x12\x20" + sha256(b"p2pnode dht" + rendezvous).digest()
 
 
 def distance(key: bytes, peer: ID) -> int:
-    """Return Kademlia's distance between a server and a key: the XOR of their hashes, as a
-    number.
-    """
-    return int.from_bytes(sha256(key).digest(), "big") ^ int.from_bytes(
-        sha256(peer.to_bytes()).digest(), "big"
-    )
+    """Return the Kademlia distance between a key and a server: the XOR of their hashes."""
+    key_hash = int.from_bytes(sha256(key).digest(), "big")
+    peer_hash = int.from_bytes(sha256(peer.to_bytes()).digest(), "big")
+    return key_hash ^ peer_hash
 
 
 class DhtClient:
-    """Looks up members, and serves the DHT if `serves`.
+    """Announces this node in the DHT and looks up other members.
 
-    `relays`: multiaddrs with /p2p/; `addresses`: returns ours.
+    Args:
+        engine: The engine whose host is used.
+        relays: Multiaddrs, with /p2p/, of the servers to start from.
+        addresses: Returns this node's current addresses.
+        serves: Whether to run a `DhtServer` too.
     """
 
     def __init__(
@@ -85,82 +96,80 @@ class DhtClient:
         self.server = DhtServer(self.limits, self._relays, random.Random()) if serves else None
 
     async def run(self) -> None:
-        """Have the host answer requests, if this node serves."""
+        """Register the server's stream handler, if this node has a server."""
         if self.server is not None:
             self._engine.host.serve(KAD, self.server.serve, listed=True)
 
     async def meet(self, rendezvous: bytes) -> tuple[str, ...]:
-        """Announce us under `rendezvous`, and return the others' multiaddrs, with /p2p/.
-
-        Raises OSError if no relay answers.
-        """
+        """See `Transport.meet`."""
         lookup = Lookup(dht_key(rendezvous), self._relays, self._id)
         with trio.move_on_after(LOOKUP_S_MAX):
             while servers := lookup.next():
                 async with trio.open_nursery() as nursery:
                     for server in servers:
-                        nursery.start_soon(self._ask_server, lookup, server)
+                        nursery.start_soon(self._query_server, lookup, server)
         if self.server is not None:
             lookup.add_providers(self.server.providers.get(lookup.key, trio.current_time()))
             self.server.providers.add(
-                lookup.key, self._ourselves(), "ourselves", trio.current_time()
+                lookup.key, self._own_record(), "ourselves", trio.current_time()
             )
         elif not lookup.answered:
-            raise OSError(f"no relay answers ({'; '.join(lookup.failures[:3]) or 'none is named'})")
+            failures = "; ".join(lookup.failures[:3]) or "none is named"
+            raise OSError(f"no relay answers ({failures})")
         return tuple(lookup.addresses)[:FOUND_MAX]
 
-    async def _ask_server(self, lookup: Lookup, server: ProviderRecord) -> None:
-        """Announce us and ask for providers at one server, at the first of its addresses that
-        answers.
-        """
-        where = [address for address in map(decode_multiaddr, server.addresses) if address][
-            :DIALS_MAX
-        ]
-        for address in where:
+    async def _query_server(self, lookup: Lookup, server: ProviderRecord) -> None:
+        """Query one server at the first of its addresses that responds."""
+        decoded = map(decode_multiaddr, server.addresses)
+        addresses = [address for address in decoded if address][:DIALS_MAX]
+        for address in addresses:
             try:
-                with trio.fail_after(SERVER_S_MAX / len(where)):
+                with trio.fail_after(SERVER_S_MAX / len(addresses)):
                     async with self._connect(Multiaddr(address), server.peer) as connection:
-                        lookup.add_answer(await self._ask(connection, lookup.key), self.limits)
+                        lookup.add_answer(await self._query(connection, lookup.key), self.limits)
                 return
             except FAULTS as error:
                 lookup.failures.append(f"{str(server.peer)[-8:]}: {describe_dial_error(error)}")
             except Exception:
-                log.exception("a question to a relay failed")
+                log.exception("a DHT query failed")
                 lookup.failures.append(f"{str(server.peer)[-8:]}: internal error")
 
-    async def _ask(self, connection: SwarmConn, key: bytes) -> Message:
+    async def _query(self, connection: SwarmConn, key: bytes) -> Message:
         stream = await open_stream(connection, KAD, SERVER_S_MAX)
         try:
-            ours = self._ourselves()
-            if ours.addresses:
+            own_record = self._own_record()
+            if own_record.addresses:
                 announcement = Message(type=Message.ADD_PROVIDER, key=key)
-                announcement.providerPeers.add(id=ours.peer.to_bytes(), addrs=ours.addresses)
+                announcement.providerPeers.add(
+                    id=own_record.peer.to_bytes(), addrs=own_record.addresses
+                )
                 await write_message(stream, announcement)
             await write_message(stream, Message(type=Message.GET_PROVIDERS, key=key))
-            for _ in range(2):  # some servers echo the announcement first
+            for _ in range(2):  # Some servers echo the announcement first.
                 answer = await read_message(stream, Message, self.limits.answer_bytes_max)
                 if answer.type == Message.GET_PROVIDERS:
                     return answer
-            raise ValueError("an answer to another question")
+            raise ValueError("unexpected response type")
         finally:
             with shielded(), suppress(*FAULTS):
                 await stream.reset()
 
-    def _ourselves(self) -> ProviderRecord:
-        raws = [
-            raw
-            for address in self._addresses()
-            if 0 < len(raw := _encode_address(address)) <= self.limits.address_bytes_max
+    def _own_record(self) -> ProviderRecord:
+        encoded = map(_encode_address, self._addresses())
+        valid = [
+            address for address in encoded if 0 < len(address) <= self.limits.address_bytes_max
         ]
-        return ProviderRecord(self._id, tuple(raws[: self.limits.addresses_max]))
+        return ProviderRecord(self._id, tuple(valid[: self.limits.addresses_max]))
 
     @asynccontextmanager
     async def _connect(self, address: Multiaddr, peer: ID) -> AsyncIterator[SwarmConn]:
-        """Yield a connection to the peer: an existing one, whatever its purpose, or else a new one
-        for this request only.
-        """
+        """Yield any open connection to `peer`, or else a temporary one."""
         connections = self._engine.host.swarm.get_connections(peer)
-        existing = [one for one in connections if isinstance(one, SwarmConn) and not one.is_closed]
+        existing = [
+            candidate
+            for candidate in connections
+            if isinstance(candidate, SwarmConn) and not candidate.is_closed
+        ]
         connection = existing[0] if existing else await connect(self._engine.host, address, peer)
         try:
             with self._engine.connections.hold(connection):
@@ -171,24 +180,25 @@ class DhtClient:
 
 
 class Lookup:
-    """The state of one lookup: which servers to ask next, and the providers found.
+    """The state of one lookup: the servers to query, and the providers found so far.
 
-    `us` is neither asked nor returned.
+    `local_peer` is neither queried nor returned.
     """
 
-    def __init__(self, key: bytes, relays: Iterable[ProviderRecord], us: ID) -> None:
+    def __init__(self, key: bytes, relays: Iterable[ProviderRecord], local_peer: ID) -> None:
         self.key = key
-        self._us = us
+        self._local_peer = local_peer
         self.answered = 0
         self.failures: list[str] = []
         self.addresses: dict[str, None] = {}
-        self._relays = [relay for relay in relays if relay.peer != us][:SERVERS_MAX]
+        self._relays = [relay for relay in relays if relay.peer != local_peer][:SERVERS_MAX]
         self._candidates: dict[ID, ProviderRecord] = {}
         self._asked: set[ID] = set()
 
     def next(self) -> list[ProviderRecord]:
-        """Return the servers to ask now: first the relays, then the closest candidates; none when
-        the lookup is over.
+        """Return the next servers to query: first the relays, then the closest candidates.
+
+        An empty list ends the lookup.
         """
         batch = self._relays[:PARALLEL_MAX]
         self._relays = self._relays[PARALLEL_MAX:]
@@ -199,45 +209,52 @@ class Lookup:
         return batch
 
     def add_answer(self, answer: Message, limits: KadLimits) -> None:
-        """Take providers and closer servers from a server's answer."""
+        """Add the providers and the closer servers from a response."""
         self.answered += 1
         self.add_providers(valid_peers(answer.providerPeers, limits))
         for server in valid_peers(answer.closerPeers, limits):
-            if server.peer != self._us and server.peer not in self._asked and server.addresses:
+            if (
+                server.peer != self._local_peer
+                and server.peer not in self._asked
+                and server.addresses
+            ):
                 self._candidates.setdefault(server.peer, server)
         while len(self._candidates) > CANDIDATES_MAX:
             del self._candidates[max(self._candidates, key=lambda peer: distance(self.key, peer))]
 
     def add_providers(self, providers: Iterable[ProviderRecord]) -> None:
         """Add the addresses of providers to the result."""
-        named = [
+        entries = [
             (provider.peer, raw)
             for provider in providers
-            if provider.peer != self._us
+            if provider.peer != self._local_peer
             for raw in provider.addresses
         ]
-        for peer, raw in named[: FOUND_MAX - len(self.addresses)]:
+        for peer, raw in entries[: FOUND_MAX - len(self.addresses)]:
             if address := decode_multiaddr(raw):
-                self.addresses[f"{address.removesuffix(f'/p2p/{peer}')}/p2p/{peer}"] = None
+                suffix = f"/p2p/{peer}"
+                self.addresses[address.removesuffix(suffix) + suffix] = None
 
 
 def _group_by_peer(addresses: Sequence[str]) -> list[ProviderRecord]:
-    """Return multiaddrs with /p2p/ as one record for each peer."""
-    found: dict[str, list[bytes]] = {}
+    """Group multiaddrs with /p2p/ into one record per peer."""
+    grouped: dict[str, list[bytes]] = {}
     for address in addresses:
-        where, _, name = address.rpartition("/p2p/")
-        if raw := _encode_address(where):
-            found.setdefault(name, []).append(raw)
-    return [ProviderRecord(ID.from_base58(name), tuple(raws)) for name, raws in found.items()]
+        location, _, name = address.rpartition("/p2p/")
+        if raw := _encode_address(location):
+            grouped.setdefault(name, []).append(raw)
+    return [
+        ProviderRecord(ID.from_base58(name), tuple(encoded)) for name, encoded in grouped.items()
+    ]
 
 
 def _encode_address(address: str) -> bytes:
-    """Return a multiaddr in binary, without the /p2p/ part at its end; b'' when it is invalid."""
-    where, mark, _ = address.rpartition("/p2p/")
+    """Encode a multiaddr without its trailing /p2p/ part. Return no bytes if it is invalid."""
+    location, separator, _ = address.rpartition("/p2p/")
+    if separator and not address.endswith("/p2p-circuit"):
+        address = location
     try:
-        raw: bytes = Multiaddr(
-            where if mark and not address.endswith("/p2p-circuit") else address
-        ).to_bytes()
+        encoded: bytes = Multiaddr(address).to_bytes()
     except (MultiaddrError, ValueError):
         return b""
-    return raw
+    return encoded

@@ -1,4 +1,12 @@
-"""TODO."""
+"""A minimal Kademlia DHT server that stores provider records for any peer, within limits.
+
+A client may only announce itself. The server never dials, stores no values and has no routing
+table: it only refers clients to the relays in its own settings.
+
+The wire format is libp2p's kad-dht, `/ipfs/kad/1.0.0`. py-libp2p's `KadDHT` is not used, because it
+reads 4 MiB messages without a deadline, keeps records for any number of keys, stores every address
+that it sees, and dials addresses supplied by non-members.
+"""
 
 from __future__ import annotations
 
@@ -26,43 +34,40 @@ from p2pnode.network.libp2p.host.inbound import address_groups
 from p2pnode.protocols.api.token_buckets import TokenBucket
 
 KAD = TProtocol("/ipfs/kad/1.0.0")
-PARTS_MAX = 8  # of an address; one through a relay has four
-LABELS_MAX = 8  # of a DNS name
-PEER_ID_BYTES_MAX = 64  # an Ed25519 key's id has 38, a hash of any other key 34
+PARTS_MAX = 8  # Components of an address. A relayed address has four.
+LABELS_MAX = 8  # Labels of a DNS name.
+PEER_ID_BYTES_MAX = 64  # An Ed25519 peer id has 38 bytes, and a hashed one has 34.
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class KadLimits:
-    """Limits of a server for each client, and of a client for each server's answers.
+    """Limits on DHT requests and responses. Sizes are in bytes and times in seconds."""
 
-    Sizes are bytes, times are seconds.
-    """
-
-    # An announcement of eight addresses has 1 KiB; signed records, which we skip, a few.
+    # An announcement of eight addresses has 1 KiB, or a few with signed records.
     request_bytes_max: int = 16 * 1024
     # Twenty providers and twenty servers, each with addresses and a signed record.
     answer_bytes_max: int = 256 * 1024
-    stream_s_max: float = 20.0  # one client's stream; ours sends two requests
-    stream_messages_max: int = 16  # requests in one stream
-    streams_max: int = 32  # at the same time; more are reset, as the specification says
-    messages_per_s_max: float = 200.0  # all clients together: 3 % of a core at 0.13 ms each
+    stream_s_max: float = 20.0  # Per stream. p2pnode sends two requests.
+    stream_messages_max: int = 16  # Requests per stream.
+    streams_max: int = 32  # Concurrent streams. Further ones are reset, as specified.
+    messages_per_s_max: float = 200.0  # For all clients: 3% of a core, at 0.13 ms each.
     messages_burst: float = 200.0
-    key_bytes_max: int = 80  # as the specification says
-    records_max: int = 4096  # with eight addresses of 128 bytes each: 8 MB, measured
-    # Providers under one key; a node that finds twenty of them hears of the others by gossip.
+    key_bytes_max: int = 80  # From the specification.
+    records_max: int = 4096  # Measured: 8 MB with eight 128-byte addresses each.
+    # Providers per key. A node that finds twenty learns of the others through gossip.
     key_records_max: int = 64
-    # From one IPv4 address or IPv6 /64; a new record replaces its oldest.
+    # Per IPv4 address or IPv6 /64. A new record replaces that network's oldest.
     network_records_max: int = 64
-    # p2pnode renews every five minutes; older records mostly name dead peers (IPFS: 48 h).
+    # p2pnode renews every five minutes, so older records mostly name dead peers. IPFS uses 48 h.
     record_s: float = 3600.0
-    addresses_max: int = 8  # of one provider
+    addresses_max: int = 8  # Per provider.
     address_bytes_max: int = 128
-    answer_providers_max: int = 20  # as the specification says (k)
+    answer_providers_max: int = 20  # Kademlia's k, from the specification.
 
 
 @dataclass(frozen=True, slots=True)
 class ProviderRecord:
-    """Peer with its own addresses (binary multiaddrs)."""
+    """A peer and its addresses, as binary multiaddrs."""
 
     peer: ID
     addresses: tuple[bytes, ...]
@@ -70,7 +75,7 @@ class ProviderRecord:
 
 @dataclass(slots=True)
 class StoredRecord:
-    """A provider record, the client network that it came from, and when it expires."""
+    """A provider record with the client's network and its expiry time."""
 
     provider: ProviderRecord
     network: str
@@ -78,22 +83,26 @@ class StoredRecord:
 
 
 class Providers:
-    """The stored records by key, bounded by `KadLimits`. Times come from the caller."""
+    """A bounded table of provider records. The caller supplies the time."""
 
     def __init__(self, limits: KadLimits, rng: random.Random) -> None:
         self._limits = limits
         self._rng = rng
-        self._records: dict[tuple[bytes, ID], StoredRecord] = {}  # the oldest first
+        self._records: dict[tuple[bytes, ID], StoredRecord] = {}  # Oldest first.
         self._peers_by_key: dict[bytes, set[ID]] = {}
         self._network_counts = Counter[str]()
 
     def add(self, key: bytes, provider: ProviderRecord, network: str, now: float) -> bool:
-        """Store or renew a record. Returns False when there is no room."""
-        self._forget_old(now)
+        """Store or renew a record. Return False if there is no room."""
+        self._drop_expired(now)
         self._remove((key, provider.peer))
         if self._network_counts[network] >= self._limits.network_records_max:
             self._remove(
-                next(where for where, record in self._records.items() if record.network == network)
+                next(
+                    record_key
+                    for record_key, record in self._records.items()
+                    if record.network == network
+                )
             )
         elif len(self._records) >= self._limits.records_max:
             return False
@@ -107,24 +116,22 @@ class Providers:
         return True
 
     def get(self, key: bytes, now: float) -> list[ProviderRecord]:
-        """Return some providers under `key`, in random order, so that clients together find all of
-        them.
-        """
-        self._forget_old(now)
-        there = sorted(self._peers_by_key.get(key, ()), key=ID.to_bytes)
-        some = self._rng.sample(there, min(len(there), self._limits.answer_providers_max))
-        return [self._records[key, peer].provider for peer in some]
+        """Return a random sample of the providers of `key`, so that clients together find all."""
+        self._drop_expired(now)
+        peers = sorted(self._peers_by_key.get(key, ()), key=ID.to_bytes)
+        sample = self._rng.sample(peers, min(len(peers), self._limits.answer_providers_max))
+        return [self._records[key, peer].provider for peer in sample]
 
-    def _forget_old(self, now: float) -> None:
-        """Remove expired records. All live equally long, so the first in the table expire first."""
+    def _drop_expired(self, now: float) -> None:
+        """Remove expired records. All have the same lifetime, so the oldest expire first."""
         while self._records and next(iter(self._records.values())).expires_at <= now:
             self._remove(next(iter(self._records)))
 
-    def _remove(self, where: tuple[bytes, ID]) -> None:
-        record = self._records.pop(where, None)
+    def _remove(self, record_key: tuple[bytes, ID]) -> None:
+        record = self._records.pop(record_key, None)
         if record is None:
             return
-        key, peer = where
+        key, peer = record_key
         self._peers_by_key[key].discard(peer)
         if not self._peers_by_key[key]:
             del self._peers_by_key[key]
@@ -134,23 +141,26 @@ class Providers:
 
 
 class DhtServer:
-    """Answers DHT requests. `servers`: other servers, named to every client."""
+    """Answers DHT requests.
+
+    Args:
+        limits: The limits for clients.
+        servers: Other servers, which every response refers to.
+        rng: Chooses the providers in a response.
+    """
 
     def __init__(
         self, limits: KadLimits, servers: Sequence[ProviderRecord], rng: random.Random
     ) -> None:
         self.limits = limits
         self.providers = Providers(limits, rng)
-        self.refused = 0  # streams and messages above the limits
+        self.refused = 0  # Streams, messages and records that exceeded a limit.
         self._servers = tuple(servers)
         self._streams = 0
         self._messages = TokenBucket(limits.messages_per_s_max, limits.messages_burst)
 
     async def serve(self, stream: NetStream, connection: SwarmConn) -> None:
-        """Answer the requests of one stream until it ends.
-
-        Raises FAULTS; the stream must then be reset.
-        """
+        """Answer the requests on one stream. If this raises `FAULTS`, reset the stream."""
         if self._streams >= self.limits.streams_max:
             self.refused += 1
             raise ValueError("too many streams")
@@ -168,7 +178,7 @@ class DhtServer:
             try:
                 request = await read_message(stream, Message, self.limits.request_bytes_max)
             except BaseLibp2pError:
-                # The client is done, or sent no valid message: the stream is closed either way.
+                # The client has finished or sent an invalid message. Either way, close the stream.
                 return
             if not self._messages.take(trio.current_time()):
                 self.refused += 1
@@ -178,10 +188,7 @@ class DhtServer:
                 await write_message(stream, answer)
 
     def answer(self, request: Message, client: ID, network: str, now: float) -> Message | None:
-        """Return the answer to a request; None if it gets none.
-
-        Raises ValueError when the request is invalid.
-        """
+        """Return the response to a request, if it has one. Raises `ValueError` if it is invalid."""
         key = bytes(request.key)
         match request.type:
             case Message.PING:
@@ -193,32 +200,35 @@ class DhtServer:
                     Message(type=Message.GET_PROVIDERS, key=key), self.providers.get(key, now)
                 )
             case Message.ADD_PROVIDER if 0 < len(key) <= self.limits.key_bytes_max:
-                ourselves = [
-                    peer for peer in request.providerPeers if peer.id == client.to_bytes()
-                ]  # it may announce only itself
-                for provider in valid_peers(ourselves[:1], self.limits):
-                    if any(map(decode_multiaddr, provider.addresses)):
-                        self.refused += not self.providers.add(key, provider, network, now)
+                self._add_provider(request, client, network, now)
                 return None
-        raise ValueError("a message that this relay doesn't serve")
+        raise ValueError("unsupported request")
+
+    def _add_provider(self, request: Message, client: ID, network: str, now: float) -> None:
+        # A client may announce only itself.
+        entries = [peer for peer in request.providerPeers if peer.id == client.to_bytes()]
+        for provider in valid_peers(entries[:1], self.limits):
+            has_address = any(map(decode_multiaddr, provider.addresses))
+            if has_address and not self.providers.add(bytes(request.key), provider, network, now):
+                self.refused += 1
 
     def _with_peers(self, answer: Message, providers: Sequence[ProviderRecord]) -> Message:
-        for field, named in (
+        for field, records in (
             (answer.providerPeers, providers),
             (answer.closerPeers, self._servers),
         ):
-            for one in named:
+            for record in records:
                 field.add(
-                    id=one.peer.to_bytes(), addrs=one.addresses, connection=Message.CAN_CONNECT
+                    id=record.peer.to_bytes(),
+                    addrs=record.addresses,
+                    connection=Message.CAN_CONNECT,
                 )
         return answer
 
 
 def valid_peers(peers: Sequence[Message.Peer], limits: KadLimits) -> list[ProviderRecord]:
-    """Return the valid peers of a message: a limited number, each with a limited number of
-    addresses, which aren't read yet.
-    """
-    found = []
+    """Return a bounded number of a message's peers. Their addresses are not parsed yet."""
+    valid = []
     for peer in peers[: limits.answer_providers_max]:
         addresses = [
             bytes(raw)
@@ -226,20 +236,18 @@ def valid_peers(peers: Sequence[Message.Peer], limits: KadLimits) -> list[Provid
             if 0 < len(raw) <= limits.address_bytes_max
         ]
         if 0 < len(peer.id) <= PEER_ID_BYTES_MAX:
-            found.append(ProviderRecord(ID(bytes(peer.id)), tuple(addresses)))
-    return found
+            valid.append(ProviderRecord(ID(bytes(peer.id)), tuple(addresses)))
+    return valid
 
 
 def decode_multiaddr(raw: bytes) -> str:
-    """Return a binary multiaddr as text; '' when it is invalid, or longer to read than any address
-    of our peers.
-    """
+    """Decode a binary multiaddr. Return an empty string if it is invalid or costly to parse."""
     try:
         parts = list(islice(bytes_iter(raw), PARTS_MAX + 1))
         names = b".".join(
             value for _, protocol, _, value in parts if protocol.name.startswith("dns")
         )
-        simple = len(parts) <= PARTS_MAX and names.isascii() and names.count(b".") < LABELS_MAX
-        return str(Multiaddr(raw)) if simple else ""
-    except Exception:  # py-multiaddr raises many kinds
+        is_simple = len(parts) <= PARTS_MAX and names.isascii() and names.count(b".") < LABELS_MAX
+        return str(Multiaddr(raw)) if is_simple else ""
+    except Exception:  # py-multiaddr raises many different types.
         return ""

@@ -1,4 +1,23 @@
-"""TODO."""
+"""Replace relayed links with direct ones by hole punching (DCUtR).
+
+Each relayed link gets three attempts, and it closes only once the direct link is open. Only a few
+plain TCP addresses from the peer are dialed, and private ones only if the relay is private too.
+
+The peer that accepted the relayed link starts the attempt:
+
+1. Both peers exchange the endpoint that relays observe for them. They dial relays and punch holes
+   from the same port, so a router with endpoint-independent mapping (RFC 4787) reuses that
+   endpoint.
+2. The starting peer tries a direct dial, in case the other is reachable after all.
+3. Both dial at the same time, within half a round trip. A router that let a SYN out lets one in.
+4. The peer that dialed the relayed link sends its hello over the new connection.
+
+Some routers use another port for each destination, which shows when two relays observe different
+endpoints. Hole punching is then impossible, and the link stays relayed.
+
+See the libp2p specification "Direct Connection Upgrade through Relay", and RFC 9293 §3.5 for TCP
+simultaneous open.
+"""
 
 from __future__ import annotations
 
@@ -34,42 +53,50 @@ from p2pnode.network.libp2p.services.relay_client import (
 from p2pnode.protocols.wire.identity import peer_from_text
 
 DCUTR = TProtocol("/libp2p/dcutr")
-PUNCH_SEARCH_S = 0.5  # between two searches for relayed links without an attempt
-MESSAGE_S_MAX = 10.0  # for each message, which goes through a relay
-# For a TCP connection to a reachable peer: it takes one round trip; the handshake takes five more.
+PUNCH_SEARCH_S = 0.5  # Interval between checks for new relayed links.
+MESSAGE_S_MAX = 10.0  # Per message through the relay.
+# For a TCP connection to a reachable peer. This excludes the five round trips of the handshake.
 DIRECT_S_MAX = 1.5
-PUNCH_S_MAX = 6.0  # a lost SYN is sent again after 1 s and 3 s
-RETRY_S = 0.2  # after a refused connection: some routers answer an early SYN with RST
-# After each attempt on one link: clocks and load vary; go-libp2p tries three times too.
+PUNCH_S_MAX = 6.0  # A lost SYN is retransmitted after 1 s and 3 s.
+RETRY_S = 0.2  # Some routers answer an early SYN with RST.
+# Delay after each attempt on one link. go-libp2p also tries three times.
 RETRY_PAUSES_S = (10.0, 60.0, 0.0)
-# Attempts of other peers that we join at a time: each address they name gets 120 SYNs at most.
+# Concurrent attempts that other peers started. Each of their addresses gets at most 120 SYNs.
 JOINED_ATTEMPTS_MAX = 4
-ADDRESSES_MAX = 4  # dialed, of those that a peer names
+ADDRESSES_MAX = 4  # Addresses from the peer that are dialed.
+SYNC_DELAY_S_MAX = 2.0  # Limit on the wait of half a round trip.
 
 log = logging.getLogger(__name__)
 
 
 class HolePuncher:
-    """Replaces relayed links by direct ones.
+    """Replaces relayed links with direct ones.
 
-    `reachable`: returns addresses where any peer can dial us, without /p2p/.
+    Args:
+        engine: The engine whose links are upgraded.
+        relay_client: Provides the dial port and the observed endpoints.
+        reachable: Returns the addresses that any peer can dial, without /p2p/.
+
+    Attributes:
+        upgraded: The number of links that became direct.
+        failed: The number of failed attempts.
     """
 
     def __init__(
-        self, engine: Engine, relays: RelayClient, reachable: Callable[[], list[str]]
+        self, engine: Engine, relay_client: RelayClient, reachable: Callable[[], list[str]]
     ) -> None:
-        self.upgraded = 0  # links that became direct
+        self.upgraded = 0
         self.failed = 0
         self._engine = engine
-        self._relay_client = relays
+        self._relay_client = relay_client
         self._reachable = reachable
         self._tried: weakref.WeakSet[PeerLink] = weakref.WeakSet()
-        # So far.
+        # The number of requests on each connection.
         self._requests: weakref.WeakKeyDictionary[SwarmConn, int] = weakref.WeakKeyDictionary()
         self._joined_attempts = 0
 
     async def run(self) -> None:
-        """Try to upgrade each relayed link that a peer dialed, and join the attempts of others."""
+        """Upgrade inbound relayed links and answer peers' attempts, until cancelled."""
         self._engine.host.serve(DCUTR, self._on_request)
         async with trio.open_nursery() as nursery:
             while True:
@@ -84,20 +111,16 @@ class HolePuncher:
                 await trio.sleep(PUNCH_SEARCH_S)
 
     def _punchable_addresses(self) -> list[str]:
-        """Return our observed endpoint, where a hole can be punched; nothing when relays see
-        different endpoints.
-        """
-        seen = set(self._relay_client.observed_endpoints.values())
-        return [f"/ip4/{ip}/tcp/{port}" for ip, port in seen] if len(seen) == 1 else []
+        """Return this node's observed endpoint, or nothing if relays observe different ones."""
+        observed = set(self._relay_client.observed_endpoints.values())
+        return [f"/ip4/{ip}/tcp/{port}" for ip, port in observed] if len(observed) == 1 else []
 
-    def _own_addresses(self) -> list[bytes]:
-        """Return the addresses that we name to the other peer."""
-        return [
-            Multiaddr(address).to_bytes()
-            for address in (self._reachable() + self._punchable_addresses())[-ADDRESSES_MAX:]
-        ]
+    def _connect_message(self) -> HolePunch:
+        addresses = (self._reachable() + self._punchable_addresses())[-ADDRESSES_MAX:]
+        encoded = [Multiaddr(address).to_bytes() for address in addresses]
+        return HolePunch(type=HolePunch.CONNECT, ObsAddrs=encoded)
 
-    # --- the peer that asks ---
+    # Starting an attempt
 
     async def _upgrade(self, link: PeerLink) -> None:
         for pause_s in RETRY_PAUSES_S:
@@ -108,96 +131,94 @@ class HolePuncher:
                 log.debug("no direct link: %r", error)
             except Exception:
                 log.exception("a hole punch failed")
-            self.failed += not upgraded
+            if not upgraded:
+                self.failed += 1
             with trio.move_on_after(0 if upgraded else pause_s):
                 await link.done.wait()
             if upgraded or link.done.is_set():
                 return
 
     async def _request_upgrade(self, link: PeerLink) -> bool:
-        """Try once to get a direct connection.
-
-        The other peer then decides whether it becomes the link.
-        """
+        """Make one attempt at a direct connection, and return True if it succeeded."""
         peer = link.connection.muxed_conn.peer_id
         with trio.fail_after(MESSAGE_S_MAX):
             stream = await open_stream(link.connection, DCUTR, MESSAGE_S_MAX)
-            began = trio.current_time()
-            await write_message(
-                stream, HolePunch(type=HolePunch.CONNECT, ObsAddrs=self._own_addresses())
-            )
-            theirs = _dialable(
+            started_at = trio.current_time()
+            await write_message(stream, self._connect_message())
+            addresses = _dialable(
                 list((await read_message(stream, HolePunch)).ObsAddrs),
                 circuit_address(link.connection),
             )
-            half_s = (trio.current_time() - began) / 2
-        if await self._dial_directly(link, theirs):
+            half_round_trip_s = (trio.current_time() - started_at) / 2
+        if await self._dial_directly(link, addresses):
             return True
         if not self._punchable_addresses():
             return False
         with trio.fail_after(MESSAGE_S_MAX):
             await write_message(stream, HolePunch(type=HolePunch.SYNC))
-        await trio.sleep(min(half_s, 2.0))
-        raw = await self._open_simultaneously(theirs, initiator=False)
+        await trio.sleep(min(half_round_trip_s, SYNC_DELAY_S_MAX))
+        raw = await self._open_simultaneously(addresses, initiator=False)
         await stream.close()
         if raw is None:
             return False
         log.debug("a hole to %s is open", peer)
         self.upgraded += 1
         with suppress(*FAULTS):
-            # as if the peer had dialed us; returns when the connection ends
-            await self._engine.host.swarm.upgrade_inbound_raw_conn(raw, theirs[0])
+            # Treat the connection as inbound. This returns when the connection ends.
+            await self._engine.host.swarm.upgrade_inbound_raw_conn(raw, addresses[0])
         return True
 
-    async def _dial_directly(self, link: PeerLink, theirs: list[Multiaddr]) -> bool:
+    async def _dial_directly(self, link: PeerLink, addresses: list[Multiaddr]) -> bool:
         """Dial the peer's addresses, in case it is reachable without a hole."""
-        for address in theirs:
+        for address in addresses:
             try:
                 with trio.fail_after(DIRECT_S_MAX):
-                    raw = await dial_from(self._engine.tcp, address, 0)
+                    raw = await dial_from(self._engine.tcp, address, port=0)
                 connection = await self._engine.host.swarm.upgrade_outbound_raw_conn(
                     raw, link.connection.muxed_conn.peer_id
                 )
             except FAULTS:
                 continue
             upgraded = not await self._engine.upgrade_link(link.peer, str(address), connection)
-            self.upgraded += upgraded
+            if upgraded:
+                self.upgraded += 1
             return upgraded
         return False
 
-    # --- the peer that is asked ---
+    # Answering an attempt
 
     async def _on_request(self, stream: NetStream, connection: SwarmConn) -> None:
         relay = circuit_address(connection)
         linked = any(link.connection is connection for link in self._engine.links())
-        before = self._requests.get(connection, 0)
+        num_requests = self._requests.get(connection, 0)
         if (
             not relay
             or not linked
-            or before >= len(RETRY_PAUSES_S)
+            or num_requests >= len(RETRY_PAUSES_S)
             or self._joined_attempts >= JOINED_ATTEMPTS_MAX
         ):
             return
-        self._requests[connection] = before + 1
+        self._requests[connection] = num_requests + 1
         with trio.fail_after(MESSAGE_S_MAX):
-            theirs = _dialable(list((await read_message(stream, HolePunch)).ObsAddrs), relay)
-            await write_message(
-                stream, HolePunch(type=HolePunch.CONNECT, ObsAddrs=self._own_addresses())
-            )
+            connect = await read_message(stream, HolePunch)
+            addresses = _dialable(list(connect.ObsAddrs), relay)
+            await write_message(stream, self._connect_message())
         with trio.fail_after(MESSAGE_S_MAX + ADDRESSES_MAX * DIRECT_S_MAX):
-            answer = await read_message(stream, HolePunch)
-        if answer.type != HolePunch.SYNC:
+            sync = await read_message(stream, HolePunch)
+        if sync.type != HolePunch.SYNC:
             return
         self._joined_attempts += 1
         try:
-            upgraded = await self._punch(theirs, connection.muxed_conn.peer_id)
+            upgraded = await self._punch(addresses, connection.muxed_conn.peer_id)
         finally:
             self._joined_attempts -= 1
-        self.upgraded += upgraded
-        self.failed += not upgraded
+        if upgraded:
+            self.upgraded += 1
+        else:
+            self.failed += 1
 
-    async def _punch(self, theirs: list[Multiaddr], peer: ID) -> bool:
-        raw = await self._open_simultaneously(theirs, initiator=True)
+    async def _punch(self, addresses: list[Multiaddr], peer: ID) -> bool:
+        raw = await self._open_simultaneously(addresses, initiator=True)
         if raw is None:
             return False
         try:
@@ -210,44 +231,47 @@ class HolePuncher:
             peer_from_text(str(peer)), f"/ip4/{ip}/tcp/{port}", direct
         )
 
-    # --- both ---
+    # Both sides
 
     async def _open_simultaneously(
-        self, theirs: list[Multiaddr], *, initiator: bool
+        self, addresses: list[Multiaddr], *, initiator: bool
     ) -> RawConnection | None:
-        """Dial the peer's addresses while it dials ours (TCP simultaneous open); None when no SYN
-        got through.
-        """
-        found: list[RawConnection] = []
+        """Dial the peer while it dials this node. Return None if no SYN gets through."""
+        connections: list[RawConnection] = []
 
-        async def dial(address: Multiaddr, others: trio.CancelScope) -> None:
+        async def dial(address: Multiaddr, all_dials: trio.CancelScope) -> None:
             while True:
                 try:
                     raw = await dial_from(
-                        self._engine.tcp, address, self._relay_client.dial_port(), initiator
+                        self._engine.tcp,
+                        address,
+                        port=self._relay_client.dial_port(),
+                        initiator=initiator,
                     )
                 except (OSError, ValueError):
                     await trio.sleep(RETRY_S)
                 else:
-                    found.append(raw)
-                    others.cancel()
+                    connections.append(raw)
+                    all_dials.cancel()
                     return
 
         with trio.move_on_after(PUNCH_S_MAX):
             async with trio.open_nursery() as nursery:
-                for address in theirs:
+                for address in addresses:
                     nursery.start_soon(dial, address, nursery.cancel_scope)
-        for raw in found[1:]:
+        for raw in connections[1:]:
             await raw.close()
-        return found[0] if found else None
+        return connections[0] if connections else None
 
 
-def _dialable(raw: list[bytes], relay: str) -> list[Multiaddr]:
-    """Return the addresses that we may dial, of those that a peer names."""
-    near = not is_global(relay.split("/")[2]) if relay else False
-    named = [(one, endpoint(one)) for one in raw[:ADDRESSES_MAX]]
-    return [
-        Multiaddr(one)
-        for one, where in named
-        if where and ":" not in where[0] and (near or is_global(where[0]))
-    ]
+def _dialable(encoded: list[bytes], relay: str) -> list[Multiaddr]:
+    """Return the peer's IPv4 addresses that may be dialed, given the relay's address."""
+    is_relay_private = bool(relay) and not is_global(relay.split("/")[2])
+    addresses = []
+    for address in encoded[:ADDRESSES_MAX]:
+        target = endpoint(address)
+        if target is None or ":" in target[0]:
+            continue
+        if is_relay_private or is_global(target[0]):
+            addresses.append(Multiaddr(address))
+    return addresses

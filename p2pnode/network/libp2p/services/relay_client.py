@@ -1,4 +1,16 @@
-"""TODO."""
+"""Connect to relays, and dial and accept circuits through them.
+
+All users of a relay share one connection to it. Circuits are accepted only from relays at which
+this node has a reservation. Noise runs end to end inside a circuit, so a relay sees only
+ciphertext.
+
+Relays are dialed from a single local port, so the endpoint that they observe is also where a hole
+punch can reach this node. That is not the listening port, which is bound exclusively (fix 8 in
+`host.py`); a TCP simultaneous open needs no listener.
+
+See the libp2p specification circuit-v2, and Ford et al., "Peer-to-peer communication across network
+address translators" (2005), §4.1.
+"""
 
 from __future__ import annotations
 
@@ -45,9 +57,10 @@ from p2pnode.network.libp2p.host.tcp import CountingStream, SafeTCP
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.services.relay_server import HOP, STOP
 
-# Circuits from peers to us; with those we dial they fill the links that a core keeps.
+# Together with outbound circuits, these can fill all of the core's links.
 INBOUND_CIRCUITS_MAX = 16
-OBSERVED_MAX = 16  # relays whose observed endpoints are remembered
+OBSERVED_MAX = 16  # Relays whose observed endpoint is remembered.
+STOP_REQUEST_S_MAX = 10.0  # For a relay's request to accept a circuit.
 REFUSALS = {
     Status.NO_RESERVATION: "the relay has no way to that peer",
     Status.CONNECTION_FAILED: "the peer doesn't answer the relay",
@@ -55,27 +68,35 @@ REFUSALS = {
     Status.RESERVATION_REFUSED: "the relay has no room for another reservation",
     Status.PERMISSION_DENIED: "the relay doesn't serve us",
 }
+_ADDRESS_FAMILIES = {
+    "ip4": socket.AF_INET,
+    "dns4": socket.AF_INET,
+    "ip6": socket.AF_INET6,
+    "dns6": socket.AF_INET6,
+}
 
 S = TypeVar("S", socket.socket, trio.socket.SocketType)
-Endpoint = tuple[str, int]  # an IPv4 address and a port
+Endpoint = tuple[str, int]  # An IPv4 address and a port.
 
 log = logging.getLogger(__name__)
 
 
 class RelayUnavailable(OSError):
-    """A relay refused a request, or can't be used now."""
+    """A relay refused a request, or cannot be used right now."""
 
 
-def check_accepted(answer: HopMessage) -> None:
-    """Raise RelayUnavailable with the reason if a relay refused a request."""
-    if answer.status != Status.OK:
-        raise RelayUnavailable(REFUSALS.get(answer.status, f"the relay refused ({answer.status})"))
+def check_accepted(response: HopMessage) -> None:
+    """Raise `RelayUnavailable` if the response is a refusal."""
+    if response.status != Status.OK:
+        raise RelayUnavailable(
+            REFUSALS.get(response.status, f"the relay refused ({response.status})")
+        )
 
 
 async def open_circuit(relay: SwarmConn, peer: ID, address: str) -> Circuit:
-    """Have a relay open a circuit to `peer`.
+    """Ask a relay to open a circuit to `peer`. Raises `FAULTS`.
 
-    `address`: the relay's, up to /p2p-circuit. Raises FAULTS.
+    `address` is the relayed address, up to and including /p2p-circuit.
     """
     stream = await open_stream(relay, HOP, ANSWER_S_MAX)
     try:
@@ -87,7 +108,7 @@ async def open_circuit(relay: SwarmConn, peer: ID, address: str) -> Circuit:
         with shielded():
             await stream.reset()
         raise
-    return Circuit(stream, True, address)
+    return Circuit(stream, address, initiator=True)
 
 
 @dataclass(slots=True)
@@ -100,22 +121,25 @@ class RelayConnection:
 
 
 class RelayClient:
-    """Dials through relays, and accepts circuits from those at which we have a reservation."""
+    """Dials peers through relays, and accepts circuits from relays with a reservation.
+
+    Attributes:
+        reserved_addresses: This node's address at each relay, up to and including /p2p-circuit.
+        observed_endpoints: The endpoint that each relay sees for `dial_port`.
+    """
 
     def __init__(self, engine: Engine) -> None:
-        # By relay: our address there, up to /p2p-circuit.
         self.reserved_addresses: dict[ID, str] = {}
-        # Our endpoint as each relay sees it, when we dial from `dial_port`.
         self.observed_endpoints: dict[ID, Endpoint] = {}
         self._engine = engine
         self._connections: dict[ID, RelayConnection] = {}
         self._inbound_circuits = 0
         self._nursery: trio.Nursery | None = None
         self._port_holder: socket.socket | None = None
-        self._stopped = False  # a port opened after the end would never be closed
+        self._stopped = False  # A port that was opened after stopping would leak.
 
     async def run(self) -> None:
-        """Accept circuits, until cancelled."""
+        """Accept circuits until cancelled."""
         self._stopped = False
         self._connections.clear()
         self.reserved_addresses.clear()
@@ -130,15 +154,11 @@ class RelayClient:
                 self._port_holder.close()
                 self._port_holder = None
 
-    # --- connections to relays ---
+    # Connections to relays
 
     @asynccontextmanager
     async def connect(self, relay: str) -> AsyncIterator[SwarmConn]:
-        """Yield a connection to `relay` (a multiaddr that ends in /p2p/<id>), kept open while the
-        block runs.
-
-        Raises FAULTS.
-        """
+        """Yield a shared connection to `relay`, a multiaddr with /p2p/. Raises `FAULTS`."""
         address, _, name = relay.rpartition("/p2p/")
         peer = ID.from_base58(name)
         shared = self._connections.setdefault(peer, RelayConnection())
@@ -157,51 +177,50 @@ class RelayClient:
                     await disconnect(shared.connection)
 
     async def _dial(self, address: str, peer: ID) -> SwarmConn:
-        """Connect from `dial_port`, and note where the relay sees us; from any port if TIME_WAIT
-        blocks that one.
+        """Connect from `dial_port` and record the observed endpoint.
+
+        If TIME_WAIT blocks that port, connect from any port instead.
         """
         dial = partial(dial_from, self._engine.tcp, Multiaddr(address))
         swarm = self._engine.host.swarm
         try:
-            raw = await dial(self.dial_port())
+            raw = await dial(port=self.dial_port())
         except OSError as error:
             if error.errno not in (errno.EADDRNOTAVAIL, errno.EADDRINUSE):
                 raise
-            return await swarm.upgrade_outbound_raw_conn(await dial(0), peer)
+            return await swarm.upgrade_outbound_raw_conn(await dial(port=0), peer)
         connection = await swarm.upgrade_outbound_raw_conn(raw, peer)
         try:
             with self._engine.connections.hold(connection):
-                seen = await observed_endpoint(connection)
+                observed = await observed_endpoint(connection)
         except FAULTS as error:
-            log.debug("a relay doesn't say where it sees us: %s", error)
+            log.debug("a relay did not report the observed address: %s", error)
             return connection
         if len(self.observed_endpoints) >= OBSERVED_MAX:
             self.observed_endpoints.pop(next(iter(self.observed_endpoints)))
         self.observed_endpoints.pop(peer, None)
-        if seen is not None:
-            self.observed_endpoints[peer] = seen
+        if observed is not None:
+            self.observed_endpoints[peer] = observed
         return connection
 
     def dial_port(self) -> int:
-        """Return the local port for dialing relays and punching holes.
+        """Return the local port for dialing relays and punching holes. An idle socket holds it.
 
-        An idle socket holds it. Raises RelayUnavailable.
+        Raises:
+            RelayUnavailable: The node is stopping.
         """
         if self._stopped:
             raise RelayUnavailable("this node is stopping")
         if self._port_holder is None:
             self._port_holder = share_port(socket.socket())
             self._port_holder.bind(("0.0.0.0", 0))  # noqa: S104 - nothing listens here
-        number: int = self._port_holder.getsockname()[1]
-        return number
+        port: int = self._port_holder.getsockname()[1]
+        return port
 
-    # --- circuits ---
+    # Circuits
 
     async def dial_circuit(self, address: str, peer: ID) -> SwarmConn:
-        """Connect to `peer` at `address` (up to /p2p-circuit).
-
-        Raises FAULTS; the deadline is the caller's.
-        """
+        """Connect to `peer` at a relayed address. The caller sets the deadline. Raises `FAULTS`."""
         if self._nursery is None:
             raise RelayUnavailable("this node is stopping")
         connection: SwarmConn = await self._nursery.start(
@@ -210,9 +229,7 @@ class RelayClient:
         return connection
 
     async def _hold_circuit(self, relay: str, peer: ID, task_status: Any) -> None:
-        """Open a circuit and keep it, and the connection to the relay, until the connection inside
-        it ends.
-        """
+        """Open a circuit, and keep it and the relay's connection open until the peer's ends."""
         async with self.connect(relay) as relay_connection:
             circuit = await open_circuit(relay_connection, peer, relay + CIRCUIT)
             try:
@@ -224,10 +241,8 @@ class RelayClient:
                     await circuit.close()
 
     async def _on_stop(self, stream: NetStream, connection: SwarmConn) -> None:
-        """Accept a peer that a relay connects to us; from then on it is an inbound connection like
-        any other.
-        """
-        with trio.fail_after(10.0):
+        """Accept a circuit from a relay, and serve it like any inbound connection."""
+        with trio.fail_after(STOP_REQUEST_S_MAX):
             request = await read_message(stream, StopMessage)
         relay = self.reserved_addresses.get(connection.muxed_conn.peer_id)
         if (
@@ -244,64 +259,53 @@ class RelayClient:
         self._inbound_circuits += 1
         try:
             await self._engine.host.swarm.upgrade_inbound_raw_conn(
-                Circuit(stream, False, relay), Multiaddr(relay)
+                Circuit(stream, relay, initiator=False), Multiaddr(relay)
             )
         finally:
             self._inbound_circuits -= 1
 
 
-FAMILIES = {
-    "ip4": socket.AF_INET,
-    "dns4": socket.AF_INET,
-    "ip6": socket.AF_INET6,
-    "dns6": socket.AF_INET6,
-}
-
-
-def share_port(one: S) -> S:
-    """Let several connections leave from the port that `one` will be bound to."""
-    one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-    return one
+def share_port(sock: S) -> S:
+    """Allow several sockets to bind the port that `sock` will be bound to."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    return sock
 
 
 async def dial_from(
-    tcp: SafeTCP, address: Multiaddr, port: int, initiator: bool = True
+    tcp: SafeTCP, address: Multiaddr, *, port: int, initiator: bool = True
 ) -> RawConnection:
-    """Connect by TCP to `address` from local `port` (over IPv4; over IPv6 from any).
+    """Open a TCP connection from the local `port`. Over IPv6, any port is used.
 
-    Raises OSError, ValueError.
+    Raises `OSError` or `ValueError`.
     """
-    name = next(protocol.name for protocol in address.protocols())
-    family = FAMILIES.get(name, socket.AF_UNSPEC)
-    host = str(address.value_for_protocol(name))
-    number = int(str(address.value_for_protocol("tcp")))
-    found = await trio.socket.getaddrinfo(host, number, family, socket.SOCK_STREAM)
-    family, _, _, _, target = found[0]
-    one = trio.socket.socket(family, socket.SOCK_STREAM)
+    host_protocol = next(protocol.name for protocol in address.protocols())
+    family = _ADDRESS_FAMILIES.get(host_protocol, socket.AF_UNSPEC)
+    host = str(address.value_for_protocol(host_protocol)))
+    remote_port = int(str(address.value_for_protocol("tcp")))
+    candidates = await trio.socket.getaddrinfo(host, remote_port, family, socket.SOCK_STREAM)
+    family, _, _, _, target = candidates[0]
+    sock = trio.socket.socket(family, socket.SOCK_STREAM)
     try:
         if family == socket.AF_INET:
-            await share_port(one).bind(("0.0.0.0", port))  # noqa: S104 - to dial from
-        await one.connect(target)
-        return RawConnection(CountingStream(trio.SocketStream(one), tcp), initiator)
+            await share_port(sock).bind(("0.0.0.0", port))  # noqa: S104 - to dial from
+        await sock.connect(target)
+        return RawConnection(CountingStream(trio.SocketStream(sock), tcp), initiator)
     except BaseException:
-        one.close()
+        sock.close()
         raise
 
 
 async def observed_endpoint(connection: SwarmConn) -> Endpoint | None:
-    """Ask the peer for our endpoint as it sees it (identify's observed address); None if that isn't
-    IPv4.
-
-    Raises FAULTS.
-    """
-    seen = endpoint((await request_response(connection, IDENTIFY, None, Identify)).observed_addr)
-    return None if seen is None or ":" in seen[0] else seen
+    """Return this node's IPv4 endpoint as the peer sees it, if any. Raises `FAULTS`."""
+    identify = await request_response(connection, IDENTIFY, None, Identify)
+    observed = endpoint(identify.observed_addr)
+    return None if observed is None or ":" in observed[0] else observed
 
 
 def is_global(host: str) -> bool:
-    """Return True if this IP address or DNS name means the same everywhere."""
+    """Return True if `host` is a public IP address or a DNS name."""
     try:
         return ipaddress.ip_address(host).is_global
     except ValueError:
-        return True  # a DNS name
+        return True  # A DNS name.

@@ -1,4 +1,13 @@
-"""TODO."""
+"""A circuit relay (v2) and an AutoNAT server for any peer, within limits.
+
+The server never inspects relayed bytes, and no client can take all of its slots. It dials back only
+the requesting peer, and only at the IP address of that peer's connection.
+
+The wire format follows the libp2p specifications circuit-v2 and autonat-v1. py-libp2p's services
+are not used, because they accept reservations for any peer id that a client names, allow one
+circuit per client, keep departed peers' reservations for an hour, report every connected peer as
+reachable, and dial unverified addresses.
+"""
 
 from __future__ import annotations
 
@@ -50,47 +59,48 @@ AUTONAT = TProtocol("/libp2p/autonat/1.0.0")
 log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RelayLimits:
-    """Limits of a relay for non-members. Sizes are bytes, times are seconds."""
+    """Limits of a relay. Sizes are in bytes and times in seconds."""
 
-    reservations_max: int = 64  # each holds a connection: half of `TransportLimits.connections_max`
-    # Nodes behind one router; an IPv6 address counts by its /64.
+    # Each holds a connection: half of `TransportLimits.connections_max`.
+    reservations_max: int = 64
+    # For nodes behind one router. An IPv6 address counts by its /64.
     reservations_per_address_max: int = 8
-    reservation_s: float = 600.0  # clients renew each minute; go-libp2p: 1 h
-    circuits_max: int = 32  # each has up to four windows of 1 MiB in memory, usually nothing
-    circuits_per_peer_max: int = 8  # at either end: half of the streams of one connection
-    # Circuits to one peer in a row: its connection allows 32 streams in a row, and 8 a second.
+    reservation_s: float = 600.0  # Clients renew every minute. go-libp2p uses 1 h.
+    circuits_max: int = 32  # Each may buffer four windows of 1 MiB.
+    circuits_per_peer_max: int = 8  # At either end: half of a connection's streams.
+    # Burst of circuits to one peer. Its connection allows a burst of 32 streams, then 8 per second.
     circuit_opens_burst: int = 8
-    # After the burst: a peer that dials without end must not cost its target the reservation.
+    # A peer that keeps dialing must not make its target exceed that limit and lose its reservation.
     circuit_opens_per_s: float = 2.0
-    circuit_s_max: float = 7200.0  # then the peers open a new one
-    circuit_idle_s_max: float = 120.0  # p2pnode's peers ping each other every few seconds
-    # Both directions: 16 models of 256 MiB; go-libp2p's 128 KiB is less than one model.
+    circuit_s_max: float = 7200.0  # Then the peers open a new circuit.
+    circuit_idle_s_max: float = 120.0  # p2pnode peers ping each other every few seconds.
+    # Both directions combined: 16 models of 256 MiB. go-libp2p's 128 KiB is less than one model.
     circuit_bytes_max: int = 4 * 1024**3
-    # Both directions: 32 Mbit/s of a public node's line for each circuit (guess).
+    # Both directions combined: 32 Mbit/s per circuit. Not tuned.
     circuit_bytes_per_s: float = 4e6
-    # All circuits together; at most half of the node's own rate limit (guess).
+    # All circuits combined, but at most half of the node's rate limit. Not tuned.
     bytes_per_s: float = 16e6
-    circuit_burst_s: float = 0.5  # a circuit may exceed its rate by so many seconds' worth
-    message_s_max: float = 10.0  # for a whole request, and for the target's answer to a new circuit
-    dial_backs_max: int = 4  # at the same time
-    # For all addresses of one request; a reachable one answers in one or two round trips.
+    circuit_burst_s: float = 0.5  # Idle time that a circuit may catch up on.
+    message_s_max: float = 10.0  # For a request, and for the target to accept a circuit.
+    dial_backs_max: int = 4  # Concurrent dial-backs.
+    # For all addresses of a request. A reachable address responds within two round trips.
     dial_back_s_max: float = 5.0
-    dial_back_pause_s: float = 10.0  # between two requests from one address
-    dial_back_addresses_max: int = 4  # tried per request
+    dial_back_pause_s: float = 10.0  # Between requests from one address.
+    dial_back_addresses_max: int = 4  # Addresses that are tried per request.
     # Client networks whose last dial-back request is remembered.
     networks_remembered_max: int = 1024
 
     @property
     def announced(self) -> Limit:
-        """Limits of a circuit, as its peers are told."""
+        """The limits of a circuit, as they are sent to its peers."""
         return Limit(duration=int(self.circuit_s_max), data=self.circuit_bytes_max)
 
 
 @dataclass(slots=True)
 class HeldReservation:
-    """A peer's reservation: circuits to the peer go over this connection."""
+    """A peer's reservation. Circuits to that peer use this connection."""
 
     connection: SwarmConn
     network: str
@@ -98,22 +108,25 @@ class HeldReservation:
 
 
 class RelayServer:
-    """Relays circuits and dials back. `addresses`: ours, for the peers that reserve a place."""
+    """Relays circuits and answers dial-back requests.
+
+    Args:
+        engine: The engine whose host is used.
+        addresses: Returns this node's addresses, which are sent with each reservation.
+        rates: This node's rate limits. Circuits may use half of the lower one.
+
+    Attributes:
+        circuits: The source and the target of each open circuit.
+    """
 
     def __init__(
         self, engine: Engine, addresses: Callable[[], tuple[str, ...]], rates: Rates
     ) -> None:
         self.limits = RelayLimits()
-        rate = min(
-            [
-                self.limits.bytes_per_s,
-                *(rate / 2 for rate in (rates.upload, rates.download) if rate),
-            ]
-        )
-        # For all circuits together.
-        self._rate_limiter = RateLimiter(rate, self.limits.circuit_burst_s)
+        node_rates = [rate for rate in (rates.upload, rates.download) if rate]
+        total_rate = min([self.limits.bytes_per_s] + [rate / 2 for rate in node_rates])
+        self._rate_limiter = RateLimiter(total_rate, self.limits.circuit_burst_s)
         self.bytes_relayed = 0
-        # That are open: the peer that dialed, and its target.
         self.circuits: list[tuple[ID, ID]] = []
         self._engine = engine
         self._addresses = addresses
@@ -138,21 +151,21 @@ class RelayServer:
         )
 
     async def run(self) -> None:
-        """Serve, until cancelled."""
+        """Serve until cancelled."""
         self._reservations.clear()
         async with trio.open_nursery() as self._nursery:
             for protocol, serve in ((HOP, self._on_hop), (AUTONAT, self._on_autonat)):
                 self._engine.host.serve(protocol, serve, listed=True)
             await trio.sleep_forever()
 
-    # --- circuits ---
+    # Circuits
 
     async def _on_hop(self, stream: NetStream, connection: SwarmConn) -> None:
         with trio.fail_after(self.limits.message_s_max):
             request = await read_message(stream, HopMessage)
         address = stream.get_remote_address()
         if circuit_address(connection) or address is None:
-            # No relay behind a relay (the specification).
+            # The specification forbids chained relays.
             await _refuse(stream, Status.PERMISSION_DENIED)
         elif request.type == HopMessage.RESERVE:
             await self._reserve(stream, connection, address_groups(address[0])[0])
@@ -162,54 +175,50 @@ class RelayServer:
             await _refuse(stream, Status.UNEXPECTED_MESSAGE)
 
     async def _reserve(self, stream: NetStream, connection: SwarmConn, network: str) -> None:
-        """Reserve a place for the peer at the other end of this connection, whatever peer id it
-        names.
-        """
+        """Reserve a slot for the connected peer, ignoring any peer id in the request."""
         peer = connection.muxed_conn.peer_id
         limits = self.limits
         held = self._reservations.get(peer)
         expires_at = trio.current_time() + limits.reservation_s
         if held is not None and held.connection is connection:
             held.expires_at = expires_at
-        elif held is None and (
-            len(self._reservations) >= limits.reservations_max
-            or sum(other.network == network for other in self._reservations.values())
-            >= limits.reservations_per_address_max
-        ):
+        elif held is None and not self._has_free_slot(network):
             await _refuse(stream, Status.RESERVATION_REFUSED)
             return
         else:
-            if held is not None:  # the peer has connected again
+            if held is not None:  # The peer has reconnected.
                 self._nursery.start_soon(disconnect, held.connection)
             self._reservations[peer] = held = HeldReservation(connection, network, expires_at)
             self._nursery.start_soon(self._hold_reservation, peer, held)
         expire = int(limits.reservation_s + time.time())
-        ours = [Multiaddr(address).to_bytes() for address in self._addresses()]
-        answer = HopMessage(
+        addresses = [Multiaddr(address).to_bytes() for address in self._addresses()]
+        response = HopMessage(
             type=HopMessage.STATUS,
             status=Status.OK,
-            reservation=Reservation(expire=expire, addrs=ours),
+            reservation=Reservation(expire=expire, addrs=addresses),
             limit=limits.announced,
         )
-        await write_message(stream, answer)
+        await write_message(stream, response)
+
+    def _has_free_slot(self, network: str) -> bool:
+        from_network = sum(held.network == network for held in self._reservations.values())
+        return (
+            len(self._reservations) < self.limits.reservations_max
+            and from_network < self.limits.reservations_per_address_max
+        )
 
     async def _hold_reservation(self, peer: ID, held: HeldReservation) -> None:
-        """Keep a reservation, and its connection, as long as it is renewed and the connection is
-        open.
-        """
+        """Keep a reservation and its connection until it expires or the connection closes."""
         with self._engine.connections.hold(held.connection):
-            while (
-                not held.connection.is_closed
-                and (left := held.expires_at - trio.current_time()) > 0
-            ):
-                with trio.move_on_after(left):
+            while not held.connection.is_closed and trio.current_time() < held.expires_at:
+                with trio.move_on_at(held.expires_at):
                     await held.connection.event_closed.wait()
         if self._reservations.get(peer) is held:
             del self._reservations[peer]
         await disconnect(held.connection)
 
     async def _connect(self, stream: NetStream, connection: SwarmConn, target: ID) -> None:
-        """Open a circuit between the peer that asks and `target`, which has a reservation."""
+        """Open a circuit from the requesting peer to `target`, if the limits allow it."""
         source = connection.muxed_conn.peer_id
         limits = self.limits
         held = self._reservations.get(target)
@@ -217,12 +226,12 @@ class RelayServer:
             await _refuse(stream, Status.NO_RESERVATION)
             return
         busiest = max(
-            sum(one == source for one, _ in self.circuits),
-            sum(one == target for _, one in self.circuits),
+            sum(peer == source for peer, _ in self.circuits),
+            sum(peer == target for _, peer in self.circuits),
         )
-        often = not self._circuit_opens.take(target, trio.current_time())
+        is_too_frequent = not self._circuit_opens.take(target, trio.current_time())
         if (
-            often
+            is_too_frequent
             or len(self.circuits) >= limits.circuits_max
             or busiest >= limits.circuits_per_peer_max
         ):
@@ -241,14 +250,14 @@ class RelayServer:
         try:
             with trio.fail_after(limits.message_s_max):
                 to_target = await open_stream(held.connection, STOP, limits.message_s_max)
-                wanted = StopMessage(
+                request = StopMessage(
                     type=StopMessage.CONNECT,
                     peer=PeerId(id=source.to_bytes()),
                     limit=limits.announced,
                 )
-                await write_message(to_target, wanted)
-                answer = await read_message(to_target, StopMessage)
-            if answer.status != Status.OK:
+                await write_message(to_target, request)
+                response = await read_message(to_target, StopMessage)
+            if response.status != Status.OK:
                 await _refuse(stream, Status.CONNECTION_FAILED)
                 return
             await write_message(
@@ -263,24 +272,21 @@ class RelayServer:
                 with shielded():
                     await to_target.reset()
 
-    async def _forward(self, one: NetStream, other: NetStream) -> None:
-        """Forward bytes in both directions until one end closes, or a limit is reached.
-
-        Both count towards the same limits.
-        """
+    async def _forward(self, source: NetStream, target: NetStream) -> None:
+        """Forward bytes both ways until one end closes or the circuit reaches a limit."""
         limits = self.limits
-        left = limits.circuit_bytes_max
+        bytes_left = limits.circuit_bytes_max
         limiter = RateLimiter(limits.circuit_bytes_per_s, limits.circuit_burst_s)
 
-        async def one_way(read: NetStream, write: NetStream) -> None:
-            nonlocal left
+        async def pump(read: NetStream, write: NetStream) -> None:
+            nonlocal bytes_left
             try:
                 while data := await read.read(PIECE_BYTES):
                     now = trio.current_time()
                     size = len(data)
                     idle.deadline = now + limits.circuit_idle_s_max
-                    left -= size
-                    if left < 0:
+                    bytes_left -= size
+                    if bytes_left < 0:
                         break
                     wait_s = limiter.spend(size, now)
                     await write.write(data)
@@ -297,49 +303,54 @@ class RelayServer:
             trio.move_on_after(limits.circuit_idle_s_max) as idle,
         ):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(one_way, one, other)
-                nursery.start_soon(one_way, other, one)
-        for stream in (one, other):
+                nursery.start_soon(pump, source, target)
+                nursery.start_soon(pump, target, source)
+        for stream in (source, target):
             with shielded():
                 await stream.reset()
 
-    # --- dial-backs ---
+    # Dial-backs
 
     async def _on_autonat(self, stream: NetStream, connection: SwarmConn) -> None:
         with trio.fail_after(self.limits.message_s_max):
             request = await read_message(stream, NatMessage)
-        answer = NatMessage(type=NatMessage.DIAL_RESPONSE)
+        response = NatMessage(type=NatMessage.DIAL_RESPONSE)
         remote = stream.get_remote_address()
         if request.type != NatMessage.DIAL:
-            answer.dialResponse.status = NatMessage.E_BAD_REQUEST
+            response.dialResponse.status = NatMessage.E_BAD_REQUEST
         elif (
             remote is None
             or circuit_address(connection)
             or self._dial_backs >= self.limits.dial_backs_max
             or not self._dial_back_requests.take(address_groups(remote[0])[0], trio.current_time())
         ):
-            answer.dialResponse.status = NatMessage.E_DIAL_REFUSED
+            response.dialResponse.status = NatMessage.E_DIAL_REFUSED
         else:
             await self._dial_back(
-                connection.muxed_conn.peer_id, remote[0], list(request.dial.peer.addrs), answer
+                connection.muxed_conn.peer_id, remote[0], list(request.dial.peer.addrs), response
             )
-        await write_message(stream, answer)
+        await write_message(stream, response)
 
-    async def _dial_back(self, peer: ID, ip: str, wanted: list[bytes], answer: NatMessage) -> None:
-        """Dial only addresses with the IP that the request came from, so that a peer can't make us
-        dial third parties.
-        """
-        tried = wanted[: self.limits.dial_back_addresses_max]
-        own = [Multiaddr(raw) for raw in tried if (named := endpoint(raw)) and named[0] == ip]
-        answer.dialResponse.status = NatMessage.E_DIAL_ERROR if own else NatMessage.E_DIAL_REFUSED
+    async def _dial_back(
+        self, peer: ID, ip: str, requested: list[bytes], response: NatMessage
+    ) -> None:
+        """Dial only addresses with the requester's IP, so that it cannot target third parties."""
+        addresses = []
+        for encoded in requested[: self.limits.dial_back_addresses_max]:
+            target = endpoint(encoded)
+            if target is not None and target[0] == ip:
+                addresses.append(Multiaddr(encoded))
+        response.dialResponse.status = (
+            NatMessage.E_DIAL_ERROR if addresses else NatMessage.E_DIAL_REFUSED
+        )
         self._dial_backs += 1
         try:
             with trio.move_on_after(self.limits.dial_back_s_max):
-                for address in own:
+                for address in addresses:
                     with suppress(*FAULTS):
                         await disconnect(await connect(self._engine.host, address, peer))
-                        answer.dialResponse.status = NatMessage.OK
-                        answer.dialResponse.addr = address.to_bytes()
+                        response.dialResponse.status = NatMessage.OK
+                        response.dialResponse.addr = address.to_bytes()
                         return
         finally:
             self._dial_backs -= 1

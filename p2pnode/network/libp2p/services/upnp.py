@@ -1,16 +1,15 @@
-"""Maps a port at the router by UPnP, so that peers outside can dial this node.
+"""Map a port on the router through UPnP, so that outside peers can dial this node.
 
-Owns the state of the mapping, and a process of its own that asks the router. The mapping lasts an
-hour, is renewed, and is removed at the end. Must never keep a node from starting or stopping: a
-router without UPnP, or one that refuses or hangs, is a state. Never announces an address that isn't
-public: behind two routers no peer could dial it.
+The mapping has a one-hour lease, is renewed, and is removed on exit. A router that lacks UPnP,
+refuses or hangs is reported in the status, and never delays the node's start or stop. An external
+address that is not public is never announced, because it means that there is a second router.
 
-The library is miniupnpc, which is optional. Any machine in the local network can answer it as a
-router, and it reads an answer of any length: 4 GB crash its process. So it runs in a process of its
-own, with limited memory and CPU time. It ends when its standard input does. libp2p's own
-`UpnpManager` isn't used: its mappings never expire, so a killed node leaves them in the router for
-ever; it assumes that the external port is the one it asked for, and logs tracebacks without a
-router.
+This uses the optional miniupnpc library. Any host in the local network can pose as the router, and
+miniupnpc reads responses of any length, crashing at 4 GB. So it runs in a child process with
+limited memory and CPU time, which exits when its stdin closes.
+
+py-libp2p's `UpnpManager` is not used. Its mappings never expire, so a killed node leaves them
+behind. It also assumes that it got the requested port, and logs tracebacks if there is no router.
 """
 
 from __future__ import annotations
@@ -32,28 +31,30 @@ from typing import Any
 
 from p2pnode.network.status import UpnpState, UpnpStatus
 
-LEASE_S = 3600  # the router removes the mapping itself when we are killed
-RENEW_S = 1200.0  # a third of the lease
-# After a failure: the router may have restarted, the laptop may be in another network.
+LEASE_S = 3600  # If the node is killed, the router drops the mapping after this.
+RENEW_S = 1200.0  # A third of the lease.
+# After a failure. The router may have restarted, or the machine may be in another network.
 RETRY_S = 600.0
-SEARCH_ADDRESS = ("239.255.255.250", 1900)  # where routers listen for questions (SSDP)
-DISCOVER_MS = 2000  # for routers to answer (miniupnpc's default)
-PORTS_TRIED = 4  # from our own port upwards: another node behind the same router may have it
-STOP_S_MAX = 1.0  # for removing the mapping
-# Of the process that asks the router, from one renewal to the next: an honest router costs a few
-# milliseconds.
+SEARCH_ADDRESS = ("239.255.255.250", 1900)  # The SSDP multicast group.
+DISCOVER_MS = 2000  # For routers to respond. This is miniupnpc's default.
+PORTS_TRIED = 4  # Starting at the listen port, which another node may have mapped.
+STOP_S_MAX = 1.0  # To remove the mapping.
+# CPU time of the child process per renewal. An honest router costs a few milliseconds.
 CPU_S_MAX = 2
-DATA_BYTES_MAX = 64 * 1024 * 1024  # of its memory: Python and miniupnpc have 10 MB
-PERMANENT_ONLY = "OnlyPermanentLeasesSupported"  # UPnP error 725: some routers know no leases
+DATA_BYTES_MAX = 64 * 1024 * 1024  # Memory of the child process. Python and miniupnpc need 10 MB.
+PERMANENT_ONLY = "OnlyPermanentLeasesSupported"  # UPnP error 725.
 NAME = "p2pnode"
 
 
 class PortMapping:
-    """Keeps one port of ours mapped at the router.
+    """Keeps one port mapped on the router.
 
-    `on_address` is called in a thread with the external address (/ip4/…/tcp/…), and with '' when
-    the mapping is lost. `interface`: the IP of the interface to search on; `url`: the router's
-    description, if known.
+    Args:
+        port: The local TCP port.
+        on_address: Called in a background thread with the external multiaddr, or with an empty
+            string when the mapping is lost.
+        interface: The IP address of the interface to search on.
+        url: The URL of the router's description, to skip the search.
     """
 
     def __init__(
@@ -69,14 +70,14 @@ class PortMapping:
         self._thread = threading.Thread(target=self._run, name="upnp", daemon=True)
 
     def start(self) -> None:
-        """Start the thread, and return at once."""
+        """Start mapping the port in the background."""
         if find_spec("miniupnpc") is None:
             self._status = UpnpStatus(state=UpnpState.NOT_INSTALLED)
         else:
             self._thread.start()
 
     def stop(self) -> None:
-        """Remove the mapping. Blocks for `STOP_S_MAX` at most."""
+        """Remove the mapping. This blocks for at most `STOP_S_MAX`."""
         self._stop.set()
         self._end_input()
         if self._thread.is_alive():
@@ -91,11 +92,9 @@ class PortMapping:
             self._process.stdin.close()
 
     def _run(self) -> None:
-        """Run the process that asks the router, again when it dies, and take over the address and
-        state that it prints.
-        """
+        """Run the child process and read its reports. Restart it if it dies."""
         while not self._stop.is_set():
-            why = "what answers as the router makes no sense"
+            reason = "what answers as the router makes no sense"
             try:
                 with subprocess.Popen(
                     self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -105,10 +104,10 @@ class PortMapping:
                     assert self._process.stdout is not None
                     for line in self._process.stdout:
                         self._set(*json.loads(line))
-            except OSError as error:  # there is no room for another process
-                why = str(error)
+            except OSError as error:  # The process could not be started.
+                reason = str(error)
             if not self._stop.is_set():
-                self._set("", why)
+                self._set("", reason)
                 self._stop.wait(RETRY_S)
 
     def _set(self, address: str, error: str) -> None:
@@ -122,10 +121,7 @@ class PortMapping:
 
 
 class RouterClient:
-    """Asks the router, in a process of its own, until standard input ends.
-
-    Arguments: see `PortMapping` and `DISCOVER_MS`.
-    """
+    """Talks to the router from the child process, until stdin closes."""
 
     def __init__(self, interface: str, url: str, port: int, discover_ms: int) -> None:
         self._stop = threading.Event()
@@ -136,10 +132,8 @@ class RouterClient:
         self._external_port = 0
 
     def run(self, renew_s: float, retry_s: float) -> None:
-        """Keep the port mapped, and print the address ('' for none) and the state as a line of
-        JSON, each time.
-        """
-        # Ctrl-C is the node's, which then ends our input.
+        """Keep the port mapped. After each attempt, print the result as a line of JSON."""
+        # The node handles Ctrl-C, and then closes stdin.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         threading.Thread(target=self._end_with_input, daemon=True).start()
         router: Any = None
@@ -150,25 +144,24 @@ class RouterClient:
                 router = router or self._find()
                 address = self._map(router)
                 state = "mapped"
-            except Exception as error:  # miniupnpc raises nothing else
+            except Exception as error:  # miniupnpc raises plain exceptions.
                 router = None
                 address = ""
                 state = str(error)
             print(json.dumps([address, state]), flush=True)
             self._stop.wait(renew_s if address else retry_s)
         if router is not None and address:
-            with suppress(Exception):  # as above; the router forgets the mapping by itself
+            with suppress(Exception):  # The lease will expire anyway.
                 router.deleteportmapping(self._external_port, "TCP")
 
     def _end_with_input(self) -> None:
-        """Stop asking when standard input ends, and end the process `STOP_S_MAX` later."""
+        """Stop when stdin closes, and force an exit `STOP_S_MAX` later."""
         sys.stdin.read()
         self._stop.set()
         time.sleep(STOP_S_MAX)
-        os._exit(1)  # miniupnpc may wait for the router for ever
+        os._exit(1)  # miniupnpc may wait for the router forever.
 
     def _find(self) -> Any:
-        """Find the router. Raises Exception."""
         import miniupnpc
 
         if not self._url:
@@ -180,7 +173,7 @@ class RouterClient:
             return router
         try:
             router.discover()
-        except Exception as error:  # where no router answers, it raises "Success"
+        except Exception as error:  # If no router responds, the message is "Success".
             raise LookupError(
                 "no router answers" if str(error) == "Success" else str(error)
             ) from None
@@ -188,9 +181,7 @@ class RouterClient:
         return router
 
     def _check_network(self) -> None:
-        """Raise LookupError without a route: miniupnpc would write that to stderr by itself, line
-        after line.
-        """
+        """Raise `LookupError` if there is no route, before miniupnpc floods stderr about it."""
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as trial:
             try:
                 if self._interface:
@@ -202,7 +193,7 @@ class RouterClient:
                 raise LookupError(f"no network to ask in ({error.strerror})") from None
 
     def _map(self, router: Any) -> str:
-        """Map a port, or renew the mapping; return the external address. Raises Exception."""
+        """Create or renew the mapping, and return the external multiaddr."""
         external_ip = router.externalipaddress()
         if not external_ip or not ipaddress.ip_address(external_ip).is_global:
             raise LookupError(
@@ -236,14 +227,11 @@ class RouterClient:
 
 
 def _limit_process() -> None:
-    """Limit the memory of this process, and its CPU time from now on.
-
-    Beyond them the system ends it.
-    """
+    """Limit this process's memory and further CPU time. The kernel kills it beyond that."""
     used = int(time.process_time())
     hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
     resource.setrlimit(resource.RLIMIT_CPU, (used + CPU_S_MAX, hard))
-    with suppress(ValueError):  # macOS takes no such limit
+    with suppress(ValueError):  # macOS does not support this limit.
         resource.setrlimit(
             resource.RLIMIT_DATA, (DATA_BYTES_MAX, resource.getrlimit(resource.RLIMIT_DATA)[1])
         )

@@ -1,6 +1,4 @@
-"""Who may come in, decided without a network: two gates talk to each other, or to somebody who
-makes things up.
-"""
+"""The admission check of a private swarm, without a network."""
 
 from __future__ import annotations
 
@@ -24,6 +22,7 @@ from p2pnode.network.access.policy import (
     AccessChange,
 )
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, OpenAdmission
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.status import AccessState
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.membership.roster import Roster
@@ -43,16 +42,16 @@ NOW = 1_800_000_000.0
 numbers = itertools.count(1)
 
 
-def somebody() -> Identity:
+def new_identity() -> Identity:
     return Identity(next(numbers).to_bytes(32, "big"))
 
 
 def some_peer() -> PeerId:
-    return somebody().peer
+    return new_identity().peer
 
 
 class Clock:
-    """The time that all gates of a test see."""
+    """A clock that the test advances."""
 
     def __init__(self) -> None:
         self.now = NOW
@@ -76,7 +75,7 @@ def make_access(
     roster: Roster | None = None,
     **more: Any,
 ) -> Access:
-    """The gate of a node whose core signs who has come in."""
+    """Return an `Access` that signs admissions, as a node's core would."""
     records = (
         [(RecordKind.ADMISSION, sign_creator_admission(identity, ring.created))]
         if ring.created
@@ -99,40 +98,44 @@ def take(member: Access, kind: RecordKind, records: list[SignedRecord]) -> None:
         member.recorded(StoreRecord(kind, record, said, by_us=False))
 
 
-def tell(one: Access, *others: Access) -> None:
-    """These have links to `one`, and hear who is a member."""
+def sync_roster(source: Access, *others: Access) -> None:
+    """Copy the roster records of `source` to `others`."""
     for other, kind in itertools.product(others, MEMBERSHIP_DECODERS):
-        take(other, kind, [held.signed for held in one.roster.held(kind, other.peer).values()])
+        take(other, kind, [held.signed for held in source.roster.held(kind, other.peer).values()])
 
 
 def ban(member: Access, peer: PeerId, *others: Access) -> bytes:
-    """A member bans a peer, and these hear of it at once. The swarm's new key."""
+    """Ban `peer`, inform `others`, and return the swarm's new key."""
     secret = member.keyring.new_key().encode()
     member.disallow(peer)
     take(member, RecordKind.BAN, member.roster.ban(member.identity, [peer], secret))
-    tell(member, *others)
+    sync_roster(member, *others)
     return secret
 
 
 def creator(clock: Callable[[], float]) -> Access:
-    identity = somebody()
+    identity = new_identity()
     return make_access(identity, create_keyring(identity, "greenhouse"), clock)
 
 
 def with_invitation(
-    one: Invitation, clock: Callable[[], float], identity: Identity | None = None
+    invitation: Invitation, clock: Callable[[], float], identity: Identity | None = None
 ) -> Access:
-    """Somebody who hasn't used this invitation yet."""
-    return make_access(identity or somebody(), Keyring(one.swarm, one.swarm_id, (), one), clock)
+    """Return a newcomer that holds `invitation`."""
+    return make_access(
+        identity or new_identity(),
+        Keyring(invitation.swarm, invitation.swarm_id, (), invitation),
+        clock,
+    )
 
 
 def invited(by: Access, clock: Clock, seconds: int = 3600, uses: int = 20) -> Access:
-    """Somebody with a fresh invitation who hasn't used it yet."""
+    """Return a newcomer with a fresh invitation from `by`."""
     return with_invitation(by.keyring.invite(by.identity, (), int(clock()) + seconds, uses), clock)
 
 
 def meet(dialer: Access, listener: Access) -> bool:
-    """Whether a dial becomes a link, as a transport asks."""
+    """Run the admission check as a transport does, and return True if it passes."""
     if dialer.tag != listener.tag or not (
         dialer.allows(listener.peer) and listener.allows(dialer.peer)
     ):
@@ -145,21 +148,21 @@ def meet(dialer: Access, listener: Access) -> bool:
 
 
 def members(clock: Clock, count: int) -> list[Access]:
-    """Members who have all met."""
+    """Return `count` members that have all met."""
     first = creator(clock)
-    everybody = [first]
+    group = [first]
     for _ in range(count - 1):
         clock.now += 1  # so that each comes later than the one before
-        everybody.append(invited(first, clock))
-        assert meet(everybody[-1], first)
-        tell(first, *everybody[1:])
-        assert all(meet(everybody[-1], other) for other in everybody[:-1])
-    return everybody
+        group.append(invited(first, clock))
+        assert meet(group[-1], first)
+        sync_roster(first, *group[1:])
+        assert all(meet(group[-1], other) for other in group[:-1])
+    return group
 
 
 def newcomer_with_keys_of(member: Access) -> Access:
-    """The same person under a fresh identity, with the keys of before."""
-    return make_access(somebody(), replace(member.keyring, created=b""), member._clock)
+    """Return a new identity that holds the keys of `member`."""
+    return make_access(new_identity(), replace(member.keyring, created=b""), member._clock)
 
 
 # --- coming in ------------------------------------------------------------------------------------
@@ -180,7 +183,7 @@ def test_an_invitation_lets_in_and_gives_the_keys(clock: Clock) -> None:
     assert bob.unused_invitation is not None, (
         "another may have to let it in, should Alice forget it"
     )
-    tell(alice, bob)
+    sync_roster(alice, bob)
     assert bob.keyring.invitation is bob.unused_invitation is None
     carol = invited(bob, clock)
     assert meet(carol, alice), "any member takes the invitation of any other"
@@ -192,30 +195,30 @@ def test_who_was_let_in_by_one_is_a_member_for_all(clock: Clock) -> None:
     alice, bob, carol = members(clock, 3)
     dave = invited(bob, clock)
     assert meet(dave, carol)
-    tell(carol, alice, bob, dave)
+    sync_roster(carol, alice, bob, dave)
     for member in (alice, bob, carol, dave):
         assert [*member.roster.members] == [*alice.roster.members], "in the same order"
-        assert {*member.roster.members} == {one.peer for one in (alice, bob, carol, dave)}
+        assert {*member.roster.members} == {node.peer for node in (alice, bob, carol, dave)}
         assert member.roster.members[dave.peer].invite.by == bob.peer
         assert member.roster.members[dave.peer].by == carol.peer
 
 
 def test_an_invitation_that_is_used_up_lets_nobody_in(clock: Clock) -> None:
     alice, other = members(clock, 2)
-    one = alice.keyring.invite(alice.identity, (), int(NOW) + 3600, 2)
-    bob, carol, late = (with_invitation(one, clock) for _ in range(3))
+    invitation = alice.keyring.invite(alice.identity, (), int(NOW) + 3600, 2)
+    bob, carol, late = (with_invitation(invitation, clock) for _ in range(3))
     assert meet(bob, alice)
-    tell(alice, bob)
+    sync_roster(alice, bob)
     assert meet(
         with_invitation(bob.keyring.invite(bob.identity, (), int(NOW) + 3600, 9), clock), bob
     ), "its guests count, too"
-    tell(bob, alice, other)
+    sync_roster(bob, alice, other)
     for member in (alice, bob, other):
         assert not meet(carol, member)
         assert not meet(late, member)
         assert not meet(invited(bob, clock), member)
     assert carol.status == AccessState.JOINING
-    more = with_invitation(replace(one, uses=5), clock)
+    more = with_invitation(replace(invitation, uses=5), clock)
     assert not meet(more, alice), "its maker has signed the number"
     assert meet(bob, alice), "who is in stays in"
     assert meet(invited(alice, clock), other)
@@ -243,7 +246,7 @@ def test_an_allowed_peer_needs_the_name_of_who_lets_it_in_and_no_secret(clock: C
         (),
         Invitation("greenhouse", alice.keyring.swarm_id, alice.peer, (), 0),
     )
-    bob = make_access(somebody(), ring, clock, named=[alice.peer])
+    bob = make_access(new_identity(), ring, clock, named=[alice.peer])
     assert bob.status == AccessState.WAITING
     assert not meet(bob, alice)
     alice.allow(bob.peer)
@@ -252,10 +255,10 @@ def test_an_allowed_peer_needs_the_name_of_who_lets_it_in_and_no_secret(clock: C
     assert meet(bob, alice)
     assert bob.status == AccessState.INVITED
     assert alice.roster.members[bob.peer].invite.by == alice.peer
-    tell(alice, bob, carol)
+    sync_roster(alice, bob, carol)
     assert bob.keyring.invitation is None
     assert meet(bob, carol)
-    stranger = make_access(somebody(), ring, clock, named=[alice.peer])
+    stranger = make_access(new_identity(), ring, clock, named=[alice.peer])
     assert not meet(stranger, alice)
 
 
@@ -265,9 +268,8 @@ def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
     assert alice.tag != eve.tag
     assert alice.rendezvous != eve.rendezvous
     assert alice.verify(eve.peer, eve.credentials(alice.peer)) is None
-    assert "doesn't prove" in eve.verify_reply(
-        alice.peer, alice._message(alice.keyring, keyring.LISTENER, eve.peer, None, ())
-    )
+    reply = alice._message(alice.keyring, keyring.LISTENER, eve.peer, None, ())
+    assert eve.verify_reply(alice.peer, reply) == LinkFailure.UNPROVEN_MEMBERSHIP
     same_id = make_access(
         eve.identity, Keyring("greenhouse", alice.keyring.swarm_id, eve.keyring.keys), clock
     )
@@ -279,23 +281,23 @@ def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
     impostor = make_access(eve.identity, same_id.keyring, clock, allowed=frozenset({bob.peer}))
     assert not meet(bob, impostor)
     assert bob.status == AccessState.JOINING
-    for words in (
+    for data in (
         b"",
         OpenAdmission().credentials(alice.peer),
         b"\x01",
         b"\x02" + bytes(100),
         bytes(CREDENTIALS_BYTES_MAX + 1),
     ):
-        assert alice.verify(eve.peer, words) is None
-        assert "makes no sense" in alice.verify_reply(eve.peer, words)
+        assert alice.verify(eve.peer, data) is None
+        assert alice.verify_reply(eve.peer, data) == LinkFailure.MALFORMED_REPLY
 
 
 @given(st.binary(max_size=400), st.booleans())
 def test_whatever_is_said_at_the_gate_nothing_raises_and_nobody_comes_in(
-    words: bytes, versioned: bool
+    data: bytes, versioned: bool
 ) -> None:
     alice = creator(lambda: NOW)
-    said = b"\x01" * versioned + words
+    said = b"\x01" * versioned + data
     assert alice.verify(some_peer(), said) is None
     assert alice.verify_reply(some_peer(), said) != ""
 
@@ -370,8 +372,8 @@ def test_bans_at_the_same_time_end_with_the_same_keys_and_both_out(clock: Clock)
     alice, bob, eve, mallory = members(clock, 4)
     ban(alice, eve.peer, mallory)  # they hear of each other's ban, not of their own
     ban(bob, mallory.peer, eve)
-    tell(alice, bob)
-    tell(bob, alice)
+    sync_roster(alice, bob)
+    sync_roster(bob, alice)
     assert alice.keyring.keys == bob.keyring.keys
     for out in (eve, mallory):
         again = newcomer_with_keys_of(out)
@@ -402,8 +404,8 @@ def test_a_banned_peer_pushes_no_key_out(clock: Clock) -> None:
     alice, bob, eve = members(clock, 3)
     secret = ban(alice, eve.peer)
     flood = tuple(Key(9 + n, bytes([n]) * 16) for n in range(KEYS_MAX))
-    words = eve._message(eve.keyring, keyring.LISTENER, bob.peer, None, flood)
-    bob.verify_reply(eve.peer, words)  # it hasn't heard of the ban
+    data = eve._message(eve.keyring, keyring.LISTENER, bob.peer, None, flood)
+    bob.verify_reply(eve.peer, data)  # it hasn't heard of the ban
     assert len(bob.keyring.keys) == 1, "so many at once are none"
     assert meet(bob, alice)
     assert secret in [key.encode() for key in bob.keyring.keys]
@@ -442,7 +444,7 @@ def test_a_member_comes_back_however_many_bans_it_has_missed(clock: Clock) -> No
     assert not {*bob.keyring.keys} & {*alice.keyring.keys}
     assert meet(bob, alice)
     assert meet(alice, bob)
-    tell(alice, bob)
+    sync_roster(alice, bob)
     assert bob.keyring.keys == alice.keyring.keys
 
 
@@ -451,14 +453,14 @@ def test_a_member_comes_back_however_many_bans_it_has_missed(clock: Clock) -> No
 
 def test_an_invitation_for_one_admits_one_whatever_somebody_makes_of_it(clock: Clock) -> None:
     alice = creator(clock)
-    mallory = somebody()
-    one = alice.keyring.invite(alice.identity, (), int(NOW) + 3600, 1)
-    assert meet(with_invitation(one, clock), alice)
-    made = sign_invite(mallory, one.swarm_id, one.seed, 1000, one.expires)
+    mallory = new_identity()
+    invitation = alice.keyring.invite(alice.identity, (), int(NOW) + 3600, 1)
+    assert meet(with_invitation(invitation, clock), alice)
+    made = sign_invite(mallory, invitation.swarm_id, invitation.seed, 1000, invitation.expires)
     for other in (
-        one,
-        replace(one, uses=1000),
-        replace(one, peer=mallory.peer, uses=1000, signature=made.signature),
+        invitation,
+        replace(invitation, uses=1000),
+        replace(invitation, peer=mallory.peer, uses=1000, signature=made.signature),
     ):
         assert not meet(with_invitation(other, clock), alice)
     assert len(alice.roster.members) == 2
@@ -480,7 +482,7 @@ def test_who_has_the_keys_can_use_no_invitation_that_it_only_reads_of(clock: Clo
         seen.uses,
         seen.signature,
     )
-    mallory = make_access(somebody(), replace(keys, invitation=made), clock)
+    mallory = make_access(new_identity(), replace(keys, invitation=made), clock)
     meet(mallory, alice)
     assert mallory.peer not in alice.roster.members
 
@@ -528,16 +530,18 @@ def test_every_change_is_told_once(clock: Clock) -> None:
     invitation = bob.keyring.invitation
     for _ in range(3):
         assert meet(bob, alice)
-    tell(alice, bob, bob)
+    sync_roster(alice, bob, bob)
     [first, *records, last] = said
     assert first == AccessChange(keyring=replace(bob.keyring, invitation=invitation))
-    assert [one.record.content for one in records if one.record] == [*bob.roster.members.values()]
+    assert [change.record.content for change in records if change.record] == [
+        *bob.roster.members.values()
+    ]
     assert last == AccessChange(keyring=bob.keyring), "the invitation is forgotten"
     stranger = some_peer()
     bob.allow(stranger)
     ban(bob, stranger)
-    tell(bob, alice)
-    tell(alice, bob)
+    sync_roster(bob, alice)
+    sync_roster(alice, bob)
     allowed, disallowed, record, keys = said[len(records) + 2 :]
     assert (allowed, disallowed, keys) == (
         AccessChange(allowed=stranger),
@@ -578,8 +582,8 @@ def test_no_key_is_ever_shown(clock: Clock) -> None:
     assert bob.keyring.invitation is not None
     secret = ban(alice, some_peer())
     secrets = [secret, secret[4:], alice.keyring.keys[0].value, bob.keyring.invitation.secret]
-    told: list[AccessChange] = []
-    alice.changed = told.append
+    changes: list[AccessChange] = []
+    alice.changed = changes.append
     ban(alice, some_peer())
     for shown in (
         alice.keyring,
@@ -589,7 +593,7 @@ def test_no_key_is_ever_shown(clock: Clock) -> None:
         alice,
         vars(bob),
         alice.roster.banned,
-        told,
+        changes,
     ):
         for secret in secrets:
             assert secret.hex() not in repr(shown)

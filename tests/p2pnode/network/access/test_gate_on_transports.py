@@ -1,7 +1,6 @@
-"""Strangers at the door, over real libp2p on loopback: none comes in, and members are served
-meanwhile.
+"""Non-members over real libp2p: none is admitted, and members are still served.
 
-`ACCESS_ATTEMPTS=1000` makes as many attempts in all as the issue asks for; the suite makes fewer.
+Set `ACCESS_ATTEMPTS=1000` for the figures in docs/figures/hostile-connections.md.
 """
 
 from __future__ import annotations
@@ -35,8 +34,9 @@ from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX, sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind
 from tests.support.hostile_client import line
+from tests.support.timing import also_timed
 from tests.support.transports import Libp2pWorld, Node, seed
-from tests.support.waiting import COME_S
+from tests.support.waiting import COME_S, until
 
 ATTEMPTS = int(os.environ.get("ACCESS_ATTEMPTS", "40"))
 KINDS = 8
@@ -56,9 +56,7 @@ def make_access(number: int, ring: Keyring) -> Access:
 
 
 class Swarm:
-    """Alice and Bob, who are members and linked, and the gates of everybody who would like to
-    be.
-    """
+    """Two linked members, Alice and Bob."""
 
     def __init__(self, world: Libp2pWorld) -> None:
         self.world = world
@@ -74,10 +72,10 @@ class Swarm:
 
     def invited(self, number: int, seconds: float = 3600) -> Access:
         ring = self.admission.keyring
-        one = ring.invite(self.admission.identity, (), int(time.time() + seconds))
-        return make_access(number, Keyring(ring.swarm, ring.swarm_id, (), one))
+        invitation = ring.invite(self.admission.identity, (), int(time.time() + seconds))
+        return make_access(number, Keyring(ring.swarm, ring.swarm_id, (), invitation))
 
-    def comers(self) -> set[PeerId]:
+    def admitted_strangers(self) -> set[PeerId]:
         """Who ever had a link to a member, besides the members."""
         links = [*self.alice.all(PeerUp), *self.bob.all(PeerUp)]
         return {event.peer for event in links} - set(self.members)
@@ -92,13 +90,13 @@ async def swarm() -> AsyncIterator[Swarm]:
     await world.close()
 
 
-async def refusals(one: Node, peer: PeerId, addresses: tuple[str, ...], times: int) -> list[str]:
+async def refusals(node: Node, peer: PeerId, addresses: tuple[str, ...], times: int) -> list[str]:
     """Dial so often, one after the other. Why each came to nothing."""
     for number in range(1, times + 1):
-        one.transport.dial(peer, addresses)
-        await one.next(DialFailed, number)
-    assert one.all(PeerUp) == []
-    return [event.reason for event in one.all(DialFailed)]
+        node.transport.dial(peer, addresses)
+        await node.next(DialFailed, number)
+    assert node.all(PeerUp) == []
+    return [event.reason for event in node.all(DialFailed)]
 
 
 # --- the strangers --------------------------------------------------------------------------------
@@ -107,7 +105,7 @@ async def refusals(one: Node, peer: PeerId, addresses: tuple[str, ...], times: i
 async def plaintext_to_us(swarm: Swarm, times: int) -> list[str]:
     """A peer that offers anything but Noise. What we said to each offer."""
     port = int(swarm.alice.transport.addresses[0].split("/")[4])
-    said = []
+    responses = []
     for number in range(times):
         offer = ("/plaintext/2.0.0", "/secio/1.0.0", "/tls/1.0.0", "/noise/ix")[number % 4]
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -116,10 +114,10 @@ async def plaintext_to_us(swarm: Swarm, times: int) -> list[str]:
             assert await reader.readexactly(len(line("/multistream/1.0.0"))) == line(
                 "/multistream/1.0.0"
             )
-            said.append((await reader.readexactly(len(line("na"))))[1:].decode().strip())
+            responses.append((await reader.readexactly(len(line("na"))))[1:].decode().strip())
         writer.close()
         await writer.wait_closed()
-    return said
+    return responses
 
 
 async def plaintext_from_us(swarm: Swarm, times: int) -> list[str]:
@@ -136,23 +134,23 @@ async def plaintext_from_us(swarm: Swarm, times: int) -> list[str]:
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     host, port = server.sockets[0].getsockname()[:2]
     async with server:
-        one = await swarm.world.node(11, admission=swarm.invited(11))
-        return await refusals(one, identity(99), (f"/ip4/{host}/tcp/{port}",), times)
+        node = await swarm.world.node(11, admission=swarm.invited(11))
+        return await refusals(node, identity(99), (f"/ip4/{host}/tcp/{port}",), times)
 
 
 async def another_key(swarm: Swarm, times: int) -> list[str]:
     """We dial somebody and another one answers."""
     eve = await swarm.world.node(12, admission=OpenAdmission())
-    one = await swarm.world.node(13, admission=swarm.invited(13))
+    node = await swarm.world.node(13, admission=swarm.invited(13))
     address = eve.transport.addresses[0].rpartition("/p2p/")[0]
-    reasons = await refusals(one, identity(99), (address,), times)
-    assert set(reasons) == {"another peer answers there"}
+    reasons = await refusals(node, identity(99), (address,), times)
+    assert set(reasons) == {LinkFailure.OTHER_PEER}
     return reasons
 
 
-async def with_gate(swarm: Swarm, number: int, admission: AdmissionCheck, times: int) -> list[str]:
-    one = await swarm.world.node(number, admission=admission)
-    return await refusals(one, swarm.alice.peer, swarm.alice.transport.addresses, times)
+async def dial_with(swarm: Swarm, number: int, admission: AdmissionCheck, times: int) -> list[str]:
+    node = await swarm.world.node(number, admission=admission)
+    return await refusals(node, swarm.alice.peer, swarm.alice.transport.addresses, times)
 
 
 async def banned(swarm: Swarm, times: int) -> list[str]:
@@ -166,7 +164,7 @@ async def banned(swarm: Swarm, times: int) -> list[str]:
     as_itself = make_access(17, old)
     renamed = make_access(18, old)
     half = times // 2
-    return await with_gate(swarm, 17, as_itself, half) + await with_gate(
+    return await dial_with(swarm, 17, as_itself, half) + await dial_with(
         swarm, 18, renamed, times - half
     )
 
@@ -180,13 +178,13 @@ def stranger_kinds(swarm: Swarm) -> dict[str, Callable[[int], Awaitable[list[str
         "plaintext to us": lambda times: plaintext_to_us(swarm, times),
         "plaintext from us": lambda times: plaintext_from_us(swarm, times),
         "another key": lambda times: another_key(swarm, times),
-        "another swarm": lambda times: with_gate(
+        "another swarm": lambda times: dial_with(
             swarm, 14, make_access(14, create_keyring(Identity(seed(14)), "greenhouse")), times
         ),
-        "another secret": lambda times: with_gate(swarm, 15, make_access(15, other_keys), times),
-        "an expired invitation": lambda times: with_gate(swarm, 16, expired, times),
+        "another secret": lambda times: dial_with(swarm, 15, make_access(15, other_keys), times),
+        "an expired invitation": lambda times: dial_with(swarm, 16, expired, times),
         "banned": lambda times: banned(swarm, times),
-        "the untagged mode": lambda times: with_gate(swarm, 19, OpenAdmission(), times),
+        "the untagged protocol": lambda times: dial_with(swarm, 19, OpenAdmission(), times),
     }
 
 
@@ -203,7 +201,8 @@ async def serve_meanwhile(swarm: Swarm, gaps: list[float]) -> None:
         await asyncio.sleep(0.02)
 
 
-async def test_no_stranger_comes_in_and_members_are_served(swarm: Swarm) -> None:
+@also_timed
+async def test_no_stranger_comes_in_and_members_are_served(swarm: Swarm, timed: bool) -> None:
     gaps: list[float] = []
     serving = asyncio.create_task(serve_meanwhile(swarm, gaps))
     kinds = stranger_kinds(swarm)
@@ -214,23 +213,26 @@ async def test_no_stranger_comes_in_and_members_are_served(swarm: Swarm) -> None
         zip(kinds, await asyncio.gather(*(kind(times) for kind in kinds.values())), strict=True)
     )
     seconds = time.monotonic() - began
+    served_meanwhile = len(gaps)
+    await until(lambda: len(gaps) > served_meanwhile or serving.done())
     assert not serving.done(), "a member was cut off"
     serving.cancel()
-    assert swarm.comers() == set()
+    assert swarm.admitted_strangers() == set()
     assert {kind: len(reasons) for kind, reasons in answers.items()} == dict.fromkeys(kinds, times)
     assert set(answers["plaintext to us"]) == {"na"}
     for kind in ("another secret", "an expired invitation", "banned"):
-        assert set(answers[kind]) <= {LinkFailure.NOT_ADMITTED, "no answer in time"}, kind
+        assert set(answers[kind]) <= {LinkFailure.NOT_ADMITTED, LinkFailure.TIMEOUT}, kind
         assert answers[kind].count(LinkFailure.NOT_ADMITTED) > times // 2, (
-            f"{kind}: the gate has been reached"
+            f"{kind}: the admission check was not reached"
         )
-    assert len(gaps) > 5
     print(
         f"{times * KINDS} attempts, 0 links, {seconds:.1f} s; {len(gaps)} answers to a member "
         f"meanwhile, half within {1000 * sorted(gaps)[len(gaps) // 2]:.0f} ms, all within "
         f"{1000 * max(gaps):.0f} ms"
     )
-    assert sorted(gaps)[len(gaps) // 2] < 1.0
+    if timed:
+        assert served_meanwhile > 5
+        assert sorted(gaps)[len(gaps) // 2] < 1.0
     late = await swarm.world.node(
         3, admission=make_access(3, replace(swarm.admission.keyring, created=b""))
     )
@@ -285,5 +287,5 @@ async def test_a_stranger_learns_that_somebody_listens_and_nothing_else(swarm: S
     )
     assert sorted(listed) == ["/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"]
     assert [name for name, opened in answers.items() if opened] == ["/ipfs/ping/1.0.0"]
-    assert swarm.comers() == set()
+    assert swarm.admitted_strangers() == set()
     assert peer_text(swarm.alice.peer) in swarm.alice.transport.addresses[0]

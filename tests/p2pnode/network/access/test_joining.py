@@ -1,6 +1,4 @@
-"""How a node comes by its access: creating, joining, waiting, what is kept, and each mistake's
-sentence.
-"""
+"""Creating, joining and resuming a swarm at startup, and offline requests."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ import pytest
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import LIFE_S_MAX, Invitation, decode, encode
 from p2pnode.config.template import render_config_file
-from p2pnode.errors import ConfigError, NotRunning
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.inviting import address_string, invite
@@ -35,6 +33,7 @@ from p2pnode.storage.checksums import add_checksum
 from p2pnode.storage.directory import KEY_FILE, prepare_directory
 from p2pnode.storage.durable import write_atomically
 from p2pnode.storage.store import Store
+from tests.support.errors import raises
 
 HERE = "/ip4/192.0.2.7/tcp/4001"
 
@@ -82,8 +81,8 @@ def directory(tmp_path: Path) -> Iterator[Callable[[str], Directory]]:
         return made[-1]
 
     yield make
-    for one in made:
-        one.store.close()
+    for node in made:
+        node.store.close()
 
 
 @pytest.fixture
@@ -103,9 +102,9 @@ def admit(member: Access, peer: PeerId, invite: Invite, ticket: bytes) -> None:
     take(member, record)
 
 
-def take(one: Access, record: SignedRecord) -> None:
-    for told, said in one.roster.add(RecordKind.ADMISSION, [record])[0]:
-        one.recorded(StoreRecord(RecordKind.ADMISSION, told, said, by_us=False))
+def take(access: Access, record: SignedRecord) -> None:
+    for signed, said in access.roster.add(RecordKind.ADMISSION, [record])[0]:
+        access.recorded(StoreRecord(RecordKind.ADMISSION, signed, said, by_us=False))
 
 
 def meet(dialer: Access, listener: Access) -> bool:
@@ -161,18 +160,19 @@ def test_a_member_may_be_started_with_an_old_invitation_for_ever(
     text = invite(host, [alice.address])
     assert meet(bob.enter(join=[text]), host)
     old = encode(replace(decode(text), expires=1_600_000_000))
-    with pytest.raises(ConfigError, match="the invitation expired on 2020-09-13"):
-        folderless(bob, old)
+    with raises(ErrorCode.EXPIRED_INVITATION) as caught:
+        enter_without_key_file(bob, old)
+    assert "2020-09-13" in str(caught.value)
     assert bob.enter(join=[old]).status == AccessState.INVITED
 
 
-def folderless(one: Directory, text: str) -> None:
+def enter_without_key_file(node: Directory, text: str) -> None:
     """Enter as somebody who isn't a member yet."""
-    (one.path / FILE).rename(one.path / "aside")
+    (node.path / FILE).rename(node.path / "aside")
     try:
-        one.enter(join=[text])
+        node.enter(join=[text])
     finally:
-        (one.path / "aside").rename(one.path / FILE)
+        (node.path / "aside").rename(node.path / FILE)
 
 
 def test_an_invitation_that_expired_while_nobody_let_us_in_is_told(
@@ -181,10 +181,7 @@ def test_an_invitation_that_expired_while_nobody_let_us_in_is_told(
     ring = alice.enter().keyring
     stale = ring.invite(Identity(alice.store.seed), (), int(time.time()) - 3600)
     key_file.save(bob.path, keyring.Keyring(ring.swarm, ring.swarm_id, (), stale))
-    with pytest.raises(
-        ConfigError,
-        match=r"the invitation expired on .*, and the clock here says .* ask for a new one",
-    ):
+    with raises(ErrorCode.EXPIRED_INVITATION):
         bob.enter()
     fresh = invite(alice.enter(), [alice.address])
     assert bob.enter(join=[fresh]).status == AccessState.JOINING
@@ -196,18 +193,13 @@ def test_a_creator_whom_nobody_joined_may_join_others_and_one_with_members_may_n
     carol = directory("carol")
     bob.enter(swarm="mine")
     text = invite(alice.enter(swarm="greenhouse"), [alice.address])
-    with pytest.raises(
-        ConfigError, match=r"leads into swarm 'greenhouse', not 'mine'; leave --swarm out"
-    ):
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "swarm"):
         bob.enter(join=[text], swarm="mine")
     assert bob.enter(join=[text]).swarm == "greenhouse"
     (bob.path / FILE).unlink()
     mine = bob.enter(swarm="mine")
     assert meet(carol.enter(join=[invite(mine, [bob.address])]), mine)
-    with pytest.raises(
-        ConfigError,
-        match=r"belongs to another swarm, 'mine'; choose another --data-dir, or remove swarm\.key",
-    ):
+    with raises(ErrorCode.WRONG_SWARM, "data_dir"):
         bob.enter(join=[text])
 
 
@@ -246,15 +238,12 @@ def test_an_open_swarm_is_said_so_aloud(
 
 
 @pytest.mark.parametrize(
-    ("settings", "sentence"),
+    ("settings", "code", "subject"),
     [
-        (
-            {"join": ["{address}"]},
-            r"ask a member for an invitation \(`p2pnode invite`\) .* or, when that swarm is open, say --open",
-        ),
-        ({"join": ["{invitation}"], "open": True}, "leave --open out, or join by a multiaddr"),
-        ({"join": ["{invitation}", "{other}"]}, "lead to different swarms"),
-        ({"swarm": "x" * 65}, "swarm has 65 bytes; an invited swarm's name has at most 64"),
+        ({"join": ["{address}"]}, ErrorCode.INVITATION_REQUIRED, "join"),
+        ({"join": ["{invitation}"], "open": True}, ErrorCode.CONFLICTING_SETTINGS, "open"),
+        ({"join": ["{invitation}", "{other}"]}, ErrorCode.CONFLICTING_SETTINGS, "join"),
+        ({"swarm": "x" * 65}, ErrorCode.INVALID_VALUE, "swarm"),
     ],
 )
 def test_mistakes(
@@ -262,7 +251,8 @@ def test_mistakes(
     alice: Directory,
     bob: Directory,
     settings: dict[str, Any],
-    sentence: str,
+    code: ErrorCode,
+    subject: str,
 ) -> None:
     carol = directory("carol")
     texts = {
@@ -272,7 +262,7 @@ def test_mistakes(
     }
     if "join" in settings:
         settings = {**settings, "join": [texts[text] for text in settings["join"]]}
-    with pytest.raises(ConfigError, match=sentence) as caught:
+    with raises(code, subject) as caught:
         bob.enter(**settings)
     for text in texts.values():
         assert text[20:60] not in str(caught.value)
@@ -281,51 +271,37 @@ def test_mistakes(
 
 def test_a_directory_of_another_swarm(alice: Directory) -> None:
     alice.enter(swarm="greenhouse")
-    with pytest.raises(
-        ConfigError,
-        match="belongs to swarm 'greenhouse', not 'yard'; leave --swarm out or choose another",
-    ):
+    with raises(ErrorCode.WRONG_SWARM, "swarm"):
         alice.enter(swarm="yard")
 
 
 @pytest.mark.parametrize(
-    ("name", "mode", "sentence"),
-    [
-        (
-            FILE,
-            0o640,
-            r"others can read the swarm's keys in .*swarm\.key; run `chmod 600 .*swarm\.key`",
-        ),
-        (KEY_FILE, 0o604, r"others can read the private key .*identity\.key; run `chmod 600 "),
-        (".", 0o750, r"others may look into the data directory .*; run `chmod 700 "),
-        (".", 0o702, r"others may write in the data directory .*; run `chmod 700 "),
-    ],
+    ("name", "mode"), [(FILE, 0o640), (KEY_FILE, 0o604), (".", 0o750), (".", 0o702)]
 )
-def test_what_others_can_read_is_refused(
-    alice: Directory, name: str, mode: int, sentence: str
-) -> None:
+def test_what_others_can_read_is_refused(alice: Directory, name: str, mode: int) -> None:
     alice.enter()
     alice.store.close()
     (alice.path / name).chmod(mode)
-    with pytest.raises(ConfigError, match=sentence):  # noqa: PT012 - either refuses
+    with raises(ErrorCode.INSECURE_PERMISSIONS) as caught:
         alice.again()
         alice.enter()
+    assert str(alice.path / name) in str(caught.value)
     (alice.path / name).chmod(0o700 if name == "." else 0o600)
     alice.again()
     alice.enter()
 
 
 def test_who_was_allowed_and_banned_stays_so(alice: Directory) -> None:
-    one, other = (Identity(name * 32).peer for name in (b"1", b"2"))
+    pardoned, other = (Identity(name * 32).peer for name in (b"1", b"2"))
     access = alice.enter()
-    alice.ban(access, one)
-    access.allow(one)
+    alice.ban(access, pardoned)
+    access.allow(pardoned)
     access.allow(other)
     alice.ban(access, other)
     alice.again()
     again = alice.enter()
-    assert {*again.roster.banned} == {one, other}
-    assert again.allowed == access.allowed == (one,)
+    assert {*again.roster.banned} == {pardoned, other}
+    assert again.allowed == access.allowed == (pardoned,)
     assert again.keyring.keys == access.keyring.keys
     assert len(again.keyring.keys) == 3
 
@@ -336,10 +312,7 @@ def test_an_old_swarm_key_gives_way_to_a_new_invitation_only(
     write_atomically(
         bob.path / FILE, add_checksum(FILE, '{"format": 1, "swarm": "x", "created": true}')
     )
-    with pytest.raises(
-        ConfigError,
-        match=r"is of a swarm of an older p2pnode, .*; join a new swarm with an invitation",
-    ):
+    with raises(ErrorCode.OUTDATED_SWARM_KEY):
         bob.enter()
     host = alice.enter(swarm="greenhouse")
     guest = bob.enter(join=[invite(host, [alice.address])])
@@ -362,29 +335,21 @@ def test_an_invitation_that_is_used_up_is_named_as_the_reason(
         "the invitation has expired, is used up, or a ban has ended it; ask for a new one"
         in refusal_hint(late)
     )
-    with pytest.raises(
-        ConfigError,
-        match=r"has admitted as many as it may, .*; let the member who made it invite the newcomer",
-    ):
+    with raises(ErrorCode.INVITATION_USED_UP):
         invite(guest, [bob.address])
     assert decode(invite(host, [alice.address], uses=7)).uses == 7
 
 
 @pytest.mark.parametrize("uses", [-1, 0, USES_MAX + 1])
 def test_an_invitation_admits_some_and_not_everybody(alice: Directory, uses: int) -> None:
-    with pytest.raises(
-        ConfigError, match="an invitation admits from 1 to 1,000 nodes; choose another --uses"
-    ):
+    with raises(ErrorCode.INVALID_VALUE, "--uses"):
         invite(alice.enter(), [alice.address], uses=uses)
 
 
 def test_invitations_without_a_daemon(alice: Directory, tmp_path: Path) -> None:
     config = alice.config(swarm="greenhouse")
     alice.store.close()
-    with pytest.raises(
-        NotRunning,
-        match="none has created or joined a swarm there; start one with `p2pnode run --data-dir ",
-    ):
+    with raises(ErrorCode.NOT_RUNNING):
         do_offline(config, {"do": "invite"})
     alice.again()
     access = alice.enter(swarm="greenhouse")
@@ -392,22 +357,22 @@ def test_invitations_without_a_daemon(alice: Directory, tmp_path: Path) -> None:
     peer = peer_text(Identity(b"s" * 32).peer)
     alice.store.close()
     made = do_offline(config, {"do": "invite", "seconds": 3600, "uses": 3})
-    one = decode(made["invitation"])
-    assert (one.join, one.uses, made["uses"]) == ((alice.address,), 3, 3)
-    assert one.secret == access.keyring.secret(one.invite.id, one.expires)
+    invitation = decode(made["invitation"])
+    assert (invitation.join, invitation.uses, made["uses"]) == ((alice.address,), 3, 3)
+    assert invitation.secret == access.keyring.secret(invitation.invite.id, invitation.expires)
     assert decode(do_offline(config, {"do": "allow", "peer": peer})["join"]).secret == b""
     assert do_offline(config, {"do": "ban", "peer": peer}) == {"banned": [peer], "at_rest": True}
-    for request, sentence in (
-        ({"do": "ban", "peer": "p2pnode1" + "x" * 44}, "no peer id"),
-        ({"do": "allow", "peer": peer_text(alice.peer)}, "that is this node itself"),
-        ({"do": "invite", "seconds": LIFE_S_MAX + 1}, "from a second to 366 days"),
-        ({"do": "invite", "uses": USES_MAX + 1}, "admits from 1 to 1,000 nodes"),
+    for request, code, subject in (
+        ({"do": "ban", "peer": "p2pnode1" + "x" * 44}, ErrorCode.UNKNOWN_PEER, "peer"),
+        ({"do": "allow", "peer": peer_text(alice.peer)}, ErrorCode.INVALID_VALUE, "peer"),
+        ({"do": "invite", "seconds": LIFE_S_MAX + 1}, ErrorCode.INVALID_VALUE, "--expires"),
+        ({"do": "invite", "uses": USES_MAX + 1}, ErrorCode.INVALID_VALUE, "--uses"),
     ):
-        with pytest.raises(ConfigError, match=sentence):
+        with raises(code, subject):
             do_offline(config, request)
     alice.again()
     again = alice.enter()
-    assert [peer_text(one) for one in again.roster.banned] == [peer]
+    assert [peer_text(banned) for banned in again.roster.banned] == [peer]
     assert again.allowed == ()
     assert len(again.keyring.keys) == 2
 
@@ -419,16 +384,14 @@ def test_a_ban_at_rest_takes_those_of_the_same_invitation_along_but_never_the_cr
     carol = directory("carol")
     dave = directory("dave")
     text = invite(host, [alice.address])
-    for one in (bob, carol):
-        assert meet(one.enter(join=[text]), host)
+    for node in (bob, carol):
+        assert meet(node.enter(join=[text]), host)
     assert meet(dave.enter(join=[invite(host, [alice.address])]), host)
-    for one in (alice, bob, carol, dave):
-        if one is not alice:
-            assert meet(one.enter(), host), "everybody hears of everybody"
-        one.store.close()
-    with pytest.raises(
-        ConfigError, match=r"nobody can ban the creator of a swarm; found a new one without it"
-    ):
+    for node in (alice, bob, carol, dave):
+        if node is not alice:
+            assert meet(node.enter(), host), "every member learns of the others"
+        node.store.close()
+    with raises(ErrorCode.CANNOT_BAN_CREATOR):
         do_offline(bob.config(), {"do": "ban", "peer": peer_text(alice.peer)})
     assert do_offline(alice.config(), {"do": "came_with", "peer": peer_text(bob.peer)})[
         "came_with"
@@ -449,7 +412,7 @@ def test_a_running_node_takes_an_invitation_into_its_own_swarm_as_an_address(
     assert join_addresses(text, host) == (alice.address,)
     assert join_addresses(alice.address, None) == (alice.address,)
     for other in (bob.enter(), OpenAccess("x"), None):
-        with pytest.raises(ConfigError, match="this node isn't in the swarm of the invitation"):
+        with raises(ErrorCode.WRONG_SWARM, "join"):
             join_addresses(text, other)
 
 

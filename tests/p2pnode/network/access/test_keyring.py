@@ -1,6 +1,4 @@
-"""The keys of a swarm: the same whatever the order they come in, private on the disk, and never
-shown.
-"""
+"""The keyring and its file."""
 
 from __future__ import annotations
 
@@ -14,14 +12,15 @@ from hypothesis import strategies as st
 
 from p2pnode.config.invitation import decode
 from p2pnode.config.swarm_mode import MODELS_MODE
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.network.access import key_file
-from p2pnode.network.access.key_file import OldSwarm, create_swarm_ahead
+from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.network.access.keyring import Key, Keyring, create_keyring, rendezvous
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.checksums import add_checksum
 from p2pnode.storage.directory import peer_id
 from p2pnode.storage.durable import write_atomically
+from tests.support.errors import raises
 
 US = Identity(b"p" * 32)
 
@@ -48,10 +47,7 @@ def test_the_file_is_whole_private_and_says_the_same(tmp_path: Path) -> None:
         assert stat.S_IMODE((tmp_path / key_file.FILE).stat().st_mode) == 0o600
     assert [path.name for path in tmp_path.iterdir()] == [key_file.FILE]
     (tmp_path / key_file.FILE).chmod(0o640)
-    with pytest.raises(
-        ConfigError,
-        match=r"others can read the swarm's keys in .*swarm\.key; run `chmod 600 .*swarm\.key`",
-    ):
+    with raises(ErrorCode.INSECURE_PERMISSIONS, str(tmp_path / key_file.FILE)):
         key_file.load(tmp_path)
 
 
@@ -61,9 +57,7 @@ def test_the_file_is_whole_private_and_says_the_same(tmp_path: Path) -> None:
 def test_a_damaged_file_is_one_sentence(tmp_path: Path, text: str) -> None:
     (tmp_path / key_file.FILE).write_text(text)
     (tmp_path / key_file.FILE).chmod(0o600)
-    with pytest.raises(
-        ConfigError, match="is damaged; restore it, or remove it and ask a member for an invitation"
-    ):
+    with raises(ErrorCode.DAMAGED_SWARM_KEY):
         key_file.load(tmp_path)
 
 
@@ -72,23 +66,20 @@ def test_a_file_of_an_older_version_says_what_to_do(tmp_path: Path) -> None:
         tmp_path / key_file.FILE,
         add_checksum(key_file.FILE, '{"format": 1, "swarm": "x", "created": true}'),
     )
-    with pytest.raises(
-        OldSwarm,
-        match=r"older p2pnode, .*; join a new swarm with an invitation, or remove the file",
-    ):
+    with raises(ErrorCode.OUTDATED_SWARM_KEY):
         key_file.load(tmp_path)
 
 
 def test_a_swarm_created_ahead_is_the_one_that_its_first_node_runs(tmp_path: Path) -> None:
     directory = tmp_path / "node1"
-    one = decode(create_swarm_ahead(directory, "demo", MODELS_MODE))
+    invitation = decode(create_swarm_ahead(directory, "demo", MODELS_MODE))
     ring = key_file.load(directory)
     assert ring is not None
-    assert peer_text(one.peer) == peer_id(directory)
-    assert (one.swarm, one.swarm_id, one.secret) == (
+    assert peer_text(invitation.peer) == peer_id(directory)
+    assert (invitation.swarm, invitation.swarm_id, invitation.secret) == (
         "demo",
         ring.swarm_id,
-        ring.secret(one.invite.id, one.expires),
+        ring.secret(invitation.invite.id, invitation.expires),
     )
     assert decode(create_swarm_ahead(directory, "demo", MODELS_MODE)).swarm_id == ring.swarm_id, (
         "a second time it is the same"
@@ -96,12 +87,13 @@ def test_a_swarm_created_ahead_is_the_one_that_its_first_node_runs(tmp_path: Pat
 
 
 def test_names_for_public_places_tell_swarms_apart_and_no_keys() -> None:
-    one = create_keyring(US, "x")
-    two = create_keyring(US, "x")
-    assert len({one.tag, two.tag, Keyring("y", one.swarm_id).tag}) == 3
+    ring = create_keyring(US, "x")
+    other = create_keyring(US, "x")
+    assert len({ring.tag, other.tag, Keyring("y", ring.swarm_id).tag}) == 3
     assert (
-        len({one.rendezvous, two.rendezvous, rendezvous("x"), rendezvous("y", one.swarm_id)}) == 4
+        len({ring.rendezvous, other.rendezvous, rendezvous("x"), rendezvous("y", ring.swarm_id)})
+        == 4
     )
-    more = one.plus([Key(2, bytes(16))])
-    assert (more.tag, more.rendezvous) == (one.tag, one.rendezvous), "they outlast a ban"
-    assert more.invitation_key != one.invitation_key
+    more = ring.plus([Key(2, bytes(16))])
+    assert (more.tag, more.rendezvous) == (ring.tag, ring.rendezvous), "they outlast a ban"
+    assert more.invitation_key != ring.invitation_key

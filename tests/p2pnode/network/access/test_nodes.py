@@ -1,6 +1,4 @@
-"""Nodes of an invited swarm, whole, in one process over the in-memory transport: they come in, one
-is banned, one was away.
-"""
+"""Whole nodes of a private swarm over the in-memory transport: joining, bans and absences."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ from benchmarks.performance.given_model import RandomModelTrainer
 from p2pnode import Config, ConfigError, Node
 from p2pnode.config.invitation import decode, encode
 from p2pnode.config.swarm_mode import SwarmMode
-from p2pnode.errors import redact
+from p2pnode.errors import ErrorCode, redact
 from p2pnode.monitoring.status import BannedPeer
 from p2pnode.network.access.key_file import load
 from p2pnode.network.access.offline import do_offline
@@ -27,6 +25,7 @@ from p2pnode.network.status import AccessState
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.directory import peer_id, prepare_directory
 from p2pnode.storage.store import Store
+from tests.support.errors import raises
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import QUICK
 from tests.support.threaded_trainer import ThreadedTrainer
@@ -72,13 +71,13 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
         async with bob:
             async with eve:
                 async with carol:
-                    everybody = {node.peer_id for node in (alice, bob, eve, carol)}
+                    all_ids = {node.peer_id for node in (alice, bob, eve, carol)}
                     for node in (alice, bob, eve, carol):
-                        await until(lambda node=node: peers(node) == everybody - {node.peer_id})
+                        await until(lambda node=node: peers(node) == all_ids - {node.peer_id})
                         assert node.status().access == AccessState.INVITED
                         assert node.status().swarm == "greenhouse"
                         await until(
-                            lambda node=node: {row["peer_id"] for row in node.roster} == everybody
+                            lambda node=node: {row["peer_id"] for row in node.roster} == all_ids
                         )
                     carol_id = carol.peer_id
                     eve_id = eve.peer_id
@@ -91,8 +90,8 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
                 await asyncio.sleep(0.7)
                 assert eve_id not in peers(alice) | peers(bob)
                 assert keys(eve) == 1, "nobody told it the new key"
-                assert eve.status().access == AccessState.BANNED
-                assert keys(alice) == keys(bob) == 2
+                await until(lambda: eve.status().access == AccessState.BANNED)
+                await until(lambda: keys(alice) == keys(bob) == 2)
             shutil.copytree(
                 tmp_path / "eve",
                 tmp_path / "renamed",
@@ -108,9 +107,10 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
                 assert not peers(stale), "an invitation of before the ban"
                 assert stale.status().access == AccessState.JOINING
                 refused = "the invitation has expired, is used up, or a ban"
-                said = [line for line in caplog.messages if refused in line]
-                assert len(said) == 1, "once is enough"
-                with pytest.raises(ConfigError, match="isn't let in itself yet"):
+                await until(lambda: refused in caplog.text)
+                logged = [line for line in caplog.messages if refused in line]
+                assert len(logged) == 1, "once is enough"
+                with raises(ErrorCode.NOT_ADMITTED):
                     stale.admission.invite()
             async with make("carol") as carol:
                 assert carol.peer_id == carol_id
@@ -138,7 +138,7 @@ async def test_an_invitation_for_one_lets_one_in_and_says_why_it_keeps_others_ou
         async with make("bob", join=[invitation]) as bob:
             await until(lambda: len(alice.roster) == len(bob.roster) == 2)
             assert [row["invited_by"] for row in bob.roster] == [None, alice.peer_id]
-            with pytest.raises(ConfigError, match="has admitted as many as it may"):
+            with raises(ErrorCode.INVITATION_USED_UP):
                 bob.admission.invite()
             async with make("carol", join=[invitation]) as carol:
                 await until(
@@ -194,7 +194,7 @@ async def test_somebody_is_allowed_by_peer_id(make: Make, caplog: pytest.LogCapt
     prepare_directory(bob.config.data_dir)
     bob_id = peer_id(bob.config.data_dir)
     async with alice:
-        with pytest.raises(ConfigError, match="a multiaddr alone lets nobody in"):
+        with raises(ErrorCode.INVITATION_REQUIRED):
             await make("nobody", join=[alice.addresses[0]]).start()
         where = alice.admission.allow(bob_id)
         assert redact(where) == "p2pnode1…"
@@ -233,7 +233,7 @@ async def test_a_ban_while_the_node_rests_is_told_when_it_runs_again(make: Make)
                 lambda: bob.status().banned == (BannedPeer(peer_id=eve.peer_id, by=alice.peer_id),)
             )
             await until(lambda: not peers(eve))
-            assert keys(bob) == keys(alice) == 2
+            await until(lambda: keys(bob) == keys(alice) == 2)
 
 
 async def test_who_was_banned_a_moment_before_the_stop_stays_so(make: Make) -> None:

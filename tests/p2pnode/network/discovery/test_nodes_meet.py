@@ -1,7 +1,4 @@
-"""Whole nodes that nobody introduced: in the local network, by a helper, by memory.
-
-Each starts with nobody.
-"""
+"""Whole nodes that find each other through mDNS, a relay or their known peers."""
 
 from __future__ import annotations
 
@@ -115,13 +112,13 @@ async def test_nodes_that_know_only_a_helper_meet_also_when_it_was_away(
 ) -> None:
     monkeypatch.setattr(runner, "RETRY_S_MIN", 0.5)
     monkeypatch.setattr(runner, "RETRY_S_MAX", 2.0)
-    helper = Libp2pTransport(b"\x01" * 32, ("/ip4/127.0.0.1/tcp/0",), Reachability(relay=True))
-    await helper.start(lambda event: None)
-    via = helper.addresses
-    await helper.stop()
+    relay = Libp2pTransport(b"\x01" * 32, ("/ip4/127.0.0.1/tcp/0",), Reachability(relay=True))
+    await relay.start(lambda event: None)
+    via = relay.addresses
+    await relay.stop()
     async with make(tmp_path / "a", via=via) as a, make(tmp_path / "b", via=via) as b:
         await until(lambda: source(a, "dht").error and source(b, "dht").error)
-        assert "no helper answers" in source(a, "dht").error
+        assert "no relay answers" in source(a, "dht").error
         again = Libp2pTransport(
             b"\x01" * 32, (via[0].partition("/p2p/")[0],), Reachability(relay=True)
         )

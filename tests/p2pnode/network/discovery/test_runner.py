@@ -1,6 +1,4 @@
-"""Where peers may be: sources that fail, hang, lie or come back, and none of them the others'
-business.
-"""
+"""Discovery with sources that fail, hang, return junk or recover. Time is virtual."""
 
 from __future__ import annotations
 
@@ -10,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -48,6 +47,23 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(discovery_module, "RETRY_S_MAX", 0.08)
     monkeypatch.setattr(discovery_module, "ANSWER_S_MAX", 0.1)
     monkeypatch.setattr(discovery_module, "CHECK_S", 0.01)
+
+
+@pytest.fixture(autouse=True)
+async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the event loop skip to its next timer, so that the machine's load has no effect."""
+    loop: Any = asyncio.get_running_loop()
+    select = loop._selector.select
+    now = loop.time()
+
+    def skip(timeout: float | None) -> Any:
+        nonlocal now
+        now += (timeout or 0.0) + 1e-6
+        return select(None if timeout is None else 0)
+
+    monkeypatch.setattr(loop._selector, "select", skip)
+    monkeypatch.setattr(loop, "time", lambda: now)
+    monkeypatch.setattr(discovery_module, "time", SimpleNamespace(monotonic=loop.time))
 
 
 @dataclass

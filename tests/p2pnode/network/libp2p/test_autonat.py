@@ -1,4 +1,4 @@
-"""Whether a node can be reached: who says so, what is believed of it, and who dials back whom."""
+"""AutoNAT: how a node learns whether it is reachable, and whom a relay dials back."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from p2pnode.protocols.wire.identity import PeerId as Peer
 from tests.support.hostile_client import line
 from tests.support.relays import NOWHERE, Relays, ask, circuits, inner
 from tests.support.transports import seed
-from tests.support.waiting import until
+from tests.support.waiting import COME_S, until
 
 
 @pytest.fixture
@@ -65,7 +65,8 @@ async def test_a_helper_that_falls_silent_in_the_handshake_is_tried_again(world:
         writer.close()
 
     async with await asyncio.start_server(begin, "127.0.0.1") as server:
-        where = f"/ip4/127.0.0.1/tcp/{server.sockets[0].getsockname()[1]}/p2p/{peer_text(Identity(seed(6)).peer)}"
+        port = server.sockets[0].getsockname()[1]
+        where = f"/ip4/127.0.0.1/tcp/{port}/p2p/{peer_text(Identity(seed(6)).peer)}"
         await world.add(1, via=[where], limits=TransportLimits(handshake_s_max=1.0))
         await until(lambda: len(calls) > 1, "another try")
 
@@ -83,9 +84,9 @@ async def test_a_relay_dials_back_at_the_address_of_who_asks_and_no_other(world:
     )
 
     async def asks(host: Any, connection: Any, *wanted: Multiaddr) -> Any:
-        stream = await open_stream(connection, AUTONAT, 5)
+        stream = await open_stream(connection, AUTONAT, COME_S)
         asked = NatMessage(type=NatMessage.DIAL)
-        asked.dial.peer.addrs.extend(one.to_bytes() for one in wanted)
+        asked.dial.peer.addrs.extend(address.to_bytes() for address in wanted)
         await write_message(stream, asked)
         return (await read_message(stream, NatMessage)).dialResponse
 
@@ -97,10 +98,12 @@ async def test_a_relay_dials_back_at_the_address_of_who_asks_and_no_other(world:
         ]
     ):
         relay_service._dial_back_requests._buckets.clear()
-        said = await ask(node, relay, lambda host, connection: asks(host, connection, *wanted))  # noqa: B023
-        assert said.status == status, number
-    said = await ask(node, relay, lambda host, connection: asks(host, connection, ours))
-    assert said.status == NatMessage.E_DIAL_REFUSED, "one request in ten seconds from one address"
+        response = await ask(node, relay, lambda host, connection: asks(host, connection, *wanted))  # noqa: B023
+        assert response.status == status, number
+    response = await ask(node, relay, lambda host, connection: asks(host, connection, ours))
+    assert response.status == NatMessage.E_DIAL_REFUSED, (
+        "one request in ten seconds from one address"
+    )
 
 
 async def test_a_reservation_is_for_who_asks_whoever_it_names(world: Relays) -> None:
@@ -109,7 +112,7 @@ async def test_a_reservation_is_for_who_asks_whoever_it_names(world: Relays) -> 
     victim = ID.from_base58(peer_text(Identity(seed(7)).peer))
 
     async def reserve(host: Any, connection: Any) -> int:
-        stream = await open_stream(connection, HOP, 5)
+        stream = await open_stream(connection, HOP, COME_S)
         await write_message(
             stream, HopMessage(type=HopMessage.RESERVE, peer=PeerId(id=victim.to_bytes()))
         )

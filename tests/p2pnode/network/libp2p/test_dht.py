@@ -1,6 +1,4 @@
-"""Far members through public helpers: real libp2p on loopback, the package's own DHT as the other
-side, and helpers that lie.
-"""
+"""DHT lookups over loopback, with p2pnode relays, py-libp2p's DHT and malicious servers."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ from libp2p.peer.id import ID
 from libp2p.utils.varint import encode_varint_prefixed
 from multiaddr import Multiaddr
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.network.discovery.runner import usable
 from p2pnode.network.libp2p.host.host import open_stream
 from p2pnode.network.libp2p.services import dht_client
@@ -48,6 +46,7 @@ from p2pnode.network.libp2p.services.dht_server import (
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 from p2pnode.protocols.api.events import PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
+from tests.support.errors import raises
 from tests.support.waiting import COME_S, until
 
 T = TypeVar("T")
@@ -107,29 +106,29 @@ async def nodes() -> AsyncIterator[Nodes]:
 
 
 async def test_two_nodes_that_know_only_a_helper_find_each_other_and_link(nodes: Nodes) -> None:
-    helper = await nodes.start(1, relay=True)
-    one, two, three = [await nodes.start(number, helper.addresses[0]) for number in (2, 3, 4)]
+    relay = await nodes.start(1, relay=True)
+    one, two, three = [await nodes.start(number, relay.addresses[0]) for number in (2, 3, 4)]
     assert await one.meet(KEY) == ()
     assert found_by(await two.meet(KEY)) == {name(2)}
     assert found_by(await one.meet(KEY)) == {name(3)}
     assert await three.meet(OTHER) == (), "another swarm's key"
-    assert found_by(await helper.meet(KEY)) == {name(2), name(3)}
-    assert found_by(await one.meet(KEY)) == {name(1), name(3)}, "a helper may be a member too"
+    assert found_by(await relay.meet(KEY)) == {name(2), name(3)}
+    assert found_by(await one.meet(KEY)) == {name(1), name(3)}, "a relay may be a member too"
     one.dial(None, two.addresses)
     await until(lambda: nodes.ups(2))
     assert not any(isinstance(event, PeerUp) for event in nodes.events[1]), "to ask makes no link"
 
 
 async def test_a_lookup_over_a_link_leaves_it_as_it_is(nodes: Nodes) -> None:
-    helper = await nodes.start(1, relay=True)
-    one = await nodes.start(2, helper.addresses[0])
-    one.dial(None, helper.addresses)
+    relay = await nodes.start(1, relay=True)
+    one = await nodes.start(2, relay.addresses[0])
+    one.dial(None, relay.addresses)
     await until(lambda: nodes.ups(2) and nodes.ups(1))
     for _ in range(20):  # more than one connection has streams
         await one.meet(KEY)
         await asyncio.sleep(0.1)  # no faster than anybody may open them
     assert not any(isinstance(event, PeerDown) for event in nodes.events[2])
-    connections = inner(helper)._engine.host.get_network().get_connections(ID.from_base58(name(2)))
+    connections = inner(relay)._engine.host.get_network().get_connections(ID.from_base58(name(2)))
     assert len(connections) <= 2, "the link's, and the one that keeps a place at the relay"
 
 
@@ -139,21 +138,21 @@ async def test_one_that_serves_no_dht_is_said_and_its_link_survives(nodes: Nodes
     one.dial(None, plain.addresses)
     await until(lambda: nodes.ups(2))
     for _ in range(20):
-        with pytest.raises(OSError, match="no helper answers"):
+        with pytest.raises(OSError, match="no relay answers"):
             await one.meet(KEY)
         await asyncio.sleep(0.1)
     assert not any(isinstance(event, PeerDown) for event in nodes.events[2])
 
 
 async def test_a_helper_that_was_away_is_used_again(nodes: Nodes) -> None:
-    helper = await nodes.start(1, relay=True)
-    address = helper.addresses[0]
+    relay = await nodes.start(1, relay=True)
+    address = relay.addresses[0]
     one = await nodes.start(2, address)
     two = await nodes.start(3, address)
     await one.meet(KEY)
-    await helper.stop()
+    await relay.stop()
     began = time.monotonic()
-    with pytest.raises(OSError, match="no helper answers"):
+    with pytest.raises(OSError, match="no relay answers"):
         await two.meet(KEY)
     assert time.monotonic() - began < dht_client.LOOKUP_S_MAX
     await nodes.start(1, relay=True, listen=address.partition("/p2p/")[0])
@@ -167,13 +166,13 @@ async def test_one_helper_of_several_is_enough_and_a_silent_one_costs_seconds_on
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dht_client, "SERVER_S_MAX", 2.0)
-    helper = await nodes.start(1, relay=True)
+    relay = await nodes.start(1, relay=True)
     silent = socket.create_server(("127.0.0.1", 0))
     port = silent.getsockname()[1]
     via = (
         f"/ip4/127.0.0.1/tcp/{port}/p2p/{name(9)}",
         f"/ip4/127.0.0.1/tcp/1/p2p/{name(8)}",
-        helper.addresses[0],
+        relay.addresses[0],
     )
     one = await nodes.start(2, *via)
     two = await nodes.start(3, *via)
@@ -200,7 +199,7 @@ class Package:
         self._ready = threading.Event()
         self._thread = threading.Thread(target=trio.run, args=(self._main,), daemon=True)
         self._thread.start()
-        assert self._ready.wait(20)
+        assert self._ready.wait(COME_S)
 
     async def _main(self) -> None:
         from libp2p import new_host
@@ -223,7 +222,7 @@ class Package:
 
     def close(self) -> None:
         self._token.run_sync_soon(self._end.set)
-        self._thread.join(10)
+        self._thread.join(COME_S)
 
 
 @pytest.fixture
@@ -256,20 +255,20 @@ async def test_a_server_of_the_packages_dht_will_do_as_a_helper(
 
 
 async def test_the_packages_dht_finds_what_our_helper_keeps(nodes: Nodes, package: Package) -> None:
-    helper = await nodes.start(1, relay=True)
-    one = await nodes.start(2, helper.addresses[0])
+    relay = await nodes.start(1, relay=True)
+    one = await nodes.start(2, relay.addresses[0])
     await one.meet(KEY)
 
     async def ask() -> list[tuple[str, list[str]]]:
         from libp2p.peer.peerinfo import info_from_p2p_addr
 
-        info = info_from_p2p_addr(Multiaddr(helper.addresses[0]))
+        info = info_from_p2p_addr(Multiaddr(relay.addresses[0]))
         await package.host.connect(info)
         assert await package.dht.provider_store._send_add_provider(info.peer_id, dht_key(OTHER))
         found, _ = await package.dht.provider_store._get_providers_from_peer_with_closers(
             info.peer_id, dht_key(KEY)
         )
-        return [(str(one.peer_id), [str(address) for address in one.addrs]) for one in found]
+        return [(str(info.peer_id), [str(address) for address in info.addrs]) for info in found]
 
     found = await asyncio.to_thread(package.call, ask)
     where = one.local_addresses[0].partition("/p2p/")[0]
@@ -307,10 +306,11 @@ def junk(dice: random.Random) -> bytes:
 async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(
     nodes: Nodes, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dht_client, "SERVER_S_MAX", 2.0)
+    if kind not in ("junk", "garbage"):  # The lookup doesn't wait for these two.
+        monkeypatch.setattr(dht_client, "SERVER_S_MAX", 2.0)
     dice = random.Random(5)
     attacker = await nodes.start(1)
-    helper = await nodes.start(5, relay=True)
+    relay = await nodes.start(5, relay=True)
     answers = {
         "junk": junk(dice),
         "garbage": b"\x20" + dice.randbytes(32),
@@ -329,8 +329,8 @@ async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(
         inner(attacker)._engine.host.set_stream_handler(KAD, lie)
 
     await inner(attacker)._thread.call(install)
-    one = await nodes.start(2, attacker.addresses[0], helper.addresses[0])
-    two = await nodes.start(3, helper.addresses[0])
+    one = await nodes.start(2, attacker.addresses[0], relay.addresses[0])
+    two = await nodes.start(3, relay.addresses[0])
     began = time.monotonic()
     await one.meet(KEY)
     assert time.monotonic() - began < dht_client.LOOKUP_S_MAX
@@ -350,18 +350,18 @@ async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(
     ],
 )
 async def test_strangers_at_a_helper_neither_block_nor_fill_it(nodes: Nodes, kind: str) -> None:
-    helper = await nodes.start(1, relay=True)
-    dht = inner(helper)._dht.server
+    relay = await nodes.start(1, relay=True)
+    dht = inner(relay)._dht.server
     dht.limits = replace(
         LIMITS, stream_s_max=1.0, streams_max=4, messages_per_s_max=50, messages_burst=50
     )
     stranger = await nodes.start(2)
-    one = await nodes.start(3, helper.addresses[0])
+    one = await nodes.start(3, relay.addresses[0])
     dice = random.Random(3)
     others = Message(type=Message.ADD_PROVIDER, key=dht_key(KEY))
     for number in range(200):
         others.providerPeers.add(id=peer(number + 1).to_bytes(), addrs=[ADDRESS])
-    said = {
+    payloads = {
         "garbage": b"\x20" + dice.randbytes(32),
         "silent": b"\x10",
         "others": encode_varint_prefixed(others.SerializeToString()),
@@ -375,14 +375,14 @@ async def test_strangers_at_a_helper_neither_block_nor_fill_it(nodes: Nodes, kin
     async def bother() -> None:
         from p2pnode.network.libp2p.host.host import connect
 
-        where, _, who = helper.addresses[0].partition("/p2p/")
+        where, _, who = relay.addresses[0].partition("/p2p/")
         host = inner(stranger)._engine.host
         connection = await connect(host, Multiaddr(where), ID.from_base58(who))
         for _ in range(12):
             with trio.move_on_after(2):
                 try:
                     stream = await open_stream(connection, KAD, 2)
-                    await stream.write(said[kind])
+                    await stream.write(payloads[kind])
                 except Exception:
                     return  # shut out: fine
 
@@ -406,7 +406,9 @@ def test_records_are_bounded_by_key_by_guest_and_in_all_and_they_end() -> None:
             "a guest's own oldest makes room"
         )
     assert len(kept._records) == 10
-    assert {one.peer for one in kept.get(b"k", 1.0)} == {peer(number) for number in range(20, 30)}
+    assert {record.peer for record in kept.get(b"k", 1.0)} == {
+        peer(number) for number in range(20, 30)
+    }
     taken = [
         kept.add(b"k", ProviderRecord(peer(100 + number), (ADDRESS,)), f"g{number}", 0.0)
         for number in range(30)
@@ -431,13 +433,13 @@ def test_records_are_bounded_by_key_by_guest_and_in_all_and_they_end() -> None:
 @settings(max_examples=100)
 @given(st.binary(max_size=400), st.sampled_from([0, 1, 2, 3, 4, 5]))
 def test_no_message_breaks_a_helper(raw: bytes, kind: int) -> None:
-    helper = DhtServer(LIMITS, [], random.Random(1))
+    relay = DhtServer(LIMITS, [], random.Random(1))
     message = Message()
     with suppress(ValueError, DecodeError):  # the stream is reset
         message.ParseFromString(raw)
         message.type = kind  # type: ignore[assignment]
-        helper.answer(message, peer(1), "guest", 0.0)
-    assert len(helper.providers._records) <= 1
+        relay.answer(message, peer(1), "guest", 0.0)
+    assert len(relay.providers._records) <= 1
 
 
 def test_a_walk_is_bounded_and_goes_towards_the_key() -> None:
@@ -486,5 +488,5 @@ def test_keys_and_names() -> None:
     ["/p2p/" + "1" * 52, "/ip4/192.0.2.7/tcp/1", "/ip4/192.0.2.700/tcp/1/p2p/{}", "/no/p2p/{}"],
 )
 def test_a_helpers_address_that_is_none_is_refused_at_once(text: str) -> None:
-    with pytest.raises(ConfigError, match="is no address of a helper"):
+    with raises(ErrorCode.INVALID_ADDRESS, "via"):
         Libp2pTransport(bytes(32), reachability=Reachability(via=(text.format(name(1)),)))

@@ -18,6 +18,7 @@ import pytest
 from libp2p.peer.id import ID
 
 from p2pnode.network.limits import TransportLimits
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp
 from tests.support.attacked_node import (
     SCALE,
@@ -107,7 +108,7 @@ async def test_a_network_that_is_gone_without_a_word_ends_the_link(world: Libp2p
     )
     for _ in range(10):
         node.transport.send(node.all(PeerUp)[0].peer, b"are you there?")
-    assert (await node.next(PeerDown, seconds=10)).reason == "connection lost"
+    assert (await node.next(PeerDown)).reason == LinkFailure.CONNECTION_LOST
     stranger.socket.close()
 
 
@@ -150,5 +151,5 @@ async def test_a_peer_that_never_reads_delays_nobody_and_holds_a_bounded_amount(
         "the queue, the window, and what the kernels hold"
     )
     took = [await exchange(honest, node) for _ in range(3)]
-    assert max(took) < 2
+    assert max(took) < LIMITS.write_s_max / 2, "an exchange waited for the frozen peer"
     assert len(honest.all(Frame)) == 3

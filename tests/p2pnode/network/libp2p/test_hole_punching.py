@@ -24,7 +24,7 @@ from p2pnode.config.addresses import CIRCUIT
 from p2pnode.monitoring.client import ask
 from tests.support.nat_lab import CONE, PUBLIC, SYMMETRIC, Lab, Place, Router, lab, why_not
 from tests.support.processes import P2PNODE_PLAIN, ROOT, environment
-from tests.support.waiting import wait_for
+from tests.support.waiting import COME_S, wait_for
 
 WHY_NOT = why_not()
 needs_rights = pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)
@@ -40,8 +40,6 @@ BUSY = (
     "--set",
     "evaluate_alone=false",
 )
-DIRECT_S_MAX = 40.0  # on a machine that does much else; else 3
-BOTH_S_MAX = 60.0  # likewise; else 5
 
 
 Fits = Callable[[dict[str, Any]], bool]
@@ -79,7 +77,9 @@ class Program:
         self.process.stdin.write(line + "\n")
         self.process.stdin.flush()
 
-    def hear(self, fits: Callable[[dict[str, Any]], bool], seconds: float = 30.0) -> dict[str, Any]:
+    def hear(
+        self, fits: Callable[[dict[str, Any]], bool], seconds: float = COME_S
+    ) -> dict[str, Any]:
         """The first thing said that fits."""
         with self._news:
             assert self._news.wait_for(lambda: any(map(fits, self.said)), seconds), self.said
@@ -124,7 +124,7 @@ class Town:
             self.peer(9 - i, self.lab.public, f"/ip4/{PUBLIC}/tcp/{4001 + i}", "relay")
             for i in range(count)
         ]
-        return [ready(one)[0] for one in made]
+        return [ready(program)[0] for program in made]
 
     def daemon(self, name: str, place: Place, *arguments: str) -> dict[str, Any]:
         """A real daemon, and what it printed at its start."""
@@ -174,13 +174,13 @@ def links(status: dict[str, Any]) -> list[str]:
 
 
 def meet(
-    town: Town, helper: Place, one: Place, two: Place, at: str, *more: str
+    town: Town, relay: Place, one: Place, two: Place, at: str, *more: str
 ) -> Callable[[Fits], None]:
-    """Start two daemons that know each other by invitation only, and a helper of another swarm.
+    """Start two daemons that know each other by invitation only, and a relay of another swarm.
 
     Waits until both fit.
     """
-    public = town.daemon("helper", helper, "--relay", "--listen", at, "--set", "swarm=another")
+    public = town.daemon("relay", relay, "--relay", "--listen", at, "--set", "swarm=another")
     via = ("--via", public["addresses"][0], "--shard-count", "2", *more)
     first = town.daemon("first", one, *via)
     assert CIRCUIT in first["addresses"][0], "known at the start, so that the invitation says it"
@@ -262,7 +262,7 @@ def test_behind_a_router_that_maps_each_destination_again_the_relay_goes_on(town
     open_.say(f"dial {through(one)}")
     open_.hear(lambda said: said["event"] == "up" and said["relayed"])
     for each in (open_, one):
-        each.hear(lambda said: said["event"] == "up" and not said["relayed"], DIRECT_S_MAX)
+        each.hear(lambda said: said["event"] == "up" and not said["relayed"])
     assert ups_and_downs(open_) == ["up", "down", "up"]
     assert ups_and_downs(one) == ["up", "up", "down", "up"]
 

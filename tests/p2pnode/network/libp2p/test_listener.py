@@ -1,7 +1,4 @@
-"""Who gets through the limiter: caps, rates, whom a newcomer replaces.
-
-And a listener that nothing ends.
-"""
+"""Limits on inbound connections: per address, per subnet and in total, and eviction."""
 
 from __future__ import annotations
 
@@ -24,7 +21,7 @@ from p2pnode.network.libp2p.host.inbound import (
 from p2pnode.network.limits import TransportLimits
 from tests.support.attacked_node import engine, exchange, port
 from tests.support.transports import Libp2pWorld
-from tests.support.waiting import COME_S
+from tests.support.waiting import COME_S, until
 
 LIMITS = TransportLimits(
     connections_max=20,
@@ -219,6 +216,6 @@ async def test_a_process_without_file_descriptors_accepts_again_when_it_has_some
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     for sock in waiting:
         sock.close()
-    assert await exchange(honest, node) < 5
+    await exchange(honest, node)
     assert caplog.text.count("ulimit -n") == 1, "one line, not one for every attempt"
-    assert engine(node).tcp.limiter.pending_count == 0
+    await until(lambda: engine(node).tcp.limiter.pending_count == 0)

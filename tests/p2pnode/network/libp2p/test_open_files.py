@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 
 import pytest
 
+from p2pnode.errors import ErrorCode
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.open_files import files_needed
+from tests.support.waiting import COME_S
 
 CODE = """
 import asyncio, resource, sys
@@ -21,7 +24,7 @@ async def start(soft, hard):
     try:
         await transport.start(lambda event: None)
     except ConfigError as error:
-        print(error)
+        print(error.code, error)
     else:
         print(*resource.getrlimit(resource.RLIMIT_NOFILE))
     await transport.stop()
@@ -36,9 +39,8 @@ NEED = files_needed(TransportLimits())
 def test_the_limit_is_raised_or_named() -> None:
     """The hard limit only falls, so the tightest comes last."""
     command = (sys.executable, "-c", CODE, f"{NEED}:1000", "64:1000", "64:64")
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=COME_S)
     *raised, named = done.stdout.splitlines()
     assert raised == [f"{NEED} 1000", "1000 1000"], done.stderr
-    assert named.startswith(
-        f"this process may open only 64 files, and 128 connections need {NEED}: raise the limit"
-    )
+    assert named.startswith(ErrorCode.TOO_FEW_OPEN_FILES)
+    assert {"64", "128", str(NEED)} <= set(re.findall(r"\d+", named))

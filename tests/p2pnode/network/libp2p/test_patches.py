@@ -4,11 +4,13 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import socket
 import subprocess
 import sys
 import time
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import Any
 
@@ -20,6 +22,7 @@ from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.custom_types import TProtocol
 from libp2p.network.exceptions import SwarmException
 from libp2p.network.stream.exceptions import StreamError, StreamReset
+from libp2p.network.swarm import Swarm
 from libp2p.peer.id import ID
 from libp2p.peer.peerinfo import PeerInfo
 from libp2p.security.insecure.transport import PLAINTEXT_PROTOCOL_ID, InsecureTransport
@@ -46,6 +49,8 @@ from tests.support.libp2p_hosts import (
     open_stream,
     run,
 )
+from tests.support.socket_leaks import listening_sockets
+from tests.support.timing import also_timed
 from tests.support.transports import Libp2pWorld, seed
 
 
@@ -139,26 +144,35 @@ def test_a_sender_that_waits_hears_of_its_connections_end() -> None:
     run(test)
 
 
-async def test_a_stale_address_costs_its_own_dial_only_and_no_dial_waits() -> None:
-    world = Libp2pWorld()
+@pytest.fixture
+async def world() -> AsyncIterator[Libp2pWorld]:
+    made = Libp2pWorld()
+    yield made
+    await made.close()
+
+
+@also_timed
+async def test_a_stale_address_costs_its_own_dial_only_and_no_dial_waits(
+    world: Libp2pWorld, monkeypatch: pytest.MonkeyPatch, timed: bool
+) -> None:
+    monkeypatch.delattr(Swarm, "dial_peer")  # It has the negative cache and the delay.
     one = await world.node(1)
     two = await world.node(2)
     one.transport.dial(two.peer, (world.nowhere(),))
     await one.next(DialFailed)
     one.transport.dial(two.peer, (world.nowhere(), *two.transport.addresses))
     await one.next(PeerUp)
-    seconds = 1.0
-    number = 1
-    while seconds > 0.2 and number < 20:  # once is enough: this machine may have much else to do
-        number += 1
+    if not timed:
+        return
+    durations = []
+    for number in range(2, 21):
         one.transport.hangup(two.peer, "again")
         await one.next(PeerDown, number - 1)
         began = time.monotonic()
         one.transport.dial(two.peer, two.transport.addresses)
         await one.next(PeerUp, number)
-        seconds = time.monotonic() - began
-    assert seconds < 0.2, "the package's dial takes 250 ms at least"
-    await world.close()
+        durations.append(time.monotonic() - began)
+    assert min(durations) < 0.2, "py-libp2p's dial takes at least 250 ms"
 
 
 def test_a_host_that_ends_leaves_no_listener() -> None:
@@ -172,6 +186,41 @@ def test_a_host_that_ends_leaves_no_listener() -> None:
                         await trio.lowlevel.checkpoint()
             with pytest.raises(ConnectionRefusedError):
                 socket.create_connection(("127.0.0.1", port), timeout=1).close()
+
+    run(test)
+
+
+def test_host_cancelled_at_any_step_of_its_start_closes_its_listener() -> None:
+    async def cancel_after(turns: int, scope: trio.CancelScope) -> None:
+        for _ in range(turns):
+            await trio.lowlevel.checkpoint()
+        scope.cancel()
+
+    async def test() -> None:
+        before = listening_sockets()
+        for turns in itertools.count():
+            has_started = False
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(cancel_after, turns, nursery.cancel_scope)
+                async with host(1):
+                    has_started = True
+            assert listening_sockets() <= before, f"cancelled after {turns} turns"
+            if has_started:
+                return
+
+    run(test)
+
+
+def test_host_that_closes_too_slowly_closes_its_listener(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pnode.network.libp2p.host.host.CLOSE_S_MAX", 0.01)
+
+    async def test() -> None:
+        before = listening_sockets()
+        with trio.CancelScope() as scope:
+            async with host(1) as one:
+                monkeypatch.setattr(one, "close", trio.sleep_forever)
+                scope.cancel()
+        assert listening_sockets() <= before
 
     run(test)
 

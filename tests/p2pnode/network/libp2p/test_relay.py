@@ -1,6 +1,4 @@
-"""Relays and reachability over loopback: circuits, their limits, what happens when a relay goes,
-and what is believed of whom.
-"""
+"""Circuits over loopback: their limits, relays that fail, and untrusted requests."""
 
 from __future__ import annotations
 
@@ -26,7 +24,9 @@ from p2pnode.config.rates import Rates
 from p2pnode.network.libp2p.host.host import connect, open_stream, read_message, write_message
 from p2pnode.network.libp2p.services import autonat, hole_punching
 from p2pnode.network.libp2p.services.hole_punching import DCUTR
+from p2pnode.network.libp2p.services.relay_client import REFUSALS
 from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP, STOP, RelayLimits
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from tests.support.relays import NOWHERE, Relays, ask, circuits, inner, link
@@ -38,11 +38,12 @@ CHUNK = bytes(256 * 1024)
 
 @pytest.fixture
 async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relays]:
-    async def blocked(*_: object) -> None:
+    async def blocked(*_: object, **__: object) -> None:
         raise ConnectionRefusedError
 
     # Now and then a hole punch works on loopback, and ends the circuit.
     monkeypatch.setattr(hole_punching, "dial_from", blocked)
+    monkeypatch.setattr("p2pnode.network.libp2p.transport.FIRST_RELAY_S_MAX", COME_S)
     monkeypatch.setattr(autonat, "RETRY_S_MIN", 0.1)
     monkeypatch.setattr(autonat, "RETRY_S_MAX", 0.5)
     made = Relays()
@@ -97,13 +98,10 @@ async def test_direct_addresses_are_tried_first_and_silent_ones_leave_time_for_t
     one.transport.hangup(two.peer, "again")
     await two.next(PeerDown)
     await one.next(PeerDown)
-    silent = socket.create_server(("127.0.0.1", 0))  # takes connections, and says nothing
-    port = silent.getsockname()[1]
-    one.transport.dial(
-        two.peer, (*circuits(two), *[f"/ip4/127.0.0.1/tcp/{port}/p2p/{peer_text(two.peer)}"] * 3)
-    )
-    assert CIRCUIT in (await one.next(PeerUp, 2)).address
-    silent.close()
+    with socket.create_server(("127.0.0.1", 0)) as silent:  # Accepts, but never responds.
+        address = f"/ip4/127.0.0.1/tcp/{silent.getsockname()[1]}/p2p/{peer_text(two.peer)}"
+        one.transport.dial(two.peer, (*circuits(two), address, address, address))
+        assert CIRCUIT in (await one.next(PeerUp, 2)).address
 
 
 async def test_a_relay_that_brings_somebody_else_is_found_out(world: Relays) -> None:
@@ -113,7 +111,7 @@ async def test_a_relay_that_brings_somebody_else_is_found_out(world: Relays) -> 
     names = [ID.from_base58(peer_text(node.peer)) for node in (two, three)]
     reservations[names[0]] = reservations[names[1]]
     one.transport.dial(two.peer, circuits(two))
-    assert (await one.next(DialFailed)).reason == "another peer answers there"
+    assert (await one.next(DialFailed)).reason == LinkFailure.OTHER_PEER
     assert not three.all(PeerUp)
 
 
@@ -123,7 +121,7 @@ async def test_a_dial_through_a_relay_fails_with_a_reason(world: Relays) -> None
     stranger = peer_text(Identity(seed(7)).peer)
     away = "/ip4/127.0.0.1/tcp/1/p2p/" + peer_text(Identity(seed(6)).peer)
     for number, (way, reason) in enumerate(
-        [(relay.transport.addresses[0], "no way to that peer"), (away, "refused")], 1
+        [(relay.transport.addresses[0], REFUSALS[Status.NO_RESERVATION]), (away, "refused")], 1
     ):
         one.transport.dial(None, (f"{way}/p2p-circuit/p2p/{stranger}",))
         assert reason in (await one.next(DialFailed, number)).reason.lower()
@@ -138,7 +136,7 @@ async def test_peers_come_through_relays_only_that_we_have_asked(world: Relays) 
     node = await world.hidden(1, relay)
 
     async def bring(host: Any, connection: Any) -> int:
-        stream = await open_stream(connection, STOP, 5)
+        stream = await open_stream(connection, STOP, COME_S)
         await write_message(
             stream, StopMessage(type=StopMessage.CONNECT, peer=PeerId(id=host.get_id().to_bytes()))
         )
@@ -183,7 +181,7 @@ async def test_a_hole_is_punched_with_members_only_and_not_often(
     name = ID.from_base58(peer_text(two.peer))
 
     async def asks(connection: Any) -> bool:
-        stream = await open_stream(connection, DCUTR, 5)
+        stream = await open_stream(connection, DCUTR, COME_S)
         try:
             with trio.fail_after(COME_S):
                 await write_message(stream, HolePunch(type=HolePunch.CONNECT))
@@ -265,7 +263,7 @@ async def test_circuits_one_after_another_leave_nothing_behind(
         await visitor.next(PeerDown, number)
         await two.next(PeerDown, number)
     assert not visitor.all(DialFailed), "the port that we dial relays from isn't free at once"
-    end = time.monotonic() + 15
+    end = time.monotonic() + COME_S
     while any(now > was + 4 for now, was in zip(await tasks(), before, strict=True)):
         assert time.monotonic() < end, (before, await tasks())
         await asyncio.sleep(0.1)
@@ -280,8 +278,9 @@ async def test_a_third_relay_steps_in_for_one_that_dies(world: Relays) -> None:
         for relay in relays
         if any(relay.transport.addresses[0] in address for address in circuits(node))
     )
+    lost = first.transport.addresses[0]
     await first.transport.stop()
-    await until(lambda: len(circuits(node)) == 1, "the loss of one place")
+    await until(lambda: lost not in str(circuits(node)), "the loss of a reservation")
     await until(lambda: len(circuits(node)) == 2, "a place at the third relay")
 
 
@@ -301,8 +300,8 @@ async def test_members_that_relay_are_found_and_others_asked_once(
     assert circuits(node) == (
         f"{relay.transport.addresses[0]}/p2p-circuit/p2p/{peer_text(node.peer)}",
     )
-    helpers: Any = node.transport.nat_status().relay_nodes
-    assert [(helper.configured, helper.reserved) for helper in helpers] == [(False, True)]
+    relay_nodes: Any = node.transport.nat_status().relay_nodes
+    assert [(row.configured, row.reserved) for row in relay_nodes] == [(False, True)]
     node.transport.hangup(relay.peer, "the link isn't the place")
     await node.next(PeerDown)
     await asyncio.sleep(0.3)
@@ -310,7 +309,7 @@ async def test_members_that_relay_are_found_and_others_asked_once(
     await relay.transport.stop()
     await until(
         lambda: not node.transport.nat_status().relay_nodes,
-        "giving up a helper that nobody named",
+        "dropping a relay that nobody named",
     )
 
 
@@ -323,10 +322,12 @@ async def test_a_flood_of_reservations_ends_at_the_limits(world: Relays) -> None
     await until(lambda: sum(bool(circuits(node)) for node in nodes) == 3, "three places")
     assert len(inner(relay)._relay._reservations) == 3
     refused = next(node for node in nodes if not circuits(node))
-    helpers: Any = refused.transport.nat_status().relay_nodes
+    relay_nodes: Any = refused.transport.nat_status().relay_nodes
     await until(
-        lambda: "no room" in str(refused.transport.nat_status().relay_nodes),
-        f"a reason in {helpers}",
+        lambda: (
+            REFUSALS[Status.RESERVATION_REFUSED] in str(refused.transport.nat_status().relay_nodes)
+        ),
+        f"a reason in {relay_nodes}",
     )
 
 
@@ -337,10 +338,12 @@ async def test_a_reservation_that_nobody_renews_or_whose_guest_is_gone_lapses(
     one = await world.hidden(1, relay)
     two = await world.hidden(2, relay)
     await two.transport.stop()
-    await until(
-        lambda: len(inner(relay)._relay._reservations) == 1, "the end of the place of one who left"
-    )
-    first = inner(relay)._relay._reservations[ID.from_base58(peer_text(one.peer))].connection
+    reservations = inner(relay)._relay._reservations
+    await until(lambda: ID.from_base58(peer_text(two.peer)) not in reservations)
+    async with asyncio.timeout(COME_S):
+        while not (held := list(reservations.values())):  # noqa: ASYNC110 - there is no event
+            await asyncio.sleep(0.01)
+    first = held[0].connection
     await until(lambda: bool(first.is_closed), "the end of a place that nobody renewed")
     await until(lambda: bool(circuits(one)), "a new place")
 
@@ -369,7 +372,7 @@ async def test_a_circuit_has_a_pace_and_an_end_and_an_idle_one_ends_sooner(world
     for _ in range(8):
         one.transport.send(two.peer, CHUNK, bulk=True)
     await two.next(Frame, 8)
-    assert 1.7 < time.monotonic() - began < 20, "2.1 MB at 1 MB/s"
+    assert 1.7 < time.monotonic() - began < COME_S, "2.1 MB at 1 MB/s"
     one.transport.hangup(two.peer, "next")
     await one.next(PeerDown)
     for number, bound in enumerate(
@@ -396,7 +399,7 @@ async def test_who_has_a_slow_line_passes_on_at_half_of_it(world: Relays) -> Non
     for _ in range(4):
         one.transport.send(two.peer, CHUNK, bulk=True)
     await two.next(Frame, 4)
-    assert 1.2 < time.monotonic() - began < 20, "1.05 MB at 0.5 MB/s, the first 0.25 MB at once"
+    assert 1.2 < time.monotonic() - began < COME_S, "1.05 MB at 0.5 MB/s, the first 0.25 MB at once"
 
 
 async def test_no_peer_takes_all_circuits(world: Relays) -> None:
@@ -405,7 +408,7 @@ async def test_no_peer_takes_all_circuits(world: Relays) -> None:
     for other in nodes[1:3]:
         await link(nodes[0], other)
     nodes[0].transport.dial(nodes[3].peer, circuits(nodes[3]))
-    assert (await nodes[0].next(DialFailed)).reason == "the relay has no room for another circuit"
+    assert (await nodes[0].next(DialFailed)).reason == REFUSALS[Status.RESOURCE_LIMIT_EXCEEDED]
     await link(nodes[3], nodes[1])  # others aren't hurt
 
 
@@ -419,7 +422,7 @@ async def test_whoever_rings_for_ever_costs_nobody_its_place(world: Relays) -> N
     async def ring(host: Any, connection: Any) -> int:
         refused = 0
         for _ in range(30):
-            stream = await open_stream(connection, HOP, 5)
+            stream = await open_stream(connection, HOP, COME_S)
             await write_message(
                 stream, HopMessage(type=HopMessage.CONNECT, peer=PeerId(id=target.to_bytes()))
             )
@@ -429,7 +432,11 @@ async def test_whoever_rings_for_ever_costs_nobody_its_place(world: Relays) -> N
             await stream.reset()
         return refused
 
-    assert await ask(rude, relay, ring) > 15
+    limits = RelayLimits()
+    began = time.monotonic()
+    accepted = 30 - await ask(rude, relay, ring)
+    elapsed_s = time.monotonic() - began
+    assert accepted <= limits.circuit_opens_burst + limits.circuit_opens_per_s * elapsed_s
     assert circuits(victim)
     await link(victim, other)
 
@@ -441,7 +448,7 @@ async def test_garbage_and_silence_at_a_relay_hurt_nobody(world: Relays) -> None
     async def rude(host: Any, connection: Any) -> None:
         for protocol in (HOP, AUTONAT):
             for junk in (b"", b"\xff" * 64, b"\x05hello", b"\x80\x80\x80\x80\x10", b"\x02\x08\x07"):
-                stream = await open_stream(connection, protocol, 5)
+                stream = await open_stream(connection, protocol, COME_S)
                 if junk:
                     await stream.write(junk)
                 # A refusal perhaps, then the end.
@@ -450,6 +457,7 @@ async def test_garbage_and_silence_at_a_relay_hurt_nobody(world: Relays) -> None
                         pass
 
     await ask(stranger, relay, rude)
+    inner(relay)._relay.limits = RelayLimits()
     one = await world.hidden(1, relay)
     two = await world.hidden(2, relay)
     await link(one, two)
@@ -461,7 +469,9 @@ async def test_a_client_that_connects_again_keeps_its_reservation(world: Relays)
 
     async def reserve(host: Any, connection: Any) -> int:
         stream = await connection.new_stream()
-        await host.multiselect_client.select_one_of([HOP], MultiselectCommunicator(stream), 5)
+        await host.multiselect_client.select_one_of(
+            [HOP], MultiselectCommunicator(stream), int(COME_S)
+        )
         await write_message(stream, HopMessage(type=HopMessage.RESERVE))
         return int((await read_message(stream, HopMessage)).status)
 

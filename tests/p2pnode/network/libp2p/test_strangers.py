@@ -1,11 +1,11 @@
-"""What a stranger learns of an invited swarm's node, how long it may stay, and how often it may
-come.
-"""
+"""What a non-member can learn from a private swarm's node, and how it is turned away."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
@@ -15,17 +15,18 @@ from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.api.events import DialFailed, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from tests.support.attacked_node import engine, port
-from tests.support.hostile_client import Stranger, line
-from tests.support.transports import Libp2pWorld, Node, seed
+from tests.support.hostile_client import DATA, FIN, Stranger, line, yamux
+from tests.support.transports import Libp2pWorld, Node, growing_timeouts, seed
+from tests.support.waiting import COME_S
 
 TAG = "0123456789abcdef"
-SHORT = TransportLimits(handshake_s_max=1, link_setup_s_max=1, negotiation_s_max=1)
+PATIENT = TransportLimits(handshake_s_max=COME_S, link_setup_s_max=COME_S, negotiation_s_max=COME_S)
 HELLO = line("/multistream/1.0.0")
 NAMES = link_protocols(TAG)
 
 
-class Shut(OpenAdmission):
-    """Nobody comes in."""
+class RefuseAll(OpenAdmission):
+    """Admits no peer."""
 
     tag = TAG
 
@@ -40,58 +41,76 @@ async def world() -> AsyncIterator[Libp2pWorld]:
     await made.close()
 
 
-async def asks(node: Node, *lines: str, who: int = 9) -> dict[int, bytes]:
-    """What a stranger hears who says these lines on one stream."""
+async def negotiate(node: Node, protocol: str, number: int) -> bytes:
+    """Request `protocol` as peer `number`, close the stream, and return the whole response."""
 
-    def ask() -> dict[int, bytes]:
+    def request() -> bytes:
         stranger = Stranger(port(node))
         with stranger.socket:
-            stranger.mux(seed(who))
-            stranger.stream(1, HELLO + b"".join(line(text) for text in lines))
-            return stranger.heard(5)
+            stranger.mux(seed(number))
+            stranger.stream(1, HELLO + line(protocol))
+            stranger.send(yamux(DATA, FIN, 1, 0))
+            response = b""
+            while piece := stranger.answer(1):
+                response += piece
+            return response
 
-    return await asyncio.to_thread(ask)
+    return await asyncio.to_thread(request)
 
 
 async def test_a_stranger_hears_of_libp2p_and_of_nothing_else(world: Libp2pWorld) -> None:
-    node = await world.node(1, SHORT, Shut())
-    ours = ("/p2pnode/1/control", "/p2pnode/1/bulk", f"/p2pnode/1/{TAG}x/control")
-    asked = (
-        asks(node, name, who=who) for who, name in enumerate(("ls", "/ipfs/id/1.0.0", *ours), 9)
+    node = await world.node(1, PATIENT, RefuseAll())
+    guesses = ("/p2pnode/1/control", "/p2pnode/1/bulk", f"/p2pnode/1/{TAG}x/control")
+    protocols = ("ls", "/ipfs/id/1.0.0", *guesses)
+    listed, identified, *refused = await asyncio.gather(
+        *(negotiate(node, protocol, number) for number, protocol in enumerate(protocols, 9))
     )
-    listed, identified, *refused = await asyncio.gather(*asked)
-    assert b"/ipfs/ping/1.0.0\n" in listed[1]
-    assert b"p2pnode" not in listed[1]
-    assert TAG.encode() not in listed[1]
-    assert b"/ipfs/ping/1.0.0" in identified[1]
-    assert b"p2pnode/1" not in identified[1]
-    assert TAG.encode() not in identified[1]
-    assert refused == [{1: HELLO + line("na"), -1: b""}] * len(ours)
+    assert b"/ipfs/ping/1.0.0\n" in listed
+    assert b"p2pnode" not in listed
+    assert TAG.encode() not in listed
+    assert b"/ipfs/ping/1.0.0" in identified
+    assert b"p2pnode/1" not in identified
+    assert TAG.encode() not in identified
+    assert refused == [HELLO + line("na")] * len(guesses)
 
 
 async def test_one_who_knows_the_name_but_is_not_let_in_hears_nothing_more_and_may_not_stay(
     world: Libp2pWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
-    node = await world.node(1, SHORT, Shut())
+    node = await world.node(1, PATIENT, RefuseAll())
 
     def greet() -> dict[int, bytes]:
         stranger = Stranger(port(node))
         with stranger.socket:
             stranger.greet(seed(9), names=NAMES)
-            return stranger.heard(5)
+            return stranger.read_until_closed()
 
-    heard = await asyncio.to_thread(greet)
-    assert heard == {1: HELLO + line(NAMES[0]), 3: HELLO + line(NAMES[1]), -1: b""}
+    received = await asyncio.to_thread(greet)
+    assert received == {1: HELLO + line(NAMES[0]), 3: HELLO + line(NAMES[1])}
     assert node.all(PeerUp) == []
     assert 'reason="not let in"' in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("protocol", "response"),
+    [(NAMES[0], NAMES[0]), ("/p2pnode/1/control", "na")],
+    ids=["known", "unknown"],
+)
 async def test_a_name_without_a_hello_is_closed_in_time(
-    world: Libp2pWorld, caplog: pytest.LogCaptureFixture
+    world: Libp2pWorld, caplog: pytest.LogCaptureFixture, protocol: str, response: str
 ) -> None:
-    node = await world.node(1, SHORT, Shut())
-    heard = await asks(node, NAMES[0])
-    assert heard == {1: HELLO + line(NAMES[0]), -1: b""}
+    def open_and_wait(node: Node) -> dict[int, bytes]:
+        stranger = Stranger(port(node))
+        with stranger.socket:
+            stranger.mux(seed(9))
+            with suppress(ConnectionError):  # The node has timed out already.
+                stranger.stream(1, HELLO + line(protocol))
+            return stranger.read_until_closed()
+
+    for seconds in growing_timeouts(0.5):
+        node = await world.node(1, replace(PATIENT, link_setup_s_max=seconds), RefuseAll())
+        if await asyncio.to_thread(open_and_wait, node) == {1: HELLO + line(response)}:
+            break
     assert 'reason="no link in time"' in caplog.text or 'reason="no hello in time"' in caplog.text
 
 
@@ -99,9 +118,9 @@ async def test_a_stranger_who_comes_again_and_again_is_turned_away_at_the_door(
     world: Libp2pWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
     limits = TransportLimits(
-        loopback_capped=True, address_accepts_burst=5, address_accepts_per_s=0.1
+        loopback_capped=True, address_accepts_burst=5, address_accepts_per_s=1e-6
     )
-    node = await world.node(1, limits, Shut())
+    node = await world.node(1, limits, RefuseAll())
     other = await world.node(2, None, OpenAdmission())
     for number in range(1, 9):
         other.transport.dial(node.peer, node.transport.addresses)

@@ -5,7 +5,9 @@ dies.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import socket
+import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -17,7 +19,7 @@ from libp2p.abc import INetStream
 from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.libp2p.host.host import connect
 from p2pnode.network.libp2p.links.handshake import link_protocols
 from p2pnode.network.libp2p.links.link import FRAME_COST_BYTES
@@ -27,6 +29,7 @@ from p2pnode.network.limits import TransportLimits
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
+from tests.support.errors import raises
 from tests.support.transports import Libp2pWorld, Node, seed
 from tests.support.waiting import COME_S
 
@@ -51,7 +54,7 @@ def inner(node: Node) -> Any:
 async def test_a_port_in_use_is_one_sentence_that_says_what_to_do(world: Libp2pWorld) -> None:
     node = await world.node(1)
     rival = Libp2pTransport(seed(2), listen=(f"/ip4/127.0.0.1/tcp/{port(node)}",))
-    with pytest.raises(ConfigError, match="is in use: stop the program that has the port"):
+    with raises(ErrorCode.PORT_IN_USE, "listen"):
         await rival.start(lambda event: None)
     await world.link(node, await world.node(3))  # the first one keeps its port
 
@@ -68,22 +71,23 @@ async def test_a_port_is_free_again_after_stop(world: Libp2pWorld) -> None:
 
 
 @pytest.mark.parametrize(
-    ("listen", "said"),
+    "listen",
     [
-        ("garbage", "is not a multiaddr"),
-        ("/ip4/127.0.0.1/tcp/99999", "is not a multiaddr"),
-        ("/ip4/127.0.0.1/udp/1/quic-v1", "only TCP"),
-        ("/ip4/127.0.0.1/tcp/1/ws", "only TCP"),
-        ("/dns4/localhost/tcp/1", "only TCP"),
+        "garbage",
+        "/ip4/127.0.0.1/tcp/99999",
+        "/ip4/127.0.0.1/udp/1/quic-v1",
+        "/ip4/127.0.0.1/tcp/1/ws",
+        "/dns4/localhost/tcp/1",
     ],
 )
-def test_a_bad_listen_address_is_refused_at_once(listen: str, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_a_bad_listen_address_is_refused_at_once(listen: str) -> None:
+    with raises(ErrorCode.INVALID_ADDRESS, "listen") as caught:
         Libp2pTransport(seed(1), listen=(listen,))
+    assert listen in str(caught.value)
 
 
 async def test_an_address_of_another_machine_is_refused(world: Libp2pWorld) -> None:
-    with pytest.raises(ConfigError, match="no address of this machine"):
+    with raises(ErrorCode.CANNOT_LISTEN, "listen"):
         await Libp2pTransport(seed(1), listen=("/ip4/192.0.2.1/tcp/0",)).start(lambda event: None)
 
 
@@ -101,11 +105,11 @@ async def test_what_is_announced_replaces_what_is_listened_on(world: Libp2pWorld
         f"/ip4/192.0.2.7/tcp/4001/p2p/{ours}",
     )
     await transport.stop()
-    with pytest.raises(ConfigError, match="names another peer"):
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "announce"):
         Libp2pTransport(
             seed(2), reachability=Reachability(announce=(f"/ip4/192.0.2.7/tcp/4001/p2p/{ours}",))
         )
-    with pytest.raises(ConfigError, match="not a multiaddr"):
+    with raises(ErrorCode.INVALID_ADDRESS, "announce"):
         Libp2pTransport(seed(2), reachability=Reachability(announce=("example.org:4001",)))
 
 
@@ -141,10 +145,12 @@ async def test_both_ip_versions_at_once(world: Libp2pWorld) -> None:
 async def test_a_busy_driver_stops_the_sender_and_holds_a_bounded_amount(
     world: Libp2pWorld,
 ) -> None:
-    one, two = await world.pair()
+    one, two = await world.pair(TransportLimits(hangup_s_max=COME_S))
     box = inner(two)._events
     most = 0
-    for _ in range(4):
+    rounds = 0
+    while rounds < 4 or not most:
+        rounds += 1
         while one.transport.send(two.peer, CHUNK, bulk=True):
             pass
         time.sleep(0.3)  # noqa: ASYNC251  (the loop is busy: this is the point; both trio threads go on)
@@ -157,7 +163,6 @@ async def test_a_busy_driver_stops_the_sender_and_holds_a_bounded_amount(
         held = sum(len(item.event.data) for item in items if isinstance(item.event, Frame))
         most = max(most, held)
         await asyncio.sleep(0)
-    assert most > 0
     assert most <= TransportLimits().receive_queue_bytes_max + len(CHUNK)
     one.transport.hangup(two.peer, "enough")
     await two.next(PeerDown)
@@ -192,12 +197,13 @@ async def test_a_host_that_dies_is_replaced_on_the_same_port(
     await one.next(PeerDown)
     await two.next(PeerDown)
     assert two.transport.addresses == addresses
-    for number in range(1, 20):
-        one.transport.dial(two.peer, addresses)
-        await one.until(lambda: len(one.all(DialFailed)) == number or len(one.all(PeerUp)) == 2)  # noqa: B023
-        if len(one.all(PeerUp)) == 2:
-            break
-        await asyncio.sleep(0.2)
+    async with asyncio.timeout(COME_S):
+        for number in itertools.count(1):
+            one.transport.dial(two.peer, addresses)
+            await one.until(lambda: len(one.all(DialFailed)) == number or len(one.all(PeerUp)) == 2)  # noqa: B023
+            if len(one.all(PeerUp)) == 2:
+                break
+            await asyncio.sleep(0.2)
     await two.next(PeerUp, 2)
     assert "another one takes its place" in caplog.text
 
@@ -205,10 +211,7 @@ async def test_a_host_that_dies_is_replaced_on_the_same_port(
 async def test_two_processes_with_one_identity_do_not_take_turns_and_one_is_told_why(
     world: Libp2pWorld,
 ) -> None:
-    """Somebody copied a data directory.
-
-    Both dialed once a second, each took the other's link away, and nobody said why.
-    """
+    """This happens when a data directory is copied."""
     one = await world.node(1)
     original = await world.node(2)
     copy = await world.node(2)
@@ -256,7 +259,7 @@ async def test_strangers_who_connect_and_say_nothing_or_garbage_are_let_go(
             stranger.sendall(bytes([number * 13 % 256]) * 1000)
     other = await world.node(2)
     async with asyncio.timeout(COME_S):
-        for number in range(1, 100):
+        for number in itertools.count(1):
             other.transport.dial(node.peer, node.transport.addresses)
             await other.until(
                 lambda: len(other.all(DialFailed)) == number or bool(other.all(PeerUp))  # noqa: B023
@@ -285,7 +288,7 @@ async def test_a_connection_without_a_link_is_closed_after_a_while(world: Libp2p
 
 
 async def test_a_peer_that_greets_with_garbage_gets_no_link(world: Libp2pWorld) -> None:
-    node = await world.node(1, TransportLimits(link_setup_s_max=0.5))
+    node = await world.node(1)
     other = await world.node(2)
     opened = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -300,7 +303,7 @@ async def test_a_peer_that_greets_with_garbage_gets_no_link(world: Libp2pWorld) 
 
     await inner(other)._thread.call(replace)
     node.transport.dial(other.peer, other.transport.addresses)
-    assert (await node.next(DialFailed)).reason == "the peer refused the link"
+    assert (await node.next(DialFailed)).reason == LinkFailure.LINK_REFUSED
     assert opened.is_set()
     assert node.all(PeerUp) == other.all(PeerUp) == []
 
@@ -336,11 +339,9 @@ async def test_a_peer_that_says_nothing_on_a_direct_connection_is_dialed_again(
 
 
 async def test_a_transport_whose_start_failed_leaves_no_thread(world: Libp2pWorld) -> None:
-    import threading
-
     node = await world.node(1)
     before = {thread.name for thread in threading.enumerate()}
-    with pytest.raises(ConfigError):
+    with raises(ErrorCode.PORT_IN_USE):
         await Libp2pTransport(seed(2), listen=(f"/ip4/127.0.0.1/tcp/{port(node)}",)).start(
             lambda event: None
         )
@@ -350,9 +351,6 @@ async def test_a_transport_whose_start_failed_leaves_no_thread(world: Libp2pWorl
 
 
 async def test_a_start_that_is_cancelled_leaves_no_thread() -> None:
-    """At whichever of its steps; a thread that is left has a port, and lets others in."""
-    import threading
-
     for turns in (1, 2, 4, 8, 16, 32):
         transport = Libp2pTransport(seed(1))
         starting = asyncio.create_task(transport.start(lambda event: None))

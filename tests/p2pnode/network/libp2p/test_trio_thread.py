@@ -1,6 +1,4 @@
-"""The way between asyncio and trio: start, calls, cancellation, exceptions and stop, in both
-directions.
-"""
+"""The bridge between asyncio and trio: calls, cancellation, exceptions and shutdown."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ async def bridge() -> AsyncIterator[TrioThread]:
     thread = TrioThread("test-trio")
     await thread.start()
     yield thread
-    await thread.stop(5)
+    await thread.stop(COME_S)
 
 
 def alive(name: str) -> bool:
@@ -30,9 +28,9 @@ def alive(name: str) -> bool:
 
 
 async def test_a_call_runs_in_the_trio_thread_and_returns(bridge: TrioThread) -> None:
-    async def add(one: int, two: int) -> tuple[int, str]:
+    async def add(left: int, right: int) -> tuple[int, str]:
         await trio.lowlevel.checkpoint()
-        return one + two, threading.current_thread().name
+        return left + right, threading.current_thread().name
 
     assert await bridge.call(add, 2, 3) == (5, "test-trio")
     assert await asyncio.gather(*(bridge.call(add, n, 0) for n in range(100))) == [
@@ -66,7 +64,7 @@ async def test_cancelling_a_call_waits_until_trio_has_unwound(bridge: TrioThread
             steps.append("unwound")
 
     task = asyncio.create_task(bridge.call(linger))
-    await asyncio.to_thread(running.wait, 5)
+    await asyncio.to_thread(running.wait, COME_S)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -125,7 +123,7 @@ async def test_stop_ends_pending_calls_and_the_thread() -> None:
     assert [type(result) for result in results] == [BridgeClosed] * 3
     assert time.monotonic() - began < COME_S / 2
     assert not alive("short-lived")
-    await thread.stop(5)
+    await thread.stop(COME_S)
     with pytest.raises(BridgeClosed):
         await thread.call(trio.sleep, 0)
     with pytest.raises(BridgeClosed):
@@ -140,7 +138,7 @@ async def test_stop_that_trio_ignores_is_a_timeout() -> None:
     with pytest.raises(TimeoutError):
         await thread.stop(0.1)
     release.set()
-    await thread.stop(5)
+    await thread.stop(COME_S)
 
 
 async def test_what_a_post_raises_is_logged_and_kills_nothing(
@@ -170,8 +168,8 @@ def test_a_thread_outlives_its_loop_and_is_stopped_from_another() -> None:
         pending.cancel()
 
     asyncio.run(main())
-    assert done.wait(5)
-    asyncio.run(thread.stop(5))
+    assert done.wait(COME_S)
+    asyncio.run(thread.stop(COME_S))
     assert not alive("orphan")
 
 
@@ -198,13 +196,19 @@ async def test_messages_to_trio_and_back_keep_their_order_and_wake_once_a_burst(
 
     back = Mailbox(to_loop)
     out = Mailbox(to_trio)
+    # Block each reader while its burst is posted, so that scheduling cannot split the burst.
+    posted = threading.Event()
+    forwarded = threading.Event()
+    bridge.post(posted.wait)
     for number in range(5000):
         out.post(back.post, take, number)
+    out.post(forwarded.set)
+    posted.set()
+    assert forwarded.wait(COME_S)
     async with asyncio.timeout(COME_S):
         await full.wait()
     assert got == list(range(5000))
-    assert wakes[0] < 500
-    assert wakes[1] < 500
+    assert wakes == [1, 1]
 
 
 async def test_a_message_that_fails_is_logged_and_the_next_is_handled(
@@ -224,7 +228,7 @@ async def test_a_message_that_fails_is_logged_and_the_next_is_handled(
 async def test_posting_to_one_who_has_gone_is_nothing() -> None:
     thread = TrioThread("gone")
     await thread.start()
-    await thread.stop(5)
+    await thread.stop(COME_S)
     box = Mailbox(thread.post)
     box.post(print, 1)
     loop = asyncio.new_event_loop()
@@ -242,5 +246,5 @@ async def test_two_bridges_live_side_by_side(bridge: TrioThread) -> None:
         return threading.current_thread().name
 
     assert await asyncio.gather(bridge.call(name), other.call(name)) == ["test-trio", "second-trio"]
-    await other.stop(5)
+    await other.stop(COME_S)
     assert await bridge.call(name) == "test-trio"

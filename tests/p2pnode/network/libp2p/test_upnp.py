@@ -1,6 +1,4 @@
-"""The port at the router: mapped, renewed and given back; against a fake router on loopback, for
-there is no other here.
-"""
+"""UPnP port mappings against a fake router on loopback."""
 
 from __future__ import annotations
 
@@ -41,7 +39,7 @@ def routers() -> Iterator[Callable[..., FakeRouter]]:
         router.stop()
 
 
-def wait(true: Callable[[], bool], what: str, seconds: float = 8.0) -> None:
+def wait(true: Callable[[], bool], what: str, seconds: float = COME_S) -> None:
     end = time.monotonic() + seconds
     while not true():
         assert time.monotonic() < end, f"{what} has not come true"
@@ -61,15 +59,15 @@ def test_a_port_is_mapped_and_given_back(
     routers: Callable[..., FakeRouter], kind: dict[str, Any], address: str, lease: int
 ) -> None:
     router = routers(**kind)
-    told = list[str]()
-    mapping = PortMapping(4001, told.append, url=router.url)
+    reported = list[str]()
+    mapping = PortMapping(4001, reported.append, url=router.url)
     mapping.start()
-    wait(lambda: bool(told), "a mapping")
-    assert told == [address]
+    wait(lambda: bool(reported), "a mapping")
+    assert reported == [address]
     assert router.mappings == {int(address.rpartition("/")[2]): ("127.0.0.1", 4001, lease)}
     assert mapping.status() == UpnpStatus(state=UpnpState.MAPPED, address=address)
     mapping.stop()
-    assert router.mappings == {}
+    wait(lambda: not router.mappings, "the removal")
 
 
 def test_a_router_is_found_by_search(routers: Callable[..., FakeRouter]) -> None:
@@ -77,10 +75,10 @@ def test_a_router_is_found_by_search(routers: Callable[..., FakeRouter]) -> None
         router = routers(search=True)
     except OSError as error:
         pytest.skip(f"no multicast on loopback: {error}")
-    told = list[str]()
-    mapping = PortMapping(4001, told.append, interface="127.0.0.1")
+    reported = list[str]()
+    mapping = PortMapping(4001, reported.append, interface="127.0.0.1")
     mapping.start()
-    wait(lambda: bool(told), "a mapping")
+    wait(lambda: bool(reported), "a mapping")
     mapping.stop()
     assert router.added == 1
 
@@ -91,16 +89,16 @@ def test_a_mapping_is_renewed_and_one_that_is_lost_is_told(
     monkeypatch.setattr(upnp, "RENEW_S", 0.05)
     monkeypatch.setattr(upnp, "RETRY_S", 0.05)
     router = routers()
-    told = list[str]()
-    mapping = PortMapping(4001, told.append, url=router.url)
+    reported = list[str]()
+    mapping = PortMapping(4001, reported.append, url=router.url)
     mapping.start()
     wait(lambda: router.added >= 3, "a renewal")
-    assert told == ["/ip4/45.0.1.1/tcp/4001"]
+    assert reported == ["/ip4/45.0.1.1/tcp/4001"]
     router.outer = "10.0.0.1"
-    wait(lambda: told[-1] == "", "the loss")
+    wait(lambda: reported[-1] == "", "the loss")
     assert "isn't public" in mapping.status().error
     router.outer = "45.0.2.1"
-    wait(lambda: told[-1] == "/ip4/45.0.2.1/tcp/4001", "the new address")
+    wait(lambda: reported[-1] == "/ip4/45.0.2.1/tcp/4001", "the new address")
     mapping.stop()
 
 
@@ -110,11 +108,11 @@ def test_a_mapping_is_renewed_and_one_that_is_lost_is_told(
 def test_a_router_that_refuses_is_a_state(
     routers: Callable[..., FakeRouter], kind: dict[str, Any]
 ) -> None:
-    told = list[str]()
-    mapping = PortMapping(4001, told.append, url=routers(**kind).url)
+    reported = list[str]()
+    mapping = PortMapping(4001, reported.append, url=routers(**kind).url)
     mapping.start()
     wait(lambda: mapping.status().state is not UpnpState.ASKING, "an answer")
-    assert (mapping.address, told) == ("", [])
+    assert (mapping.address, reported) == ("", [])
     mapping.stop()
 
 
@@ -161,7 +159,7 @@ async def test_a_node_announces_what_its_router_maps_and_takes_it_back(
     )
     assert len(router.mappings) == 1
     await node.stop()
-    assert router.mappings == {}
+    wait(lambda: not router.mappings, "the removal")
 
 
 def test_without_a_network_the_library_writes_nothing_to_stderr(

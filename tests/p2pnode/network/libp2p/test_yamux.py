@@ -67,8 +67,8 @@ def test_a_peer_that_sends_more_than_it_was_granted_is_cut_off(
             bystander = await meet(three, two)
             connection = await meet(one, two)
             stream = await open_stream(one, connection, TProtocol("/test/deaf"))
-            (theirs,) = two.get_network().get_connections(one.get_id())
-            muxed: Any = theirs.muxed_conn
+            (inbound,) = two.get_network().get_connections(one.get_id())
+            muxed: Any = inbound.muxed_conn
             with suppress(BaseLibp2pError):  # cut off before the end
                 await attack(connection.muxed_conn, stream)
             most = 0
@@ -94,8 +94,8 @@ def test_the_unread_bytes_of_all_streams_together_are_bounded() -> None:
             two.set_stream_handler(ECHO, deaf)
             connection = await meet(one, two)
             streams = [await open_stream(one, connection) for _ in range(8)]
-            (theirs,) = two.get_network().get_connections(one.get_id())
-            muxed: Any = theirs.muxed_conn
+            (inbound,) = two.get_network().get_connections(one.get_id())
+            muxed: Any = inbound.muxed_conn
             for stream in muxed.streams.values():
                 stream.recv_window = 1 << 20  # as after a time of quick reading
             most = 0
@@ -181,11 +181,11 @@ def test_reading_never_waits_for_writing(monkeypatch: pytest.MonkeyPatch) -> Non
             two.set_stream_handler(TProtocol("/test/deaf"), deaf)
             connection = await meet(one, two)
             stream = await open_stream(one, connection, TProtocol("/test/deaf"))
-            (theirs,) = two.get_network().get_connections(one.get_id())
-            received = theirs.muxed_conn.stream_buffers[stream.muxed_stream.stream_id]
-            session = theirs.muxed_conn.secured_conn
+            (inbound,) = two.get_network().get_connections(one.get_id())
+            received = inbound.muxed_conn.stream_buffers[stream.muxed_stream.stream_id]
+            session = inbound.muxed_conn.secured_conn
             with trio.fail_after(COME_S):
-                while not theirs.muxed_conn.rtt():  # noqa: ASYNC110  (it pings once)
+                while not inbound.muxed_conn.rtt():  # noqa: ASYNC110  (it pings once)
                     await trio.sleep(0.01)
             write = session.write
             written = []

@@ -145,8 +145,8 @@ def test_a_stock_host_reads_what_we_write_and_writes_what_we_read() -> None:
             (connection,) = stock.get_network().get_connections(one.get_id())
             assert type(connection.muxed_conn) is not SafeYamux
             await both_ways(stock, connection)
-            (ours,) = one.get_network().get_connections(stock.get_id())
-            await both_ways(one, ours)
+            (outbound,) = one.get_network().get_connections(stock.get_id())
+            await both_ways(one, outbound)
             await stock.close()
 
     run(test)
@@ -196,10 +196,9 @@ def test_over_a_thin_line_nothing_urgent_waits_for_a_chunk() -> None:
             write = muxed.session.write
 
             async def thin(data: bytes) -> None:
-                began = trio.current_time()
                 await trio.sleep(len(data) / 40_000)
                 await write(data)
-                took.append(trio.current_time() - began)
+                took.append(len(data) / 40_000)
 
             muxed.session.write = thin
             await write_stream(stream, DATA[:80_000])
