@@ -70,7 +70,7 @@ LONG = (
     "project/test_secrecy",
     "p2pnode/node/test_ledger_node",
     "p2pnode/network/access/test_nodes",
-    "p2pnode/network/test_gate",
+    "p2pnode/network/test_admission",
     "p2pnode/network/libp2p/test_floods",
     "p2pnode/network/libp2p/test_far_links",
     "p2pnode/network/libp2p/test_yamux_fast",
@@ -82,7 +82,7 @@ LONG = (
     *(
         "protocols/modest/test_rounds",
         "protocols/modest/test_faults",
-        "p2pnode/network/libp2p/test_patches",
+        "p2pnode/network/libp2p/test_host",
         "p2pnode/test_untrusted_bytes",
     ),
     "protocols/core/test_hostile_frames",

@@ -103,7 +103,7 @@ def met(packages: Path, daemon: dict[str, Any]) -> Iterator[dict[str, Any]]:
             node.kill()
 
 
-def test_the_lock_names_no_registry() -> None:
+def test_lock_file_names_no_registry() -> None:
     lock = json.loads((HERE / "package-lock.json").read_text("utf-8"))
     found = {name: package for name, package in lock["packages"].items() if name}
     assert all("integrity" in package for package in found.values())
@@ -113,16 +113,14 @@ def test_the_lock_names_no_registry() -> None:
 
 
 @pytest.mark.long
-def test_js_connects_over_noise_and_yamux_and_pings_us(
-    met: dict[str, Any], daemon: dict[str, Any]
-) -> None:
+def test_js_connects_and_pings(met: dict[str, Any], daemon: dict[str, Any]) -> None:
     assert met["remote"] == daemon["peer_id"]
     assert (met["security"], met["muxer"]) == ("/noise", "/yamux/1.0.0")
     assert len(met["pings_ms"]) == 3
 
 
 @pytest.mark.long
-def test_js_reads_our_identify_and_learns_nothing_of_the_swarm(
+def test_js_identify_reveals_nothing_about_swarm(
     met: dict[str, Any], daemon: dict[str, Any]
 ) -> None:
     said = met["identify"]
@@ -138,9 +136,7 @@ def test_js_reads_our_identify_and_learns_nothing_of_the_swarm(
 
 
 @pytest.mark.long
-def test_the_daemon_pings_js_back_and_reads_its_identify(
-    met: dict[str, Any], daemon: dict[str, Any]
-) -> None:
+def test_daemon_pings_and_identifies_js(met: dict[str, Any], daemon: dict[str, Any]) -> None:
     request = {"do": "diagnose", "addresses": met["addresses"]}
     trace = ask(Path(daemon["data_dir"]), request, MEET_S_MAX)["traces"][0]
     assert trace["passed"] == ["address", "name", "connect", "handshake"]

@@ -189,9 +189,7 @@ def secured(payload: Callable[[bytes], bytes], stranger: Stranger) -> None:
     stranger.raw(1)
 
 
-async def test_no_handshake_stops_whom_a_stranger_dials(
-    node: Node, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_inbound_handshakes_are_cheap(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     costs = {
         name: await cost(node, lambda _: None, partial(secured, payload))
         for name, payload in HANDSHAKES.items()
@@ -217,7 +215,7 @@ def impostor(payload: Callable[[bytes], bytes]) -> Iterator[str]:
     answering.add_done_callback(lambda done: done.exception())
 
 
-async def test_no_handshake_stops_who_dials_a_stranger(node: Node) -> None:
+async def test_outbound_handshakes_are_cheap(node: Node) -> None:
     clock = clock_of(node)
     costs = dict[str, float]()
     reasons = set[str]()
@@ -237,7 +235,7 @@ async def test_no_handshake_stops_who_dials_a_stranger(node: Node) -> None:
 
 
 @pytest.mark.parametrize("count", [3, pytest.param(1000, marks=pytest.mark.long)])
-async def test_only_ed25519_keys_get_through_a_handshake(node: Node, count: int) -> None:
+async def test_only_ed25519_keys_pass_handshake(node: Node, count: int) -> None:
     """With each type of key that py-libp2p knows, and one that it doesn't; with signatures that are
     right where it can sign.
     """
@@ -408,7 +406,7 @@ FLOODS: dict[str, Talk] = {
 }
 
 
-async def test_no_request_of_a_stranger_stops_a_node(node: Node) -> None:
+async def test_requests_from_non_members_are_cheap(node: Node) -> None:
     costs = dict[str, float]()
     for name, talk in (REQUESTS | FLOODS).items():
         costs[name] = await cost(node, lambda stranger: stranger.mux(IDENTITY), talk)
@@ -439,7 +437,7 @@ def providers(address: bytes) -> bytes:
     return encode_varint_prefixed(answer.SerializeToString())
 
 
-async def test_a_helper_can_stop_nobody_by_an_answer(world: Relays) -> None:
+async def test_relay_responses_are_cheap(world: Relays) -> None:
     relay = await world.relay(8)
     node = await world.add(1)
     dht = DhtClient(inner(node)._engine, (), tuple, serves=False)
@@ -495,7 +493,7 @@ def signed_record(addresses: int) -> bytes:
     return seal_record(record, keys.private_key).marshal_envelope()
 
 
-async def test_a_probed_peer_can_stop_nobody_by_what_it_says_of_itself(world: Relays) -> None:
+async def test_identify_response_in_diagnostic_dial_is_cheap(world: Relays) -> None:
     peer = await world.relay(8)
     key = ed25519.create_new_key_pair(seed(8)).public_key.serialize()
     rsa_record = Envelope(payload_type=b"\x03\x01", payload=b"x", signature=b"x")
@@ -585,7 +583,7 @@ PACKETS: dict[str, Callable[[bytes, int], bytes]] = {
 }
 
 
-async def test_a_packet_in_the_local_network_stops_nobody(namespace: None) -> None:
+async def test_mdns_packets_are_cheap(namespace: None) -> None:
     found: list[str] = []
     service = (
         b"".join(bytes((len(label),)) + label.encode() for label in SERVICE.rstrip(".").split("."))

@@ -38,7 +38,7 @@ def reason(node: Node) -> str:
     return node.all(DialFailed)[-1].reason
 
 
-async def test_addresses_name_the_peer_and_exist_between_start_and_stop(world: World) -> None:
+async def test_addresses_exist_between_start_and_stop(world: World) -> None:
     transport = world.make(seed(1), None)
     assert transport.addresses == ()
     node = await world.node(2)
@@ -49,30 +49,30 @@ async def test_addresses_name_the_peer_and_exist_between_start_and_stop(world: W
     assert node.transport.addresses == ()
 
 
-async def test_a_dial_brings_the_link_up_on_both_sides(world: World) -> None:
-    one, two = await world.pair()
-    assert [(event.peer, event.dialed) for event in one.all(PeerUp)] == [(two.peer, True)]
-    assert [(event.peer, event.dialed) for event in two.all(PeerUp)] == [(one.peer, False)]
-    assert one.all(DialFailed) == two.all(DialFailed) == []
+async def test_dial_opens_link_on_both_sides(world: World) -> None:
+    alice, bob = await world.pair()
+    assert [(event.peer, event.dialed) for event in alice.all(PeerUp)] == [(bob.peer, True)]
+    assert [(event.peer, event.dialed) for event in bob.all(PeerUp)] == [(alice.peer, False)]
+    assert alice.all(DialFailed) == bob.all(DialFailed) == []
 
 
-async def test_a_dial_takes_the_peer_from_the_address_or_the_address_from_the_peer(
+async def test_dial_takes_peer_from_argument_or_address(
     world: World,
 ) -> None:
-    one = await world.node(1)
-    two = await world.node(2)
-    one.transport.dial(None, two.transport.addresses)
-    await one.next(PeerUp)
-    one.transport.hangup(two.peer, "once more")
-    await one.next(PeerDown)
-    await two.next(PeerDown)
-    bare = tuple(address.partition("/p2p/")[0] for address in two.transport.addresses)
-    one.transport.dial(two.peer, bare)
-    assert (await one.next(PeerUp, 2)).peer == two.peer
+    alice = await world.node(1)
+    bob = await world.node(2)
+    alice.transport.dial(None, bob.transport.addresses)
+    await alice.next(PeerUp)
+    alice.transport.hangup(bob.peer, "once more")
+    await alice.next(PeerDown)
+    await bob.next(PeerDown)
+    bare = tuple(address.partition("/p2p/")[0] for address in bob.transport.addresses)
+    alice.transport.dial(bob.peer, bare)
+    assert (await alice.next(PeerUp, 2)).peer == bob.peer
 
 
-async def test_frames_arrive_whole_and_in_order_on_each_lane(world: World) -> None:
-    one, two = await world.pair()
+async def test_frames_arrive_whole_and_in_order_per_queue(world: World) -> None:
+    alice, bob = await world.pair()
     control = [
         bytes([number]) * size
         for number, size in enumerate((0, 1, 3, 100, 1000, LIMITS.control_frame_bytes_max))
@@ -82,175 +82,177 @@ async def test_frames_arrive_whole_and_in_order_on_each_lane(world: World) -> No
         for number, size in enumerate((1, 65_503, 65_504, LIMITS.bulk_frame_bytes_max, 7))
     ]
     for frame in control:
-        assert one.transport.send(two.peer, frame)
+        assert alice.transport.send(bob.peer, frame)
     for frame in bulk:
-        assert one.transport.send(two.peer, frame, bulk=True)
-    assert two.transport.send(one.peer, b"back")
-    await two.next(Frame, len(control) + len(bulk))
-    got = [frame.data for frame in two.all(Frame)]
+        assert alice.transport.send(bob.peer, frame, bulk=True)
+    assert bob.transport.send(alice.peer, b"back")
+    await bob.next(Frame, len(control) + len(bulk))
+    got = [frame.data for frame in bob.all(Frame)]
     assert [frame for frame in got if not frame or frame[0] < 100] == control
     assert [frame for frame in got if frame and frame[0] >= 100] == bulk
-    assert (await one.next(Frame)).data == b"back"
+    assert (await alice.next(Frame)).data == b"back"
 
 
 async def test_control_frames_overtake_bulk_frames(world: World) -> None:
-    one, two = await world.pair()
-    while one.transport.send(two.peer, CHUNK, bulk=True):
+    alice, bob = await world.pair()
+    while alice.transport.send(bob.peer, CHUNK, bulk=True):
         pass
-    one.transport.send(two.peer, b"urgent")
+    alice.transport.send(bob.peer, b"urgent")
     chunks = LIMITS.bulk_queue_bytes_max // len(CHUNK)
-    await two.next(Frame, chunks + 1)
-    place = [frame.data for frame in two.all(Frame)].index(b"urgent")
+    await bob.next(Frame, chunks + 1)
+    place = [frame.data for frame in bob.all(Frame)].index(b"urgent")
     assert place < chunks - 1
 
 
-async def test_a_full_bulk_queue_refuses_and_a_full_control_queue_drops_the_oldest(
+async def test_full_bulk_queue_refuses_and_full_control_queue_drops(
     world: World,
 ) -> None:
-    one = await world.node(1)
+    alice = await world.node(1)
     peer, addresses = await world.remote(2)
-    one.transport.dial(peer, addresses)
-    await one.next(PeerUp)
+    alice.transport.dial(peer, addresses)
+    await alice.next(PeerUp)
     world.freeze(peer)
-    sent = [one.transport.send(peer, CHUNK, bulk=True) for _ in range(100)]
+    sent = [alice.transport.send(peer, CHUNK, bulk=True) for _ in range(100)]
     assert False in sent
     frame = bytes(LIMITS.control_frame_bytes_max)
     for _ in range(20):  # more than the window and the sockets between us take
-        assert all(one.transport.send(peer, frame) for _ in range(LIMITS.control_queue_frames_max))
+        assert all(
+            alice.transport.send(peer, frame) for _ in range(LIMITS.control_queue_frames_max)
+        )
         await asyncio.sleep(0)
-    assert one.transport.traffic()[peer].frames_dropped > LIMITS.control_queue_frames_max
+    assert alice.transport.traffic()[peer].frames_dropped > LIMITS.control_queue_frames_max
 
 
-async def test_a_peer_that_reads_nothing_delays_nobody_else(world: World) -> None:
-    one, two = await world.pair()
+async def test_frozen_peer_delays_no_other(world: World) -> None:
+    alice, bob = await world.pair()
     frozen, addresses = await world.remote(3)
-    one.transport.dial(frozen, addresses)
-    await one.next(PeerUp, 2)
+    alice.transport.dial(frozen, addresses)
+    await alice.next(PeerUp, 2)
     world.freeze(frozen)
-    while one.transport.send(frozen, CHUNK, bulk=True):
+    while alice.transport.send(frozen, CHUNK, bulk=True):
         pass
     began = time.monotonic()
     for number in range(50):
-        one.transport.send(two.peer, CHUNK[:1000], bulk=True)
-        one.transport.send(two.peer, b"news")
-        await two.next(Frame, 2 * number + 2)
+        alice.transport.send(bob.peer, CHUNK[:1000], bulk=True)
+        alice.transport.send(bob.peer, b"news")
+        await bob.next(Frame, 2 * number + 2)
     assert time.monotonic() - began < LIMITS.write_s_max / 2
-    assert one.all(PeerDown) == []
+    assert alice.all(PeerDown) == []
 
 
-async def test_a_frame_above_the_callers_own_cap_is_refused(world: World) -> None:
-    one, two = await world.pair()
+async def test_sending_oversized_frame_raises(world: World) -> None:
+    alice, bob = await world.pair()
     with pytest.raises(ValueError, match="at most"):
-        one.transport.send(two.peer, bytes(LIMITS.control_frame_bytes_max + 1))
+        alice.transport.send(bob.peer, bytes(LIMITS.control_frame_bytes_max + 1))
     with pytest.raises(ValueError, match="at most"):
-        one.transport.send(two.peer, bytes(LIMITS.bulk_frame_bytes_max + 1), bulk=True)
-    assert one.transport.send(two.peer, b"still up")
-    await two.next(Frame)
+        alice.transport.send(bob.peer, bytes(LIMITS.bulk_frame_bytes_max + 1), bulk=True)
+    assert alice.transport.send(bob.peer, b"still up")
+    await bob.next(Frame)
 
 
 @pytest.mark.parametrize("bulk", [False, True], ids=["control", "bulk"])
-async def test_a_frame_above_the_receivers_cap_closes_the_link(world: World, bulk: bool) -> None:
+async def test_receiving_oversized_frame_closes_link(world: World, bulk: bool) -> None:
     small = replace(LIMITS, control_frame_bytes_max=100, bulk_frame_bytes_max=100)
-    one, two = await world.pair(LIMITS, small)
-    one.transport.send(two.peer, bytes(100), bulk=bulk)
-    one.transport.send(two.peer, bytes(101), bulk=bulk)
-    assert "101" in (await two.next(PeerDown)).reason
-    await one.next(PeerDown)
-    assert [len(frame.data) for frame in two.all(Frame)] == [100]
-    assert not one.transport.send(two.peer, b"", bulk=bulk)
-    await world.link(one, two)  # and it may come back
+    alice, bob = await world.pair(LIMITS, small)
+    alice.transport.send(bob.peer, bytes(100), bulk=bulk)
+    alice.transport.send(bob.peer, bytes(101), bulk=bulk)
+    assert "101" in (await bob.next(PeerDown)).reason
+    await alice.next(PeerDown)
+    assert [len(frame.data) for frame in bob.all(Frame)] == [100]
+    assert not alice.transport.send(bob.peer, b"", bulk=bulk)
+    await world.link(alice, bob)  # and it may come back
 
 
-async def test_sending_without_a_link_is_false(world: World) -> None:
-    one = await world.node(1)
-    two = await world.node(2)
-    assert not one.transport.send(two.peer, b"")
-    one.transport.hangup(two.peer, "nothing to hang up")
-    assert one.transport.traffic() == {}
+async def test_send_without_link_returns_false(world: World) -> None:
+    alice = await world.node(1)
+    bob = await world.node(2)
+    assert not alice.transport.send(bob.peer, b"")
+    alice.transport.hangup(bob.peer, "nothing to hang up")
+    assert alice.transport.traffic() == {}
 
 
-async def test_failed_dials_say_why(world: World) -> None:
-    one = await world.node(1)
-    two = await world.node(2)
+async def test_failed_dials_report_reason(world: World) -> None:
+    alice = await world.node(1)
+    bob = await world.node(2)
     stranger = (await world.node(3)).peer
-    where = two.transport.addresses[0].partition("/p2p/")[0]
+    where = bob.transport.addresses[0].partition("/p2p/")[0]
     tries = [
-        (two.peer, (world.nowhere(),), ""),
+        (bob.peer, (world.nowhere(),), ""),
         (stranger, (where,), LinkFailure.OTHER_PEER),
-        (one.peer, one.transport.addresses, LinkFailure.SELF_DIAL),
-        (None, one.transport.addresses, LinkFailure.SELF_DIAL),
+        (alice.peer, alice.transport.addresses, LinkFailure.SELF_DIAL),
+        (None, alice.transport.addresses, LinkFailure.SELF_DIAL),
         (None, (where,), "/p2p/"),
         (None, (), "no address"),
-        (two.peer, (), "no address"),
-        (two.peer, (f"{where}/p2p/{peer_text(stranger)}",), "another peer"),
+        (bob.peer, (), "no address"),
+        (bob.peer, (f"{where}/p2p/{peer_text(stranger)}",), "another peer"),
         (None, ("garbage",), "garbage"),
-        (two.peer, ("garbage",), ""),
-        (two.peer, ("/ip4/1.2.3.4/udp/1/quic-v1",), ""),
-        (two.peer, ("/ip4/127.0.0.1/tcp/99999",), ""),
+        (bob.peer, ("garbage",), ""),
+        (bob.peer, ("/ip4/1.2.3.4/udp/1/quic-v1",), ""),
+        (bob.peer, ("/ip4/127.0.0.1/tcp/99999",), ""),
         (None, ("/p2p/12D3KooWrong",), "peer id"),
     ]
     for number, (peer, addresses, expected) in enumerate(tries, 1):
-        one.transport.dial(peer, addresses)
-        failed = await one.next(DialFailed, number)
+        alice.transport.dial(peer, addresses)
+        failed = await alice.next(DialFailed, number)
         assert failed.addresses == addresses
         assert failed.reason
         assert expected in failed.reason
         assert peer is None or failed.peer == peer
-    await world.link(one, two)
-    one.transport.dial(two.peer, two.transport.addresses)
-    assert (await one.next(DialFailed, len(tries) + 1)).reason == LinkFailure.ALREADY_CONNECTED
-    assert one.all(PeerUp) == [PeerUp(two.peer, one.all(PeerUp)[0].address, True)]
+    await world.link(alice, bob)
+    alice.transport.dial(bob.peer, bob.transport.addresses)
+    assert (await alice.next(DialFailed, len(tries) + 1)).reason == LinkFailure.ALREADY_CONNECTED
+    assert alice.all(PeerUp) == [PeerUp(bob.peer, alice.all(PeerUp)[0].address, True)]
 
 
-async def test_two_dials_at_once_to_one_peer_bring_one_link_and_one_failure(world: World) -> None:
-    one = await world.node(1)
-    two = await world.node(2)
-    one.transport.dial(two.peer, two.transport.addresses)
-    one.transport.dial(two.peer, two.transport.addresses)
-    await one.next(PeerUp)
-    await one.next(DialFailed)
-    assert reason(one) == LinkFailure.ALREADY_DIALING
+async def test_duplicate_dial_fails(world: World) -> None:
+    alice = await world.node(1)
+    bob = await world.node(2)
+    alice.transport.dial(bob.peer, bob.transport.addresses)
+    alice.transport.dial(bob.peer, bob.transport.addresses)
+    await alice.next(PeerUp)
+    await alice.next(DialFailed)
+    assert reason(alice) == LinkFailure.ALREADY_DIALING
 
 
-async def test_a_dial_tries_the_next_address(world: World) -> None:
-    one = await world.node(1)
-    two = await world.node(2)
-    one.transport.dial(two.peer, (world.nowhere(), "garbage", *two.transport.addresses))
-    await one.next(PeerUp)
-    assert one.all(DialFailed) == []
+async def test_dial_tries_next_address(world: World) -> None:
+    alice = await world.node(1)
+    bob = await world.node(2)
+    alice.transport.dial(bob.peer, (world.nowhere(), "garbage", *bob.transport.addresses))
+    await alice.next(PeerUp)
+    assert alice.all(DialFailed) == []
 
 
-async def test_a_dial_to_a_silent_peer_ends_at_its_deadline(world: World) -> None:
-    one = await world.node(1, replace(LIMITS, dial_s_max=0.7, dial_address_s_max=0.5))
+async def test_dial_to_silent_peer_times_out(world: World) -> None:
+    alice = await world.node(1, replace(LIMITS, dial_s_max=0.7, dial_address_s_max=0.5))
     peer, addresses = await world.remote(2)
     world.freeze(peer)
     began = time.monotonic()
-    one.transport.dial(peer, addresses)
-    assert (await one.next(DialFailed)).reason == LinkFailure.TIMEOUT
+    alice.transport.dial(peer, addresses)
+    assert (await alice.next(DialFailed)).reason == LinkFailure.TIMEOUT
     assert 0.4 < time.monotonic() - began < LIMITS.handshake_s_max
 
 
-async def test_dials_from_both_sides_end_in_one_link(world: World) -> None:
-    one = await world.node(1)
-    two = await world.node(2)
+async def test_simultaneous_dials_open_one_link(world: World) -> None:
+    alice = await world.node(1)
+    bob = await world.node(2)
     for number in range(1, 11):
-        one.transport.dial(two.peer, two.transport.addresses)
-        two.transport.dial(one.peer, one.transport.addresses)
-        await one.until(lambda: one.transport.send(two.peer, b""))
-        await two.until(lambda: two.transport.send(one.peer, b""))
-        one.transport.send(two.peer, b"%d" % number)
-        two.transport.send(one.peer, b"%d" % number)
-        await one.until(lambda: Frame(two.peer, b"%d" % number) in one.events)  # noqa: B023
-        await two.until(lambda: Frame(one.peer, b"%d" % number) in two.events)  # noqa: B023
-        ours = one.all(PeerUp)[-1]
-        theirs = two.all(PeerUp)[-1]
+        alice.transport.dial(bob.peer, bob.transport.addresses)
+        bob.transport.dial(alice.peer, alice.transport.addresses)
+        await alice.until(lambda: alice.transport.send(bob.peer, b""))
+        await bob.until(lambda: bob.transport.send(alice.peer, b""))
+        alice.transport.send(bob.peer, b"%d" % number)
+        bob.transport.send(alice.peer, b"%d" % number)
+        await alice.until(lambda: Frame(bob.peer, b"%d" % number) in alice.events)  # noqa: B023
+        await bob.until(lambda: Frame(alice.peer, b"%d" % number) in bob.events)  # noqa: B023
+        ours = alice.all(PeerUp)[-1]
+        theirs = bob.all(PeerUp)[-1]
         assert ours.dialed != theirs.dialed, "both sides hold the same connection"
-        assert list(one.transport.traffic()) == [two.peer]
-        assert list(two.transport.traffic()) == [one.peer]
-        one.transport.hangup(two.peer, "next round")
-        await one.until(lambda: len(one.all(PeerDown)) == len(one.all(PeerUp)))
-        await two.until(lambda: len(two.all(PeerDown)) == len(two.all(PeerUp)))
-    reasons = {event.reason for event in (*one.all(DialFailed), *two.all(DialFailed))}
+        assert list(alice.transport.traffic()) == [bob.peer]
+        assert list(bob.transport.traffic()) == [alice.peer]
+        alice.transport.hangup(bob.peer, "next round")
+        await alice.until(lambda: len(alice.all(PeerDown)) == len(alice.all(PeerUp)))
+        await bob.until(lambda: len(bob.all(PeerDown)) == len(bob.all(PeerUp)))
+    reasons = {event.reason for event in (*alice.all(DialFailed), *bob.all(DialFailed))}
     assert reasons <= {LinkFailure.ALREADY_CONNECTED, LinkFailure.ALREADY_DIALING}, (
         "the last round's dial may still be under way"
     )
@@ -268,71 +270,71 @@ async def test_many_peers_dial_each_other_at_once(world: World) -> None:
         assert node.all(PeerDown) == []
 
 
-async def test_a_peer_that_restarts_may_come_back(world: World) -> None:
-    one, two = await world.pair()
-    await two.transport.stop()
+async def test_restarted_peer_reconnects(world: World) -> None:
+    alice, bob = await world.pair()
+    await bob.transport.stop()
     again = await world.node(2)
-    await world.link(again, one)
-    again.transport.send(one.peer, b"back")
-    assert (await one.next(Frame)).data == b"back"
+    await world.link(again, alice)
+    again.transport.send(alice.peer, b"back")
+    assert (await alice.next(Frame)).data == b"back"
 
 
-async def test_a_peer_that_restarts_takes_the_place_of_a_link_that_nobody_ended(
+async def test_restarted_peer_replaces_stale_link(
     world: World,
 ) -> None:
-    one = await world.node(1)
+    alice = await world.node(1)
     peer, addresses = await world.remote(2)
-    one.transport.dial(peer, addresses)
-    await one.next(PeerUp)
+    alice.transport.dial(peer, addresses)
+    await alice.next(PeerUp)
     world.freeze(peer)
     again = await world.node(2)
-    await world.link(again, one)
-    assert [type(event) for event in one.events] == [PeerUp, PeerDown, PeerUp]
-    again.transport.send(one.peer, b"back")
-    assert (await one.next(Frame)).data == b"back"
+    await world.link(again, alice)
+    assert [type(event) for event in alice.events] == [PeerUp, PeerDown, PeerUp]
+    again.transport.send(alice.peer, b"back")
+    assert (await alice.next(Frame)).data == b"back"
 
 
-async def test_hangup_sends_what_is_queued_and_ends_both_sides(world: World) -> None:
-    one, two = await world.pair(replace(LIMITS, hangup_s_max=COME_S))
+async def test_hangup_sends_queued_frames(world: World) -> None:
+    alice, bob = await world.pair(replace(LIMITS, hangup_s_max=COME_S))
     for _ in range(20):
-        one.transport.send(two.peer, CHUNK, bulk=True)
-        one.transport.send(two.peer, b"last words")
-    one.transport.hangup(two.peer, "enough")
-    assert not one.transport.send(two.peer, b"too late")
-    assert (await one.next(PeerDown)).reason == "enough"
-    await two.next(PeerDown)
-    assert len(two.all(Frame)) == 40
+        alice.transport.send(bob.peer, CHUNK, bulk=True)
+        alice.transport.send(bob.peer, b"last words")
+    alice.transport.hangup(bob.peer, "enough")
+    assert not alice.transport.send(bob.peer, b"too late")
+    assert (await alice.next(PeerDown)).reason == "enough"
+    await bob.next(PeerDown)
+    assert len(bob.all(Frame)) == 40
 
 
-async def test_hanging_up_on_a_silent_peer_takes_no_longer_than_allowed(world: World) -> None:
-    one = await world.node(1, replace(LIMITS, hangup_s_max=0.5))
+async def test_hangup_on_frozen_peer_times_out(world: World) -> None:
+    alice = await world.node(1, replace(LIMITS, hangup_s_max=0.5))
     peer, addresses = await world.remote(2)
-    one.transport.dial(peer, addresses)
-    await one.next(PeerUp)
+    alice.transport.dial(peer, addresses)
+    await alice.next(PeerUp)
     world.freeze(peer)
-    while one.transport.send(peer, CHUNK, bulk=True):
+    while alice.transport.send(peer, CHUNK, bulk=True):
         pass
     began = time.monotonic()
-    one.transport.hangup(peer, "enough")
-    assert (await one.next(PeerDown)).reason == "enough"
+    alice.transport.hangup(peer, "enough")
+    assert (await alice.next(PeerDown)).reason == "enough"
     assert time.monotonic() - began < LIMITS.write_s_max / 2
 
 
-async def test_a_killed_peer_is_down(world: World) -> None:
-    one = await world.node(1)
+async def test_killed_peer_goes_down(world: World) -> None:
+    alice = await world.node(1)
     peer, addresses = await world.remote(2)
-    one.transport.dial(peer, addresses)
-    await one.next(PeerUp)
+    alice.transport.dial(peer, addresses)
+    await alice.next(PeerUp)
     world.kill(peer)
-    assert (await one.next(PeerDown)).reason == LinkFailure.CONNECTION_LOST
-    assert not one.transport.send(peer, b"")
+    assert (await alice.next(PeerDown)).reason == LinkFailure.CONNECTION_LOST
+    assert not alice.transport.send(peer, b"")
 
 
-async def test_a_failing_handler_breaks_nothing(
+async def test_failing_event_handler_breaks_nothing(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    one = await world.node(1)
-    two = await world.node(2)
+    alice = await world.node(1)
+    bob = await world.node(2)
     record = Node.__call__
 
     class Clumsy(Node):
@@ -340,74 +342,74 @@ async def test_a_failing_handler_breaks_nothing(
             record(self, event)
             raise RuntimeError("a mistake in the driver")
 
-    three = Clumsy(world.make(seed(3), None), (await world.node(4)).peer)
-    world.nodes.append(three)
+    carol = Clumsy(world.make(seed(3), None), (await world.node(4)).peer)
+    world.nodes.append(carol)
     with (
         caplog.at_level(logging.CRITICAL, "p2pnode.network.transport"),
         caplog.at_level(logging.ERROR, "p2pnode.network.libp2p.transport"),
     ):
-        await three.transport.start(three)
-        three.transport.dial(one.peer, one.transport.addresses)
-        peer = (await one.next(PeerUp)).peer
+        await carol.transport.start(carol)
+        carol.transport.dial(alice.peer, alice.transport.addresses)
+        peer = (await alice.next(PeerUp)).peer
         for _ in range(3):
-            one.transport.send(peer, b"boom")
-        await three.next(Frame, 3)
-    await world.link(one, two)
-    assert three.all(PeerDown) == []
+            alice.transport.send(peer, b"boom")
+        await carol.next(Frame, 3)
+    await world.link(alice, bob)
+    assert carol.all(PeerDown) == []
 
 
-async def test_traffic_counts_per_link_and_in_all(world: World) -> None:
-    one, two = await world.pair()
-    one.transport.send(two.peer, bytes(10))
-    one.transport.send(two.peer, bytes(1000), bulk=True)
-    two.transport.send(one.peer, bytes(5))
-    await two.next(Frame, 2)
-    await one.next(Frame)
+async def test_traffic_is_counted_per_link_and_in_total(world: World) -> None:
+    alice, bob = await world.pair()
+    alice.transport.send(bob.peer, bytes(10))
+    alice.transport.send(bob.peer, bytes(1000), bulk=True)
+    bob.transport.send(alice.peer, bytes(5))
+    await bob.next(Frame, 2)
+    await alice.next(Frame)
     # A frame is counted as sent once it is written, which may be after it arrived.
-    await until(lambda: one.transport.traffic()[two.peer].bytes_sent == 1010)
-    counted = one.transport.traffic()[two.peer]
+    await until(lambda: alice.transport.traffic()[bob.peer].bytes_sent == 1010)
+    counted = alice.transport.traffic()[bob.peer]
     assert (counted.bytes_sent, counted.bytes_received) == (1010, 5)
-    assert two.transport.traffic()[one.peer].bytes_received == 1010
-    one.transport.hangup(two.peer, "enough")
-    await one.next(PeerDown)
-    assert one.transport.traffic() == {}
-    assert (one.transport.total.bytes_sent, one.transport.total.bytes_received) == (1010, 5)
-    wire = one.transport.total.wire_bytes_sent
+    assert bob.transport.traffic()[alice.peer].bytes_received == 1010
+    alice.transport.hangup(bob.peer, "enough")
+    await alice.next(PeerDown)
+    assert alice.transport.traffic() == {}
+    assert (alice.transport.total.bytes_sent, alice.transport.total.bytes_received) == (1010, 5)
+    wire = alice.transport.total.wire_bytes_sent
     assert wire is not None
     assert wire >= 1010
 
 
-async def test_stop_is_quick_whatever_is_under_way_and_says_no_more(world: World) -> None:
-    one, two = await world.pair()
+async def test_stop_is_prompt_and_ends_events(world: World) -> None:
+    alice, bob = await world.pair()
     frozen, addresses = await world.remote(3)
     silent, elsewhere = await world.remote(4)
     world.freeze(silent)
-    one.transport.dial(frozen, addresses)
-    await one.next(PeerUp, 2)
+    alice.transport.dial(frozen, addresses)
+    await alice.next(PeerUp, 2)
     world.freeze(frozen)
-    for peer in (frozen, two.peer):
-        while one.transport.send(peer, CHUNK, bulk=True):
+    for peer in (frozen, bob.peer):
+        while alice.transport.send(peer, CHUNK, bulk=True):
             pass
-    one.transport.dial(silent, elsewhere)
-    one.transport.dial((await world.node(5)).peer, (world.nowhere(),))
+    alice.transport.dial(silent, elsewhere)
+    alice.transport.dial((await world.node(5)).peer, (world.nowhere(),))
     await asyncio.sleep(0.1)
-    seen = len(one.events)
+    seen = len(alice.events)
     began = time.monotonic()
-    await one.transport.stop()
+    await alice.transport.stop()
     assert time.monotonic() - began < LIMITS.write_s_max / 2
-    await one.transport.stop()
-    assert len(one.events) == seen
-    await two.next(PeerDown)
-    assert not one.transport.send(two.peer, b"")
-    one.transport.dial(two.peer, two.transport.addresses)
+    await alice.transport.stop()
+    assert len(alice.events) == seen
+    await bob.next(PeerDown)
+    assert not alice.transport.send(bob.peer, b"")
+    alice.transport.dial(bob.peer, bob.transport.addresses)
 
 
-async def test_a_transport_starts_once(world: World) -> None:
+async def test_second_start_is_rejected(world: World) -> None:
     node = await world.node(1)
     with raises(ErrorCode.TRANSPORT_FAILED):
         await node.transport.start(node)
 
 
-async def test_stop_before_start_is_nothing(world: World) -> None:
+async def test_stop_before_start_has_no_effect(world: World) -> None:
     transport = world.make(seed(1), None)
     await transport.stop()

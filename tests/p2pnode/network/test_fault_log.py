@@ -34,7 +34,7 @@ def failregex() -> re.Pattern[str]:
         (PEER, "/ip6/2001:db8::1/tcp/4001", "2001:db8::1"),
     ],
 )
-def test_the_documented_filter_finds_the_address(
+def test_fail2ban_filter_finds_address(
     peer: str, address: str, host: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     peer_fault(
@@ -53,7 +53,7 @@ def test_the_documented_filter_finds_the_address(
 @pytest.mark.parametrize(
     "address", ["", "/memory/1", f"/dns4/example.org/tcp/1/p2p/{PEER}", "nonsense"]
 )
-def test_what_has_no_address_is_for_nobody_to_ban(
+def test_fault_without_ip_does_not_match_filter(
     address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     peer_fault(PEER, address, "a bad frame")
@@ -62,7 +62,7 @@ def test_what_has_no_address_is_for_nobody_to_ban(
     assert failregex().search(line) is None
 
 
-def test_one_address_can_not_fill_the_log_and_hides_nobody_else(
+def test_lines_are_limited_per_address(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     for number in range(10_000):
@@ -78,14 +78,14 @@ def test_one_address_can_not_fill_the_log_and_hides_nobody_else(
     assert "192.0.2.8" in other
 
 
-def test_many_addresses_can_not_fill_it_either(caplog: pytest.LogCaptureFixture) -> None:
+def test_lines_are_limited_in_total(caplog: pytest.LogCaptureFixture) -> None:
     for number in range(10_000):
         peer_fault("", f"/ip4/10.0.{number // 250}.{number % 250}/tcp/1", "connects too often")
     assert LINES_BURST <= len(caplog.messages) < LINES_BURST + 20  # some seconds on a slow machine
     assert len(fault_log._faults._by_address) == ADDRESSES_MAX
 
 
-def test_lines_come_back_with_time() -> None:
+def test_line_limit_refills_over_time() -> None:
     log = FaultLog()
     shown = [log.shown("a", 0.0) is not None for _ in range(100)]
     assert shown.count(True) == ADDRESS_LINES_BURST

@@ -56,51 +56,51 @@ async def echo(world: World, number: int) -> Echo:
     return node
 
 
-async def meet(one: Node, two: Node) -> Node:
-    """Link both; `two` gets the id under which `one` knows it."""
-    one.transport.dial(None, two.transport.addresses)
-    two.peer = (await one.next(PeerUp, len(one.all(PeerUp)) + 1)).peer
-    await two.next(PeerUp)
-    return two
+async def meet(alice: Node, bob: Node) -> Node:
+    """Link both; `bob` gets the id under which `alice` knows it."""
+    alice.transport.dial(None, bob.transport.addresses)
+    bob.peer = (await alice.next(PeerUp, len(alice.all(PeerUp)) + 1)).peer
+    await bob.next(PeerUp)
+    return bob
 
 
 _numbers = itertools.count()
 
 
-async def round_trips(one: Node, two: Node, count: int) -> list[float]:
+async def round_trips(alice: Node, bob: Node, count: int) -> list[float]:
     """Seconds of each, sorted."""
     took = []
     for _ in range(count):
         number = next(_numbers)
         began = time.perf_counter()
-        one.transport.send(two.peer, b"ping%d" % number)
-        await one.until(lambda: one.events[-1] == Frame(two.peer, b"pong%d" % number))  # noqa: B023
+        alice.transport.send(bob.peer, b"ping%d" % number)
+        await alice.until(lambda: alice.events[-1] == Frame(bob.peer, b"pong%d" % number))  # noqa: B023
         took.append(time.perf_counter() - began)
         await asyncio.sleep(0.005)
     return sorted(took)
 
 
 @also_timed
-async def test_talk_goes_round_quickly_beside_a_model_to_the_same_peer(
+async def test_pings_overtake_model_transfer(
     world: World, timed: bool, record_property: Callable[[str, object], None]
 ) -> None:
-    one = await world.node(1)
-    two = await echo(world, 2)
-    await meet(one, two)
+    alice = await world.node(1)
+    bob = await echo(world, 2)
+    await meet(alice, bob)
     queued = 0
 
     def feed() -> None:
         nonlocal queued
-        while queued < MODEL_BYTES and one.transport.send(two.peer, CHUNK, bulk=True):
+        while queued < MODEL_BYTES and alice.transport.send(bob.peer, CHUNK, bulk=True):
             queued += len(CHUNK)
 
     took: list[float] = []
-    while queued < MODEL_BYTES or two.models * len(CHUNK) < MODEL_BYTES:
+    while queued < MODEL_BYTES or bob.models * len(CHUNK) < MODEL_BYTES:
         feed()
-        models_before = two.models
-        took += await round_trips(one, two, 1)
+        models_before = bob.models
+        took += await round_trips(alice, bob, 1)
         # Only chunks that are already in the receiver's queue and window may precede the ping.
-        ahead_bytes = (two.models_at_last_ping - models_before) * len(CHUNK)
+        ahead_bytes = (bob.models_at_last_ping - models_before) * len(CHUNK)
         assert ahead_bytes < 0.75 * LIMITS.bulk_queue_bytes_max
     # But the slowest: a kernel that prunes a full receive queue repeats its bytes seconds later.
     *took, _ = sorted(took)
@@ -108,42 +108,42 @@ async def test_talk_goes_round_quickly_beside_a_model_to_the_same_peer(
     record_property("p99_ms", round(1000 * took[int(len(took) * 0.99)], 1))
     if timed:
         assert took[int(len(took) * 0.99)] < PING_S_MAX
-    assert one.all(PeerDown) == []
+    assert alice.all(PeerDown) == []
 
 
 @also_timed
-async def test_peers_that_read_nothing_cost_the_others_no_time(world: World, timed: bool) -> None:
-    one = await world.node(1)
-    two = await echo(world, 2)
-    await meet(one, two)
-    before = await round_trips(one, two, 100)
+async def test_frozen_peers_do_not_delay_pings(world: World, timed: bool) -> None:
+    alice = await world.node(1)
+    bob = await echo(world, 2)
+    await meet(alice, bob)
+    before = await round_trips(alice, bob, 100)
     for number in (3, 4):
         frozen, addresses = await world.remote(number)
-        one.transport.dial(frozen, addresses)
-        await one.until(lambda: frozen in one.transport.traffic())  # noqa: B023
+        alice.transport.dial(frozen, addresses)
+        await alice.until(lambda: frozen in alice.transport.traffic())  # noqa: B023
         world.freeze(frozen)
-        while one.transport.send(frozen, CHUNK, bulk=True):
+        while alice.transport.send(frozen, CHUNK, bulk=True):
             pass
         for _ in range(2 * LIMITS.control_queue_frames_max):
-            one.transport.send(frozen, CHUNK[:1000])
+            alice.transport.send(frozen, CHUNK[:1000])
     await asyncio.sleep(0.2)
-    after = await round_trips(one, two, 100)
+    after = await round_trips(alice, bob, 100)
     if timed:
         assert after[50] < before[50] + NOISE_S
-    assert one.all(PeerDown) == []
+    assert alice.all(PeerDown) == []
 
 
-async def test_each_peer_has_a_queue_of_its_own_and_it_is_bounded(world: World) -> None:
-    one = await world.node(1)
+async def test_each_peer_has_bounded_queue(world: World) -> None:
+    alice = await world.node(1)
     accepted = []
     for number in (2, 3):
         peer, addresses = await world.remote(number)
-        one.transport.dial(peer, addresses)
-        await one.until(lambda: peer in one.transport.traffic())  # noqa: B023
+        alice.transport.dial(peer, addresses)
+        await alice.until(lambda: peer in alice.transport.traffic())  # noqa: B023
         world.freeze(peer)
         size = 0
         for _ in range(20):  # as long as anything drains
-            while one.transport.send(peer, CHUNK, bulk=True):
+            while alice.transport.send(peer, CHUNK, bulk=True):
                 size += len(CHUNK)
             await asyncio.sleep(0.01)
         accepted.append(size)
@@ -153,35 +153,35 @@ async def test_each_peer_has_a_queue_of_its_own_and_it_is_bounded(world: World) 
     )
 
 
-async def test_whoever_was_refused_is_told_when_there_is_room(world: World) -> None:
-    one, two = await world.pair()
+async def test_refused_sender_is_notified_of_room(world: World) -> None:
+    alice, bob = await world.pair()
     notified: asyncio.Queue[object] = asyncio.Queue()
-    one.transport.on_bulk_room(notified.put_nowait)
+    alice.transport.on_bulk_room(notified.put_nowait)
     sent = 0
     while sent < 3 * LIMITS.bulk_queue_bytes_max:
-        if one.transport.send(two.peer, CHUNK, bulk=True):
+        if alice.transport.send(bob.peer, CHUNK, bulk=True):
             sent += len(CHUNK)
         else:
             async with asyncio.timeout(COME_S):
-                assert await notified.get() == two.peer
-            assert one.transport.send(two.peer, CHUNK, bulk=True), "half of the queue is free"
+                assert await notified.get() == bob.peer
+            assert alice.transport.send(bob.peer, CHUNK, bulk=True), "half of the queue is free"
             sent += len(CHUNK)
-    await two.until(lambda: len(two.all(Frame)) * len(CHUNK) == sent)
+    await bob.until(lambda: len(bob.all(Frame)) * len(CHUNK) == sent)
     assert notified.empty(), "only who was refused is told"
 
 
-async def test_of_a_burst_the_newest_talk_arrives_in_order_and_what_is_missing_is_counted(
+async def test_burst_drops_oldest_control_frames_and_counts_them(
     world: World,
 ) -> None:
-    one, two = await world.pair()
+    alice, bob = await world.pair()
     count = 20 * LIMITS.control_queue_frames_max
     for number in range(count):
-        assert one.transport.send(two.peer, b"%06d" % number)
-    await two.until(lambda: Frame(one.peer, b"%06d" % (count - 1)) in two.events[-1:])
-    got = [int(frame.data) for frame in two.all(Frame)]
+        assert alice.transport.send(bob.peer, b"%06d" % number)
+    await bob.until(lambda: Frame(alice.peer, b"%06d" % (count - 1)) in bob.events[-1:])
+    got = [int(frame.data) for frame in bob.all(Frame)]
     assert got == sorted(set(got))
     assert got[-LIMITS.control_queue_frames_max :] == list(
         range(count - LIMITS.control_queue_frames_max, count)
     )
-    assert one.transport.traffic()[two.peer].frames_dropped == count - len(got)
+    assert alice.transport.traffic()[bob.peer].frames_dropped == count - len(got)
     assert len(got) < count, "the queue is bounded"

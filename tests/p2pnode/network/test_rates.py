@@ -76,13 +76,13 @@ def stood_still(samples: list[tuple[float, int]]) -> float:
     return sum(max(0.0, then - now - SEARCH_S - BURST_S) for now, then in pairwise(times))
 
 
-async def slowest_round_trip(one: Node, two: Node, end: float) -> float:
+async def slowest_round_trip(alice: Node, bob: Node, end: float) -> float:
     slowest = 0.0
     number = 0
     while time.monotonic() < end:
         number += 1
         began = time.monotonic()
-        for a, b in ((one, two), (two, one)):
+        for a, b in ((alice, bob), (bob, alice)):
             a.transport.send(b.peer, b"news %d" % number)
             await b.until(lambda: Frame(a.peer, b"news %d" % number) in b.events[-100:])  # noqa: B023
         slowest = max(slowest, time.monotonic() - began)
@@ -91,7 +91,7 @@ async def slowest_round_trip(one: Node, two: Node, end: float) -> float:
 
 
 @pytest.mark.long
-async def test_both_rates_hold_on_the_wire_in_any_window_of_time(world: World) -> None:
+async def test_rate_limits_hold_on_wire_in_any_window(world: World) -> None:
     sender, readers = await hub(world, 1, Rates(upload=RATE))
     reader, senders = await hub(world, 11, Rates(download=RATE))
     began = time.monotonic()
@@ -102,10 +102,10 @@ async def test_both_rates_hold_on_the_wire_in_any_window_of_time(world: World) -
     up: list[tuple[float, int]] = []
     down: list[tuple[float, int]] = []
     while (now := time.monotonic() - began) < SECONDS:
-        for one, two in [(sender, other) for other in readers] + [
+        for alice, bob in [(sender, other) for other in readers] + [
             (other, reader) for other in senders
         ]:
-            while one.transport.send(two.peer, FRAME, bulk=True):
+            while alice.transport.send(bob.peer, FRAME, bulk=True):
                 pass
         up.append((now, wire(sender)[0]))
         down.append((now, wire(reader)[1]))
@@ -122,71 +122,71 @@ async def test_both_rates_hold_on_the_wire_in_any_window_of_time(world: World) -
         assert node.all(PeerDown) == []
 
 
-async def test_a_frame_that_we_slow_down_ourselves_ends_no_link(world: World) -> None:
+async def test_rate_limited_frame_does_not_time_out(world: World) -> None:
     hasty = replace(LIMITS, write_s_max=1.0, read_s_max=1.0, control_read_s_max=1.0)
 
     async def slow(number: int, up: Rates, down: Rates) -> None:
-        one = await world.node(number, hasty, rates=up)
-        two = await world.node(number + 1, hasty, rates=down)
-        await world.link(one, two)
+        alice = await world.node(number, hasty, rates=up)
+        bob = await world.node(number + 1, hasty, rates=down)
+        await world.link(alice, bob)
         began = time.monotonic()
-        one.transport.send(two.peer, bytes(LIMITS.bulk_frame_bytes_max), bulk=True)
-        assert len((await two.next(Frame)).data) == LIMITS.bulk_frame_bytes_max
+        alice.transport.send(bob.peer, bytes(LIMITS.bulk_frame_bytes_max), bulk=True)
+        assert len((await bob.next(Frame)).data) == LIMITS.bulk_frame_bytes_max
         assert time.monotonic() - began > 2.0
-        assert one.all(PeerDown) == two.all(PeerDown) == []
+        assert alice.all(PeerDown) == bob.all(PeerDown) == []
 
     await asyncio.gather(
         slow(1, Rates(upload=100_000), Rates()), slow(3, Rates(), Rates(download=100_000))
     )
 
 
-async def test_two_slow_sides_meet_at_the_slower_rate(world: World) -> None:
-    one = await world.node(1, rates=Rates(upload=400_000))
-    two = await world.node(2, rates=Rates(download=100_000))
-    await world.link(one, two)
+async def test_slower_side_sets_rate(world: World) -> None:
+    alice = await world.node(1, rates=Rates(upload=400_000))
+    bob = await world.node(2, rates=Rates(download=100_000))
+    await world.link(alice, bob)
     began = time.monotonic()
-    one.transport.send(two.peer, bytes(200_000), bulk=True)
-    await two.next(Frame)
+    alice.transport.send(bob.peer, bytes(200_000), bulk=True)
+    await bob.next(Frame)
     assert 1.6 < time.monotonic() - began < COME_S
 
 
-async def test_a_ration_of_nothing_ends_links_and_a_new_one_lets_them_come_back(
+async def test_exhausted_data_cap_closes_links_until_raised(
     world: World,
 ) -> None:
-    one, two = await world.pair()
+    alice, bob = await world.pair()
     flows: asyncio.Queue[Flow] = asyncio.Queue()
-    used = sum(wire(one))
-    one.transport.set_data_cap(DataCap(used + 10**9, used + 10**9), flows.put_nowait)
-    one.transport.send(two.peer, b"talk")
-    await two.next(Frame)
+    used = sum(wire(alice))
+    alice.transport.set_data_cap(DataCap(used + 10**9, used + 10**9), flows.put_nowait)
+    alice.transport.send(bob.peer, b"talk")
+    await bob.next(Frame)
     assert flows.empty()
-    one.transport.set_data_cap(DataCap(0, 0), flows.put_nowait)
+    alice.transport.set_data_cap(DataCap(0, 0), flows.put_nowait)
     async with asyncio.timeout(COME_S):
         assert await flows.get() is Flow.NOTHING
-    await one.next(PeerDown)
-    await two.next(PeerDown)
-    silent = sum(wire(one))
-    two.transport.dial(one.peer, one.transport.addresses)
-    await two.next(DialFailed)
-    assert sum(wire(one)) - silent < 200
-    assert len(one.all(PeerUp)) == 1
-    one.transport.set_data_cap(DataCap(10**9, 10**9), flows.put_nowait)
+    await alice.next(PeerDown)
+    await bob.next(PeerDown)
+    silent = sum(wire(alice))
+    bob.transport.dial(alice.peer, alice.transport.addresses)
+    await bob.next(DialFailed)
+    assert sum(wire(alice)) - silent < 200
+    assert len(alice.all(PeerUp)) == 1
+    alice.transport.set_data_cap(DataCap(10**9, 10**9), flows.put_nowait)
     async with asyncio.timeout(COME_S):
         assert await flows.get() is Flow.ALL
-    await world.link(two, one)
+    await world.link(bob, alice)
 
 
-async def test_links_without_bulk_outlive_the_end_of_bulk(world: World) -> None:
-    one, two = await world.pair()
+async def test_idle_links_survive_bulk_limit(world: World) -> None:
+    alice, bob = await world.pair()
     flows: asyncio.Queue[Flow] = asyncio.Queue()
-    one.transport.set_data_cap(DataCap(0, 10**9), flows.put_nowait)
+    alice.transport.set_data_cap(DataCap(0, 10**9), flows.put_nowait)
     async with asyncio.timeout(COME_S):
         assert await flows.get() is Flow.CONTROL
-    assert one.transport.send(two.peer, FRAME, bulk=True)
-    one.transport.send(two.peer, b"talk")
-    assert (await two.next(Frame)).data == b"talk"
+    assert alice.transport.send(bob.peer, FRAME, bulk=True)
+    alice.transport.send(bob.peer, b"talk")
+    assert (await bob.next(Frame)).data == b"talk"
     await asyncio.sleep(0.2)
-    assert len(two.all(Frame)) == 1, "the model waits"
-    one.transport.set_data_cap(DataCap(10**9, 10**9), flows.put_nowait)
-    assert (await two.next(Frame, 2)).data == FRAME
-    assert one.all(PeerDown) == []
+    assert len(bob.all(Frame)) == 1, "the model waits"
+    alice.transport.set_data_cap(DataCap(10**9, 10**9), flows.put_nowait)
+    assert (await bob.next(Frame, 2)).data == FRAME
+    assert alice.all(PeerDown) == []

@@ -116,7 +116,7 @@ def meet(dialer: Access, listener: Access) -> bool:
     return is_in
 
 
-def test_who_has_nothing_creates_a_swarm_and_keeps_it(alice: Directory) -> None:
+def test_new_node_creates_swarm_and_resumes_it(alice: Directory) -> None:
     access = alice.enter(swarm="greenhouse")
     assert (access.swarm, access.status, access.join) == ("greenhouse", AccessState.INVITED, ())
     assert [*access.roster.members] == [alice.peer]
@@ -128,9 +128,7 @@ def test_who_has_nothing_creates_a_swarm_and_keeps_it(alice: Directory) -> None:
     assert again.swarm == "greenhouse", "the name needn't be said again"
 
 
-def test_an_invitation_brings_name_keys_and_addresses_and_is_then_forgotten(
-    alice: Directory, bob: Directory
-) -> None:
+def test_invitation_is_saved_until_node_is_admitted(alice: Directory, bob: Directory) -> None:
     host = alice.enter(swarm="greenhouse")
     text = invite(host, [alice.address])
     guest = bob.enter(join=[text])
@@ -153,9 +151,7 @@ def test_an_invitation_brings_name_keys_and_addresses_and_is_then_forgotten(
     assert [*alice.enter().roster.members] == [alice.peer, bob.peer]
 
 
-def test_a_member_may_be_started_with_an_old_invitation_for_ever(
-    alice: Directory, bob: Directory
-) -> None:
+def test_member_starts_with_expired_invitation(alice: Directory, bob: Directory) -> None:
     host = alice.enter()
     text = invite(host, [alice.address])
     assert meet(bob.enter(join=[text]), host)
@@ -175,9 +171,7 @@ def enter_without_key_file(node: Directory, text: str) -> None:
         (node.path / "aside").rename(node.path / FILE)
 
 
-def test_an_invitation_that_expired_while_nobody_let_us_in_is_told(
-    alice: Directory, bob: Directory
-) -> None:
+def test_saved_invitation_that_expired_is_reported(alice: Directory, bob: Directory) -> None:
     ring = alice.enter().keyring
     stale = ring.invite(Identity(alice.store.seed), (), int(time.time()) - 3600)
     key_file.save(bob.path, keyring.Keyring(ring.swarm, ring.swarm_id, (), stale))
@@ -187,7 +181,7 @@ def test_an_invitation_that_expired_while_nobody_let_us_in_is_told(
     assert bob.enter(join=[fresh]).status == AccessState.JOINING
 
 
-def test_a_creator_whom_nobody_joined_may_join_others_and_one_with_members_may_not(
+def test_creator_may_switch_swarms_only_while_alone(
     directory: Callable[[str], Directory], alice: Directory, bob: Directory
 ) -> None:
     carol = directory("carol")
@@ -203,9 +197,7 @@ def test_a_creator_whom_nobody_joined_may_join_others_and_one_with_members_may_n
         bob.enter(join=[text])
 
 
-def test_who_is_allowed_waits_with_a_string_without_secret(
-    alice: Directory, bob: Directory
-) -> None:
+def test_allowed_peer_joins_with_string_without_secret(alice: Directory, bob: Directory) -> None:
     host = alice.enter(swarm="greenhouse")
     host.allow(bob.peer)
     text = address_string(host, [alice.address])
@@ -220,7 +212,7 @@ def test_who_is_allowed_waits_with_a_string_without_secret(
     assert guest.status == AccessState.INVITED
 
 
-def test_an_open_swarm_is_said_so_aloud(
+def test_open_swarm_logs_warning(
     alice: Directory, bob: Directory, caplog: pytest.LogCaptureFixture
 ) -> None:
     access = join_or_create(alice.config(open=True, swarm="yard", join=[bob.address]), alice.store)
@@ -246,7 +238,7 @@ def test_an_open_swarm_is_said_so_aloud(
         ({"swarm": "x" * 65}, ErrorCode.INVALID_VALUE, "swarm"),
     ],
 )
-def test_mistakes(
+def test_invalid_join_settings_are_rejected(
     directory: Callable[[str], Directory],
     alice: Directory,
     bob: Directory,
@@ -269,7 +261,7 @@ def test_mistakes(
     assert not (bob.path / FILE).exists()
 
 
-def test_a_directory_of_another_swarm(alice: Directory) -> None:
+def test_data_directory_of_other_swarm_is_rejected(alice: Directory) -> None:
     alice.enter(swarm="greenhouse")
     with raises(ErrorCode.WRONG_SWARM, "swarm"):
         alice.enter(swarm="yard")
@@ -278,7 +270,7 @@ def test_a_directory_of_another_swarm(alice: Directory) -> None:
 @pytest.mark.parametrize(
     ("name", "mode"), [(FILE, 0o640), (KEY_FILE, 0o604), (".", 0o750), (".", 0o702)]
 )
-def test_what_others_can_read_is_refused(alice: Directory, name: str, mode: int) -> None:
+def test_insecure_permissions_are_rejected(alice: Directory, name: str, mode: int) -> None:
     alice.enter()
     alice.store.close()
     (alice.path / name).chmod(mode)
@@ -291,7 +283,7 @@ def test_what_others_can_read_is_refused(alice: Directory, name: str, mode: int)
     alice.enter()
 
 
-def test_who_was_allowed_and_banned_stays_so(alice: Directory) -> None:
+def test_allowed_and_banned_peers_survive_restart(alice: Directory) -> None:
     pardoned, other = (Identity(name * 32).peer for name in (b"1", b"2"))
     access = alice.enter()
     alice.ban(access, pardoned)
@@ -306,9 +298,7 @@ def test_who_was_allowed_and_banned_stays_so(alice: Directory) -> None:
     assert len(again.keyring.keys) == 3
 
 
-def test_an_old_swarm_key_gives_way_to_a_new_invitation_only(
-    alice: Directory, bob: Directory
-) -> None:
+def test_outdated_key_file_is_replaced_only_by_invitation(alice: Directory, bob: Directory) -> None:
     write_atomically(
         bob.path / FILE, add_checksum(FILE, '{"format": 1, "swarm": "x", "created": true}')
     )
@@ -321,7 +311,7 @@ def test_an_old_swarm_key_gives_way_to_a_new_invitation_only(
     assert (bob.enter().status, bob.enter().swarm) == (AccessState.INVITED, "greenhouse")
 
 
-def test_an_invitation_that_is_used_up_is_named_as_the_reason(
+def test_used_up_invitation_is_reported(
     directory: Callable[[str], Directory], alice: Directory, bob: Directory
 ) -> None:
     host = alice.enter()
@@ -341,12 +331,12 @@ def test_an_invitation_that_is_used_up_is_named_as_the_reason(
 
 
 @pytest.mark.parametrize("uses", [-1, 0, USES_MAX + 1])
-def test_an_invitation_admits_some_and_not_everybody(alice: Directory, uses: int) -> None:
+def test_out_of_range_uses_are_rejected(alice: Directory, uses: int) -> None:
     with raises(ErrorCode.INVALID_VALUE, "--uses"):
         invite(alice.enter(), [alice.address], uses=uses)
 
 
-def test_invitations_without_a_daemon(alice: Directory, tmp_path: Path) -> None:
+def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
     config = alice.config(swarm="greenhouse")
     alice.store.close()
     with raises(ErrorCode.NOT_RUNNING):
@@ -377,7 +367,7 @@ def test_invitations_without_a_daemon(alice: Directory, tmp_path: Path) -> None:
     assert len(again.keyring.keys) == 2
 
 
-def test_a_ban_at_rest_takes_those_of_the_same_invitation_along_but_never_the_creator(
+def test_offline_ban_covers_same_invitation_but_never_creator(
     directory: Callable[[str], Directory], alice: Directory, bob: Directory
 ) -> None:
     host = alice.enter()
@@ -404,9 +394,7 @@ def test_a_ban_at_rest_takes_those_of_the_same_invitation_along_but_never_the_cr
     assert {*alice.enter().roster.members} == {alice.peer, dave.peer}
 
 
-def test_a_running_node_takes_an_invitation_into_its_own_swarm_as_an_address(
-    alice: Directory, bob: Directory
-) -> None:
+def test_running_node_accepts_only_own_swarms_invitation(alice: Directory, bob: Directory) -> None:
     host = alice.enter()
     text = invite(host, [alice.address])
     assert join_addresses(text, host) == (alice.address,)
@@ -416,7 +404,7 @@ def test_a_running_node_takes_an_invitation_into_its_own_swarm_as_an_address(
             join_addresses(text, other)
 
 
-def test_far_addresses_come_first_and_loopback_only_alone(alice: Directory) -> None:
+def test_invitation_lists_public_addresses_first(alice: Directory) -> None:
     host = alice.enter()
     end = f"/p2p/{peer_text(alice.peer)}"
     given = ["/ip4/127.0.0.1/tcp/1", "/ip4/192.168.1.5/tcp/1", "/ip4/203.0.113.5/tcp/1"]
@@ -427,7 +415,7 @@ def test_far_addresses_come_first_and_loopback_only_alone(alice: Directory) -> N
     assert decode(invite(host, [given[0] + end])).addresses == (given[0],)
 
 
-def test_a_config_never_shows_an_invitation_it_holds(alice: Directory, tmp_path: Path) -> None:
+def test_config_repr_and_errors_hide_invitation(alice: Directory, tmp_path: Path) -> None:
     text = invite(alice.enter(), [alice.address])
     config = Config(join=[text], data_dir=tmp_path)  # type: ignore[arg-type]
     assert text[20:60] not in repr(config)
@@ -444,9 +432,7 @@ def test_a_config_never_shows_an_invitation_it_holds(alice: Directory, tmp_path:
     assert text in render_config_file(config), "a file of one's own may hold it"
 
 
-def test_a_fresh_directory_is_private_and_json_holds_the_keys(
-    alice: Directory, tmp_path: Path
-) -> None:
+def test_new_directory_is_private_and_key_file_is_json(alice: Directory, tmp_path: Path) -> None:
     prepare_directory(tmp_path / "new")
     assert stat.S_IMODE((tmp_path / "new").stat().st_mode) == 0o700
     access = alice.enter()

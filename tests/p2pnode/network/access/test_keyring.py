@@ -26,13 +26,13 @@ US = Identity(b"p" * 32)
 
 
 @given(st.permutations(range(5)))
-def test_keys_are_the_same_in_whatever_order_they_come(order: list[int]) -> None:
+def test_key_order_does_not_matter(order: list[int]) -> None:
     ring = create_keyring(US, "x")
     made = [Key(2 + n // 2, bytes([n]) * 16) for n in range(5)]
     assert ring.plus(made[n] for n in order).invitation_key == ring.plus(made).invitation_key
 
 
-def test_the_file_is_whole_private_and_says_the_same(tmp_path: Path) -> None:
+def test_key_file_round_trips_and_is_private(tmp_path: Path) -> None:
     assert key_file.load(tmp_path) is None
     ours = create_keyring(US, "greenhouse")
     guest = Keyring(
@@ -54,14 +54,14 @@ def test_the_file_is_whole_private_and_says_the_same(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text", ["", "{", "[]", "{}", '{"format": 2}', '{"format": 2, "keys": [], "invitation": null}']
 )
-def test_a_damaged_file_is_one_sentence(tmp_path: Path, text: str) -> None:
+def test_damaged_key_file_is_rejected(tmp_path: Path, text: str) -> None:
     (tmp_path / key_file.FILE).write_text(text)
     (tmp_path / key_file.FILE).chmod(0o600)
     with raises(ErrorCode.DAMAGED_SWARM_KEY):
         key_file.load(tmp_path)
 
 
-def test_a_file_of_an_older_version_says_what_to_do(tmp_path: Path) -> None:
+def test_outdated_key_file_is_rejected(tmp_path: Path) -> None:
     write_atomically(
         tmp_path / key_file.FILE,
         add_checksum(key_file.FILE, '{"format": 1, "swarm": "x", "created": true}'),
@@ -70,7 +70,7 @@ def test_a_file_of_an_older_version_says_what_to_do(tmp_path: Path) -> None:
         key_file.load(tmp_path)
 
 
-def test_a_swarm_created_ahead_is_the_one_that_its_first_node_runs(tmp_path: Path) -> None:
+def test_swarm_created_ahead_is_reused(tmp_path: Path) -> None:
     directory = tmp_path / "node1"
     invitation = decode(create_swarm_ahead(directory, "demo", MODELS_MODE))
     ring = key_file.load(directory)
@@ -86,7 +86,7 @@ def test_a_swarm_created_ahead_is_the_one_that_its_first_node_runs(tmp_path: Pat
     )
 
 
-def test_names_for_public_places_tell_swarms_apart_and_no_keys() -> None:
+def test_tag_and_rendezvous_identify_swarm_and_survive_bans() -> None:
     ring = create_keyring(US, "x")
     other = create_keyring(US, "x")
     assert len({ring.tag, other.tag, Keyring("y", ring.swarm_id).tag}) == 3

@@ -61,7 +61,7 @@ def keys(node: Node) -> int:
     return len(access.keyring.keys)
 
 
-async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_back(
+async def test_ban_reaches_all_members_including_absent_ones(
     make: Make, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     alice = make("alice", swarm="greenhouse")
@@ -130,7 +130,7 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
         assert alice.status().errors == 0
 
 
-async def test_an_invitation_for_one_lets_one_in_and_says_why_it_keeps_others_out(
+async def test_single_use_invitation_admits_one_node(
     make: Make, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with make("alice", swarm="greenhouse") as alice:
@@ -152,7 +152,7 @@ async def test_an_invitation_for_one_lets_one_in_and_says_why_it_keeps_others_ou
             assert bob.admission.invitation is None, "it may invite nobody"
 
 
-async def test_a_start_that_fails_costs_nobody_his_swarm(make: Make, tmp_path: Path) -> None:
+async def test_failed_task_load_keeps_previous_swarm(make: Make, tmp_path: Path) -> None:
     async with make("alice", swarm="greenhouse") as alice, make("bob", swarm="farm"):
         invitation = alice.admission.invite()
     lost = Node(
@@ -169,7 +169,9 @@ async def test_a_start_that_fails_costs_nobody_his_swarm(make: Make, tmp_path: P
 
 
 @pytest.mark.parametrize("trouble", ["the gradients of another swarm", "a file in the way"])
-async def test_nor_does_one_that_finds(make: Make, tmp_path: Path, trouble: str) -> None:
+async def test_failed_storage_setup_keeps_previous_swarm(
+    make: Make, tmp_path: Path, trouble: str
+) -> None:
     async with make("alice", swarm="greenhouse") as alice, make("bob", swarm="farm"):
         invitation = alice.admission.invite()
     if trouble == "a file in the way":
@@ -187,7 +189,7 @@ async def test_nor_does_one_that_finds(make: Make, tmp_path: Path, trouble: str)
     assert (kept.swarm, len(kept.keys)) == ("farm", 1)
 
 
-async def test_somebody_is_allowed_by_peer_id(make: Make, caplog: pytest.LogCaptureFixture) -> None:
+async def test_peer_is_allowed_by_id(make: Make, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "p2pnode")
     alice = make("alice", swarm="greenhouse")
     bob = make("bob")
@@ -217,7 +219,7 @@ def eve_peer(alice: Node, bob_id: str) -> str:
     return next(str(peer) for peer in alice.status().allowed if peer != bob_id)
 
 
-async def test_a_ban_while_the_node_rests_is_told_when_it_runs_again(make: Make) -> None:
+async def test_offline_ban_spreads_after_restart(make: Make) -> None:
     alice = make("alice")
     await alice.start()
     invitation = alice.admission.invite()
@@ -236,7 +238,7 @@ async def test_a_ban_while_the_node_rests_is_told_when_it_runs_again(make: Make)
             await until(lambda: keys(bob) == keys(alice) == 2)
 
 
-async def test_who_was_banned_a_moment_before_the_stop_stays_so(make: Make) -> None:
+async def test_ban_just_before_stop_is_saved(make: Make) -> None:
     strangers = [peer_text(Identity(bytes([number]) * 32).peer) for number in range(8)]
     async with make("alice", swarm="greenhouse") as alice:
         for stranger in strangers:

@@ -39,9 +39,7 @@ def node(tmp_path: Path) -> NodeContext:
 
 
 @each_source
-def test_it_says_whether_the_config_wants_it_and_is_one_of_two_kinds(
-    node: NodeContext, name: str
-) -> None:
+def test_source_reports_enabled_and_is_poll_or_push(node: NodeContext, name: str) -> None:
     make = find("discovery source", SOURCES, name)
     assert make.enabled(node.config) in (True, False)
     source = make(node)
@@ -50,7 +48,7 @@ def test_it_says_whether_the_config_wants_it_and_is_one_of_two_kinds(
 
 
 @each_source
-async def test_where_nobody_is_it_finds_nobody_and_ends_when_told_to(
+async def test_source_finds_nothing_in_empty_network_and_can_be_cancelled(
     node: NodeContext, name: str
 ) -> None:
     """It may fail, as multicast does where there is no network, and the status says why."""

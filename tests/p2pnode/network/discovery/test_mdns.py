@@ -88,20 +88,20 @@ async def on_air(number: int, rendezvous: bytes = RENDEZVOUS) -> AsyncIterator[R
         assert task.cancelled()
 
 
-async def test_two_nodes_of_a_swarm_find_each_other_and_nobody_else(namespace: None) -> None:
-    async with on_air(1) as one, on_air(3, OTHER) as stranger:
-        await until(lambda: one.calls and stranger.calls)
+async def test_members_find_each_other_and_no_other_swarm(namespace: None) -> None:
+    async with on_air(1) as alice, on_air(3, OTHER) as stranger:
+        await until(lambda: alice.calls and stranger.calls)
         began = time.monotonic()
-        async with on_air(2) as two:
-            await until(lambda: one.found and two.found)
+        async with on_air(2) as bob:
+            await until(lambda: alice.found and bob.found)
             assert time.monotonic() - began < mdns.CHECK_S
             await asyncio.sleep(0.5)
-    assert set(one.found) == {address(2)}
-    assert set(two.found) == {address(1)}
+    assert set(alice.found) == {address(2)}
+    assert set(bob.found) == {address(1)}
     assert stranger.found == []
 
 
-async def test_other_software_reads_what_we_say_and_we_do_not_take_it_for_ours(
+async def test_announcement_interoperates_with_py_libp2p(
     namespace: None,
 ) -> None:
     """The libp2p package's own listener and broadcaster, as the other side."""
@@ -131,7 +131,7 @@ async def test_other_software_reads_what_we_say_and_we_do_not_take_it_for_ours(
         assert libc.setns(here, CLONE_NEWNET) == 0
         return start_libp2p()
 
-    async with on_air(1) as one:
+    async with on_air(1) as alice:
         zeroconf, listener, speaker = await loop.run_in_executor(None, in_our_network)
         try:
             await until(lambda: discovered)
@@ -142,18 +142,18 @@ async def test_other_software_reads_what_we_say_and_we_do_not_take_it_for_ours(
                 await loop.run_in_executor(None, end)
     assert str(discovered[0].peer_id) == peer_text(peer(1))
     assert [str(found) for found in discovered[0].addrs] == ["/ip4/127.0.0.1/tcp/4001"]
-    assert one.found == []
+    assert alice.found == []
 
 
 @given(st.binary(max_size=9000))
-def test_no_text_breaks_the_reader(text: bytes) -> None:
+def test_arbitrary_txt_record_never_raises(text: bytes) -> None:
     assert (
         parse_txt_record(text, swarm_tag(RENDEZVOUS)) == ()
         or swarm_tag(RENDEZVOUS).encode() in text
     )
 
 
-def test_texts_carry_addresses_and_the_tag_and_never_the_rendezvous() -> None:
+def test_txt_record_has_addresses_and_tag_but_no_rendezvous() -> None:
     tag = swarm_tag(RENDEZVOUS)
     many = [address(number) for number in range(1, 40)]
     text = encode_txt_record(tag, [many[0] + "x" * STRING_BYTES_MAX, *many])
@@ -167,7 +167,7 @@ def test_texts_carry_addresses_and_the_tag_and_never_the_rendezvous() -> None:
     )
 
 
-def test_interfaces_are_those_we_listen_on(namespace: None) -> None:
+def test_multicast_uses_listen_interfaces(namespace: None) -> None:
     subprocess.run(
         "ip link add v0 type veth peer name v1 && ip link set v0 up && ip addr add 10.9.0.1/24 "
         "dev v0",
@@ -189,9 +189,7 @@ def test_interfaces_are_those_we_listen_on(namespace: None) -> None:
             multicast_interfaces(nothing)
 
 
-async def test_an_interface_that_comes_later_is_used_then(
-    namespace: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_new_interface_is_used(namespace: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mdns, "CHECK_S", 0.1)
     listens = [address(1)]
     recorder = Recorder()
@@ -213,17 +211,17 @@ async def test_an_interface_that_comes_later_is_used_then(
     await asyncio.wait((task, task2), timeout=COME_S)
 
 
-async def test_a_port_that_another_program_keeps_to_itself_is_said(namespace: None) -> None:
+async def test_occupied_port_is_reported(namespace: None) -> None:
     recorder = Recorder()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as selfish:
         selfish.bind(("0.0.0.0", 5353))
         with pytest.raises(MdnsError, match="port 5353 is held by a program that doesn't share it"):
             await Mdns(peer(1), RENDEZVOUS, lambda: [address(1)]).listen(recorder)
-    async with on_air(1) as one:
-        await until(lambda: one.calls)
+    async with on_air(1) as alice:
+        await until(lambda: alice.calls)
 
 
-async def test_who_stops_as_soon_as_it_has_begun_leaves_no_port_open(namespace: None) -> None:
+async def test_early_cancellation_leaves_no_port_open(namespace: None) -> None:
     for turns in range(1, 8):
         listening = asyncio.create_task(
             Mdns(peer(1), RENDEZVOUS, lambda: (address(1),)).listen(Recorder())
@@ -237,7 +235,7 @@ async def test_who_stops_as_soon_as_it_has_begun_leaves_no_port_open(namespace: 
             alone.bind(("", 5353))
 
 
-async def test_multicast_that_a_firewall_eats_is_said(
+async def test_blocked_multicast_is_reported(
     namespace: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mdns, "OURSELVES_S_MAX", 3.0)
@@ -267,7 +265,7 @@ def _answer(records: list[tuple[str, int, bytes]]) -> bytes:
     )
 
 
-async def test_thousands_of_services_and_junk_are_bounded_and_harmless(
+async def test_flood_of_services_is_bounded(
     namespace: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mdns, "RESOLVE_S_MAX", 0.05)
@@ -282,8 +280,8 @@ async def test_thousands_of_services_and_junk_are_bounded_and_harmless(
     dice = random.Random(7)
     tag = swarm_tag(RENDEZVOUS)
     slowest = 0.0
-    async with on_air(1) as one:
-        await until(lambda: one.calls)
+    async with on_air(1) as alice:
+        await until(lambda: alice.calls)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as shouter:
             shouter.setsockopt(
                 socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1")
@@ -311,16 +309,16 @@ async def test_thousands_of_services_and_junk_are_bounded_and_harmless(
                 slowest = max(slowest, time.thread_time() - began)
                 assert len(made[0]._waiting) <= WAITING_MAX
                 assert len(made[0]._known) <= mdns.INSTANCES_MAX
-        async with on_air(2) as two:
-            await until(lambda: address(2) in one.found and address(1) in two.found)
+        async with on_air(2) as bob:
+            await until(lambda: address(2) in alice.found and address(1) in bob.found)
         assert len(made[0]._known) > 10, "the junk did arrive"
     assert slowest < 5.0, "nobody else in this loop had to wait long"
 
 
-async def test_an_instance_whose_text_comes_later_is_asked_for_it(namespace: None) -> None:
+async def test_missing_txt_record_is_resolved_later(namespace: None) -> None:
     """Its name comes alone, as from a responder that sends no additional records."""
-    async with on_air(1) as one:
-        await until(lambda: one.calls)
+    async with on_air(1) as alice:
+        await until(lambda: alice.calls)
         shy = AsyncZeroconf(interfaces=["127.0.0.1"])
         name = f"{'b' * 32}.{SERVICE}"
         info = AsyncServiceInfo(
@@ -337,10 +335,10 @@ async def test_an_instance_whose_text_comes_later_is_asked_for_it(namespace: Non
             )
             sender.sendto(_answer([(SERVICE, 12, _name(name))]), GROUP)
             await asyncio.sleep(0.3)
-            assert one.found == []
+            assert alice.found == []
             text = encode_txt_record(swarm_tag(RENDEZVOUS), [address(5)])
             sender.sendto(_answer([(name, 16, text)]), GROUP)
-        await until(lambda: one.found == [address(5)])
+        await until(lambda: alice.found == [address(5)])
         await shy.async_close()
 
 
@@ -349,19 +347,19 @@ async def test_an_instance_whose_text_comes_later_is_asked_for_it(namespace: Non
     [_name("printer.example."), _name("printer.local."), b"\x3f" + b"\xff" * 63 + _name(SERVICE)],
     ids=["elsewhere", "no instance", "no text"],
 )
-async def test_a_name_that_is_none_deafens_nobody(
+async def test_invalid_instance_name_does_not_stop_browsing(
     namespace: None, name: bytes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """What a handler raises keeps zeroconf from telling of anybody else: one packet would do for a
     whole session.
     """
     monkeypatch.setattr(mdns, "RESOLVE_S_MAX", 0.05)
-    async with on_air(1) as one:
+    async with on_air(1) as alice:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as shouter:
             shouter.setsockopt(
                 socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1")
             )
-            while not one.calls:
+            while not alice.calls:
                 shouter.sendto(_answer([(SERVICE, 12, name)]), GROUP)
                 await asyncio.sleep(0.1)
             shy = f"{'b' * 32}.{SERVICE}"  # its text comes when it is asked for
@@ -370,7 +368,7 @@ async def test_a_name_that_is_none_deafens_nobody(
             shouter.sendto(
                 _answer([(shy, 16, encode_txt_record(swarm_tag(RENDEZVOUS), [address(5)]))]), GROUP
             )
-            await until(lambda: address(5) in one.found)
+            await until(lambda: address(5) in alice.found)
         async with on_air(2):
-            await until(lambda: address(2) in one.found)
+            await until(lambda: address(2) in alice.found)
     assert not [entry.getMessage() for entry in caplog.records if entry.levelname == "ERROR"]

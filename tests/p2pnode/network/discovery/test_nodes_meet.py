@@ -53,9 +53,7 @@ async def met(*nodes: Node) -> None:
 
 
 @pytest.mark.long
-async def test_a_node_that_starts_alone_is_found_in_the_local_network(
-    namespace: None, tmp_path: Path
-) -> None:
+async def test_node_is_found_through_mdns(namespace: None, tmp_path: Path) -> None:
     async with make(tmp_path / "a", mdns=True) as a:
         await until(lambda: source(a, "mdns").last_success_s is not None)
         assert (source(a, "mdns").found, source(a, "mdns").error, a.report().peers) == (
@@ -73,9 +71,7 @@ async def test_a_node_that_starts_alone_is_found_in_the_local_network(
 
 
 @pytest.mark.long
-async def test_a_node_finds_again_whom_it_knew_though_its_address_has_changed(
-    namespace: None, tmp_path: Path
-) -> None:
+async def test_known_peer_is_found_at_new_address(namespace: None, tmp_path: Path) -> None:
     async with make(tmp_path / "a") as a, make(tmp_path / "b") as b:
         await b.join(a.addresses[0])
         await met(a, b)
@@ -89,7 +85,7 @@ async def test_a_node_finds_again_whom_it_knew_though_its_address_has_changed(
 
 
 @pytest.mark.long
-async def test_a_network_without_multicast_is_a_state_that_ends_and_the_others_go_on(
+async def test_mdns_failure_is_reported_and_recovers(
     namespace: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runner, "RETRY_S_MIN", 0.5)
@@ -107,7 +103,7 @@ async def test_a_network_without_multicast_is_a_state_that_ends_and_the_others_g
 
 
 @pytest.mark.long
-async def test_nodes_that_know_only_a_helper_meet_also_when_it_was_away(
+async def test_nodes_meet_through_relay_that_was_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runner, "RETRY_S_MIN", 0.5)
@@ -130,7 +126,7 @@ async def test_nodes_that_know_only_a_helper_meet_also_when_it_was_away(
             await again.stop()
 
 
-async def test_an_interface_that_comes_later_is_told_to_others(
+async def test_new_interface_is_announced(
     namespace: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(autonat, "SEARCH_S", 0.3)

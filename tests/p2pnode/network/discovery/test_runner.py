@@ -125,9 +125,7 @@ def given(*addresses: str) -> Poll:
     return Poll("given", source.find)
 
 
-async def test_a_source_that_fails_is_asked_again_with_growing_pauses_and_used_again_once_it_works() -> (
-    None
-):
+async def test_failing_source_backs_off_and_recovers() -> None:
     times: list[float] = []
     works = False
 
@@ -156,7 +154,7 @@ async def test_a_source_that_fails_is_asked_again_with_growing_pauses_and_used_a
         assert pauses[0] < 0.06, "a success resets the pause"
 
 
-async def test_who_has_peers_asks_nobody_and_who_loses_them_asks_at_once() -> None:
+async def test_sources_are_polled_only_while_peers_are_needed() -> None:
     async with running(given(A)) as swarm:
         await swarm.until(lambda: swarm.found)
         swarm.needs_peers = False
@@ -168,7 +166,7 @@ async def test_who_has_peers_asks_nobody_and_who_loses_them_asks_at_once() -> No
         await swarm.until(lambda: swarm.found == [A], 0.5)
 
 
-async def test_a_source_that_must_be_asked_anyway_is() -> None:
+async def test_announcing_source_is_always_polled() -> None:
     asked: list[int] = []
 
     async def announcing() -> Sequence[str]:
@@ -181,7 +179,7 @@ async def test_a_source_that_must_be_asked_anyway_is() -> None:
 
 
 @pytest.mark.parametrize("stubborn", [False, True])
-async def test_a_source_that_hangs_is_given_up_after_its_deadline(stubborn: bool) -> None:
+async def test_hanging_source_times_out(stubborn: bool) -> None:
     calls: list[int] = []
     let_go = asyncio.Event()
 
@@ -240,7 +238,7 @@ class Nasty:
         return self.answers[self.count % len(self.answers)]
 
 
-async def test_junk_never_reaches_the_core_and_is_said() -> None:
+async def test_invalid_results_are_dropped_and_reported() -> None:
     nasty = Nasty()
     async with running(Poll("nasty", nasty), given(A)) as swarm:
         await swarm.until(lambda: nasty.count > 2 * len(nasty.answers), 20)
@@ -249,7 +247,7 @@ async def test_junk_never_reaches_the_core_and_is_said() -> None:
         assert swarm.row("nasty").found == 0
 
 
-async def test_a_source_that_cancels_or_ends_itself_takes_nobody_along() -> None:
+async def test_source_that_ends_does_not_affect_others() -> None:
     async def suicidal() -> Sequence[str]:
         raise asyncio.CancelledError
 
@@ -277,7 +275,7 @@ async def test_a_source_that_cancels_or_ends_itself_takes_nobody_along() -> None
         assert swarm.row("ends").last_success_s is not None
 
 
-async def test_what_is_heard_is_told_at_once_and_again_when_peers_are_missing() -> None:
+async def test_pushed_addresses_are_repeated_when_peers_are_needed() -> None:
     async def listen(found: OnAddresses) -> None:
         found(())  # it works, and nobody is there yet
         await speak.wait()
@@ -299,7 +297,7 @@ async def test_what_is_heard_is_told_at_once_and_again_when_peers_are_missing() 
         assert set(swarm.found) == {B}
 
 
-async def test_what_is_heard_is_bounded_in_size_and_in_pace() -> None:
+async def test_pushed_addresses_are_bounded_and_rate_limited() -> None:
     flood = [[address(1000 * number + n) for n in range(200)] for number in range(20)]
 
     async def shout(found: OnAddresses) -> None:
@@ -316,7 +314,7 @@ async def test_what_is_heard_is_bounded_in_size_and_in_pace() -> None:
         )
 
 
-async def test_a_listener_that_broke_is_started_again_and_forgets_its_failure() -> None:
+async def test_failed_push_source_is_restarted() -> None:
     starts: list[int] = []
 
     async def listen(found: OnAddresses) -> None:
@@ -333,7 +331,7 @@ async def test_a_listener_that_broke_is_started_again_and_forgets_its_failure() 
         assert len(starts) == 4
 
 
-async def test_a_listener_that_gives_no_sign_of_life_is_started_again(
+async def test_silent_push_source_is_restarted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(discovery_module, "SILENCE_S_MAX", 0.15)
@@ -353,7 +351,7 @@ async def test_a_listener_that_gives_no_sign_of_life_is_started_again(
         await swarm.until(lambda: len(starts) > 2)
 
 
-async def test_a_source_that_can_not_even_be_called_takes_nobody_along() -> None:
+async def test_source_that_raises_on_call_does_not_affect_others() -> None:
     def broken(*nothing: object) -> Any:
         raise RuntimeError("not even a coroutine")
 
@@ -368,7 +366,7 @@ async def test_a_source_that_can_not_even_be_called_takes_nobody_along() -> None
         )
 
 
-async def test_addresses_given_are_bounded() -> None:
+async def test_static_addresses_are_bounded() -> None:
     kept = StaticAddresses()
     kept.add(A)
     for number in range(STATIC_MAX):
@@ -378,7 +376,7 @@ async def test_addresses_given_are_bounded() -> None:
     assert addresses[0] == address(10)
 
 
-def test_usable_addresses_are_few_short_and_name_a_peer() -> None:
+def test_usable_keeps_only_valid_addresses() -> None:
     assert usable([A, A, B]) == (A, B)
     assert len(usable(address(number) for number in range(1000))) == ADDRESSES_MAX
     assert (
@@ -388,12 +386,10 @@ def test_usable_addresses_are_few_short_and_name_a_peer() -> None:
     assert usable([relayed]) == (relayed,)
 
 
-# --- what the core makes of it --------------------------------------------------------------------
+# --- the core's use of addresses ------------------------------------------------------------------
 
 
-def test_a_fresh_address_of_a_known_peer_is_dialed_too_and_first_once_the_old_one_has_failed() -> (
-    None
-):
+def test_new_address_of_known_peer_is_preferred_after_failure() -> None:
     bench = Bench(contacts=[1])
     fresh = core_address(1).replace("/sim/1", "/sim/99")
     bench.do(ev.Join((fresh,)))
@@ -406,7 +402,7 @@ def test_a_fresh_address_of_a_known_peer_is_dialed_too_and_first_once_the_old_on
     ]
 
 
-def test_a_flood_of_names_neither_fills_the_table_of_seeds_nor_keeps_new_ones_out() -> None:
+def test_seed_table_is_bounded_and_keeps_newest() -> None:
     bench = Bench(limits=replace(LAPTOP, contacts_known_max=8, dials_max=1))
     bench.do(ev.Join(tuple(core_address(n) for n in range(1, 40))))
     bench.do(ev.Join((core_address(1), core_address(39))))

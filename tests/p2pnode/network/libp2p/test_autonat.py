@@ -34,7 +34,7 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relays]:
     await made.close()
 
 
-async def test_who_is_reached_is_public_and_takes_no_place(world: Relays) -> None:
+async def test_reachable_node_is_public_without_reservation(world: Relays) -> None:
     relay = await world.relay()
     node = await world.add(1, via=relay.transport.addresses)
     await until(lambda: node.transport.nat_status().reachability == "public", "being reached")
@@ -44,7 +44,7 @@ async def test_who_is_reached_is_public_and_takes_no_place(world: Relays) -> Non
     )
 
 
-async def test_helpers_that_are_away_are_a_state(world: Relays) -> None:
+async def test_unreachable_relay_is_reported(world: Relays) -> None:
     away = "/ip4/127.0.0.1/tcp/1/p2p/" + peer_text(Identity(seed(6)).peer)
     began = time.monotonic()
     node = await world.add(1, via=[away])
@@ -55,7 +55,7 @@ async def test_helpers_that_are_away_are_a_state(world: Relays) -> None:
     assert node.transport.addresses
 
 
-async def test_a_helper_that_falls_silent_in_the_handshake_is_tried_again(world: Relays) -> None:
+async def test_relay_that_stalls_in_handshake_is_retried(world: Relays) -> None:
     calls = []
 
     async def begin(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -71,7 +71,7 @@ async def test_a_helper_that_falls_silent_in_the_handshake_is_tried_again(world:
         await until(lambda: len(calls) > 1, "another try")
 
 
-async def test_a_relay_dials_back_at_the_address_of_who_asks_and_no_other(world: Relays) -> None:
+async def test_relay_dials_back_only_requesters_ip(world: Relays) -> None:
     relay = await world.relay()
     node = await world.add(1)
     relay_service = inner(relay)._relay
@@ -106,7 +106,7 @@ async def test_a_relay_dials_back_at_the_address_of_who_asks_and_no_other(world:
     )
 
 
-async def test_a_reservation_is_for_who_asks_whoever_it_names(world: Relays) -> None:
+async def test_reservation_ignores_named_peer_id(world: Relays) -> None:
     relay = await world.relay()
     node = await world.add(1)
     victim = ID.from_base58(peer_text(Identity(seed(7)).peer))

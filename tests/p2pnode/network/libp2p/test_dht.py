@@ -105,66 +105,64 @@ async def nodes() -> AsyncIterator[Nodes]:
         await transport.stop()
 
 
-async def test_two_nodes_that_know_only_a_helper_find_each_other_and_link(nodes: Nodes) -> None:
+async def test_nodes_find_each_other_through_relay(nodes: Nodes) -> None:
     relay = await nodes.start(1, relay=True)
-    one, two, three = [await nodes.start(number, relay.addresses[0]) for number in (2, 3, 4)]
-    assert await one.meet(KEY) == ()
-    assert found_by(await two.meet(KEY)) == {name(2)}
-    assert found_by(await one.meet(KEY)) == {name(3)}
-    assert await three.meet(OTHER) == (), "another swarm's key"
+    alice, bob, carol = [await nodes.start(number, relay.addresses[0]) for number in (2, 3, 4)]
+    assert await alice.meet(KEY) == ()
+    assert found_by(await bob.meet(KEY)) == {name(2)}
+    assert found_by(await alice.meet(KEY)) == {name(3)}
+    assert await carol.meet(OTHER) == (), "another swarm's key"
     assert found_by(await relay.meet(KEY)) == {name(2), name(3)}
-    assert found_by(await one.meet(KEY)) == {name(1), name(3)}, "a relay may be a member too"
-    one.dial(None, two.addresses)
+    assert found_by(await alice.meet(KEY)) == {name(1), name(3)}, "a relay may be a member too"
+    alice.dial(None, bob.addresses)
     await until(lambda: nodes.ups(2))
     assert not any(isinstance(event, PeerUp) for event in nodes.events[1]), "to ask makes no link"
 
 
-async def test_a_lookup_over_a_link_leaves_it_as_it_is(nodes: Nodes) -> None:
+async def test_lookup_over_link_keeps_link_open(nodes: Nodes) -> None:
     relay = await nodes.start(1, relay=True)
-    one = await nodes.start(2, relay.addresses[0])
-    one.dial(None, relay.addresses)
+    alice = await nodes.start(2, relay.addresses[0])
+    alice.dial(None, relay.addresses)
     await until(lambda: nodes.ups(2) and nodes.ups(1))
     for _ in range(20):  # more than one connection has streams
-        await one.meet(KEY)
+        await alice.meet(KEY)
         await asyncio.sleep(0.1)  # no faster than anybody may open them
     assert not any(isinstance(event, PeerDown) for event in nodes.events[2])
     connections = inner(relay)._engine.host.get_network().get_connections(ID.from_base58(name(2)))
     assert len(connections) <= 2, "the link's, and the one that keeps a place at the relay"
 
 
-async def test_one_that_serves_no_dht_is_said_and_its_link_survives(nodes: Nodes) -> None:
+async def test_lookup_at_non_server_fails_and_keeps_link(nodes: Nodes) -> None:
     plain = await nodes.start(1)
-    one = await nodes.start(2, plain.addresses[0])
-    one.dial(None, plain.addresses)
+    alice = await nodes.start(2, plain.addresses[0])
+    alice.dial(None, plain.addresses)
     await until(lambda: nodes.ups(2))
     for _ in range(20):
         with pytest.raises(OSError, match="no relay answers"):
-            await one.meet(KEY)
+            await alice.meet(KEY)
         await asyncio.sleep(0.1)
     assert not any(isinstance(event, PeerDown) for event in nodes.events[2])
 
 
-async def test_a_helper_that_was_away_is_used_again(nodes: Nodes) -> None:
+async def test_restarted_relay_is_used_again(nodes: Nodes) -> None:
     relay = await nodes.start(1, relay=True)
     address = relay.addresses[0]
-    one = await nodes.start(2, address)
-    two = await nodes.start(3, address)
-    await one.meet(KEY)
+    alice = await nodes.start(2, address)
+    bob = await nodes.start(3, address)
+    await alice.meet(KEY)
     await relay.stop()
     began = time.monotonic()
     with pytest.raises(OSError, match="no relay answers"):
-        await two.meet(KEY)
+        await bob.meet(KEY)
     assert time.monotonic() - began < dht_client.LOOKUP_S_MAX
     await nodes.start(1, relay=True, listen=address.partition("/p2p/")[0])
-    assert await two.meet(KEY) == (), "it has forgotten what it knew"
-    assert found_by(await one.meet(KEY)) == {name(3)}
-    assert found_by(await two.meet(KEY)) == {name(2)}
+    assert await bob.meet(KEY) == (), "it has forgotten what it knew"
+    assert found_by(await alice.meet(KEY)) == {name(3)}
+    assert found_by(await bob.meet(KEY)) == {name(2)}
 
 
 @pytest.mark.long
-async def test_one_helper_of_several_is_enough_and_a_silent_one_costs_seconds_only(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_one_working_relay_is_enough(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dht_client, "SERVER_S_MAX", 2.0)
     relay = await nodes.start(1, relay=True)
     silent = socket.create_server(("127.0.0.1", 0))
@@ -174,22 +172,22 @@ async def test_one_helper_of_several_is_enough_and_a_silent_one_costs_seconds_on
         f"/ip4/127.0.0.1/tcp/1/p2p/{name(8)}",
         relay.addresses[0],
     )
-    one = await nodes.start(2, *via)
-    two = await nodes.start(3, *via)
+    alice = await nodes.start(2, *via)
+    bob = await nodes.start(3, *via)
     began = time.monotonic()
-    await asyncio.gather(one.meet(KEY), two.meet(KEY))
-    assert found_by(await one.meet(KEY)) == {name(3)}
+    await asyncio.gather(alice.meet(KEY), bob.meet(KEY))
+    assert found_by(await alice.meet(KEY)) == {name(3)}
     assert time.monotonic() - began < dht_client.LOOKUP_S_MAX
     silent.close()
 
 
-async def test_helpers_that_know_each_other_pass_askers_on(nodes: Nodes) -> None:
+async def test_relay_refers_clients_to_other_relays(nodes: Nodes) -> None:
     far = await nodes.start(1, relay=True)
     near = await nodes.start(2, *far.addresses, relay=True)
-    one = await nodes.start(3, *near.addresses)
-    two = await nodes.start(4, *far.addresses)
-    await one.meet(KEY)
-    assert found_by(await two.meet(KEY)) == {name(3)}
+    alice = await nodes.start(3, *near.addresses)
+    bob = await nodes.start(4, *far.addresses)
+    await alice.meet(KEY)
+    assert found_by(await bob.meet(KEY)) == {name(3)}
 
 
 class Package:
@@ -232,11 +230,9 @@ def package() -> Iterator[Package]:
     made.close()
 
 
-async def test_a_server_of_the_packages_dht_will_do_as_a_helper(
-    nodes: Nodes, package: Package
-) -> None:
-    one = await nodes.start(2, package.address)
-    two = await nodes.start(3, package.address)
+async def test_lookup_works_with_py_libp2p_server(nodes: Nodes, package: Package) -> None:
+    alice = await nodes.start(2, package.address)
+    bob = await nodes.start(3, package.address)
 
     async def meet(node: Libp2pTransport) -> tuple[str, ...]:
         """As discovery does, which asks again: on a busy machine the package's server at times
@@ -249,15 +245,15 @@ async def test_a_server_of_the_packages_dht_will_do_as_a_helper(
                 await asyncio.sleep(0.2)
         return await node.meet(KEY)
 
-    assert await meet(one) == ()
-    assert found_by(await meet(two)) == {name(2)}
-    assert found_by(await meet(one)) == {name(3)}
+    assert await meet(alice) == ()
+    assert found_by(await meet(bob)) == {name(2)}
+    assert found_by(await meet(alice)) == {name(3)}
 
 
-async def test_the_packages_dht_finds_what_our_helper_keeps(nodes: Nodes, package: Package) -> None:
+async def test_py_libp2p_client_works_with_our_server(nodes: Nodes, package: Package) -> None:
     relay = await nodes.start(1, relay=True)
-    one = await nodes.start(2, relay.addresses[0])
-    await one.meet(KEY)
+    alice = await nodes.start(2, relay.addresses[0])
+    await alice.meet(KEY)
 
     async def ask() -> list[tuple[str, list[str]]]:
         from libp2p.peer.peerinfo import info_from_p2p_addr
@@ -271,9 +267,9 @@ async def test_the_packages_dht_finds_what_our_helper_keeps(nodes: Nodes, packag
         return [(str(info.peer_id), [str(address) for address in info.addrs]) for info in found]
 
     found = await asyncio.to_thread(package.call, ask)
-    where = one.local_addresses[0].partition("/p2p/")[0]
+    where = alice.local_addresses[0].partition("/p2p/")[0]
     assert [(who, where in addresses) for who, addresses in found] == [(name(2), True)]
-    assert [address.rpartition("/p2p/")[2] for address in await one.meet(OTHER)] == [
+    assert [address.rpartition("/p2p/")[2] for address in await alice.meet(OTHER)] == [
         str(package.host.get_id())
     ]
 
@@ -303,7 +299,7 @@ def junk(dice: random.Random) -> bytes:
         ),
     ],
 )
-async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(
+async def test_malicious_server_does_not_break_lookup(
     nodes: Nodes, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if kind not in ("junk", "garbage"):  # The lookup doesn't wait for these two.
@@ -329,15 +325,15 @@ async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(
         inner(attacker)._engine.host.set_stream_handler(KAD, lie)
 
     await inner(attacker)._thread.call(install)
-    one = await nodes.start(2, attacker.addresses[0], relay.addresses[0])
-    two = await nodes.start(3, relay.addresses[0])
+    alice = await nodes.start(2, attacker.addresses[0], relay.addresses[0])
+    bob = await nodes.start(3, relay.addresses[0])
     began = time.monotonic()
-    await one.meet(KEY)
+    await alice.meet(KEY)
     assert time.monotonic() - began < dht_client.LOOKUP_S_MAX
-    await two.meet(KEY)
-    assert name(3) in {address.rpartition("/p2p/")[2] for address in usable(await one.meet(KEY))}
-    assert len(await one.meet(KEY)) <= FOUND_MAX
-    one.dial(None, two.addresses)
+    await bob.meet(KEY)
+    assert name(3) in {address.rpartition("/p2p/")[2] for address in usable(await alice.meet(KEY))}
+    assert len(await alice.meet(KEY)) <= FOUND_MAX
+    alice.dial(None, bob.addresses)
     await until(lambda: nodes.ups(2))
 
 
@@ -349,14 +345,14 @@ async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(
         *(pytest.param(kind, marks=pytest.mark.long) for kind in ("garbage", "silent", "huge")),
     ],
 )
-async def test_strangers_at_a_helper_neither_block_nor_fill_it(nodes: Nodes, kind: str) -> None:
+async def test_malicious_clients_cannot_block_or_fill_server(nodes: Nodes, kind: str) -> None:
     relay = await nodes.start(1, relay=True)
     dht = inner(relay)._dht.server
     dht.limits = replace(
         LIMITS, stream_s_max=1.0, streams_max=4, messages_per_s_max=50, messages_burst=50
     )
     stranger = await nodes.start(2)
-    one = await nodes.start(3, relay.addresses[0])
+    alice = await nodes.start(3, relay.addresses[0])
     dice = random.Random(3)
     others = Message(type=Message.ADD_PROVIDER, key=dht_key(KEY))
     for number in range(200):
@@ -390,7 +386,7 @@ async def test_strangers_at_a_helper_neither_block_nor_fill_it(nodes: Nodes, kin
     async with asyncio.timeout(COME_S):
         while True:
             try:
-                await one.meet(KEY)
+                await alice.meet(KEY)
                 break
             except OSError:
                 await asyncio.sleep(0.2)
@@ -398,7 +394,7 @@ async def test_strangers_at_a_helper_neither_block_nor_fill_it(nodes: Nodes, kin
     await until(lambda: dht._streams == 0)
 
 
-def test_records_are_bounded_by_key_by_guest_and_in_all_and_they_end() -> None:
+def test_provider_records_are_bounded_and_expire() -> None:
     limits = KadLimits(records_max=50, key_records_max=20, network_records_max=10, record_s=100.0)
     kept = Providers(limits, random.Random(1))
     for number in range(30):
@@ -432,7 +428,7 @@ def test_records_are_bounded_by_key_by_guest_and_in_all_and_they_end() -> None:
 
 @settings(max_examples=100)
 @given(st.binary(max_size=400), st.sampled_from([0, 1, 2, 3, 4, 5]))
-def test_no_message_breaks_a_helper(raw: bytes, kind: int) -> None:
+def test_arbitrary_message_never_breaks_server(raw: bytes, kind: int) -> None:
     relay = DhtServer(LIMITS, [], random.Random(1))
     message = Message()
     with suppress(ValueError, DecodeError):  # the stream is reset
@@ -442,7 +438,7 @@ def test_no_message_breaks_a_helper(raw: bytes, kind: int) -> None:
     assert len(relay.providers._records) <= 1
 
 
-def test_a_walk_is_bounded_and_goes_towards_the_key() -> None:
+def test_lookup_is_bounded_and_approaches_key() -> None:
     key = dht_key(KEY)
     lookup = Lookup(key, [ProviderRecord(peer(1), (ADDRESS,))], peer(0))
     asked: list[ID] = []
@@ -466,7 +462,7 @@ def test_a_walk_is_bounded_and_goes_towards_the_key() -> None:
     assert peer(0) not in asked
 
 
-def test_keys_and_names() -> None:
+def test_dht_key_and_provider_validation() -> None:
     assert dht_key(KEY)[:2] == b"\x12\x20"
     assert len(dht_key(KEY)) == 34
     assert KEY not in dht_key(KEY)
@@ -487,6 +483,6 @@ def test_keys_and_names() -> None:
     "text",
     ["/p2p/" + "1" * 52, "/ip4/192.0.2.7/tcp/1", "/ip4/192.0.2.700/tcp/1/p2p/{}", "/no/p2p/{}"],
 )
-def test_a_helpers_address_that_is_none_is_refused_at_once(text: str) -> None:
+def test_invalid_relay_address_is_rejected(text: str) -> None:
     with raises(ErrorCode.INVALID_ADDRESS, "via"):
         Libp2pTransport(bytes(32), reachability=Reachability(via=(text.format(name(1)),)))

@@ -25,7 +25,7 @@ def ready(backoff: AddressBackoff, *addresses: str) -> list[str]:
     return [where for where, _ in backoff.ready([(address, 1.0) for address in addresses])]
 
 
-def test_an_address_that_failed_rests_whoever_is_said_to_live_there() -> None:
+def test_failed_address_is_in_backoff() -> None:
     clock = Clock()
     backoff = AddressBackoff(LIMITS, clock)
     backoff.failed(HERE)
@@ -37,7 +37,7 @@ def test_an_address_that_failed_rests_whoever_is_said_to_live_there() -> None:
     assert len(backoff._until) == 0
 
 
-def test_an_address_that_answers_needs_no_rest() -> None:
+def test_success_ends_backoff() -> None:
     backoff = AddressBackoff(LIMITS, Clock())
     backoff.failed(HERE)
     backoff.reached(HERE)
@@ -45,7 +45,7 @@ def test_an_address_that_answers_needs_no_rest() -> None:
     assert ready(backoff, HERE, THERE) == [HERE, THERE]
 
 
-def test_a_host_rests_when_many_of_its_ports_do() -> None:
+def test_many_failed_ports_put_host_in_backoff() -> None:
     clock = Clock()
     backoff = AddressBackoff(LIMITS, clock)
     for port in range(LIMITS.address_ports_max):
@@ -57,7 +57,7 @@ def test_a_host_rests_when_many_of_its_ports_do() -> None:
     assert ready(backoff, HERE) == [HERE]
 
 
-def test_this_machine_and_circuits_do_not_rest() -> None:
+def test_loopback_and_circuits_have_no_backoff() -> None:
     backoff = AddressBackoff(LIMITS, Clock())
     local = ["/ip4/127.0.0.1/tcp/1", "/ip6/::1/tcp/1", RELAYED]
     for address in local:
@@ -65,7 +65,7 @@ def test_this_machine_and_circuits_do_not_rest() -> None:
     assert ready(backoff, *local) == local
 
 
-def test_the_books_hold_what_rests_and_no_more() -> None:
+def test_backoff_table_is_bounded() -> None:
     clock = Clock()
     backoff = AddressBackoff(LIMITS, clock)
     for number in range(10_000):
@@ -103,14 +103,14 @@ class Attempts:
         return trio.run(all_of_it, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_a_silent_first_address_costs_a_quarter_of_a_second() -> None:
+def test_silent_address_delays_next_by_stagger() -> None:
     attempts = Attempts({"/a": (4.0, "no answer in time"), "/b": (0.1, ""), "/c": (0.1, "")})
     assert attempts.run() == ("", 0.35)
     assert attempts.began == {"/a": 0.0, "/b": 0.25}
     assert attempts.cut == ["/a"]
 
 
-def test_a_failure_brings_the_next_address_at_once() -> None:
+def test_failure_starts_next_address_immediately() -> None:
     attempts = Attempts(
         {
             "/a": (0.01, "refused"),
@@ -121,7 +121,7 @@ def test_a_failure_brings_the_next_address_at_once() -> None:
     assert attempts.run() == ("another peer answers there", 0.06)
 
 
-def test_a_relay_leaves_direct_addresses_more_time() -> None:
+def test_relayed_address_waits_longer_than_direct() -> None:
     attempts = Attempts({HERE: (0.9, ""), RELAYED: (0.0, "")})
     assert attempts.run() == ("", 0.9)
     assert attempts.began == {HERE: 0.0}

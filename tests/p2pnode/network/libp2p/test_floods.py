@@ -61,7 +61,7 @@ async def world() -> AsyncIterator[Libp2pWorld]:
 @pytest.mark.parametrize(
     ("floods", "count"), ONCE if SCALE == 1 else EACH, ids=lambda value: str(value).replace("'", "")
 )
-async def test_a_flood_leaves_nothing_behind(
+async def test_flood_leaks_no_resources(
     world: Libp2pWorld,
     floods: tuple[str, ...],
     count: int,
@@ -93,7 +93,7 @@ async def test_a_flood_leaves_nothing_behind(
     assert len(engine(node).tcp.limiter) == 0
 
 
-async def test_a_network_that_is_gone_without_a_word_ends_the_link(world: Libp2pWorld) -> None:
+async def test_keepalive_closes_link_to_vanished_host(world: Libp2pWorld) -> None:
     """No FIN and no RST: the peer's kernel drops whatever comes (a socket filter that passes
     nothing).
     """
@@ -113,7 +113,7 @@ async def test_a_network_that_is_gone_without_a_word_ends_the_link(world: Libp2p
 
 
 @pytest.mark.long
-async def test_a_peer_that_is_killed_in_mid_transfer_takes_nobody_with_it(
+async def test_peer_killed_during_transfer_does_not_affect_others(
     world: Libp2pWorld,
 ) -> None:
     node = await world.node(1)
@@ -132,7 +132,7 @@ async def test_a_peer_that_is_killed_in_mid_transfer_takes_nobody_with_it(
     assert after.tasks <= before.tasks
 
 
-async def test_a_peer_that_never_reads_delays_nobody_and_holds_a_bounded_amount(
+async def test_peer_that_never_reads_is_bounded_and_delays_no_other(
     world: Libp2pWorld,
 ) -> None:
     node = await world.node(1)

@@ -174,7 +174,7 @@ def links(status: dict[str, Any]) -> list[str]:
 
 
 def meet(
-    town: Town, relay: Place, one: Place, two: Place, at: str, *more: str
+    town: Town, relay: Place, alice: Place, bob: Place, at: str, *more: str
 ) -> Callable[[Fits], None]:
     """Start two daemons that know each other by invitation only, and a relay of another swarm.
 
@@ -182,9 +182,9 @@ def meet(
     """
     public = town.daemon("relay", relay, "--relay", "--listen", at, "--set", "swarm=another")
     via = ("--via", public["addresses"][0], "--shard-count", "2", *more)
-    first = town.daemon("first", one, *via)
+    first = town.daemon("first", alice, *via)
     assert CIRCUIT in first["addresses"][0], "known at the start, so that the invitation says it"
-    town.daemon("second", two, *via, "--shard-index", "1", "--join", first["join"])
+    town.daemon("second", bob, *via, "--shard-index", "1", "--join", first["join"])
 
     def until(fits: Fits) -> None:
         wait_for(
@@ -197,7 +197,7 @@ def meet(
 
 @pytest.mark.long
 @needs_rights
-def test_two_daemons_behind_two_routers_exchange_models_and_make_a_direct_link(town: Town) -> None:
+def test_daemons_behind_two_nats_upgrade_to_direct_link(town: Town) -> None:
     homes = town.lab.home(CONE), town.lab.home(CONE)
     until = meet(town, town.lab.public, *homes, f"/ip4/{PUBLIC}/tcp/4001", "--listen", LISTEN)
     until(lambda status: status["merges"] > 0)
@@ -207,7 +207,7 @@ def test_two_daemons_behind_two_routers_exchange_models_and_make_a_direct_link(t
 
 
 @pytest.mark.skipif(not WHY_NOT, reason="the namespaces show more")
-def test_without_rights_two_daemons_exchange_models_through_a_relay_on_loopback(
+def test_daemons_exchange_models_through_loopback_relay(
     tmp_path: Path,
 ) -> None:
     with ExitStack() as stack:
@@ -226,48 +226,48 @@ def test_without_rights_two_daemons_exchange_models_through_a_relay_on_loopback(
 
 @pytest.mark.long
 @needs_rights
-def test_behind_a_router_that_maps_each_destination_again_the_relay_goes_on(town: Town) -> None:
+def test_symmetric_nat_stays_relayed(town: Town) -> None:
     """And who can be reached is dialed back through it."""
     relays = town.relays(2)
-    one = town.peer(1, town.lab.home(SYMMETRIC), LISTEN, *relays)
-    two = town.peer(2, town.lab.home(CONE), LISTEN, *relays)
-    ready(one)
-    one.say(f"dial {through(two)}")
-    up = one.hear(lambda said: said["event"] == "up")
+    alice = town.peer(1, town.lab.home(SYMMETRIC), LISTEN, *relays)
+    bob = town.peer(2, town.lab.home(CONE), LISTEN, *relays)
+    ready(alice)
+    alice.say(f"dial {through(bob)}")
+    up = alice.hear(lambda said: said["event"] == "up")
     assert up["relayed"]
     time.sleep(1.0)  # for whoever wants to punch a hole
-    one.say(f"send {up['peer']} 8")
+    alice.say(f"send {up['peer']} 8")
 
     def all_came() -> bool:
-        two.say("status")
+        bob.say("status")
         return any(
-            sum(said["frames"].values()) == 8 for said in two.said if said["event"] == "status"
+            sum(said["frames"].values()) == 8 for said in bob.said if said["event"] == "status"
         )
 
     def all_said() -> bool:
-        one.say("status")
+        alice.say("status")
         said = [
             (said["reachability"], said["mapping"])
-            for said in one.said
+            for said in alice.said
             if said["event"] == "status"
         ]
         return ("private", "differs") in said
 
     wait_for(all_came, "what was sent")
     wait_for(all_said, "what relays say of our router")
-    assert ups_and_downs(one) == ["up"]
+    assert ups_and_downs(alice) == ["up"]
 
     open_ = town.peer(3, town.lab.public, f"/ip4/{PUBLIC}/tcp/4003", relays[0])
     assert not any(CIRCUIT in address for address in ready(open_)), "it is public"
-    open_.say(f"dial {through(one)}")
+    open_.say(f"dial {through(alice)}")
     open_.hear(lambda said: said["event"] == "up" and said["relayed"])
-    for each in (open_, one):
+    for each in (open_, alice):
         each.hear(lambda said: said["event"] == "up" and not said["relayed"])
     assert ups_and_downs(open_) == ["up", "down", "up"]
-    assert ups_and_downs(one) == ["up", "up", "down", "up"]
+    assert ups_and_downs(alice) == ["up", "up", "down", "up"]
 
 
-def test_the_router_maps_and_filters_as_its_kind_says() -> None:
+def test_simulated_router_maps_and_filters() -> None:
     inside = b"\xc0\xa8\x01\x02"
     relay = b"\x2d\x00\x00\x01"
     other = b"\x2d\x00\x00\x02"

@@ -57,7 +57,7 @@ async def world() -> AsyncIterator[Libp2pWorld]:
 @pytest.mark.parametrize(
     ("phases", "count"), ONCE if SCALE == 1 else EACH, ids=lambda value: str(value).replace("'", "")
 )
-async def test_nobody_stays_beyond_a_phases_deadline_and_honest_peers_are_served_meanwhile(
+async def test_stalled_handshakes_time_out_while_honest_peers_are_served(
     world: Libp2pWorld, phases: tuple[str, ...], count: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = await world.node(1, ROOMY)
@@ -90,7 +90,7 @@ async def test_nobody_stays_beyond_a_phases_deadline_and_honest_peers_are_served
 
 
 @pytest.mark.long
-async def test_a_flood_from_one_address_ends_its_own_connections_and_no_others(
+async def test_flood_from_one_address_evicts_only_itself(
     world: Libp2pWorld,
 ) -> None:
     limits = replace(SHORT, loopback_capped=True)
@@ -104,7 +104,7 @@ async def test_a_flood_from_one_address_ends_its_own_connections_and_no_others(
 
 
 @pytest.mark.long
-async def test_a_flood_from_everywhere_is_bounded_and_an_address_that_had_a_link_gets_one_again(
+async def test_distributed_flood_is_bounded_and_known_address_connects(
     world: Libp2pWorld,
 ) -> None:
     node = await world.node(1, SHORT)

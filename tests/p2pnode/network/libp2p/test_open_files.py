@@ -36,7 +36,7 @@ NEED = files_needed(TransportLimits())
 
 
 @pytest.mark.long
-def test_the_limit_is_raised_or_named() -> None:
+def test_file_limit_is_raised_or_reported() -> None:
     """The hard limit only falls, so the tightest comes last."""
     command = (sys.executable, "-c", CODE, f"{NEED}:1000", "64:1000", "64:64")
     done = subprocess.run(command, capture_output=True, text=True, timeout=COME_S)

@@ -54,22 +54,22 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relays]:
 # --- circuits -------------------------------------------------------------------------------------
 
 
-async def test_two_hidden_nodes_meet_through_a_relay_and_know_that_they_did(world: Relays) -> None:
+async def test_unreachable_nodes_link_through_relay(world: Relays) -> None:
     relay = await world.relay()
-    one = await world.hidden(1, relay)
-    two = await world.hidden(2, relay)
-    assert circuits(two) == (
-        f"{relay.transport.addresses[0]}/p2p-circuit/p2p/{peer_text(two.peer)}",
+    alice = await world.hidden(1, relay)
+    bob = await world.hidden(2, relay)
+    assert circuits(bob) == (
+        f"{relay.transport.addresses[0]}/p2p-circuit/p2p/{peer_text(bob.peer)}",
     )
-    one.transport.dial(None, circuits(two))
-    assert (await one.next(PeerUp)) == PeerUp(two.peer, circuits(two)[0], True)
-    came = await two.next(PeerUp)
-    assert (came.peer, CIRCUIT in came.address, came.address.endswith(peer_text(one.peer))) == (
-        one.peer,
+    alice.transport.dial(None, circuits(bob))
+    assert (await alice.next(PeerUp)) == PeerUp(bob.peer, circuits(bob)[0], True)
+    came = await bob.next(PeerUp)
+    assert (came.peer, CIRCUIT in came.address, came.address.endswith(peer_text(alice.peer))) == (
+        alice.peer,
         True,
         True,
     )
-    for here, there in ((one, two), (two, one)):
+    for here, there in ((alice, bob), (bob, alice)):
         assert here.transport.send(there.peer, b"news")
         for _ in range(4):
             assert here.transport.send(there.peer, CHUNK, bulk=True)
@@ -80,57 +80,57 @@ async def test_two_hidden_nodes_meet_through_a_relay_and_know_that_they_did(worl
 
     assert (serves().reservations, serves().circuits) == (2, 1)
     await until(lambda: serves().bytes_relayed > 8 * len(CHUNK), "the count of what has arrived")
-    assert one.transport.nat_status().reachability == "private"
-    one.transport.hangup(two.peer, "enough")
-    await two.next(PeerDown)
+    assert alice.transport.nat_status().reachability == "private"
+    alice.transport.hangup(bob.peer, "enough")
+    await bob.next(PeerDown)
     await until(lambda: len(inner(relay)._relay.circuits) == 0, "the circuit's end")
 
 
-async def test_direct_addresses_are_tried_first_and_silent_ones_leave_time_for_the_relay(
+async def test_direct_addresses_come_first_with_relay_as_fallback(
     world: Relays,
 ) -> None:
     relay = await world.relay()
-    one = await world.hidden(1, relay)
-    two = await world.hidden(2, relay)
-    real = inner(two).local_addresses
-    one.transport.dial(two.peer, (*circuits(two), *real))
-    assert CIRCUIT not in (await one.next(PeerUp)).address
-    one.transport.hangup(two.peer, "again")
-    await two.next(PeerDown)
-    await one.next(PeerDown)
+    alice = await world.hidden(1, relay)
+    bob = await world.hidden(2, relay)
+    real = inner(bob).local_addresses
+    alice.transport.dial(bob.peer, (*circuits(bob), *real))
+    assert CIRCUIT not in (await alice.next(PeerUp)).address
+    alice.transport.hangup(bob.peer, "again")
+    await bob.next(PeerDown)
+    await alice.next(PeerDown)
     with socket.create_server(("127.0.0.1", 0)) as silent:  # Accepts, but never responds.
-        address = f"/ip4/127.0.0.1/tcp/{silent.getsockname()[1]}/p2p/{peer_text(two.peer)}"
-        one.transport.dial(two.peer, (*circuits(two), address, address, address))
-        assert CIRCUIT in (await one.next(PeerUp, 2)).address
+        address = f"/ip4/127.0.0.1/tcp/{silent.getsockname()[1]}/p2p/{peer_text(bob.peer)}"
+        alice.transport.dial(bob.peer, (*circuits(bob), address, address, address))
+        assert CIRCUIT in (await alice.next(PeerUp, 2)).address
 
 
-async def test_a_relay_that_brings_somebody_else_is_found_out(world: Relays) -> None:
+async def test_relay_that_connects_wrong_peer_is_detected(world: Relays) -> None:
     relay = await world.relay()
-    one, two, three = [await world.hidden(number, relay) for number in (1, 2, 3)]
+    alice, bob, carol = [await world.hidden(number, relay) for number in (1, 2, 3)]
     reservations = inner(relay)._relay._reservations
-    names = [ID.from_base58(peer_text(node.peer)) for node in (two, three)]
+    names = [ID.from_base58(peer_text(node.peer)) for node in (bob, carol)]
     reservations[names[0]] = reservations[names[1]]
-    one.transport.dial(two.peer, circuits(two))
-    assert (await one.next(DialFailed)).reason == LinkFailure.OTHER_PEER
-    assert not three.all(PeerUp)
+    alice.transport.dial(bob.peer, circuits(bob))
+    assert (await alice.next(DialFailed)).reason == LinkFailure.OTHER_PEER
+    assert not carol.all(PeerUp)
 
 
-async def test_a_dial_through_a_relay_fails_with_a_reason(world: Relays) -> None:
+async def test_failed_relayed_dial_reports_reason(world: Relays) -> None:
     relay = await world.relay()
-    one = await world.hidden(1, relay)
+    alice = await world.hidden(1, relay)
     stranger = peer_text(Identity(seed(7)).peer)
     away = "/ip4/127.0.0.1/tcp/1/p2p/" + peer_text(Identity(seed(6)).peer)
     for number, (way, reason) in enumerate(
         [(relay.transport.addresses[0], REFUSALS[Status.NO_RESERVATION]), (away, "refused")], 1
     ):
-        one.transport.dial(None, (f"{way}/p2p-circuit/p2p/{stranger}",))
-        assert reason in (await one.next(DialFailed, number)).reason.lower()
+        alice.transport.dial(None, (f"{way}/p2p-circuit/p2p/{stranger}",))
+        assert reason in (await alice.next(DialFailed, number)).reason.lower()
     plain = await world.add(5)
-    one.transport.dial(None, (f"{plain.transport.addresses[0]}/p2p-circuit/p2p/{stranger}",))
-    await one.next(DialFailed, 3)  # a node that doesn't relay
+    alice.transport.dial(None, (f"{plain.transport.addresses[0]}/p2p-circuit/p2p/{stranger}",))
+    await alice.next(DialFailed, 3)  # a node that doesn't relay
 
 
-async def test_peers_come_through_relays_only_that_we_have_asked(world: Relays) -> None:
+async def test_circuit_needs_reservation(world: Relays) -> None:
     relay = await world.relay()
     other = await world.relay(8)
     node = await world.hidden(1, relay)
@@ -145,40 +145,40 @@ async def test_peers_come_through_relays_only_that_we_have_asked(world: Relays) 
     assert await ask(other, node, bring) == Status.PERMISSION_DENIED
 
 
-async def test_a_direct_connection_takes_a_relayed_link_s_place(world: Relays) -> None:
+async def test_direct_connection_replaces_relayed_link(world: Relays) -> None:
     relay = await world.relay()
-    one = await world.hidden(1, relay)
-    two = await world.hidden(2, relay)
-    await link(one, two)
-    where, _, who = inner(two).local_addresses[0].partition("/p2p/")
+    alice = await world.hidden(1, relay)
+    bob = await world.hidden(2, relay)
+    await link(alice, bob)
+    where, _, who = inner(bob).local_addresses[0].partition("/p2p/")
 
     async def upgrade() -> str:
-        engine = inner(one)._engine
+        engine = inner(alice)._engine
         connection = await connect(engine.host, Multiaddr(where), ID.from_base58(who))
-        return str(await engine.upgrade_link(two.peer, where, connection))
+        return str(await engine.upgrade_link(bob.peer, where, connection))
 
-    assert await inner(one)._thread.call(upgrade) == ""
-    for node in (one, two):
+    assert await inner(alice)._thread.call(upgrade) == ""
+    for node in (alice, bob):
         assert CIRCUIT not in (await node.next(PeerUp, 2)).address
         assert [type(event) for event in node.events if isinstance(event, PeerUp | PeerDown)] == [
             PeerUp,
             PeerDown,
             PeerUp,
         ]
-    assert two.transport.send(one.peer, b"direct")
-    await one.next(Frame)
-    assert not one.all(DialFailed)
+    assert bob.transport.send(alice.peer, b"direct")
+    await alice.next(Frame)
+    assert not alice.all(DialFailed)
     await until(lambda: len(inner(relay)._relay.circuits) == 0, "the circuit's end")
 
 
-async def test_a_hole_is_punched_with_members_only_and_not_often(
+async def test_hole_punching_needs_link_and_is_limited(
     world: Relays, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hole_punching, "PUNCH_S_MAX", 0.3)
     relay = await world.relay()
-    one = await world.hidden(1, relay)
-    two = await world.hidden(2, relay)
-    name = ID.from_base58(peer_text(two.peer))
+    alice = await world.hidden(1, relay)
+    bob = await world.hidden(2, relay)
+    name = ID.from_base58(peer_text(bob.peer))
 
     async def asks(connection: Any) -> bool:
         stream = await open_stream(connection, DCUTR, COME_S)
@@ -190,78 +190,78 @@ async def test_a_hole_is_punched_with_members_only_and_not_often(
             return False
 
     async def stranger() -> bool:
-        engine = inner(one)._engine
-        return await asks(await engine.dial_circuit(circuits(two)[0].rpartition("/p2p/")[0], name))
+        engine = inner(alice)._engine
+        return await asks(await engine.dial_circuit(circuits(bob)[0].rpartition("/p2p/")[0], name))
 
     async def member() -> list[bool]:
-        (link,) = inner(one)._engine.links()
+        (link,) = inner(alice)._engine.links()
         return [await asks(link.connection) for _ in range(5)]
 
-    assert not await inner(one)._thread.call(stranger)
-    await link(one, two)
-    assert await inner(one)._thread.call(member) == [True, True, True, False, False]
+    assert not await inner(alice)._thread.call(stranger)
+    await link(alice, bob)
+    assert await inner(alice)._thread.call(member) == [True, True, True, False, False]
 
 
-# --- relays come and go ---------------------------------------------------------------------------
+# --- relay failures -------------------------------------------------------------------------------
 
 
-async def test_a_relay_that_dies_takes_links_along_and_nothing_else_and_is_used_when_it_is_back(
+async def test_relay_failure_closes_only_its_links_and_recovers(
     world: Relays,
 ) -> None:
     relay = await world.relay()
     listen = relay.transport.addresses[0].partition("/p2p/")[0]
-    one = await world.hidden(1, relay)
-    two = await world.hidden(2, relay)
+    alice = await world.hidden(1, relay)
+    bob = await world.hidden(2, relay)
     plain = await world.add(3)
-    await link(one, two)
+    await link(alice, bob)
     await relay.transport.stop()
-    for node in (one, two):
+    for node in (alice, bob):
         await node.next(PeerDown)
         await until(lambda: not circuits(node), "the loss of the place")  # noqa: B023
-    one.transport.dial(plain.peer, plain.transport.addresses)
+    alice.transport.dial(plain.peer, plain.transport.addresses)
     await plain.next(PeerUp)
     again = await world.relay(9, listen)
-    for node in (one, two):
+    for node in (alice, bob):
         await until(lambda: bool(circuits(node)), "a place again")  # noqa: B023
-    await link(one, two)
+    await link(alice, bob)
     assert len(inner(again)._relay.circuits) == 1
 
 
-async def test_with_two_relays_there_are_two_ways(world: Relays) -> None:
+async def test_two_relays_give_two_addresses(world: Relays) -> None:
     relays = await world.relay(9), await world.relay(8)
-    one = await world.hidden(1, *relays)
-    two = await world.hidden(2, *relays)
-    assert len(circuits(two)) == 2
-    assert one.transport.nat_status().mapping == "same"
-    ways = circuits(two)
+    alice = await world.hidden(1, *relays)
+    bob = await world.hidden(2, *relays)
+    assert len(circuits(bob)) == 2
+    assert alice.transport.nat_status().mapping == "same"
+    ways = circuits(bob)
     await relays[0].transport.stop()
-    await until(lambda: len(circuits(two)) == 1, "the loss of one place")
-    one.transport.dial(two.peer, ways)
-    await one.next(PeerUp)
+    await until(lambda: len(circuits(bob)) == 1, "the loss of one place")
+    alice.transport.dial(bob.peer, ways)
+    await alice.next(PeerUp)
 
 
-async def test_circuits_one_after_another_leave_nothing_behind(
+async def test_repeated_circuits_leak_no_tasks(
     world: Relays, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hole_punching, "PUNCH_S_MAX", 0.2)
     relay = await world.relay()
     # the visitor has no relay of its own to stay connected with
-    two = await world.hidden(2, relay)
+    bob = await world.hidden(2, relay)
     visitor = await world.add(3)
 
     async def living() -> int:
         return trio.lowlevel.current_statistics().tasks_living
 
     async def tasks() -> list[int]:
-        return [await inner(node)._thread.call(living) for node in (relay, two, visitor)]
+        return [await inner(node)._thread.call(living) for node in (relay, bob, visitor)]
 
     before = await tasks()
     for number in (1, 2, 3, 4, 5, 6):
-        visitor.transport.dial(two.peer, circuits(two))
+        visitor.transport.dial(bob.peer, circuits(bob))
         await visitor.next(PeerUp, number)
-        visitor.transport.hangup(two.peer, "again")
+        visitor.transport.hangup(bob.peer, "again")
         await visitor.next(PeerDown, number)
-        await two.next(PeerDown, number)
+        await bob.next(PeerDown, number)
     assert not visitor.all(DialFailed), "the port that we dial relays from isn't free at once"
     end = time.monotonic() + COME_S
     while any(now > was + 4 for now, was in zip(await tasks(), before, strict=True)):
@@ -269,7 +269,7 @@ async def test_circuits_one_after_another_leave_nothing_behind(
         await asyncio.sleep(0.1)
 
 
-async def test_a_third_relay_steps_in_for_one_that_dies(world: Relays) -> None:
+async def test_third_relay_replaces_failed_one(world: Relays) -> None:
     relays = [await world.relay(number) for number in (7, 8, 9)]
     node = await world.hidden(1, *relays)
     await until(lambda: len(circuits(node)) == 2, "two places")
@@ -284,9 +284,7 @@ async def test_a_third_relay_steps_in_for_one_that_dies(world: Relays) -> None:
     await until(lambda: len(circuits(node)) == 2, "a place at the third relay")
 
 
-async def test_members_that_relay_are_found_and_others_asked_once(
-    world: Relays, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_relay_is_found_among_members(world: Relays, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(autonat, "SEARCH_S", 0.1)
     # Which loopback isn't.
     monkeypatch.setattr(autonat, "is_public", lambda address: CIRCUIT not in address)
@@ -316,7 +314,7 @@ async def test_members_that_relay_are_found_and_others_asked_once(
 # --- limits ---------------------------------------------------------------------------------------
 
 
-async def test_a_flood_of_reservations_ends_at_the_limits(world: Relays) -> None:
+async def test_reservations_are_limited_per_address(world: Relays) -> None:
     relay = await world.relay(limits=RelayLimits(reservations_per_address_max=3))
     nodes = [await world.hidden(number, relay) for number in range(1, 7)]
     await until(lambda: sum(bool(circuits(node)) for node in nodes) == 3, "three places")
@@ -331,78 +329,78 @@ async def test_a_flood_of_reservations_ends_at_the_limits(world: Relays) -> None
     )
 
 
-async def test_a_reservation_that_nobody_renews_or_whose_guest_is_gone_lapses(
+async def test_reservation_ends_on_expiry_or_disconnect(
     world: Relays,
 ) -> None:
     relay = await world.relay(limits=RelayLimits(reservation_s=1.0))
-    one = await world.hidden(1, relay)
-    two = await world.hidden(2, relay)
-    await two.transport.stop()
+    alice = await world.hidden(1, relay)
+    bob = await world.hidden(2, relay)
+    await bob.transport.stop()
     reservations = inner(relay)._relay._reservations
-    await until(lambda: ID.from_base58(peer_text(two.peer)) not in reservations)
+    await until(lambda: ID.from_base58(peer_text(bob.peer)) not in reservations)
     async with asyncio.timeout(COME_S):
         while not (held := list(reservations.values())):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(0.01)
     first = held[0].connection
     await until(lambda: bool(first.is_closed), "the end of a place that nobody renewed")
-    await until(lambda: bool(circuits(one)), "a new place")
+    await until(lambda: bool(circuits(alice)), "a new place")
 
 
-async def test_a_circuit_ends_at_its_bytes(world: Relays) -> None:
+async def test_circuit_closes_at_byte_limit(world: Relays) -> None:
     relay = await world.relay(limits=RelayLimits(circuit_bytes_max=1_000_000))
-    one = await world.hidden(1, relay)
-    two = await world.hidden(2, relay)
-    await link(one, two)
+    alice = await world.hidden(1, relay)
+    bob = await world.hidden(2, relay)
+    await link(alice, bob)
     for _ in range(8):
-        one.transport.send(two.peer, CHUNK, bulk=True)
-    await one.next(PeerDown)
-    await two.next(PeerDown)
-    assert len(two.all(Frame)) < 4
+        alice.transport.send(bob.peer, CHUNK, bulk=True)
+    await alice.next(PeerDown)
+    await bob.next(PeerDown)
+    assert len(bob.all(Frame)) < 4
     assert inner(relay)._relay.bytes_relayed <= 1_000_000
-    await link(one, two)  # the next one may be made at once
+    await link(alice, bob)  # the next one may be made at once
 
 
-async def test_a_circuit_has_a_pace_and_an_end_and_an_idle_one_ends_sooner(world: Relays) -> None:
+async def test_circuit_has_rate_idle_and_duration_limits(world: Relays) -> None:
     limits = RelayLimits(circuit_bytes_per_s=1e6, circuit_burst_s=0.1)
     relay = await world.relay(limits=limits)
-    one = await world.hidden(1, relay)
-    two = await world.hidden(2, relay)
-    await link(one, two)
+    alice = await world.hidden(1, relay)
+    bob = await world.hidden(2, relay)
+    await link(alice, bob)
     began = time.monotonic()
     for _ in range(8):
-        one.transport.send(two.peer, CHUNK, bulk=True)
-    await two.next(Frame, 8)
+        alice.transport.send(bob.peer, CHUNK, bulk=True)
+    await bob.next(Frame, 8)
     assert 1.7 < time.monotonic() - began < COME_S, "2.1 MB at 1 MB/s"
-    one.transport.hangup(two.peer, "next")
-    await one.next(PeerDown)
+    alice.transport.hangup(bob.peer, "next")
+    await alice.next(PeerDown)
     for number, bound in enumerate(
         (replace(limits, circuit_idle_s_max=0.5), replace(limits, circuit_s_max=0.5)), 2
     ):
         await until(lambda: len(inner(relay)._relay.circuits) == 0, "the circuit's end")
         inner(relay)._relay.limits = bound
         # On a slow machine a circuit may end before there is a link.
-        while len(one.all(PeerDown)) < number:
-            tries = len(one.all(DialFailed))
-            assert tries < 1000, one.all(DialFailed)[-1]
-            one.transport.dial(two.peer, circuits(two))
-            await one.until(
-                lambda: len(one.all(PeerDown)) == number or len(one.all(DialFailed)) > tries  # noqa: B023
+        while len(alice.all(PeerDown)) < number:
+            tries = len(alice.all(DialFailed))
+            assert tries < 1000, alice.all(DialFailed)[-1]
+            alice.transport.dial(bob.peer, circuits(bob))
+            await alice.until(
+                lambda: len(alice.all(PeerDown)) == number or len(alice.all(DialFailed)) > tries  # noqa: B023
             )
 
 
-async def test_who_has_a_slow_line_passes_on_at_half_of_it(world: Relays) -> None:
+async def test_relay_uses_half_of_its_rate_limit(world: Relays) -> None:
     relay = await world.add(9, relay=True, rates=Rates(upload=1_000_000))
-    one = await world.hidden(1, relay)
-    two = await world.hidden(2, relay)
-    await link(one, two)
+    alice = await world.hidden(1, relay)
+    bob = await world.hidden(2, relay)
+    await link(alice, bob)
     began = time.monotonic()
     for _ in range(4):
-        one.transport.send(two.peer, CHUNK, bulk=True)
-    await two.next(Frame, 4)
+        alice.transport.send(bob.peer, CHUNK, bulk=True)
+    await bob.next(Frame, 4)
     assert 1.2 < time.monotonic() - began < COME_S, "1.05 MB at 0.5 MB/s, the first 0.25 MB at once"
 
 
-async def test_no_peer_takes_all_circuits(world: Relays) -> None:
+async def test_circuits_are_limited_per_peer(world: Relays) -> None:
     relay = await world.relay(limits=RelayLimits(circuits_per_peer_max=2))
     nodes = [await world.hidden(number, relay) for number in range(1, 5)]
     for other in nodes[1:3]:
@@ -412,7 +410,7 @@ async def test_no_peer_takes_all_circuits(world: Relays) -> None:
     await link(nodes[3], nodes[1])  # others aren't hurt
 
 
-async def test_whoever_rings_for_ever_costs_nobody_its_place(world: Relays) -> None:
+async def test_circuit_requests_are_rate_limited_per_target(world: Relays) -> None:
     relay = await world.relay()
     victim = await world.hidden(1, relay)
     other = await world.hidden(2, relay)
@@ -441,7 +439,7 @@ async def test_whoever_rings_for_ever_costs_nobody_its_place(world: Relays) -> N
     await link(victim, other)
 
 
-async def test_garbage_and_silence_at_a_relay_hurt_nobody(world: Relays) -> None:
+async def test_relay_survives_garbage_and_silence(world: Relays) -> None:
     relay = await world.relay(limits=RelayLimits(message_s_max=0.5))
     stranger = await world.add(5)
 
@@ -458,12 +456,12 @@ async def test_garbage_and_silence_at_a_relay_hurt_nobody(world: Relays) -> None
 
     await ask(stranger, relay, rude)
     inner(relay)._relay.limits = RelayLimits()
-    one = await world.hidden(1, relay)
-    two = await world.hidden(2, relay)
-    await link(one, two)
+    alice = await world.hidden(1, relay)
+    bob = await world.hidden(2, relay)
+    await link(alice, bob)
 
 
-async def test_a_client_that_connects_again_keeps_its_reservation(world: Relays) -> None:
+async def test_reconnecting_client_keeps_reservation(world: Relays) -> None:
     relay = await world.relay()
     client = await world.add(1)
 

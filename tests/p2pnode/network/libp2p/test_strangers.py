@@ -58,7 +58,7 @@ async def negotiate(node: Node, protocol: str, number: int) -> bytes:
     return await asyncio.to_thread(request)
 
 
-async def test_a_stranger_hears_of_libp2p_and_of_nothing_else(world: Libp2pWorld) -> None:
+async def test_non_member_learns_only_public_protocols(world: Libp2pWorld) -> None:
     node = await world.node(1, PATIENT, RefuseAll())
     guesses = ("/p2pnode/1/control", "/p2pnode/1/bulk", f"/p2pnode/1/{TAG}x/control")
     protocols = ("ls", "/ipfs/id/1.0.0", *guesses)
@@ -74,7 +74,7 @@ async def test_a_stranger_hears_of_libp2p_and_of_nothing_else(world: Libp2pWorld
     assert refused == [HELLO + line("na")] * len(guesses)
 
 
-async def test_one_who_knows_the_name_but_is_not_let_in_hears_nothing_more_and_may_not_stay(
+async def test_refused_peer_gets_no_response_and_is_disconnected(
     world: Libp2pWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = await world.node(1, PATIENT, RefuseAll())
@@ -96,7 +96,7 @@ async def test_one_who_knows_the_name_but_is_not_let_in_hears_nothing_more_and_m
     [(NAMES[0], NAMES[0]), ("/p2pnode/1/control", "na")],
     ids=["known", "unknown"],
 )
-async def test_a_name_without_a_hello_is_closed_in_time(
+async def test_stream_without_hello_times_out(
     world: Libp2pWorld, caplog: pytest.LogCaptureFixture, protocol: str, response: str
 ) -> None:
     def open_and_wait(node: Node) -> dict[int, bytes]:
@@ -114,7 +114,7 @@ async def test_a_name_without_a_hello_is_closed_in_time(
     assert 'reason="no link in time"' in caplog.text or 'reason="no hello in time"' in caplog.text
 
 
-async def test_a_stranger_who_comes_again_and_again_is_turned_away_at_the_door(
+async def test_repeated_connections_are_rate_limited(
     world: Libp2pWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
     limits = TransportLimits(
@@ -130,7 +130,7 @@ async def test_a_stranger_who_comes_again_and_again_is_turned_away_at_the_door(
     assert engine(node).tcp.limiter.pending_count <= 5
 
 
-async def test_a_listener_that_announces_an_endless_line_is_left_at_once(
+async def test_dial_fails_on_oversized_negotiation_line(
     world: Libp2pWorld,
 ) -> None:
     async def boast(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

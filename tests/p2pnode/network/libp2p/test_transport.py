@@ -51,7 +51,7 @@ def inner(node: Node) -> Any:
     return node.transport
 
 
-async def test_a_port_in_use_is_one_sentence_that_says_what_to_do(world: Libp2pWorld) -> None:
+async def test_port_in_use_is_reported(world: Libp2pWorld) -> None:
     node = await world.node(1)
     rival = Libp2pTransport(seed(2), listen=(f"/ip4/127.0.0.1/tcp/{port(node)}",))
     with raises(ErrorCode.PORT_IN_USE, "listen"):
@@ -59,7 +59,7 @@ async def test_a_port_in_use_is_one_sentence_that_says_what_to_do(world: Libp2pW
     await world.link(node, await world.node(3))  # the first one keeps its port
 
 
-async def test_a_port_is_free_again_after_stop(world: Libp2pWorld) -> None:
+async def test_port_is_free_after_stop(world: Libp2pWorld) -> None:
     node = await world.node(1)
     await world.link(await world.node(2), node)
     number = port(node)
@@ -80,18 +80,18 @@ async def test_a_port_is_free_again_after_stop(world: Libp2pWorld) -> None:
         "/dns4/localhost/tcp/1",
     ],
 )
-def test_a_bad_listen_address_is_refused_at_once(listen: str) -> None:
+def test_invalid_listen_address_is_rejected(listen: str) -> None:
     with raises(ErrorCode.INVALID_ADDRESS, "listen") as caught:
         Libp2pTransport(seed(1), listen=(listen,))
     assert listen in str(caught.value)
 
 
-async def test_an_address_of_another_machine_is_refused(world: Libp2pWorld) -> None:
+async def test_address_of_other_machine_is_rejected(world: Libp2pWorld) -> None:
     with raises(ErrorCode.CANNOT_LISTEN, "listen"):
         await Libp2pTransport(seed(1), listen=("/ip4/192.0.2.1/tcp/0",)).start(lambda event: None)
 
 
-async def test_what_is_announced_replaces_what_is_listened_on(world: Libp2pWorld) -> None:
+async def test_announced_addresses_replace_listen_addresses(world: Libp2pWorld) -> None:
     ours = peer_text(Identity(seed(1)).peer)
     transport = Libp2pTransport(
         seed(1),
@@ -113,7 +113,7 @@ async def test_what_is_announced_replaces_what_is_listened_on(world: Libp2pWorld
         Libp2pTransport(seed(2), reachability=Reachability(announce=("example.org:4001",)))
 
 
-async def test_all_interfaces_become_addresses_that_can_be_dialed(world: Libp2pWorld) -> None:
+async def test_wildcard_expands_to_dialable_addresses(world: Libp2pWorld) -> None:
     node = await world.node(1)
     transport = Libp2pTransport(seed(2), listen=("/ip4/0.0.0.0/tcp/0",))
     await transport.start(lambda event: None)
@@ -124,7 +124,7 @@ async def test_all_interfaces_become_addresses_that_can_be_dialed(world: Libp2pW
     await transport.stop()
 
 
-async def test_both_ip_versions_at_once(world: Libp2pWorld) -> None:
+async def test_listens_on_ipv4_and_ipv6(world: Libp2pWorld) -> None:
     if not socket.has_ipv6:
         pytest.skip("this machine has no IPv6")
     transport = Libp2pTransport(seed(2), listen=("/ip4/127.0.0.1/tcp/0", "/ip6/::1/tcp/0"))
@@ -142,16 +142,16 @@ async def test_both_ip_versions_at_once(world: Libp2pWorld) -> None:
     await transport.stop()
 
 
-async def test_a_busy_driver_stops_the_sender_and_holds_a_bounded_amount(
+async def test_busy_driver_applies_backpressure(
     world: Libp2pWorld,
 ) -> None:
-    one, two = await world.pair(TransportLimits(hangup_s_max=COME_S))
-    box = inner(two)._events
+    alice, bob = await world.pair(TransportLimits(hangup_s_max=COME_S))
+    box = inner(bob)._events
     most = 0
     rounds = 0
     while rounds < 4 or not most:
         rounds += 1
-        while one.transport.send(two.peer, CHUNK, bulk=True):
+        while alice.transport.send(bob.peer, CHUNK, bulk=True):
             pass
         time.sleep(0.3)  # noqa: ASYNC251  (the loop is busy: this is the point; both trio threads go on)
         items = [
@@ -164,86 +164,88 @@ async def test_a_busy_driver_stops_the_sender_and_holds_a_bounded_amount(
         most = max(most, held)
         await asyncio.sleep(0)
     assert most <= TransportLimits().receive_queue_bytes_max + len(CHUNK)
-    one.transport.hangup(two.peer, "enough")
-    await two.next(PeerDown)
-    assert len(two.all(Frame)) >= TransportLimits().bulk_queue_bytes_max // len(CHUNK)
+    alice.transport.hangup(bob.peer, "enough")
+    await bob.next(PeerDown)
+    assert len(bob.all(Frame)) >= TransportLimits().bulk_queue_bytes_max // len(CHUNK)
 
 
 @pytest.mark.long
-async def test_a_flood_of_tiny_frames_is_bounded_too(world: Libp2pWorld) -> None:
-    one, two = await world.pair()
+async def test_flood_of_tiny_frames_is_bounded(world: Libp2pWorld) -> None:
+    alice, bob = await world.pair()
     count = 40_000
     for _ in range(count):
-        one.transport.send(two.peer, b"x", bulk=True)
+        alice.transport.send(bob.peer, b"x", bulk=True)
     time.sleep(1)  # noqa: ASYNC251  (as above)
-    held = len(inner(two)._events._messages)
+    held = len(inner(bob)._events._messages)
     assert 0 < held <= TransportLimits().receive_queue_bytes_max // FRAME_COST_BYTES + 2
-    await two.next(Frame, count)
+    await bob.next(Frame, count)
 
 
-async def test_a_host_that_dies_is_replaced_on_the_same_port(
+async def test_failed_host_is_replaced_on_same_port(
     world: Libp2pWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
-    one, two = await world.pair()
-    addresses = two.transport.addresses
+    alice, bob = await world.pair()
+    addresses = bob.transport.addresses
 
     async def die() -> None:
         raise RuntimeError("a defect that nobody knew")
 
     async def kill() -> None:
-        inner(two)._engine.host.get_network().manager.run_task(die)
+        inner(bob)._engine.host.get_network().manager.run_task(die)
 
-    await inner(two)._thread.call(kill)
-    await one.next(PeerDown)
-    await two.next(PeerDown)
-    assert two.transport.addresses == addresses
+    await inner(bob)._thread.call(kill)
+    await alice.next(PeerDown)
+    await bob.next(PeerDown)
+    assert bob.transport.addresses == addresses
     async with asyncio.timeout(COME_S):
         for number in itertools.count(1):
-            one.transport.dial(two.peer, addresses)
-            await one.until(lambda: len(one.all(DialFailed)) == number or len(one.all(PeerUp)) == 2)  # noqa: B023
-            if len(one.all(PeerUp)) == 2:
+            alice.transport.dial(bob.peer, addresses)
+            await alice.until(
+                lambda: len(alice.all(DialFailed)) == number or len(alice.all(PeerUp)) == 2
+            )  # noqa: B023
+            if len(alice.all(PeerUp)) == 2:
                 break
             await asyncio.sleep(0.2)
-    await two.next(PeerUp, 2)
+    await bob.next(PeerUp, 2)
     assert "another one takes its place" in caplog.text
 
 
-async def test_two_processes_with_one_identity_do_not_take_turns_and_one_is_told_why(
+async def test_second_process_with_same_identity_is_refused(
     world: Libp2pWorld,
 ) -> None:
     """This happens when a data directory is copied."""
-    one = await world.node(1)
+    alice = await world.node(1)
     original = await world.node(2)
     copy = await world.node(2)
-    await world.link(original, one)
-    copy.transport.dial(one.peer, one.transport.addresses)
+    await world.link(original, alice)
+    copy.transport.dial(alice.peer, alice.transport.addresses)
     await copy.next(PeerUp)
     await original.next(PeerDown)
-    original.transport.dial(one.peer, one.transport.addresses)
+    original.transport.dial(alice.peer, alice.transport.addresses)
     assert (await original.next(DialFailed)).reason == LinkFailure.IDENTITY_IN_USE
-    assert (await one.next(IdentityShared)).peer == copy.peer, "so it can tell the copy"
+    assert (await alice.next(IdentityShared)).peer == copy.peer, "so it can tell the copy"
     assert not copy.all(PeerDown)
     await copy.transport.stop()
-    await one.next(PeerDown, 2)
-    await world.link(original, one)
+    await alice.next(PeerDown, 2)
+    await world.link(original, alice)
 
 
-async def test_of_several_addresses_the_first_that_answers_wins(world: Libp2pWorld) -> None:
+async def test_first_responding_address_wins(world: Libp2pWorld) -> None:
     node = await world.node(
         1, TransportLimits(dial_s_max=3600.0, dial_address_s_max=3600.0, handshake_s_max=3600.0)
     )
-    two = Libp2pTransport(seed(2), listen=("/ip4/127.0.0.1/tcp/0", "/ip4/127.0.0.2/tcp/0"))
-    await two.start(lambda event: None)
+    bob = Libp2pTransport(seed(2), listen=("/ip4/127.0.0.1/tcp/0", "/ip4/127.0.0.2/tcp/0"))
+    await bob.start(lambda event: None)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         mute = f"/ip4/127.0.0.1/tcp/{silent.getsockname()[1]}"
-        node.transport.dial(two.peer, (mute, mute, *two.addresses))
+        node.transport.dial(bob.peer, (mute, mute, *bob.addresses))
         await node.next(PeerUp)
     await asyncio.sleep(0.5)
     assert node.all(PeerDown) == node.all(DialFailed) == []
-    await two.stop()
+    await bob.stop()
 
 
-async def test_strangers_who_connect_and_say_nothing_or_garbage_are_let_go(
+async def test_silent_and_garbage_connections_are_closed(
     world: Libp2pWorld,
 ) -> None:
     limits = TransportLimits(
@@ -272,7 +274,7 @@ async def test_strangers_who_connect_and_say_nothing_or_garbage_are_let_go(
         stranger.close()
 
 
-async def test_a_connection_without_a_link_is_closed_after_a_while(world: Libp2pWorld) -> None:
+async def test_connection_without_link_is_closed(world: Libp2pWorld) -> None:
     node = await world.node(1, TransportLimits(link_setup_s_max=0.5))
     other = await world.node(2)
 
@@ -287,7 +289,7 @@ async def test_a_connection_without_a_link_is_closed_after_a_while(world: Libp2p
     assert node.events == other.events == []
 
 
-async def test_a_peer_that_greets_with_garbage_gets_no_link(world: Libp2pWorld) -> None:
+async def test_garbage_verdict_refuses_link(world: Libp2pWorld) -> None:
     node = await world.node(1)
     other = await world.node(2)
     opened = asyncio.Event()
@@ -308,7 +310,7 @@ async def test_a_peer_that_greets_with_garbage_gets_no_link(world: Libp2pWorld) 
     assert node.all(PeerUp) == other.all(PeerUp) == []
 
 
-async def test_a_peer_that_says_nothing_on_a_direct_connection_is_dialed_again(
+async def test_stalled_upgrade_times_out_and_allows_redial(
     world: Libp2pWorld,
 ) -> None:
     """A hole was punched to it, and then it hung: the upgrade has an end, as any dial has."""
@@ -338,7 +340,7 @@ async def test_a_peer_that_says_nothing_on_a_direct_connection_is_dialed_again(
     assert (await node.next(DialFailed)).reason == LinkFailure.TIMEOUT
 
 
-async def test_a_transport_whose_start_failed_leaves_no_thread(world: Libp2pWorld) -> None:
+async def test_failed_start_leaves_no_thread(world: Libp2pWorld) -> None:
     node = await world.node(1)
     before = {thread.name for thread in threading.enumerate()}
     with raises(ErrorCode.PORT_IN_USE):
@@ -350,7 +352,7 @@ async def test_a_transport_whose_start_failed_leaves_no_thread(world: Libp2pWorl
     } <= before
 
 
-async def test_a_start_that_is_cancelled_leaves_no_thread() -> None:
+async def test_cancelled_start_leaves_no_thread() -> None:
     for turns in (1, 2, 4, 8, 16, 32):
         transport = Libp2pTransport(seed(1))
         starting = asyncio.create_task(transport.start(lambda event: None))

@@ -27,7 +27,7 @@ def alive(name: str) -> bool:
     return name in {thread.name for thread in threading.enumerate()}
 
 
-async def test_a_call_runs_in_the_trio_thread_and_returns(bridge: TrioThread) -> None:
+async def test_call_runs_in_trio_thread(bridge: TrioThread) -> None:
     async def add(left: int, right: int) -> tuple[int, str]:
         await trio.lowlevel.checkpoint()
         return left + right, threading.current_thread().name
@@ -38,7 +38,7 @@ async def test_a_call_runs_in_the_trio_thread_and_returns(bridge: TrioThread) ->
     ]
 
 
-async def test_an_exception_crosses_and_the_thread_lives_on(bridge: TrioThread) -> None:
+async def test_exception_propagates_and_thread_survives(bridge: TrioThread) -> None:
     async def fail() -> None:
         raise KeyError("over there")
 
@@ -50,7 +50,7 @@ async def test_an_exception_crosses_and_the_thread_lives_on(bridge: TrioThread) 
     assert await bridge.call(fine) == "fine"
 
 
-async def test_cancelling_a_call_waits_until_trio_has_unwound(bridge: TrioThread) -> None:
+async def test_cancellation_waits_for_trio_to_unwind(bridge: TrioThread) -> None:
     steps: list[str] = []
     running = threading.Event()
 
@@ -71,7 +71,7 @@ async def test_cancelling_a_call_waits_until_trio_has_unwound(bridge: TrioThread
     assert steps == ["unwound"]
 
 
-async def test_cancelling_twice_and_timing_out_still_wait(bridge: TrioThread) -> None:
+async def test_repeated_cancellation_and_timeout_wait_too(bridge: TrioThread) -> None:
     steps: list[str] = []
 
     async def linger() -> None:
@@ -95,7 +95,7 @@ async def test_cancelling_twice_and_timing_out_still_wait(bridge: TrioThread) ->
     assert steps == ["unwound", "unwound"]
 
 
-async def test_a_call_cancelled_from_the_trio_side_is_cancelled_here(bridge: TrioThread) -> None:
+async def test_call_cancelled_by_trio_raises_bridge_closed(bridge: TrioThread) -> None:
     async def give_up() -> None:
         with trio.CancelScope() as scope:
             scope.cancel()
@@ -112,7 +112,7 @@ async def test_a_call_cancelled_from_the_trio_side_is_cancelled_here(bridge: Tri
         await bridge.call(cancel_all)
 
 
-async def test_stop_ends_pending_calls_and_the_thread() -> None:
+async def test_stop_ends_pending_calls_and_thread() -> None:
     thread = TrioThread("short-lived")
     await thread.start()
     calls = [asyncio.create_task(thread.call(trio.sleep_forever)) for _ in range(3)]
@@ -130,7 +130,7 @@ async def test_stop_ends_pending_calls_and_the_thread() -> None:
         thread.post(print)
 
 
-async def test_stop_that_trio_ignores_is_a_timeout() -> None:
+async def test_stop_times_out_if_thread_is_blocked() -> None:
     thread = TrioThread("stubborn")
     await thread.start()
     release = threading.Event()
@@ -141,7 +141,7 @@ async def test_stop_that_trio_ignores_is_a_timeout() -> None:
     await thread.stop(COME_S)
 
 
-async def test_what_a_post_raises_is_logged_and_kills_nothing(
+async def test_exception_in_post_is_logged(
     bridge: TrioThread, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail() -> None:
@@ -152,7 +152,7 @@ async def test_what_a_post_raises_is_logged_and_kills_nothing(
     assert "a call in the trio thread test-trio failed" in caplog.text
 
 
-def test_a_thread_outlives_its_loop_and_is_stopped_from_another() -> None:
+def test_thread_can_be_stopped_from_another_loop() -> None:
     thread = TrioThread("orphan")
     done = threading.Event()
 
@@ -173,7 +173,7 @@ def test_a_thread_outlives_its_loop_and_is_stopped_from_another() -> None:
     assert not alive("orphan")
 
 
-async def test_messages_to_trio_and_back_keep_their_order_and_wake_once_a_burst(
+async def test_mailbox_keeps_order_and_wakes_once_per_burst(
     bridge: TrioThread,
 ) -> None:
     loop = asyncio.get_running_loop()
@@ -211,7 +211,7 @@ async def test_messages_to_trio_and_back_keep_their_order_and_wake_once_a_burst(
     assert wakes == [1, 1]
 
 
-async def test_a_message_that_fails_is_logged_and_the_next_is_handled(
+async def test_mailbox_logs_failure_and_continues(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     loop = asyncio.get_running_loop()
@@ -225,7 +225,7 @@ async def test_a_message_that_fails_is_logged_and_the_next_is_handled(
     assert "ZeroDivisionError" in caplog.text
 
 
-async def test_posting_to_one_who_has_gone_is_nothing() -> None:
+async def test_posting_to_stopped_reader_is_ignored() -> None:
     thread = TrioThread("gone")
     await thread.start()
     await thread.stop(COME_S)
@@ -238,7 +238,7 @@ async def test_posting_to_one_who_has_gone_is_nothing() -> None:
     assert not closed._messages
 
 
-async def test_two_bridges_live_side_by_side(bridge: TrioThread) -> None:
+async def test_two_threads_are_independent(bridge: TrioThread) -> None:
     other = TrioThread("second-trio")
     await other.start()
 

@@ -55,7 +55,7 @@ def wait(true: Callable[[], bool], what: str, seconds: float = COME_S) -> None:
     ],
     ids=["plain", "permanent only", "taken"],
 )
-def test_a_port_is_mapped_and_given_back(
+def test_port_is_mapped_and_released(
     routers: Callable[..., FakeRouter], kind: dict[str, Any], address: str, lease: int
 ) -> None:
     router = routers(**kind)
@@ -70,7 +70,7 @@ def test_a_port_is_mapped_and_given_back(
     wait(lambda: not router.mappings, "the removal")
 
 
-def test_a_router_is_found_by_search(routers: Callable[..., FakeRouter]) -> None:
+def test_router_is_found_by_search(routers: Callable[..., FakeRouter]) -> None:
     try:
         router = routers(search=True)
     except OSError as error:
@@ -83,7 +83,7 @@ def test_a_router_is_found_by_search(routers: Callable[..., FakeRouter]) -> None
     assert router.added == 1
 
 
-def test_a_mapping_is_renewed_and_one_that_is_lost_is_told(
+def test_mapping_is_renewed_and_loss_is_reported(
     routers: Callable[..., FakeRouter], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upnp, "RENEW_S", 0.05)
@@ -105,7 +105,7 @@ def test_a_mapping_is_renewed_and_one_that_is_lost_is_told(
 @pytest.mark.parametrize(
     "kind", [{"taken": tuple(range(4001, 4020))}, {"outer": ""}, {"outer": "nonsense"}]
 )
-def test_a_router_that_refuses_is_a_state(
+def test_router_refusal_is_reported(
     routers: Callable[..., FakeRouter], kind: dict[str, Any]
 ) -> None:
     reported = list[str]()
@@ -117,7 +117,7 @@ def test_a_router_that_refuses_is_a_state(
 
 
 @pytest.mark.parametrize("word", [b"<a>", b"x: y\r\n"], ids=["text", "headers"])
-def test_a_router_that_never_stops_talking_costs_the_node_nothing(word: bytes) -> None:
+def test_endless_response_costs_node_nothing(word: bytes) -> None:
     """miniupnpc reads all of it: the process grew by 130 MB/s, and at 4 GB it crashed."""
 
     def talk(server: socket.socket) -> None:
@@ -143,7 +143,7 @@ def test_a_router_that_never_stops_talking_costs_the_node_nothing(word: bytes) -
         mapping.stop()
 
 
-async def test_a_node_announces_what_its_router_maps_and_takes_it_back(
+async def test_node_announces_mapped_address_and_releases_it(
     routers: Callable[..., FakeRouter], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     router = routers()
@@ -162,7 +162,7 @@ async def test_a_node_announces_what_its_router_maps_and_takes_it_back(
     wait(lambda: not router.mappings, "the removal")
 
 
-def test_without_a_network_the_library_writes_nothing_to_stderr(
+def test_missing_network_writes_nothing_to_stderr(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     # None of this machine's.
@@ -175,7 +175,7 @@ def test_without_a_network_the_library_writes_nothing_to_stderr(
 
 
 @pytest.mark.long
-def test_where_no_router_answers_that_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_router_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upnp, "DISCOVER_MS", 50)
     mapping = PortMapping(4001, lambda address: None, interface="127.0.0.1")
     mapping.start()

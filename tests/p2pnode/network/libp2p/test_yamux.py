@@ -54,20 +54,20 @@ async def _swarm(muxed: SafeYamux, stream: Any) -> None:
 
 
 @pytest.mark.parametrize("attack", [_flood, _announce, _swarm])
-def test_a_peer_that_sends_more_than_it_was_granted_is_cut_off(
+def test_peer_that_exceeds_limits_is_disconnected(
     attack: Callable[[SafeYamux, Any], Awaitable[None]],
 ) -> None:
     async def deaf(stream: INetStream) -> None:
         await trio.sleep_forever()
 
     async def test() -> None:
-        async with host(1) as one, host(2) as two, host(3) as three:
-            two.set_stream_handler(ECHO, echo)
-            two.set_stream_handler(TProtocol("/test/deaf"), deaf)
-            bystander = await meet(three, two)
-            connection = await meet(one, two)
-            stream = await open_stream(one, connection, TProtocol("/test/deaf"))
-            (inbound,) = two.get_network().get_connections(one.get_id())
+        async with host(1) as alice, host(2) as bob, host(3) as carol:
+            bob.set_stream_handler(ECHO, echo)
+            bob.set_stream_handler(TProtocol("/test/deaf"), deaf)
+            bystander = await meet(carol, bob)
+            connection = await meet(alice, bob)
+            stream = await open_stream(alice, connection, TProtocol("/test/deaf"))
+            (inbound,) = bob.get_network().get_connections(alice.get_id())
             muxed: Any = inbound.muxed_conn
             with suppress(BaseLibp2pError):  # cut off before the end
                 await attack(connection.muxed_conn, stream)
@@ -77,24 +77,24 @@ def test_a_peer_that_sends_more_than_it_was_granted_is_cut_off(
                 assert len(muxed.streams) <= LIMITS.connection_streams_max
                 await trio.sleep(0.001)
             assert most <= 2 * LIMITS.stream_window_bytes_max
-            fine = await open_stream(three, bystander)
+            fine = await open_stream(carol, bystander)
             await fine.write(b"hello")
             assert await fine.read(100) == b"hello"
 
     run(test)
 
 
-def test_the_unread_bytes_of_all_streams_together_are_bounded() -> None:
+def test_unread_bytes_per_connection_are_bounded() -> None:
     async def deaf(stream: INetStream) -> None:
         await trio.sleep_forever()
 
     async def test() -> None:
         limits = replace(LIMITS, connection_streams_max=8, connection_bytes_max=4 << 20)
-        async with host(1) as one, host(2, limits) as two:
-            two.set_stream_handler(ECHO, deaf)
-            connection = await meet(one, two)
-            streams = [await open_stream(one, connection) for _ in range(8)]
-            (inbound,) = two.get_network().get_connections(one.get_id())
+        async with host(1) as alice, host(2, limits) as bob:
+            bob.set_stream_handler(ECHO, deaf)
+            connection = await meet(alice, bob)
+            streams = [await open_stream(alice, connection) for _ in range(8)]
+            (inbound,) = bob.get_network().get_connections(alice.get_id())
             muxed: Any = inbound.muxed_conn
             for stream in muxed.streams.values():
                 stream.recv_window = 1 << 20  # as after a time of quick reading
@@ -119,7 +119,7 @@ def test_the_unread_bytes_of_all_streams_together_are_bounded() -> None:
     run(test)
 
 
-def test_a_streams_window_grows_to_its_limit_and_no_further() -> None:
+def test_window_grows_only_to_limit() -> None:
     async def test() -> None:
         grown: list[int] = []
 
@@ -128,9 +128,9 @@ def test_a_streams_window_grows_to_its_limit_and_no_further() -> None:
                 await stream.read(1 << 20)
                 grown.append(stream.muxed_stream.target_recv_window)
 
-        async with host(1) as one, host(2) as two:
-            two.set_stream_handler(ECHO, swallow)
-            stream = await open_stream(one, await meet(one, two))
+        async with host(1) as alice, host(2) as bob:
+            bob.set_stream_handler(ECHO, swallow)
+            stream = await open_stream(alice, await meet(alice, bob))
             for _ in range(400):
                 await stream.write(bytes(65_507))
             assert max(grown) <= LIMITS.stream_window_bytes_max
@@ -138,14 +138,14 @@ def test_a_streams_window_grows_to_its_limit_and_no_further() -> None:
     run(test)
 
 
-def test_a_pong_that_comes_before_the_ping_is_written_tells_the_round_trip() -> None:
+def test_early_pong_gives_correct_round_trip() -> None:
     """The package notes when a ping went only after it went: the first answer was then as old as
     the machine's clock.
     """
 
     async def test() -> None:
-        async with host(1) as one, host(2) as two:
-            muxed = (await meet(one, two)).muxed_conn
+        async with host(1) as alice, host(2) as bob:
+            muxed = (await meet(alice, bob)).muxed_conn
             write = muxed.secured_conn.write
             answered = trio.Event()
 
@@ -177,11 +177,11 @@ def test_reading_never_waits_for_writing(monkeypatch: pytest.MonkeyPatch) -> Non
         await trio.sleep_forever()
 
     async def test() -> None:
-        async with host(1) as one, host(2) as two:
-            two.set_stream_handler(TProtocol("/test/deaf"), deaf)
-            connection = await meet(one, two)
-            stream = await open_stream(one, connection, TProtocol("/test/deaf"))
-            (inbound,) = two.get_network().get_connections(one.get_id())
+        async with host(1) as alice, host(2) as bob:
+            bob.set_stream_handler(TProtocol("/test/deaf"), deaf)
+            connection = await meet(alice, bob)
+            stream = await open_stream(alice, connection, TProtocol("/test/deaf"))
+            (inbound,) = bob.get_network().get_connections(alice.get_id())
             received = inbound.muxed_conn.stream_buffers[stream.muxed_stream.stream_id]
             session = inbound.muxed_conn.secured_conn
             with trio.fail_after(COME_S):

@@ -95,9 +95,9 @@ async def take(stream: INetStream, size: int) -> bytes:
     return data
 
 
-async def both_ways(one: Any, connection: Any) -> None:
-    out = await open_stream(one, connection, SWALLOW)
-    back = await open_stream(one, connection, POUR)
+async def both_ways(alice: Any, connection: Any) -> None:
+    out = await open_stream(alice, connection, SWALLOW)
+    back = await open_stream(alice, connection, POUR)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(pour, out)
         assert sha256(await take(back, len(DATA))).digest() == sha256(DATA).digest()
@@ -110,18 +110,18 @@ def serve(of: Any) -> None:
 
 
 @pytest.mark.parametrize("recv_bytes", [RECV_BYTES, 397], ids=["long reads", "short reads"])
-def test_bytes_of_all_sizes_arrive_in_both_directions_at_once(
+def test_bytes_of_all_sizes_arrive_in_both_directions(
     monkeypatch: pytest.MonkeyPatch, recv_bytes: int
 ) -> None:
     # Messages, and their lengths, come in parts.
     monkeypatch.setattr("p2pnode.network.libp2p.host.yamux.RECV_BYTES", recv_bytes)
 
     async def test() -> None:
-        async with host(1) as one, host(2) as two:
-            serve(two)
-            connection = await meet(one, two)
+        async with host(1) as alice, host(2) as bob:
+            serve(bob)
+            connection = await meet(alice, bob)
             assert type(connection.muxed_conn) is SafeYamux
-            await both_ways(one, connection)
+            await both_ways(alice, connection)
 
     run(test)
 
@@ -135,31 +135,31 @@ def stock_host() -> IHost:
     )
 
 
-def test_a_stock_host_reads_what_we_write_and_writes_what_we_read() -> None:
+def test_interoperates_with_stock_yamux() -> None:
     async def test() -> None:
         stock = stock_host()
-        async with host(1) as one, stock.run([LOOPBACK]):
-            serve(one)
+        async with host(1) as alice, stock.run([LOOPBACK]):
+            serve(alice)
             serve(stock)
-            await stock.connect(PeerInfo(one.get_id(), [address(one)]))
-            (connection,) = stock.get_network().get_connections(one.get_id())
+            await stock.connect(PeerInfo(alice.get_id(), [address(alice)]))
+            (connection,) = stock.get_network().get_connections(alice.get_id())
             assert type(connection.muxed_conn) is not SafeYamux
             await both_ways(stock, connection)
-            (outbound,) = one.get_network().get_connections(stock.get_id())
-            await both_ways(one, outbound)
+            (outbound,) = alice.get_network().get_connections(stock.get_id())
+            await both_ways(alice, outbound)
             await stock.close()
 
     run(test)
 
 
-def test_a_frame_is_long_while_frames_leave_quickly_and_short_when_they_dont(
+def test_frames_shrink_when_writes_are_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
-        async with host(1) as one, host(2) as two:
-            two.set_stream_handler(SWALLOW, swallow)
-            connection = await meet(one, two)
-            stream = await open_stream(one, connection, SWALLOW)
+        async with host(1) as alice, host(2) as bob:
+            bob.set_stream_handler(SWALLOW, swallow)
+            connection = await meet(alice, bob)
+            stream = await open_stream(alice, connection, SWALLOW)
             muxed = connection.muxed_conn
             sizes: list[int] = []
             write = muxed.session.write
@@ -183,14 +183,14 @@ def test_a_frame_is_long_while_frames_leave_quickly_and_short_when_they_dont(
     run(test)
 
 
-def test_over_a_thin_line_nothing_urgent_waits_for_a_chunk() -> None:
+def test_frames_stay_short_at_low_bandwidth() -> None:
     """At 40 kB/s a chunk in one frame is 6 s without a sign of life, at 14 kB/s a dead peer."""
 
     async def test() -> None:
-        async with host(1) as one, host(2) as two:
-            two.set_stream_handler(SWALLOW, swallow)
-            connection = await meet(one, two)
-            stream = await open_stream(one, connection, SWALLOW)
+        async with host(1) as alice, host(2) as bob:
+            bob.set_stream_handler(SWALLOW, swallow)
+            connection = await meet(alice, bob)
+            stream = await open_stream(alice, connection, SWALLOW)
             muxed = connection.muxed_conn
             took: list[float] = []
             write = muxed.session.write
@@ -207,12 +207,12 @@ def test_over_a_thin_line_nothing_urgent_waits_for_a_chunk() -> None:
     run(test)
 
 
-def test_windows_of_a_near_peer_stay_small_and_grants_are_few() -> None:
+def test_near_peer_has_small_window_and_few_grants() -> None:
     async def test() -> None:
-        async with host(1) as one, host(2) as two:
-            two.set_stream_handler(POUR, pour)
-            connection = await meet(one, two)
-            stream = await open_stream(one, connection, POUR)
+        async with host(1) as alice, host(2) as bob:
+            bob.set_stream_handler(POUR, pour)
+            connection = await meet(alice, bob)
+            stream = await open_stream(alice, connection, POUR)
             grants: list[int] = []
             muxed: SafeStream = stream.muxed_stream
             send = muxed.send_window_update
@@ -232,9 +232,9 @@ def test_windows_of_a_near_peer_stay_small_and_grants_are_few() -> None:
     run(test)
 
 
-def test_who_announces_more_than_was_granted_is_cut_off_before_it_is_read() -> None:
+def test_oversized_frame_is_refused_before_reading() -> None:
     async def test() -> None:
-        async with host(1) as one, host(2) as two:
+        async with host(1) as alice, host(2) as bob:
             arrived: list[int] = []
 
             async def never(stream: INetStream) -> None:
@@ -244,9 +244,9 @@ def test_who_announces_more_than_was_granted_is_cut_off_before_it_is_read() -> N
                 )
                 await trio.sleep_forever()
 
-            two.set_stream_handler(SWALLOW, never)
-            connection = await meet(one, two)
-            stream: YamuxStream = (await open_stream(one, connection, SWALLOW)).muxed_stream
+            bob.set_stream_handler(SWALLOW, never)
+            connection = await meet(alice, bob)
+            stream: YamuxStream = (await open_stream(alice, connection, SWALLOW)).muxed_stream
             with suppress(IOException):  # it may be cut off while it writes
                 await connection.muxed_conn.send_data(stream.stream_id, memoryview(bytes(400_000)))
             await connection.event_closed.wait()
@@ -255,12 +255,12 @@ def test_who_announces_more_than_was_granted_is_cut_off_before_it_is_read() -> N
     run(test)
 
 
-def test_a_broken_stream_is_said_in_the_words_of_net_stream() -> None:
+def test_broken_stream_raises_stream_error() -> None:
     async def test() -> None:
-        async with host(1) as one, host(2) as two:
-            two.set_stream_handler(SWALLOW, swallow)
-            connection = await meet(one, two)
-            stream = await open_stream(one, connection, SWALLOW)
+        async with host(1) as alice, host(2) as bob:
+            bob.set_stream_handler(SWALLOW, swallow)
+            connection = await meet(alice, bob)
+            stream = await open_stream(alice, connection, SWALLOW)
             await connection.muxed_conn.secured_conn.close()
             await connection.event_closed.wait()
             with pytest.raises(StreamError):
@@ -272,12 +272,12 @@ def test_a_broken_stream_is_said_in_the_words_of_net_stream() -> None:
 
 
 @pytest.mark.long
-def test_a_flood_of_empty_frames_leaves_the_loop_to_others() -> None:
+def test_flood_of_empty_frames_yields_to_other_tasks() -> None:
     async def test() -> None:
-        async with host(1) as one, host(2) as two:
-            two.set_stream_handler(SWALLOW, swallow)
-            connection = await meet(one, two)
-            stream = await open_stream(one, connection, SWALLOW)
+        async with host(1) as alice, host(2) as bob:
+            bob.set_stream_handler(SWALLOW, swallow)
+            connection = await meet(alice, bob)
+            stream = await open_stream(alice, connection, SWALLOW)
             empty = struct.pack(
                 YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.muxed_stream.stream_id, 0
             )

@@ -67,7 +67,7 @@ def most_in_a_window(made: list[tuple[float, int, int]], since: float) -> int:
 
 @pytest.mark.parametrize("rate", [RATE_MIN, 20_000, 1_000_000, 50_000_000])
 @pytest.mark.parametrize("links", [1, 4, 32])
-def test_the_rate_is_held_in_any_ten_seconds_and_used(rate: int, links: int) -> None:
+def test_rate_holds_in_any_window_and_is_used(rate: int, links: int) -> None:
     made = crossings(RateLimiter(rate), links, 25.0, random.Random(1))
     assert most_in_a_window(made, 1.0) <= 1.03 * rate * WINDOW_S
     assert sum(size for now, _, size in made if now <= 20) >= 0.98 * rate * 20
@@ -75,9 +75,7 @@ def test_the_rate_is_held_in_any_ten_seconds_and_used(rate: int, links: int) -> 
 
 @pytest.mark.parametrize("stall_s", [0.09, 0.3, 0.7, 5.0])
 @pytest.mark.parametrize("links", [1, 4])
-def test_a_process_that_stood_still_loses_no_more_than_that_and_makes_up_for_no_more_than_a_burst(
-    links: int, stall_s: float
-) -> None:
+def test_stall_is_compensated_by_at_most_one_burst(links: int, stall_s: float) -> None:
     made = crossings(
         RateLimiter(200_000), links, 25.0, random.Random(1), stall=(7.0, 7.0 + stall_s)
     )
@@ -88,7 +86,7 @@ def test_a_process_that_stood_still_loses_no_more_than_that_and_makes_up_for_no_
     assert most_in_a_window(made, 7.0) <= 1.05 * 200_000 * WINDOW_S
 
 
-def test_control_is_never_held_back_and_bulk_pays_for_it() -> None:
+def test_control_frames_count_against_bulk() -> None:
     rate = 100_000
     made = crossings(RateLimiter(rate), 4, 40.0, random.Random(2), control=0.3 * rate)
     assert most_in_a_window(made, 1.0) <= 1.05 * rate * WINDOW_S
@@ -96,13 +94,13 @@ def test_control_is_never_held_back_and_bulk_pays_for_it() -> None:
     assert control == pytest.approx(0.3 * rate * 40, rel=0.1)
 
 
-def test_links_take_turns() -> None:
+def test_links_share_rate_evenly() -> None:
     made = crossings(RateLimiter(20_000), 4, 60.0, random.Random(3))
     shares = [sum(size for _, link, size in made if link == mine) for mine in range(4)]
     assert max(shares) - min(shares) <= 2 * (piece_bytes(20_000, 65_000) + OVERHEAD_BYTES)
 
 
-def test_an_idle_time_saves_up_a_tenth_of_a_second_only() -> None:
+def test_idle_time_saves_only_one_burst() -> None:
     limiter = RateLimiter(1_000_000)
     size = piece_bytes(1_000_000, 65_000)
     burst = 0
@@ -117,7 +115,7 @@ def test_an_idle_time_saves_up_a_tenth_of_a_second_only() -> None:
         max_size=50,
     )
 )
-def test_what_is_given_back_never_counts(steps: list[tuple[str, int, float]]) -> None:
+def test_refunded_bytes_do_not_count(steps: list[tuple[str, int, float]]) -> None:
     plain = RateLimiter(100_000)
     refunded = RateLimiter(100_000)
     now = 0.0
@@ -130,7 +128,7 @@ def test_what_is_given_back_never_counts(steps: list[tuple[str, int, float]]) ->
     assert refunded.book(1, now) == pytest.approx(plain.book(1, now))
 
 
-def test_a_ration_stops_bulk_and_then_everything_and_a_new_one_lets_it_go_on() -> None:
+def test_data_cap_stops_bulk_then_everything() -> None:
     counter = TrafficCounter(Rates())
     assert not counter.sent(10**9, 0.0)
     assert not counter.set_data_cap(DataCap(10**9 + 100, 10**9 + 200))
@@ -147,7 +145,7 @@ def test_a_ration_stops_bulk_and_then_everything_and_a_new_one_lets_it_go_on() -
     assert counter.flow is Flow.ALL
 
 
-def test_rates_too_low_to_learn_anything_are_refused() -> None:
+def test_too_low_rates_are_rejected() -> None:
     Rates(RATE_MIN, RATE_MIN)
     with pytest.raises(ConfigError, match=r"max_upload is 9.99 kB a second.*give 10 kB or more"):
         Rates(upload=9_990)
@@ -155,7 +153,7 @@ def test_rates_too_low_to_learn_anything_are_refused() -> None:
         Rates(download=1)
 
 
-def test_small_rates_make_small_pieces_small_windows_and_patience() -> None:
+def test_low_rates_shrink_pieces_and_extend_timeouts() -> None:
     assert (piece_bytes(0, 65_507), piece_bytes(20_000, 65_507), piece_bytes(10**9, 65_507)) == (
         65_507,
         1_000,

@@ -65,7 +65,7 @@ def clock() -> Clock:
     return Clock()
 
 
-# --- what their cores do --------------------------------------------------------------------------
+# --- helpers --------------------------------------------------------------------------------------
 
 
 def make_access(
@@ -165,10 +165,10 @@ def newcomer_with_keys_of(member: Access) -> Access:
     return make_access(new_identity(), replace(member.keyring, created=b""), member._clock)
 
 
-# --- coming in ------------------------------------------------------------------------------------
+# --- admission ------------------------------------------------------------------------------------
 
 
-def test_an_invitation_lets_in_and_gives_the_keys(clock: Clock) -> None:
+def test_invitation_admits_and_delivers_keys(clock: Clock) -> None:
     alice = creator(clock)
     bob = invited(alice, clock)
     assert (alice.status, bob.status, alice.is_alone) == (
@@ -191,7 +191,7 @@ def test_an_invitation_lets_in_and_gives_the_keys(clock: Clock) -> None:
     assert meet(bob, carol)
 
 
-def test_who_was_let_in_by_one_is_a_member_for_all(clock: Clock) -> None:
+def test_admission_by_one_member_counts_for_all(clock: Clock) -> None:
     alice, bob, carol = members(clock, 3)
     dave = invited(bob, clock)
     assert meet(dave, carol)
@@ -203,7 +203,7 @@ def test_who_was_let_in_by_one_is_a_member_for_all(clock: Clock) -> None:
         assert member.roster.members[dave.peer].by == carol.peer
 
 
-def test_an_invitation_that_is_used_up_lets_nobody_in(clock: Clock) -> None:
+def test_used_up_invitation_is_refused(clock: Clock) -> None:
     alice, other = members(clock, 2)
     invitation = alice.keyring.invite(alice.identity, (), int(NOW) + 3600, 2)
     bob, carol, late = (with_invitation(invitation, clock) for _ in range(3))
@@ -224,7 +224,7 @@ def test_an_invitation_that_is_used_up_lets_nobody_in(clock: Clock) -> None:
     assert meet(invited(alice, clock), other)
 
 
-def test_an_expired_invitation_is_refused_and_so_is_one_with_another_date(clock: Clock) -> None:
+def test_expired_or_redated_invitation_is_refused(clock: Clock) -> None:
     alice = creator(clock)
     bob = invited(alice, clock, 60)
     late = invited(alice, clock, 60)
@@ -238,7 +238,7 @@ def test_an_expired_invitation_is_refused_and_so_is_one_with_another_date(clock:
     assert not meet(redated, alice), "the secret is that of another date"
 
 
-def test_an_allowed_peer_needs_the_name_of_who_lets_it_in_and_no_secret(clock: Clock) -> None:
+def test_allowed_peer_joins_through_named_member_without_secret(clock: Clock) -> None:
     alice, carol = members(clock, 2)
     ring = Keyring(
         "greenhouse",
@@ -262,7 +262,7 @@ def test_an_allowed_peer_needs_the_name_of_who_lets_it_in_and_no_secret(clock: C
     assert not meet(stranger, alice)
 
 
-def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
+def test_other_swarm_and_malformed_credentials_are_refused(clock: Clock) -> None:
     alice = creator(clock)
     eve = creator(clock)
     assert alice.tag != eve.tag
@@ -293,16 +293,14 @@ def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
 
 
 @given(st.binary(max_size=400), st.booleans())
-def test_whatever_is_said_at_the_gate_nothing_raises_and_nobody_comes_in(
-    data: bytes, versioned: bool
-) -> None:
+def test_arbitrary_bytes_never_raise_or_admit(data: bytes, versioned: bool) -> None:
     alice = creator(lambda: NOW)
     said = b"\x01" * versioned + data
     assert alice.verify(some_peer(), said) is None
     assert alice.verify_reply(some_peer(), said) != ""
 
 
-def test_a_proof_is_of_no_use_to_anybody_else(clock: Clock) -> None:
+def test_proof_cannot_be_replayed(clock: Clock) -> None:
     alice = creator(clock)
     bob = newcomer_with_keys_of(alice)
     mallory = some_peer()
@@ -320,7 +318,7 @@ def test_a_proof_is_of_no_use_to_anybody_else(clock: Clock) -> None:
 
 
 @given(st.data())
-def test_one_changed_bit_keeps_out(data: st.DataObject) -> None:
+def test_flipped_bit_in_credentials_is_refused(data: st.DataObject) -> None:
     alice = creator(lambda: NOW)
     bob = newcomer_with_keys_of(alice)
     credentials = bytearray(bob.credentials(alice.peer))
@@ -335,7 +333,7 @@ def test_one_changed_bit_keeps_out(data: st.DataObject) -> None:
 # --- bans -----------------------------------------------------------------------------------------
 
 
-def test_who_is_banned_comes_back_neither_as_itself_nor_as_another(clock: Clock) -> None:
+def test_banned_peer_is_refused_under_any_identity(clock: Clock) -> None:
     alice, bob, eve = members(clock, 3)
     invitation = invited(eve, clock)
     ban(alice, eve.peer, bob)
@@ -351,7 +349,7 @@ def test_who_is_banned_comes_back_neither_as_itself_nor_as_another(clock: Clock)
     assert meet(invited(bob, clock), alice), "the others go on"
 
 
-def test_a_member_that_was_away_returns_and_gets_the_new_key(clock: Clock) -> None:
+def test_returning_member_receives_new_key(clock: Clock) -> None:
     alice, bob, eve, carol = members(clock, 4)
     ban(alice, eve.peer, bob)
     old = carol.keyring.keys
@@ -360,7 +358,7 @@ def test_a_member_that_was_away_returns_and_gets_the_new_key(clock: Clock) -> No
     assert not meet(newcomer_with_keys_of(eve), carol)
 
 
-def test_a_member_that_was_away_is_believed_when_it_is_the_one_that_is_dialed(clock: Clock) -> None:
+def test_listener_with_old_keys_is_trusted_as_member(clock: Clock) -> None:
     alice, bob, eve = members(clock, 3)
     ban(alice, eve.peer)
     keys = alice.keyring.keys
@@ -368,7 +366,7 @@ def test_a_member_that_was_away_is_believed_when_it_is_the_one_that_is_dialed(cl
     assert alice.keyring.keys == keys, "it has nothing to teach"
 
 
-def test_bans_at_the_same_time_end_with_the_same_keys_and_both_out(clock: Clock) -> None:
+def test_concurrent_bans_converge_to_same_keys(clock: Clock) -> None:
     alice, bob, eve, mallory = members(clock, 4)
     ban(alice, eve.peer, mallory)  # they hear of each other's ban, not of their own
     ban(bob, mallory.peer, eve)
@@ -383,7 +381,7 @@ def test_bans_at_the_same_time_end_with_the_same_keys_and_both_out(clock: Clock)
             assert not meet(invited(again, clock), member)
 
 
-def test_a_local_allow_outranks_a_ban_here_and_gives_nothing_for_elsewhere(clock: Clock) -> None:
+def test_local_allow_overrides_ban_without_sharing_keys(clock: Clock) -> None:
     alice, bob, eve = members(clock, 3)
     bob.allow(eve.peer)
     secret = ban(alice, eve.peer, bob)
@@ -400,7 +398,7 @@ def test_a_local_allow_outranks_a_ban_here_and_gives_nothing_for_elsewhere(clock
     assert not meet(eve, alice), "the later word counts"
 
 
-def test_a_banned_peer_pushes_no_key_out(clock: Clock) -> None:
+def test_banned_peer_cannot_evict_keys(clock: Clock) -> None:
     alice, bob, eve = members(clock, 3)
     secret = ban(alice, eve.peer)
     flood = tuple(Key(9 + n, bytes([n]) * 16) for n in range(KEYS_MAX))
@@ -412,7 +410,7 @@ def test_a_banned_peer_pushes_no_key_out(clock: Clock) -> None:
     assert not meet(newcomer_with_keys_of(eve), bob)
 
 
-def test_keys_that_make_no_sense_are_left_out(clock: Clock) -> None:
+def test_invalid_keys_are_ignored(clock: Clock) -> None:
     alice = creator(clock)
     keys = alice.keyring.keys
     for secret in (b"", bytes(19), bytes(64), Key(2 + EPOCH_JUMP_MAX, bytes(16)).encode()):
@@ -424,7 +422,7 @@ def test_keys_that_make_no_sense_are_left_out(clock: Clock) -> None:
     assert alice.keyring.keys[-1].epoch == 3 * KEYS_MAX + 1
 
 
-def test_an_old_invitation_in_a_start_command_opens_nothing_to_those_banned_since(
+def test_old_invitation_does_not_make_node_trust_banned_peers(
     clock: Clock,
 ) -> None:
     alice, bob, eve = members(clock, 3)
@@ -437,7 +435,7 @@ def test_an_old_invitation_in_a_start_command_opens_nothing_to_those_banned_sinc
     assert meet(again, alice)
 
 
-def test_a_member_comes_back_however_many_bans_it_has_missed(clock: Clock) -> None:
+def test_member_returns_after_any_number_of_bans(clock: Clock) -> None:
     alice, bob = members(clock, 2)
     for _ in range(KEYS_MAX):
         ban(alice, some_peer())
@@ -448,10 +446,10 @@ def test_a_member_comes_back_however_many_bans_it_has_missed(clock: Clock) -> No
     assert bob.keyring.keys == alice.keyring.keys
 
 
-# --- attacks by members and those who were --------------------------------------------------------
+# --- attacks by current and former members --------------------------------------------------------
 
 
-def test_an_invitation_for_one_admits_one_whatever_somebody_makes_of_it(clock: Clock) -> None:
+def test_single_use_invitation_cannot_be_extended(clock: Clock) -> None:
     alice = creator(clock)
     mallory = new_identity()
     invitation = alice.keyring.invite(alice.identity, (), int(NOW) + 3600, 1)
@@ -466,7 +464,7 @@ def test_an_invitation_for_one_admits_one_whatever_somebody_makes_of_it(clock: C
     assert len(alice.roster.members) == 2
 
 
-def test_who_has_the_keys_can_use_no_invitation_that_it_only_reads_of(clock: Clock) -> None:
+def test_invitation_cannot_be_rebuilt_from_roster(clock: Clock) -> None:
     alice, bob = members(clock, 2)
     seen = alice.roster.members[bob.peer].invite
     keys = bob.keyring
@@ -487,7 +485,7 @@ def test_who_has_the_keys_can_use_no_invitation_that_it_only_reads_of(clock: Clo
     assert mallory.peer not in alice.roster.members
 
 
-def test_a_member_banned_by_a_later_one_may_tell_its_own_bans_but_gets_no_key(clock: Clock) -> None:
+def test_member_banned_by_junior_may_appeal_without_keys(clock: Clock) -> None:
     alice, bob, carol = members(clock, 3)
     ban(carol, bob.peer, alice)
     assert meet(bob, alice)
@@ -496,7 +494,7 @@ def test_a_member_banned_by_a_later_one_may_tell_its_own_bans_but_gets_no_key(cl
     assert not meet(bob, alice)
 
 
-def test_keys_that_a_banned_member_makes_up_replace_none(clock: Clock) -> None:
+def test_keys_from_banned_member_are_ignored(clock: Clock) -> None:
     alice, bob, away = members(clock, 3)
     ban(alice, bob.peer)
     keys = alice.keyring.keys
@@ -512,17 +510,17 @@ def test_keys_that_a_banned_member_makes_up_replace_none(clock: Clock) -> None:
     assert not meet(newcomer_with_keys_of(bob), alice)
 
 
-# --- bounds, threads, what is kept ----------------------------------------------------------------
+# --- limits, threads and persistence --------------------------------------------------------------
 
 
-def test_whom_people_allow_is_bounded(clock: Clock) -> None:
+def test_allowed_peers_are_bounded(clock: Clock) -> None:
     alice = creator(clock)
     for number in range(ALLOWED_MAX + 5):
         alice.allow(PeerId(number.to_bytes(32, "big")))
     assert len(alice.allowed) == ALLOWED_MAX
 
 
-def test_every_change_is_told_once(clock: Clock) -> None:
+def test_each_change_is_reported_once(clock: Clock) -> None:
     alice = creator(clock)
     bob = invited(alice, clock)
     said: list[AccessChange] = []
@@ -552,7 +550,7 @@ def test_every_change_is_told_once(clock: Clock) -> None:
     assert [record.record.content] == bob.roster.banned[stranger]
 
 
-def test_threads_may_ask_while_things_change(clock: Clock) -> None:
+def test_admission_check_is_thread_safe(clock: Clock) -> None:
     alice, bob = members(clock, 2)
     stop = threading.Event()
     answers: set[bool] = set()
@@ -576,7 +574,7 @@ def test_threads_may_ask_while_things_change(clock: Clock) -> None:
     assert meet(bob, alice)
 
 
-def test_no_key_is_ever_shown(clock: Clock) -> None:
+def test_reprs_contain_no_keys(clock: Clock) -> None:
     alice = creator(clock)
     bob = invited(alice, clock)
     assert bob.keyring.invitation is not None

@@ -69,19 +69,17 @@ def enter(limiter: InboundLimiter, host: str, port: int = 1) -> InboundConnectio
         ("strange", ("strange", "strange", False)),
     ],
 )
-def test_an_address_counts_for_itself_and_its_subnet(
-    host: str, expected: tuple[str, str, bool]
-) -> None:
+def test_address_groups_by_host_and_subnet(host: str, expected: tuple[str, str, bool]) -> None:
     assert address_groups(host) == expected
 
 
-def test_endpoints_as_multiaddresses() -> None:
+def test_endpoints_format_as_multiaddrs() -> None:
     assert multiaddr_text(("192.0.2.7", 4001)) == "/ip4/192.0.2.7/tcp/4001"
     assert multiaddr_text(("fe80::1%eth0", 4001)) == "/ip6/fe80::1/tcp/4001"
     assert multiaddr_text(None) == ""
 
 
-def test_an_address_has_so_many_connections_and_its_oldest_guest_makes_room(clock: Clock) -> None:
+def test_address_limit_evicts_oldest_pending(clock: Clock) -> None:
     limiter = InboundLimiter(LIMITS, clock)
     first, second, third = (enter(limiter, "192.0.2.7", number) for number in range(3))
     assert limiter.admit("192.0.2.7", 4) is None, "all are on their first second"
@@ -97,7 +95,7 @@ def test_an_address_has_so_many_connections_and_its_oldest_guest_makes_room(cloc
     assert len(limiter) == 3
 
 
-def test_a_subnet_has_so_many_connections_and_others_are_not_touched(clock: Clock) -> None:
+def test_subnet_limit_spares_other_subnets(clock: Clock) -> None:
     limiter = InboundLimiter(LIMITS, clock)
     other = enter(limiter, "198.51.100.1")
     neighbors = [enter(limiter, f"192.0.2.{number}") for number in range(5)]
@@ -112,7 +110,7 @@ def test_a_subnet_has_so_many_connections_and_others_are_not_touched(clock: Cloc
     assert links.admit("192.0.2.99", 1) is None, "links aren't turned out"
 
 
-def test_when_all_places_are_taken_the_busiest_subnet_loses_its_oldest_guest(clock: Clock) -> None:
+def test_total_limit_evicts_from_busiest_subnet(clock: Clock) -> None:
     limiter = InboundLimiter(LIMITS, clock)
     lone = enter(limiter, "198.51.100.1")
     crowd = [enter(limiter, f"192.0.2.{number}") for number in range(4)]
@@ -125,7 +123,7 @@ def test_when_all_places_are_taken_the_busiest_subnet_loses_its_oldest_guest(clo
     assert limiter.pending_count == LIMITS.pending_connections_max
 
 
-def test_an_address_that_had_a_link_takes_precedence(
+def test_address_that_had_link_takes_precedence(
     clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     limiter = InboundLimiter(LIMITS, clock)
@@ -144,7 +142,7 @@ def test_an_address_that_had_a_link_takes_precedence(
     assert 'addr=/ip4/203.0.113.1/tcp/1 reason="too many connections"' in caplog.text
 
 
-def test_one_address_connects_only_so_often(clock: Clock) -> None:
+def test_accepts_are_rate_limited_per_address(clock: Clock) -> None:
     limits = replace(LIMITS, address_accepts_burst=4, address_accepts_per_s=0.5)
     limiter = InboundLimiter(limits, clock)
     for _ in range(4):
@@ -157,7 +155,7 @@ def test_one_address_connects_only_so_often(clock: Clock) -> None:
     assert len(limiter) == 0
 
 
-def test_caps_and_rates_do_not_hold_for_this_machine_unless_wanted(clock: Clock) -> None:
+def test_loopback_is_exempt_unless_capped(clock: Clock) -> None:
     limiter = InboundLimiter(LIMITS, clock)
     for number in range(10):
         enter(limiter, "127.0.0.1", number)
@@ -168,7 +166,7 @@ def test_caps_and_rates_do_not_hold_for_this_machine_unless_wanted(clock: Clock)
     assert capped.admit("127.0.0.1", 4) is None
 
 
-def test_the_books_are_bounded_and_empty_when_all_have_left(clock: Clock) -> None:
+def test_limiter_tables_are_bounded(clock: Clock) -> None:
     limiter = InboundLimiter(replace(LIMITS, addresses_remembered_max=100), clock)
     for number in range(1000):
         connection = enter(limiter, f"10.{number // 250}.{number % 250}.1")
@@ -190,12 +188,12 @@ def test_the_books_are_bounded_and_empty_when_all_have_left(clock: Clock) -> Non
         {"connection_bytes_max": 1024 * 1024},
     ],
 )
-def test_limits_that_contradict_each_other_are_refused(wrong: dict[str, float]) -> None:
+def test_contradictory_limits_are_rejected(wrong: dict[str, float]) -> None:
     with pytest.raises(ValueError, match=next(iter(wrong))):
         TransportLimits(**wrong)  # type: ignore[arg-type]
 
 
-async def test_a_process_without_file_descriptors_accepts_again_when_it_has_some(
+async def test_listener_recovers_from_descriptor_exhaustion(
     world: Libp2pWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = await world.node(1)

@@ -55,46 +55,46 @@ from tests.support.transports import Libp2pWorld, seed
 
 
 @pytest.mark.long
-def test_another_version_of_the_package_is_refused() -> None:
+def test_other_libp2p_version_is_rejected() -> None:
     code = "import libp2p; libp2p.__version__ = '0.9.0'; import p2pnode.network.libp2p.host.host"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.returncode == 1
     assert "fit libp2p 0.8.1, not 0.9.0" in done.stderr
 
 
-def test_a_slot_comes_back_on_both_sides_when_its_connection_ends() -> None:
+def test_connection_slot_is_freed_on_close() -> None:
     few = replace(LIMITS, connections_max=3, pending_connections_max=3)
 
     async def test() -> None:
-        async with host(1, few) as one, host(2, few) as two:
-            two.set_stream_handler(ECHO, echo)
+        async with host(1, few) as alice, host(2, few) as bob:
+            bob.set_stream_handler(ECHO, echo)
             for _ in range(10):
-                connection = await meet(one, two)
-                stream = await open_stream(one, connection)
+                connection = await meet(alice, bob)
+                stream = await open_stream(alice, connection)
                 await stream.write(b"hello")
                 assert await stream.read(100) == b"hello"
                 await disconnect(connection)
-                while two.get_network().get_connections():  # noqa: ASYNC110  (the package has no event for it)
+                while bob.get_network().get_connections():  # noqa: ASYNC110  (the package has no event for it)
                     await trio.sleep(0.01)
 
     run(test)
 
 
-def test_an_exception_in_a_stream_handler_ends_the_stream_and_not_the_host() -> None:
+def test_handler_exception_resets_only_its_stream() -> None:
     async def fail(stream: INetStream) -> None:
         await stream.read(1)
         raise RuntimeError("a mistake in a handler")
 
     async def test() -> None:
-        async with host(1) as one, host(2) as two:
-            two.set_stream_handler(TProtocol("/test/fail"), fail)
-            two.set_stream_handler(ECHO, echo)
-            connection = await meet(one, two)
-            broken = await open_stream(one, connection, TProtocol("/test/fail"))
+        async with host(1) as alice, host(2) as bob:
+            bob.set_stream_handler(TProtocol("/test/fail"), fail)
+            bob.set_stream_handler(ECHO, echo)
+            connection = await meet(alice, bob)
+            broken = await open_stream(alice, connection, TProtocol("/test/fail"))
             await broken.write(b"x")
             with pytest.raises(StreamError):
                 await broken.read(1)
-            stream = await open_stream(one, connection)
+            stream = await open_stream(alice, connection)
             await stream.write(b"hello")
             assert await stream.read(100) == b"hello"
 
@@ -102,7 +102,7 @@ def test_an_exception_in_a_stream_handler_ends_the_stream_and_not_the_host() -> 
 
 
 @pytest.mark.long
-def test_a_sender_waits_for_a_reader_that_stalls_for_more_than_five_seconds() -> None:
+def test_sender_waits_for_stalled_reader() -> None:
     async def test() -> None:
         got = 0
 
@@ -112,9 +112,9 @@ def test_a_sender_waits_for_a_reader_that_stalls_for_more_than_five_seconds() ->
             while got < 3 << 20:
                 got += len(await stream.read(1 << 20))
 
-        async with host(1) as one, host(2) as two:
-            two.set_stream_handler(ECHO, stall)
-            stream = await open_stream(one, await meet(one, two))
+        async with host(1) as alice, host(2) as bob:
+            bob.set_stream_handler(ECHO, stall)
+            stream = await open_stream(alice, await meet(alice, bob))
             await stream.write(bytes(3 << 20))
             while got < 3 << 20:  # noqa: ASYNC110  (fail_after ends it)
                 await trio.sleep(0.01)
@@ -122,15 +122,15 @@ def test_a_sender_waits_for_a_reader_that_stalls_for_more_than_five_seconds() ->
     run(test)
 
 
-def test_a_sender_that_waits_hears_of_its_connections_end() -> None:
+def test_blocked_sender_notices_closed_connection() -> None:
     async def deaf(stream: INetStream) -> None:
         await trio.sleep_forever()
 
     async def test() -> None:
-        async with host(1) as one, host(2) as two:
-            two.set_stream_handler(ECHO, deaf)
-            connection = await meet(one, two)
-            stream = await open_stream(one, connection)
+        async with host(1) as alice, host(2) as bob:
+            bob.set_stream_handler(ECHO, deaf)
+            connection = await meet(alice, bob)
+            stream = await open_stream(alice, connection)
             async with trio.open_nursery() as nursery:
 
                 async def write() -> None:
@@ -152,35 +152,35 @@ async def world() -> AsyncIterator[Libp2pWorld]:
 
 
 @also_timed
-async def test_a_stale_address_costs_its_own_dial_only_and_no_dial_waits(
+async def test_stale_address_does_not_delay_later_dials(
     world: Libp2pWorld, monkeypatch: pytest.MonkeyPatch, timed: bool
 ) -> None:
     monkeypatch.delattr(Swarm, "dial_peer")  # It has the negative cache and the delay.
-    one = await world.node(1)
-    two = await world.node(2)
-    one.transport.dial(two.peer, (world.nowhere(),))
-    await one.next(DialFailed)
-    one.transport.dial(two.peer, (world.nowhere(), *two.transport.addresses))
-    await one.next(PeerUp)
+    alice = await world.node(1)
+    bob = await world.node(2)
+    alice.transport.dial(bob.peer, (world.nowhere(),))
+    await alice.next(DialFailed)
+    alice.transport.dial(bob.peer, (world.nowhere(), *bob.transport.addresses))
+    await alice.next(PeerUp)
     if not timed:
         return
     durations = []
     for number in range(2, 21):
-        one.transport.hangup(two.peer, "again")
-        await one.next(PeerDown, number - 1)
+        alice.transport.hangup(bob.peer, "again")
+        await alice.next(PeerDown, number - 1)
         began = time.monotonic()
-        one.transport.dial(two.peer, two.transport.addresses)
-        await one.next(PeerUp, number)
+        alice.transport.dial(bob.peer, bob.transport.addresses)
+        await alice.next(PeerUp, number)
         durations.append(time.monotonic() - began)
     assert min(durations) < 0.2, "py-libp2p's dial takes at least 250 ms"
 
 
-def test_a_host_that_ends_leaves_no_listener() -> None:
+def test_stopped_host_closes_its_listener() -> None:
     async def test() -> None:
         for cut in (False, True):
             with trio.CancelScope() as scope:
-                async with host(1) as one:
-                    port = int(address(one).value_for_protocol("tcp") or 0)
+                async with host(1) as alice:
+                    port = int(address(alice).value_for_protocol("tcp") or 0)
                     if cut:
                         scope.cancel()
                         await trio.lowlevel.checkpoint()
@@ -217,8 +217,8 @@ def test_host_that_closes_too_slowly_closes_its_listener(monkeypatch: pytest.Mon
     async def test() -> None:
         before = listening_sockets()
         with trio.CancelScope() as scope:
-            async with host(1) as one:
-                monkeypatch.setattr(one, "close", trio.sleep_forever)
+            async with host(1) as alice:
+                monkeypatch.setattr(alice, "close", trio.sleep_forever)
                 scope.cancel()
         assert listening_sockets() <= before
 
@@ -233,7 +233,7 @@ def test_host_that_closes_too_slowly_closes_its_listener(monkeypatch: pytest.Mon
     ],
     ids=["plaintext", "mplex"],
 )
-def test_nothing_but_noise_and_yamux_is_spoken(offer: dict[str, Any]) -> None:
+def test_only_noise_and_yamux_are_offered(offer: dict[str, Any]) -> None:
     async def test() -> None:
         stock = new_host(key_pair=create_new_key_pair(seed(1)), **offer)
         async with host(2) as ours, stock.run([LOOPBACK]):
@@ -247,7 +247,7 @@ def test_nothing_but_noise_and_yamux_is_spoken(offer: dict[str, Any]) -> None:
     run(test)
 
 
-def test_a_stock_host_can_still_talk_to_ours() -> None:
+def test_stock_host_interoperates() -> None:
     async def test() -> None:
         stock = new_host(key_pair=create_new_key_pair(seed(1)))
         async with host(2) as ours, stock.run([LOOPBACK]):
@@ -261,37 +261,37 @@ def test_a_stock_host_can_still_talk_to_ours() -> None:
     run(test)
 
 
-def test_a_port_has_one_owner() -> None:
+def test_port_is_bound_exclusively() -> None:
     async def test() -> None:
-        async with host(1) as one:
+        async with host(1) as alice:
             tcp = SafeTCP()
             rival = make_host(seed(2), tcp, LIMITS)
-            async with running(rival, [address(one)]):
+            async with running(rival, [address(alice)]):
                 assert tcp.listen_error is not None
-                assert tcp.listen_error[0] == str(address(one))
+                assert tcp.listen_error[0] == str(address(alice))
 
     run(test)
 
 
-def test_nobody_is_asked_who_they_are_and_nobody_is_dialed_unasked() -> None:
+def test_host_neither_identifies_nor_dials_on_its_own() -> None:
     async def test() -> None:
         stock = new_host(key_pair=create_new_key_pair(seed(1)))
-        async with host(2) as ours, host(3) as three, stock.run([LOOPBACK]):
+        async with host(2) as ours, host(3) as carol, stock.run([LOOPBACK]):
             await stock.connect(PeerInfo(ours.get_id(), [address(ours)]))
             await trio.sleep(0.3)
             others = [peer for peer in ours.get_peerstore().peer_ids() if peer != ours.get_id()]
             assert [peer for peer in others if ours.get_peerstore().addrs(peer)] == []
-            ours.get_peerstore().add_addrs(three.get_id(), [address(three)], 100)
+            ours.get_peerstore().add_addrs(carol.get_id(), [address(carol)], 100)
             swarm: Any = ours.get_network()
             await swarm.auto_connector.maybe_connect()
-            assert three.get_network().get_connections() == []
+            assert carol.get_network().get_connections() == []
             await stock.close()
 
     run(test)
 
 
 @pytest.mark.long
-def test_the_package_is_quiet_and_leaves_the_root_logger_alone() -> None:
+def test_libp2p_is_silent_and_leaves_root_logger_alone() -> None:
     code = """
 import asyncio, logging
 from p2pnode.network.libp2p.transport import Libp2pTransport
@@ -322,7 +322,7 @@ assert logging.getLogger().handlers == []
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
-def test_quieten_may_be_called_again() -> None:
+def test_silencing_logging_is_idempotent() -> None:
     package = logging.getLogger("libp2p")
     before = list(package.handlers)
     assert before
@@ -330,7 +330,7 @@ def test_quieten_may_be_called_again() -> None:
     assert package.handlers == before
 
 
-def test_the_peer_id_is_the_one_that_our_protocols_know() -> None:
+def test_peer_id_matches_protocol_identity() -> None:
     for number in range(20):
         made = ID.from_pubkey(create_new_key_pair(seed(number)).public_key)
         assert str(made) == peer_text(Identity(seed(number)).peer)

@@ -99,7 +99,7 @@ async def refusals(node: Node, peer: PeerId, addresses: tuple[str, ...], times: 
     return [event.reason for event in node.all(DialFailed)]
 
 
-# --- the strangers --------------------------------------------------------------------------------
+# --- attacks --------------------------------------------------------------------------------------
 
 
 async def plaintext_to_us(swarm: Swarm, times: int) -> list[str]:
@@ -202,7 +202,7 @@ async def serve_meanwhile(swarm: Swarm, gaps: list[float]) -> None:
 
 
 @also_timed
-async def test_no_stranger_comes_in_and_members_are_served(swarm: Swarm, timed: bool) -> None:
+async def test_non_members_are_refused_while_members_are_served(swarm: Swarm, timed: bool) -> None:
     gaps: list[float] = []
     serving = asyncio.create_task(serve_meanwhile(swarm, gaps))
     kinds = stranger_kinds(swarm)
@@ -281,7 +281,7 @@ async def _all(stream: INetStream) -> bytes:
     return data
 
 
-async def test_a_stranger_learns_that_somebody_listens_and_nothing_else(swarm: Swarm) -> None:
+async def test_non_member_sees_only_identify_and_ping(swarm: Swarm) -> None:
     listed, answers = await asyncio.to_thread(
         trio.run, _look, swarm.alice.transport.addresses[0], "0" * 16
     )
