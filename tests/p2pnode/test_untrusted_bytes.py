@@ -513,7 +513,7 @@ async def test_identify_response_in_diagnostic_dial_is_cheap(world: Relays) -> N
         admission=Access(Identity(seed(1)), KEYS_OF_SWARM, Roster(KEYS_OF_SWARM.swarm_id)),
     )
     costs = dict[str, float]()
-    thread = TrioThread("probe")
+    thread = TrioThread("diagnostic")
     await thread.start()
     for name, answer in answers.items():
         respond_with(peer, "/ipfs/id/1.0.0", encode_varint_prefixed(answer.SerializeToString()))

@@ -1,7 +1,7 @@
 """A small internet on one machine: a public place and homes behind routers, each a network
 namespace of its own.
 
-Owns the namespaces, which live as long as a process that holds them open, and the routers: network
+This manages the namespaces, which live as long as a process that holds them open, and the routers: network
 address translation in user space between two TUN devices, so that no packet filter needs to be
 installed and the kind of translation can be chosen. Nothing of it touches the machine's own
 network. Needs the rights to make namespaces and TUN devices: `why_not` says what is missing.
@@ -9,7 +9,7 @@ network. Needs the rights to make namespaces and TUN devices: `why_not` says wha
 Words of RFC 4787: *mapping* is endpoint-independent when an inner address and port has one outer
 port whoever it talks to ("cone"), and endpoint-dependent when it has another one for each
 ("symmetric"). *Filtering* is the strict kind of home routers in both: only who was written to from
-that port may answer, everybody else is dropped without a word.
+that port may answer, anyone else is dropped without a word.
 
 Run as a program it is the router: `python -m tests.support.nat_lab INNER_PID CONE|SYMMETRIC
 OUTER_IP INNER_DEVICE OUTER_DEVICE`.
@@ -61,14 +61,14 @@ def why_not() -> str:
             subprocess.run(command, check=True, capture_output=True, timeout=10)
         except (OSError, subprocess.SubprocessError):
             return f"the command {command[0]} is not there"
-    probe = [
+    trial = [
         "unshare",
         "--net",
         "sh",
         "-c",
         "ip tuntap add dev probe mode tun && ip link set lo up",
     ]
-    tried = subprocess.run(probe, capture_output=True, text=True, timeout=COME_S)
+    tried = subprocess.run(trial, capture_output=True, text=True, timeout=COME_S)
     return (
         ""
         if tried.returncode == 0

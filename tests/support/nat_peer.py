@@ -29,7 +29,7 @@ def say(**what: object) -> None:
 
 
 async def main(number: int, listen: str, *more: str) -> None:
-    via = [one for one in more if one != "relay"]
+    via = [argument for argument in more if argument != "relay"]
     transport = Libp2pTransport(
         seed(number), (listen,), Reachability(relay="relay" in more, via=via)
     )

@@ -281,7 +281,7 @@ async def dial_from(
     """
     host_protocol = next(protocol.name for protocol in address.protocols())
     family = _ADDRESS_FAMILIES.get(host_protocol, socket.AF_UNSPEC)
-    host = str(address.value_for_protocol(host_protocol)))
+    host = str(address.value_for_protocol(host_protocol))
     remote_port = int(str(address.value_for_protocol("tcp")))
     candidates = await trio.socket.getaddrinfo(host, remote_port, family, socket.SOCK_STREAM)
     family, _, _, _, target = candidates[0]

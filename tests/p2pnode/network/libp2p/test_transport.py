@@ -201,8 +201,8 @@ async def test_failed_host_is_replaced_on_same_port(
         for number in itertools.count(1):
             alice.transport.dial(bob.peer, addresses)
             await alice.until(
-                lambda: len(alice.all(DialFailed)) == number or len(alice.all(PeerUp)) == 2
-            )  # noqa: B023
+                lambda: len(alice.all(DialFailed)) == number or len(alice.all(PeerUp)) == 2  # noqa: B023
+            )
             if len(alice.all(PeerUp)) == 2:
                 break
             await asyncio.sleep(0.2)
