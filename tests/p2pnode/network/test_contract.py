@@ -229,7 +229,7 @@ async def test_dial_to_silent_peer_times_out(world: World) -> None:
     began = time.monotonic()
     alice.transport.dial(peer, addresses)
     assert (await alice.next(DialFailed)).reason == LinkFailure.TIMEOUT
-    assert 0.4 < time.monotonic() - began < LIMITS.handshake_s_max
+    assert 0.4 < time.monotonic() - began < LIMITS.dial_address_s_max
 
 
 async def test_simultaneous_dials_open_one_link(world: World) -> None:
