@@ -84,7 +84,7 @@ def learn(
         for index, key in enumerate(keys):
             log = log_id(key.peer, 0)
             have = ledger.counts().get(log, 0)
-            counted = ledger.counted().get(log, 0)
+            counted = ledger.admitted_counts().get(log, 0)
             count = (
                 probes * (HASTE if index >= MEMBERS - attackers else 1) if have == counted else 0
             )

@@ -201,7 +201,7 @@ def add_guests(simulation: Simulation, code: SparseCode, guests: int, round_s: f
         mode = node.core.mode(LedgerMode)
         assert mode is not None
         node.handle(
-            Frame(next(iter(mode.peer_states)), encode(SignedBatches((batch,), BatchesKind.NEWS)))
+            Frame(next(iter(mode.peer_states)), encode(SignedBatches((batch,), BatchesKind.PUSH)))
         )
         world.after(round_s, partial(publish, key, host, number + 1))
 
@@ -258,16 +258,17 @@ def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -
             )
     sent, core_s, entries = totals[1] - totals[0]
     tables = mean(
-        size_of(simulation.nodes[index].core) - modes[index].ledger.held for index in range(3)
+        size_of(simulation.nodes[index].core) - modes[index].ledger.memory_bytes
+        for index in range(3)
     )
     return {
         "round_steps": steps,
         "entries_per_step": round(entries * STEP_S / (end_s - start_s), 3),
         "bytes_per_entry": round(sent / entries),
         "core_ms_per_entry": round(1000 * core_s / entries, 3),
-        "held": round(mean(mode.ledger.held for mode in modes)),
+        "held": round(mean(mode.ledger.memory_bytes for mode in modes)),
         "tables": round(tables),
-        "above_cut": round(mean(mode.compaction.above for mode in modes)),
+        "above_cut": round(mean(mode.compaction.uncompacted_entries for mode in modes)),
         "violations": simulation.checks.violation_messages,
     }
 

@@ -121,8 +121,8 @@ class LedgerStore:
                     self._forget_covered(batch)
                 # The latest proof names the earliest step, and other peers need no more.
                 for proof in effect.proofs:
-                    self._db.execute("DELETE FROM proofs WHERE author = ?", (proof.one.log,))
-                    insert(self._db, "proofs", *_row(proof.one), *_row(proof.other)[1:])
+                    self._db.execute("DELETE FROM proofs WHERE author = ?", (proof.first.log,))
+                    insert(self._db, "proofs", *_row(proof.first), *_row(proof.second)[1:])
 
     def _forget_covered(self, batch: SignedBatch) -> None:
         """Delete the batches that `batch` makes redundant, so that overlaps don't accumulate."""

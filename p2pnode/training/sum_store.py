@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
-from p2pnode.protocols.ledger.log_table import join_counts
+from p2pnode.protocols.ledger.joined_logs import join_counts
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash

@@ -1,6 +1,6 @@
-"""Learning by a ledger as a protocol: every node's updates or projected gradients, in signed logs
-that all nodes replicate.
+"""The ledger: every member's updates, in signed append-only logs that all nodes replicate.
 
-Owns the logs, their broadcast and repair, proofs against authors with two entries at one step, and
-compaction into checkpoints.
+The `sparse` and `scalars` modes both define the shared model as the sum of all ledger entries. This
+package stores the logs, broadcasts and repairs them, proves equivocation, and compacts old entries
+into checkpoints. Start with `mode` for the data flow, and with `ledger` for the data structure.
 """

@@ -1,17 +1,14 @@
-"""Signed batches, and proofs that two entries were signed at one step of a log; both can be checked
-without a ledger.
+"""Sign and verify batches, and check proofs of equivocation. None of this needs a ledger.
 
-Owns the bytes that a batch's signature covers, the form of its payload, and the conditions under
-which two batches are a proof. Must never accept a proof that the author's own signatures don't
-make: all other input raises a RemoteError against its sender.
+A proof consists of two batches of one log that differ at a step. Only the author's own signatures
+can produce one; any other input raises a `RemoteError` against the peer that sent it.
 
-Idea: two conflicting signed statements convict their author before all others (PeerReview,
-Haeberlen et al. 2007, §4).
+Source: Haeberlen et al. 2007 (PeerReview), section 4.
 """
 
 from __future__ import annotations
 
-from p2pnode.protocols.errors import RemoteError
+from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.ledger.author_log import STEPS_MAX, first_difference
 from p2pnode.protocols.wire.entries import EntryCode, EquivocationProof, SignedBatch
 from p2pnode.protocols.wire.fields import malformed
@@ -29,35 +26,36 @@ def _body(log: LogId, first: int, count: int, payload: bytes) -> bytes:
 def sign_batch(
     identity: Identity, scope: bytes, first: int, count: int, payload: bytes, start: int = 0
 ) -> SignedBatch:
-    """Sign a batch of the log that `identity` began at `start`.
+    """Sign consecutive entries of one of this node's logs.
 
-    `scope`: digests of swarm and schema (32 bytes, not sent).
+    Args:
+        identity: The author.
+        scope: Digests of swarm and schema (32 bytes). They are signed but not sent.
+        first: The step of the first entry.
+        count: The number of entries.
+        payload: The entries, as packed by the swarm's code.
+        start: The number of the node's start that began the log.
     """
     log = log_id(identity.peer, start)
-    return SignedBatch(
-        log,
-        first,
-        count,
-        payload,
-        identity.sign(BATCH_CONTEXT + scope, _body(log, first, count, payload)),
-    )
+    signature = identity.sign(BATCH_CONTEXT + scope, _body(log, first, count, payload))
+    return SignedBatch(log, first, count, payload, signature)
 
 
 def check_batch(batch: SignedBatch, scope: bytes, verify: Verify) -> None:
-    """Raise RemoteError unless its author signed this very batch for `scope`."""
-    if not verify(
-        author_of(batch.log),
-        BATCH_CONTEXT + scope,
-        _body(batch.log, batch.first, batch.count, batch.payload),
-        batch.signature,
-    ):
-        raise RemoteError("batch with a wrong signature", PENALTY_SIGNATURE)
+    """Raise `RemoteError` unless the log's author signed this batch for `scope`."""
+    body = _body(batch.log, batch.first, batch.count, batch.payload)
+    if not verify(author_of(batch.log), BATCH_CONTEXT + scope, body, batch.signature):
+        raise RemoteError(
+            "batch with a wrong signature", PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE
+        )
 
 
 def unpack_batch(batch: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
-    """Return the entries of a batch.
+    """Return a batch's entries in canonical form.
 
-    RemoteError if no honest node would pass it on; all nodes refuse the same batches.
+    Raises:
+        RemoteError: The batch is malformed. All nodes reject the same batches, so no honest peer
+            would have forwarded it.
     """
     if (
         not 1 <= batch.count <= limits.batch_entries_max
@@ -73,23 +71,27 @@ def unpack_batch(batch: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
 
 
 def disputed_step(proof: EquivocationProof, code: EntryCode, limits: Limits) -> int:
-    """Return the first step at which the two batches differ.
+    """Return the first step at which a proof's batches differ. Signatures are not checked.
 
-    RemoteError if there is none. Doesn't check signatures.
+    Raises:
+        RemoteError: The batches are malformed, or don't contradict each other.
     """
-    one = proof.one
-    other = proof.other
+    start = max(proof.first.first, proof.second.first)
+    end = min(proof.first.first + proof.first.count, proof.second.first + proof.second.count)
     width = code.entry_bytes
-    mine = unpack_batch(one, code, limits)
-    theirs = unpack_batch(other, code, limits)
-    low = max(one.first, other.first)
-    high = min(one.first + one.count, other.first + other.count)
-    if one.log == other.log and low < high:
-        pieces = (
-            mine[(low - one.first) * width : (high - one.first) * width],
-            theirs[(low - other.first) * width : (high - other.first) * width],
-        )
-        step = first_difference(*pieces, low, width)
+
+    def overlap(batch: SignedBatch) -> bytes:
+        codes = unpack_batch(batch, code, limits)
+        return codes[(start - batch.first) * width : (end - batch.first) * width]
+
+    left = overlap(proof.first)
+    right = overlap(proof.second)
+    if proof.first.log == proof.second.log and start < end:
+        step = first_difference(left, right, start, width)
         if step is not None:
             return step
-    raise RemoteError("proof of two batches that don't contradict each other", PENALTY_SIGNATURE)
+    raise RemoteError(
+        "proof of two batches that don't contradict each other",
+        PENALTY_SIGNATURE,
+        code=Violation.MALFORMED,
+    )

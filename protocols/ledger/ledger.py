@@ -1,51 +1,39 @@
-"""The ledger of one node: the entries of all authors, a grow-only set that is the same at all
-honest nodes after an exchange.
+"""The replicated ledger: a grow-only set of signed entries that converges on all honest nodes.
 
-Owns all logs, our own among them, and the proofs against logs with two entries at one step. Must
-never send, wait or apply entries, nor accept entries without their author's signature. The caller
-decides whether to trust a checkpoint. Every fault in input from a stranger is a RemoteError against
-its sender.
+A `Ledger` holds every log and every proof of equivocation. It never sends, waits or applies
+entries; its methods return a `LedgerChange` for the caller to act on. Invalid input from a peer
+raises `RemoteError`. The caller decides whether to trust a checkpoint.
 
-For any order, division, repetition and overlap of the input:
+These invariants hold however the input is ordered, split, repeated or overlapped:
 
-- A log is a contiguous prefix of entries: a batch that leaves a gap isn't taken. All nodes refuse a
-  payload that the code refuses, whoever signed it, so a log with an invalid step has simply ended
-  there.
-- Two ledgers with one `digest` have the same entries: it covers each log, its count and head (16
-  bytes of a hash of all codes).
-- Applying a `LedgerChange`, its retractions first, keeps the sum equal to the entries of
-  `ranges_after({})`.
+* A log has no gaps. All nodes reject the same malformed payloads, so a log with an invalid entry
+  simply ends there.
+* Two ledgers with the same `digest` have the same entries.
+* Applying each `LedgerChange`, retractions first, keeps a sum equal to `ranges_after({})`.
 
-**Forks.** Two signed batches of one log that differ at a common step are a proof. It needs no
-trust: it is accepted from any peer and forwarded to all. With f the earliest step that any known
-proof disputes, the log's entries count up to
+**Forks.** Two signed batches of one log that differ at a step are a proof of equivocation. A proof
+needs no trust, so it is accepted from any peer. If f is the earliest disputed step, the number of
+entries of that log that count is::
 
-    max(256 * (f // 256), base)
+    max(f - f % log_block, base)
 
-and all entries above are void for ever. The first term falls, by whole blocks (or an author could
-have us roll back one entry a million times), the second rises; minimum and maximum don't depend on
-the order of arrival. `base` is *our own* base: entries below it are in a checkpoint, and can't be
-told apart. Only a checkpoint that we made or adopted moves it. If a peer's claim were enough, an
-attacker could raise one half of a swarm to one branch of a fork and the other half to the other,
-for good. A peer has the checkpoint that we need (BELOW) if it has compacted further than we have
-entries, or differs from us and has compacted further. So two nodes that know the same proofs and
-differ can tell from their rows which one lacks entries. The missing part is batches (MISSING), a
-checkpoint (BELOW), or an earlier proof, which the batches of the other node contain (FORKED).
+The first term only falls, and it falls by whole blocks, so that an author cannot force a million
+single-entry rollbacks. The second only rises. Neither depends on the order of arrival. `base` is
+the position of this node's checkpoint, in which entries can no longer be separated. A peer's claim
+never moves it: otherwise an attacker could fix each half of a swarm on a different branch. Two
+nodes that know the same proofs can therefore tell from their version vectors which of them lacks
+batches, a checkpoint, or an earlier proof (see `log_comparison`).
 
-This relies on checkpoints that don't contradict each other, which the caller must ensure: of any
-two that honest nodes make, one has at least as many entries of *every* author as the other. Two
-halves of a swarm that each checkpoint alone would break this; `compaction` requires more than half
-of the participants for a checkpoint.
+This requires that checkpoints never cross: of any two, one must have at least as many entries of
+every log as the other. `compaction` ensures this by requiring a majority.
 
-**Our own log.** Each start of a node begins a new one, so nothing has to be remembered of earlier
-starts, and a restored backup contradicts nothing. Our entries are unsigned at first (`own`), until
-`sign`: they are in the sum, but in nothing that is sent. Only where a running process is put back,
-as a virtual machine can be, may a peer know more of our present log than we do, or other entries.
-Then that log ends, and we begin another (`begin_log`). Checkpoints join the old logs of each author
-(`past`).
+**The local log.** Each start of a node begins a new log, so a restored backup cannot contradict
+anything. New entries are in the sum at once, but are not sent until `sign` has signed them. If a
+running process is rolled back, as a virtual machine can be, a peer may know later or different
+entries of its log. The node then abandons that log and begins another.
 
-Idea: version vectors of single-writer logs (Secure Scuttlebutt, Tarr et al. 2019); proofs of
-misbehavior, PeerReview (Haeberlen et al. 2007); causal stability (Baquero et al. 2014).
+Sources: Tarr et al. 2019 (Secure Scuttlebutt); Haeberlen et al. 2007 (PeerReview); Baquero et al.
+2014 (causal stability).
 """
 
 from __future__ import annotations
@@ -63,25 +51,19 @@ from p2pnode.protocols.ledger.author_log import (
     LOG_BYTES,
     STEPS_MAX,
     AuthorLog,
-    EarlyBatches,
-    LogComparison,
-    LogRelation,
     SignedRange,
-    compare,
 )
+from p2pnode.protocols.ledger.byzantine_bound import ByzantineBound, SizedCode
+from p2pnode.protocols.ledger.early_batches import EarlyBatches
 from p2pnode.protocols.ledger.equivocation import (
     check_batch,
     disputed_step,
     sign_batch,
     unpack_batch,
 )
-from p2pnode.protocols.ledger.log_table import (
-    DIGEST_BYTES,
-    LOGS_KEPT,
-    ByzantineBound,
-    LogTable,
-    SizedCode,
-)
+from p2pnode.protocols.ledger.joined_logs import LOGS_KEPT
+from p2pnode.protocols.ledger.log_comparison import LogComparison, LogRelation, compare
+from p2pnode.protocols.ledger.log_table import DIGEST_BYTES, LogTable
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.entries import (
     AuthorSummary,
@@ -105,21 +87,23 @@ from p2pnode.protocols.wire.identity import (
 )
 from p2pnode.protocols.wire.limits import Limits
 
-EVERYBODY = Roster()
+OPEN_ROSTER = Roster()
 
 
-# Of one author between two checkpoints: a node that restarts every minute must not fill the table
-# for all (guess).
+# Per author between two compactions, so that a crash-looping node cannot fill the table. Not tuned.
 LOGS_MAX = 512
-OWN_SHARE = 1 / 16  # of the room for entries is kept for our own, which are never refused (guess)
+OWN_MEMORY_SHARE = 1 / 16  # Reserved for this node's entries, which are never refused. Not tuned.
 
 
 @dataclass(frozen=True, slots=True)
 class LedgerChange:
-    """Effect of new input: `retract` from the sum, then `add` to it; `batches` and `proof` are to
-    be logged.
+    """The effect of an operation on the ledger.
 
-    `proof`: it ends a log, or ends it earlier than was known, and is to be forwarded.
+    Attributes:
+        add: Entries to add to the sum.
+        retract: Entries to remove from the sum first.
+        proof: A new or earlier proof of equivocation, to be stored and forwarded.
+        batches: New batches, to be stored and forwarded.
     """
 
     add: tuple[EntryRange, ...] = ()
@@ -128,13 +112,26 @@ class LedgerChange:
     batches: tuple[SignedBatch, ...] = ()
 
 
-NOTHING = LedgerChange()
+NO_CHANGE = LedgerChange()
 
 
 class Ledger(LogTable):
-    """Entries of all authors.
+    """The logs of all authors. Each batch costs at most one signature check, and a proof two.
 
-    Every method is quick: at most one signature is verified, or two for a proof.
+    Args:
+        author: This node.
+        scope: Digests of swarm and schema, to which signatures are bound.
+        code: The encoding of entries.
+        limits: The node's limits.
+        prefixes: The version vector of the saved checkpoint.
+        batches: Saved batches. Corrupted batches are skipped, and later fetched from peers.
+        proofs: Saved proofs of equivocation.
+        verify: Checks a signature.
+        start: The number of this start of the node, which identifies its new log.
+        members: The authors whose entries count.
+
+    Raises:
+        ValueError: The saved ledger contradicts itself or the code.
     """
 
     def __init__(
@@ -143,324 +140,303 @@ class Ledger(LogTable):
         scope: bytes,
         code: EntryCode,
         limits: Limits,
+        *,
         prefixes: Iterable[PrefixHash] = (),
         batches: Iterable[SignedBatch] = (),
         proofs: Iterable[EquivocationProof] = (),
         verify: Verify = verify,
         start: int = 0,
-        members: Roster = EVERYBODY,
+        members: Roster = OPEN_ROSTER,
     ) -> None:
-        """`author`: ourselves; `start`: the number of our present start.
-
-        `members`: the authors whose entries count.
-
-        `scope`: digests of swarm and schema, which signatures are bound to. `prefixes`, `batches`,
-        `proofs`: the logged ledger.
-
-        Entries that the disk has altered are left out, and peers give them back. Raises ValueError
-        when the logged ledger contradicts itself or the code.
-        """
         super().__init__(scope, code, limits, log_id(author, start))
-        self._verify = verify
-        # None: no author may lie.
-        self._bound = (
-            ByzantineBound(code) if isinstance(code, SizedCode) and code.byzantine_max else None
-        )
-        self._members = members
         self._me = author
-        # As counted by the Byzantine bound, and the number of changes at that time.
-        self._counted: tuple[int, dict[LogId, int]] = (-1, {})
+        self._verify = verify
+        self._members = members
+        self._bound: ByzantineBound | None = None
+        if isinstance(code, SizedCode) and code.byzantine_max:
+            self._bound = ByzantineBound(code)
+        self._admitted: dict[LogId, int] = {}
+        self._admitted_at = -1  # The value of `changes` for which `_admitted` is valid.
         self._proofs: dict[LogId, EquivocationProof] = {}
-        # Of these logs, the first step of the first disputed block.
-        self._disputed: dict[LogId, int] = {}
+        self._disputed: dict[LogId, int] = {}  # The first step of each forked log's void blocks.
         self._buckets = TokenBuckets[PeerId](
             limits.entries_per_s_max, limits.entries_burst_max, limits.ledger_authors_max
         )
         self._early = EarlyBatches(limits.early_bytes_max)
-        try:  # restore the logged ledger, without batches that leave a gap
-            self.adopt(prefixes)
-            for proof in proofs:
-                if self._is_signed(proof.one) and self._is_signed(proof.other):
-                    self._condemn(disputed_step(proof, self._code, self._limits), proof)
-            for batch in sorted(
-                filter(self._is_signed, batches),
-                key=lambda batch: (batch.log, batch.first, -batch.count),
-            ):
-                codes = unpack_batch(batch, self._code, self._limits)
-                if self.is_over(batch.log):
-                    continue
-                log = self.enter(batch.log)
-                step = log.difference(batch.first, codes)
-                if step is not None:
-                    self._condemn(
-                        step,
-                        EquivocationProof(
-                            self._signed_batch(log, next(log.batches_from(step))), batch
-                        ),
-                    )
-                elif batch.first <= log.end < batch.first + batch.count and log.count < log.limit:
-                    self._extend(batch, codes)
-        except RemoteError as error:
-            raise ValueError(
-                f"the ledger that was kept doesn't fit this swarm: {error.reason}"
-            ) from None
-        self.follow_members()
 
-    # --- contents ---------------------------------------------------------------------------------
+        self.adopt(prefixes)
+        try:
+            self._restore(batches, proofs)
+        except RemoteError as error:
+            raise ValueError(f"the saved ledger doesn't fit this swarm: {error.reason}") from error
+        self.apply_membership()
+
+    def _restore(self, batches: Iterable[SignedBatch], proofs: Iterable[EquivocationProof]) -> None:
+        for proof in proofs:
+            if self._is_signed(proof.first) and self._is_signed(proof.second):
+                self._void_fork(disputed_step(proof, self._code, self._limits), proof)
+        intact = filter(self._is_signed, batches)
+        for batch in sorted(intact, key=lambda batch: (batch.log, batch.first, -batch.count)):
+            codes = unpack_batch(batch, self._code, self._limits)
+            if self.is_retired(batch.log):
+                continue
+            log = self.get_or_create(batch.log)
+            step = log.difference(batch.first, codes)
+            if step is not None:
+                self._void_fork(step, self._make_proof(log, step, batch))
+            elif batch.first <= log.end < batch.first + batch.count and log.count < log.limit:
+                self._extend(batch, codes)
+
+    # Contents
 
     @property
     def logs(self) -> tuple[LogId, ...]:
-        """Ids of all logs here, sorted."""
+        """The ids of all logs, sorted."""
         return tuple(sorted(self))
 
     @property
     def authors(self) -> set[PeerId]:
-        """Authors of these logs."""
+        """The authors of all logs."""
         return set(map(author_of, self))
 
     @property
-    def ended(self) -> tuple[LogId, ...]:
-        """Logs that ended because two entries were signed at one step, sorted."""
+    def forked_logs(self) -> tuple[LogId, ...]:
+        """The logs for which there is a proof of equivocation, sorted."""
         return tuple(sorted(self._proofs))
 
-    def forks(self, author: PeerId) -> int:
-        """Return the number of logs of `author` that ended by a fork."""
+    def count_forks(self, author: PeerId) -> int:
+        """Return the number of an author's logs that have forked."""
         return sum(author_of(log) == author for log in self._proofs)
 
     @property
     def proofs(self) -> tuple[EquivocationProof, ...]:
-        """One proof for each log that ended by a fork, sorted by log."""
-        return tuple(self._proofs[log] for log in self.ended)
+        """One proof per forked log, sorted by log."""
+        return tuple(self._proofs[log] for log in self.forked_logs)
 
     @property
     def proofs_digest(self) -> bytes:
-        """Hash of the forked logs and their disputed steps (16 bytes): two nodes with the same
-        needn't exchange proofs.
+        """A 16-byte hash of the disputed steps.
+
+        Nodes with the same hash need not exchange proofs.
         """
-        parts = (log + self._disputed[log].to_bytes(8, "big") for log in self.ended)
+        parts = (log + self._disputed[log].to_bytes(8, "big") for log in self.forked_logs)
         return sha256(b"".join(parts)).digest()[:DIGEST_BYTES]
 
     @property
     def next_step(self) -> int:
-        """Step of our next entry."""
+        """The step of this node's next entry."""
         return self[self.own_log].total if self.own_log in self else 0
 
     @property
     def own_entries(self) -> int:
-        """Number of our own entries, of all our starts, unpublished ones too."""
-        return sum(self[log].valid for log in self.logs_of(self._me))
+        """Number of this node's entries from all its starts, including unpublished entries."""
+        return sum(self[log].summed_count for log in self.author_logs(self._me))
 
     @property
-    def used_up(self) -> bool:
-        """Return True if this node has so many logs above the last checkpoint that other nodes take
-        no more of them.
-        """
-        return sum(log != self.own_log for log in self.logs_of(self._me)) >= LOGS_MAX
+    def has_too_many_logs(self) -> bool:
+        """True if peers would refuse this node's log, because it has restarted too often."""
+        return sum(log != self.own_log for log in self.author_logs(self._me)) >= LOGS_MAX
 
     @property
     def unpublished(self) -> int:
-        """Number of our entries that aren't signed yet.
-
-        They are in the sum, and in no other count here.
-        """
-        return self[self.own_log].total - self[self.own_log].end if self.own_log in self else 0
+        """Number of this node's entries that are in the sum but not signed yet."""
+        log = self.get(self.own_log)
+        return 0 if log is None else log.total - log.end
 
     def counts(self) -> dict[LogId, int]:
-        """Return the number of entries of each log that are signed and count."""
+        """Return the number of valid, signed entries of each log that has any."""
         return {name: log.count for name, log in self.items() if log.count}
 
-    def counted(self) -> dict[LogId, int]:
-        """Return the number of those entries that are in the sum: all, unless they may have to wait
-        (`ByzantineBound`).
+    def signed_count(self, log: LogId) -> int:
+        """Return the number of valid, signed entries of one log."""
+        row = self.row(log)
+        return 0 if row is None else row.count
 
-        Read only.
-        """
+    def admitted_counts(self) -> dict[LogId, int]:
+        """Return `counts` without the entries that the Byzantine bound holds back. Read-only."""
         if self._bound is None:
             return self.counts()
-        if self._counted[0] != self.changes:
-            self._counted = (
-                self.changes,
-                {log: count for log, count in self._bound.counts(self).items() if count},
-            )
-        return self._counted[1]
+        if self._admitted_at != self.changes:
+            counts = self._bound.counts(self)
+            self._admitted = {log: count for log, count in counts.items() if count}
+            self._admitted_at = self.changes
+        return self._admitted
 
-    def summed(self) -> dict[LogId, int]:
-        """Return the same with our unpublished entries, which are in the sum as soon as they are
-        made.
+    def summed_counts(self) -> dict[LogId, int]:
+        """Return `admitted_counts` plus this node's unpublished entries: the contents of the
+        sum.
         """
-        counts = self.counted().copy()
+        counts = self.admitted_counts().copy()
         own = self.get(self.own_log)
-        if own is not None and own.valid > own.count == counts.get(self.own_log, 0):
-            counts[self.own_log] = own.valid
+        if own is not None and own.summed_count > own.count == counts.get(self.own_log, 0):
+            counts[self.own_log] = own.summed_count
         return counts
 
-    def takes(self, log: LogId, first: int) -> bool:
-        """Return True if the entry at step `first` of a log is taken, if it leaves no gap: few of
-        an attacker's may wait.
-        """
-        if is_past(log) or self.is_over(log):
+    def accepts(self, log: LogId, first: int) -> bool:
+        """Return True if a log's entry at step `first` may be stored, provided it leaves no gap."""
+        if is_past(log) or self.is_retired(log):
             return False
-        return (
-            self._bound is None
-            or log == self.own_log
-            or self._bound.takes(first, self.counted().get(log, 0))
-        )
+        if self._bound is None or log == self.own_log:
+            return True
+        return self._bound.accepts(first, self.admitted_counts().get(log, 0))
 
-    def next_early(self, log: LogId) -> int | None:
-        """Return the first step held of a log after a gap; None where there is none."""
-        return self._early.next_of(log, self.peek(log).end)
+    def next_early_step(self, log: LogId) -> int | None:
+        """Return the first step after a gap for which a batch is queued, if there is one."""
+        return self._early.next_step(log, self.get_or_empty(log).end)
 
     def allowance(self) -> tuple[int, int]:
-        """Return how many more entries of ours would count now, and the largest size of each (0:
-        any).
-        """
+        """Return how many more entries this node may add, and their maximum total size (0: any)."""
         if self._bound is None:
             return STEPS_MAX, 0
-        waits = self.summed().get(self.own_log, 0) < self.next_step
-        more, size_max = self._bound.allowance(self.peek(self.own_log))
-        return 0 if waits else more, size_max
+        is_waiting = self.summed_counts().get(self.own_log, 0) < self.next_step
+        count, size_max = self._bound.allowance(self.get_or_empty(self.own_log))
+        if is_waiting:
+            return 0, size_max
+        return count, size_max
 
     def rows(self) -> tuple[AuthorSummary, ...]:
-        """Summarise each log with entries, sorted by tag."""
-        return tuple(
-            sorted((self._row(log) for log in self.values() if log.count), key=lambda row: row.tag)
-        )
+        """Return the version vector: one row per log that has entries, sorted by tag."""
+        rows = [self._row(log) for log in self.values() if log.count]
+        return tuple(sorted(rows, key=lambda row: row.tag))
 
-    def row(self, log: LogId) -> AuthorSummary | None:
-        """Summarise a log; None where it has no entries."""
-        found = self.get(log)
-        return self._row(found) if found is not None and found.count else None
+    def row(self, name: LogId) -> AuthorSummary | None:
+        """Return one row of the version vector, or None if the log has no entries."""
+        log = self.get(name)
+        return self._row(log) if log is not None and log.count else None
 
-    def log_of(self, tag: bytes) -> LogId | None:
-        """Return the log that a tag names, if it is here or joined with others; else None."""
-        log = self.name_of(tag)
-        return (
-            log if log is not None and (log in self or is_past(log) or self.is_over(log)) else None
-        )
+    def find_log(self, tag: bytes) -> LogId | None:
+        """Return the log with this tag, if it is in the table or has been joined."""
+        log = self.resolve_tag(tag)
+        if log is not None and (log in self or is_past(log) or self.is_retired(log)):
+            return log
+        return None
 
-    # --- members ----------------------------------------------------------------------------------
+    # Members
 
-    def _end_of(self, log: LogId) -> int | None:
+    def _ban_step(self, log: LogId) -> int | None:
         return None if author_of(log) == self._me else self._members.end_of(log)
 
-    def ends_of(self, author: PeerId) -> dict[LogId, int]:
-        """Return how many entries of each log of an author are here, signed and valid."""
-        return {log: self[log].count for log in self.logs_of(author)}
+    def author_counts(self, author: PeerId) -> dict[LogId, int]:
+        """Return the number of valid, signed entries in each of an author's logs."""
+        return {log: self[log].count for log in self.author_logs(author)}
 
-    def follow_members(self) -> LedgerChange:
-        """Roll back entries that no longer count since members have changed.
-
-        Peers send those that count again.
-        """
-        back = list[EntryRange]()
+    def apply_membership(self) -> LedgerChange:
+        """Roll back entries of banned authors. If a ban was lifted, peers send them again."""
         for member in (*self._members.members, *self._members.banned):
-            self.know(member)
+            self.register_author(member)
+        retracted: list[EntryRange] = []
         for name in self.logs:
-            if self[name].barred == (end := self._end_of(name)):
+            ban_step = self._ban_step(name)
+            if self[name].banned_from == ban_step:
                 continue
-            with self.changing(name) as log:
-                was = log.valid
-                kept = log.codes(max(log.base, log.start), was)
-                log.bar(end)
-                if log.valid < was:
-                    back.append(
-                        EntryRange(
-                            name, log.valid, kept[(log.valid - was) * self._code.entry_bytes :]
-                        )
-                    )
-        return LedgerChange(retract=tuple(back))
+            with self.modify(name) as log:
+                old_count = log.summed_count
+                codes = log.codes(max(log.base, log.start), old_count)
+                log.set_ban(ban_step)
+                removed = old_count - log.summed_count
+                if removed > 0:
+                    tail = codes[-removed * self._code.entry_bytes :]
+                    retracted.append(EntryRange(name, log.summed_count, tail))
+        return LedgerChange(retract=tuple(retracted))
 
-    # --- input from peers -------------------------------------------------------------------------
+    # Input from peers
 
     def add(self, batch: SignedBatch, now: float) -> LedgerChange:
-        """Take the new entries of `batch`, if it leaves no gap, and those of batches that came
-        early and now follow.
+        """Add a batch, and then any queued batches that follow it.
 
-        Takes nothing if it leaves a gap, comes too fast, or has no room; its entries may be
-        requested later. Raises RemoteError for a batch that no honest node would pass on.
+        A batch that leaves a gap is queued. A batch that exceeds a rate or memory limit is dropped,
+        and may be requested later.
+
+        Raises:
+            RemoteError: No honest node would forward this batch.
         """
-        change = last = self._take(batch, now)
-        while (
-            last.batches
-            and (early := self._early.pop(batch.log, self.peek(batch.log).end)) is not None
-        ):
-            last = self._take(early, now)
+        change = self._add_batch(batch, now)
+        latest = change
+        while latest.batches:
+            queued = self._early.pop(batch.log, self.get_or_empty(batch.log).end)
+            if queued is None:
+                break
+            latest = self._add_batch(queued, now)
             change = replace(
-                change, add=change.add + last.add, batches=change.batches + last.batches
+                change, add=change.add + latest.add, batches=change.batches + latest.batches
             )
         return change
 
-    def _take(self, batch: SignedBatch, now: float) -> LedgerChange:
+    def _add_batch(self, batch: SignedBatch, now: float) -> LedgerChange:
         codes = unpack_batch(batch, self._code, self._limits)
-        if self.is_over(batch.log):
-            return NOTHING
-        log = self.peek(batch.log)
-        last = batch.first + batch.count
+        if self.is_retired(batch.log):
+            return NO_CHANGE
+        log = self.get_or_empty(batch.log)
         if batch.first > log.end:
-            if log.void is None and not self._early.has(batch):
+            if log.void_from is None and not self._early.has(batch):
                 check_batch(batch, self._scope, self._verify)
                 self._early.keep(batch)
-            return NOTHING
+            return NO_CHANGE
+
         step = log.difference(batch.first, codes)
-        if step is None and (last <= log.end or log.count == log.limit):
-            return NOTHING
-        if step is not None and self._knows(batch.log, step):
-            return NOTHING
-        check_batch(batch, self._scope, self._verify)
         if step is not None:
-            return self._condemn(
-                step,
-                EquivocationProof(self._signed_batch(log, next(log.batches_from(step))), batch),
-            )
-        if not self.takes(batch.log, batch.first) or not self._may_come(
-            batch.log, last - log.end, now
-        ):
-            return NOTHING
-        return self._extend(batch, codes)
+            if self._is_disputed(batch.log, step):
+                return NO_CHANGE
+            check_batch(batch, self._scope, self._verify)
+            return self._void_fork(step, self._make_proof(log, step, batch))
 
-    def convict(self, proof: EquivocationProof) -> LedgerChange:
-        """Accept a proof.
+        new_entries = batch.first + batch.count - log.end
+        if new_entries <= 0 or log.count == log.limit:
+            return NO_CHANGE
+        check_batch(batch, self._scope, self._verify)
+        if self.accepts(batch.log, batch.first) and self._reserve(batch.log, new_entries, now):
+            return self._extend(batch, codes)
+        return NO_CHANGE
 
-        Changes nothing if it adds nothing. Raises RemoteError if it proves nothing.
+    def add_proof(self, proof: EquivocationProof) -> LedgerChange:
+        """Void the entries that a proof disputes, unless it adds nothing to the known proofs.
+
+        Raises:
+            RemoteError: The proof is invalid.
         """
         step = disputed_step(proof, self._code, self._limits)
-        log = proof.one.log
-        known = self.forks(author_of(log)) if self.is_over(log) else 0
-        if (
-            (self._end_of(log) == 0 and author_of(log) not in self._members.banned)
-            or self._knows(log, step)
-            or known >= LOGS_KEPT
-            or len(self._proofs) >= self._limits.ledger_authors_max
-        ):
-            return NOTHING
-        check_batch(proof.one, self._scope, self._verify)
-        check_batch(proof.other, self._scope, self._verify)
-        return self._condemn(step, proof) if self._has_room(log) else NOTHING
+        log = proof.first.log
+        author = author_of(log)
+        is_stranger = self._ban_step(log) == 0 and author not in self._members.banned
+        has_enough_proofs = self.is_retired(log) and self.count_forks(author) >= LOGS_KEPT
+        is_full = len(self._proofs) >= self._limits.ledger_authors_max
+        if is_stranger or has_enough_proofs or is_full or self._is_disputed(log, step):
+            return NO_CHANGE
+        check_batch(proof.first, self._scope, self._verify)
+        check_batch(proof.second, self._scope, self._verify)
+        return self._void_fork(step, proof) if self._has_room(log) else NO_CHANGE
 
     def compare(self, row: AuthorSummary) -> LogComparison:
-        """Compare a peer's row with our log."""
-        name = self.log_of(row.tag)
-        if not self._members.is_open and self.name_of(row.tag) is None:
-            # The author is no member: its entries don't count.
-            return LogComparison(LogRelation.SAME)
+        """Compare a row of a peer's version vector with the local log."""
+        if not self._members.is_open and self.resolve_tag(row.tag) is None:
+            return LogComparison(LogRelation.SAME)  # Entries of non-members don't count.
+        name = self.find_log(row.tag)
         if name is None:
             return compare(None, row)
-        if self.is_over(name):
+        if self.is_retired(name):
             return LogComparison(LogRelation.AHEAD, name)
         if not is_past(name):
             return compare(self[name], row)
-        past = self.past(name)
-        same = past is not None and (past.count, past.chain[:HEAD_BYTES]) == (row.count, row.head)
-        return LogComparison(LogRelation.SAME if same else LogRelation.BELOW, name)
+        joined = self.join_logs(name)
+        if joined is not None and (joined.count, joined.chain[:HEAD_BYTES]) == (
+            row.count,
+            row.head,
+        ):
+            return LogComparison(LogRelation.SAME, name)
+        return LogComparison(LogRelation.BELOW, name)
 
     def batches_from(
         self, name: LogId, first: int, bytes_max: int, last: int = STEPS_MAX
     ) -> tuple[SignedBatch, ...]:
-        """Return the batches that hold a log's entries from step `first` on (or our base), at least
-        one, in about `bytes_max` bytes.
+        """Return signed batches of a log, to answer a request.
 
-        All begin before step `last`. Void entries are included only where they share a batch with
-        valid ones, unsigned ones never.
+        Void entries are included only if they share a batch with valid entries.
+
+        Args:
+            name: The log.
+            first: The first step to cover. Compacted steps are skipped.
+            bytes_max: Approximate limit on the total size. The first batch may exceed it.
+            last: All batches start before this step.
         """
         log = self.get(name)
         batches: list[SignedBatch] = []
@@ -477,122 +453,121 @@ class Ledger(LogTable):
         return tuple(batches)
 
     def ranges_after(self, counts: Mapping[LogId, int]) -> tuple[EntryRange, ...]:
-        """Return all entries in the sum above these counts (0 for logs not named) and our bases,
-        unpublished ones too.
+        """Return the uncompacted entries that belong in the sum, above `counts` (default 0)."""
+        ends = self.summed_counts()
+        ranges: list[EntryRange] = []
+        for name in self.logs:
+            log = self[name]
+            ranges += log.span(max(counts.get(name, 0), log.base), ends.get(name, 0))
+        return tuple(ranges)
+
+    # The local log
+
+    def append_own(self, name: LogId, first: int, codes: bytes) -> LedgerChange:
+        """Append entries that this node has produced and already added to its sum.
+
+        They are retracted if log `name` was abandoned in the meantime.
         """
-        logs = (self[name] for name in self.logs)
-        ends = self.summed()
-        return tuple(
-            span
-            for log in logs
-            for span in log.span(max(counts.get(log.id, 0), log.base), ends.get(log.id, 0))
-        )
-
-    # --- our own entries --------------------------------------------------------------------------
-
-    def own(self, name: LogId, first: int, codes: bytes) -> LedgerChange:
-        """Take entries made for our log `name`, already in the sum, to be signed later.
-
-        Retracts them if that log has ended.
-        """
-        log = self.enter(self.own_log)
+        log = self.get_or_create(self.own_log)
         if name != self.own_log:
             return LedgerChange(retract=(EntryRange(name, first, codes),) if codes else ())
         assert first == log.total, "one job at a time"
-        with self.changing(self.own_log):
+        with self.modify(self.own_log):
             log.append(codes)
-        return NOTHING
+        return NO_CHANGE
 
-    def sign(self, identity: Identity, upto: int, entries_max: int) -> tuple[SignedBatch, ...]:
-        """Sign our entries before step `upto`, in batches of at most `entries_max`, to be logged
-        and published.
-        """
+    def sign(self, identity: Identity, end: int, entries_max: int) -> tuple[SignedBatch, ...]:
+        """Sign this node's entries before step `end`, in batches of at most `entries_max`."""
         log = self.get(self.own_log)
-        started = start_of(self.own_log)
+        start = start_of(self.own_log)
+        entries_max = min(entries_max, self._limits.batch_entries_max)
         batches: list[SignedBatch] = []
-        while log is not None and log.end < min(upto, log.total):
+        while log is not None and log.end < min(end, log.total):
             first = log.end
-            last = min(upto, log.total, log.end + min(entries_max, self._limits.batch_entries_max))
+            last = min(end, log.total, first + entries_max)
             codes = log.codes(first, last)
-            batch = sign_batch(
-                identity, self._scope, first, last - first, self._code.pack(codes), started
-            )
-            with self.changing(self.own_log):
+            payload = self._code.pack(codes)
+            batch = sign_batch(identity, self._scope, first, last - first, payload, start)
+            with self.modify(self.own_log):
                 log.extend(first, codes, batch.signature)
             batches.append(batch)
-        later = [log for log in self.logs_of(identity.peer) if log > self.own_log]
-        if len(later) > LOGS_KEPT // 2 and not self.unpublished:
-            self._begin_log()  # our clock was wrong: our log would soon pass for an old one
+
+        # If the clock was wrong at startup, this log would soon be joined as an old one.
+        newer_logs = [name for name in self.author_logs(identity.peer) if name > self.own_log]
+        if len(newer_logs) > LOGS_KEPT // 2 and not self.unpublished:
+            self._begin_log()
         return tuple(batches)
 
-    # --- checkpoints ------------------------------------------------------------------------------
+    # Checkpoints
 
     def head_at(self, name: LogId, count: int) -> bytes | None:
-        """Return the head (16 bytes) of a log's first `count` entries; None where it is unknown."""
+        """Return the 16-byte hash of a log's first `count` entries, or None if it is unknown."""
         with suppress(ValueError):
             return self.prefix_at(name, count).chain[:HEAD_BYTES]
         return None
 
     @property
     def checkpoint_vector(self) -> tuple[PrefixHash, ...]:
-        """Cut at our base."""
+        """The version vector of the current checkpoint."""
         return self.vector_at({})
 
-    def past_at(self, newest: LogId, counts: Mapping[LogId, int]) -> PrefixHash | None:
-        """Return an author's logs up to `newest`, joined at these counts; None where that isn't
-        possible.
-        """
+    def try_join(self, newest: LogId, counts: Mapping[LogId, int]) -> PrefixHash | None:
+        """Like `join_logs`, but return None if the counts are out of range."""
         with suppress(ValueError):
-            return self.past(newest, counts)
+            return self.join_logs(newest, counts)
         return None
 
     def join_old(
         self, vector: Sequence[PrefixHash], pasts: Iterable[PrefixHash], counts: Mapping[LogId, int]
     ) -> tuple[LedgerChange, tuple[PrefixHash, ...]]:
-        """Add `pasts`, on which the other nodes have agreed too, to a checkpoint.
+        """Retire old logs, and put their joined prefix hashes into a version vector.
 
-        The joined logs take no more entries from now on.
+        Args:
+            vector: The version vector that is about to be compacted.
+            pasts: The joined prefix hashes on which the nodes have agreed.
+            counts: How many entries of each log they include. Later entries are retracted.
 
-        `counts`: the number of entries of each log that are joined. Later entries are retracted, as
-        no other node joins them.
+        Returns:
+            The retractions, and the new version vector.
         """
-        # Else a proof has come meanwhile.
-        agreed = [past for past in pasts if self.past_at(past.log, counts) == past]
-        back = list[EntryRange]()
+        # A proof may have voided entries since the nodes agreed.
+        agreed = [past for past in pasts if self.try_join(past.log, counts) == past]
+        retracted = list[EntryRange]()
         joined = {prefix.log: prefix for prefix in vector}
         for past in agreed:
             for name in self.logs_up_to(past.log):
                 joined.pop(name, None)
-                if self[name].valid > (count := counts.get(name, 0)):
-                    with self.changing(name) as log:
-                        back += log.span(max(count, log.base), log.valid)
-                        log.end_at(count)
+                if self[name].summed_count > (count := counts.get(name, 0)):
+                    with self.modify(name) as log:
+                        retracted += log.span(max(count, log.base), log.summed_count)
+                        log.close_at(count)
             joined[past.log] = past
-            self._pasts[author_of(past.log)] = past.log
-        return LedgerChange(retract=tuple(back)), tuple(joined[log] for log in sorted(joined))
+            self._joined[author_of(past.log)] = past.log
+        return LedgerChange(retract=tuple(retracted)), tuple(joined[log] for log in sorted(joined))
 
     def adopt(self, vector: Iterable[PrefixHash]) -> LedgerChange:
-        """Begin at the checkpoint of a checkpoint that has replaced the sum.
+        """Continue from a checkpoint that has replaced the sum.
 
-        `add`: all our entries above it, unpublished ones too.
+        Entries above the checkpoint are kept, even if it is of another branch.
 
-        Our entries are kept, even where `vector` is of another branch. ValueError, and no change,
-        for a checkpoint with a `refusal`.
+        Returns:
+            A change that adds all those entries again, including unpublished entries.
+
+        Raises:
+            ValueError: There is a `refusal` for the checkpoint. Nothing is changed.
         """
         prefixes = tuple(vector)
-        if reason := self.refusal(prefixes):
-            raise ValueError(f"a checkpoint that is {reason}")
-        if any(
-            prefix.log == self.own_log and prefix.count > self.peek(prefix.log).end
-            for prefix in prefixes
-        ):
+        if refusal := self.refusal(prefixes):
+            raise ValueError(f"cannot adopt the checkpoint: {refusal.value}")
+        own_count = next((prefix.count for prefix in prefixes if prefix.log == self.own_log), 0)
+        if own_count > self.get_or_empty(self.own_log).end:
             self._begin_log()
-        self._begin_at(prefixes)
-        if self.is_over(self.own_log):
+        self._move_base(prefixes)
+        if self.is_retired(self.own_log):
             self._begin_log()
-        return LedgerChange(self.ranges_after({}))
+        return LedgerChange(add=self.ranges_after({}))
 
-    # --- inside -----------------------------------------------------------------------------------
+    # Helpers
 
     def _signed_batch(self, log: AuthorLog, signed: SignedRange) -> SignedBatch:
         payload = self._code.pack(log.codes(signed.first, signed.last))
@@ -601,71 +576,81 @@ class Ledger(LogTable):
         )
 
     def _has_room(self, log: LogId) -> bool:
-        of_author = len(self.logs_of(author_of(log)))
-        return log in self or (len(self) < self._limits.ledger_authors_max and of_author < LOGS_MAX)
+        num_logs = len(self.author_logs(author_of(log)))
+        return log in self or (len(self) < self._limits.ledger_authors_max and num_logs < LOGS_MAX)
 
-    def _may_come(self, log: LogId, fresh: int, now: float) -> bool:
-        """Return True if there is room for so many more entries, and they don't come too fast."""
-        cost = LOG_BYTES * (log not in self) + BATCH_BYTES + fresh * self._code.entry_bytes
-        if not self._has_room(log) or self.held + cost > self._limits.ledger_bytes_max * (
-            1 - OWN_SHARE
-        ):
+    def _make_proof(self, log: AuthorLog, step: int, batch: SignedBatch) -> EquivocationProof:
+        """Pair a batch with the stored batch that it contradicts at `step`."""
+        return EquivocationProof(self._signed_batch(log, next(log.batches_from(step))), batch)
+
+    def _reserve(self, log: LogId, new_entries: int, now: float) -> bool:
+        """Charge new entries to their author's rate limit.
+
+        Return False if they exceed any limit.
+        """
+        cost = BATCH_BYTES + new_entries * self._code.entry_bytes
+        if log not in self:
+            cost += LOG_BYTES
+        capacity = self._limits.ledger_bytes_max * (1 - OWN_MEMORY_SHARE)
+        if not self._has_room(log) or self.memory_bytes + cost > capacity:
             return False
-        return self._buckets.take(author_of(log), now, fresh)
+        return self._buckets.take(author_of(log), now, new_entries)
 
     def _extend(self, batch: SignedBatch, codes: bytes) -> LedgerChange:
-        """Take a verified batch that leaves no gap."""
-        back = self._begin_log() if batch.log == self.own_log else ()
-        with self.changing(batch.log) as log:
-            was = log.valid
+        """Store a verified batch that leaves no gap."""
+        # If a peer knows more of this node's log, the process has been rolled back.
+        retracted = self._begin_log() if batch.log == self.own_log else ()
+        with self.modify(batch.log) as log:
+            old_count = log.summed_count
             log.extend(batch.first, codes, batch.signature)
-            return LedgerChange(log.span(was, max(was, log.valid)), back, batches=(batch,))
+            added = log.span(old_count, log.summed_count)
+        return LedgerChange(add=added, retract=retracted, batches=(batch,))
 
-    def _begin_log(self, ours: bytes = b"") -> tuple[EntryRange, ...]:
-        """End our log, and begin another above all that are known.
+    def _begin_log(self, salt: bytes = b"") -> tuple[EntryRange, ...]:
+        """Abandon this node's log, and begin one that is newer than all its known logs.
 
-        Returns our entries that weren't published.
+        Args:
+            salt: Entries that a clone of this process lacks, so that the two choose different ids.
 
-        `ours`: entries that a copy of this process lacks, if it may have continued the log. They
-        give the next log another number than the copy's, and than that of a later start.
+        Returns:
+            The unpublished entries that were discarded.
         """
-        unsaid: tuple[EntryRange, ...] = ()
+        discarded: tuple[EntryRange, ...] = ()
         if self.own_log in self:
-            with self.changing(self.own_log) as log:
-                unsaid = log.span(log.end, log.total) if log.void is None else ()
+            with self.modify(self.own_log) as log:
+                if log.void_from is None:
+                    discarded = log.span(log.end, log.total)
                 log.forget_unpublished()
-        chosen = int.from_bytes(sha256(self.own_log + ours).digest()[:2], "big")
-        newest = start_of(max([self.own_log, *self.logs_of(self._me)]))
-        self.own_log = log_id(self._me, ((newest >> START_BITS) + 1 << START_BITS) + chosen)
-        return unsaid
+        suffix = int.from_bytes(sha256(self.own_log + salt).digest()[:2], "big")
+        newest = start_of(max([self.own_log, *self.author_logs(self._me)]))
+        next_second = (newest >> START_BITS) + 1
+        self.own_log = log_id(self._me, (next_second << START_BITS) + suffix)
+        return discarded
 
-    def _knows(self, log: LogId, step: int) -> bool:
+    def _is_disputed(self, log: LogId, step: int) -> bool:
         """Return True if a known proof disputes this log at the block of `step` or before."""
         return log in self._disputed and step - step % self._code.log_block >= self._disputed[log]
 
-    def _condemn(self, step: int, proof: EquivocationProof) -> LedgerChange:
-        name = proof.one.log
+    def _void_fork(self, step: int, proof: EquivocationProof) -> LedgerChange:
+        name = proof.first.log
+        block_start = step - step % self._code.log_block
         self._proofs[name] = proof
-        self._disputed[name] = min(
-            step - step % self._code.log_block, self._disputed.get(name, step)
-        )
-        if self.is_over(name):
+        self._disputed[name] = min(block_start, self._disputed.get(name, step))
+        if self.is_retired(name):
             self.changes += 1
             return LedgerChange(proof=proof)
-        with self.changing(name) as log:
-            was = log.valid
-            kept = log.codes(log.base, was)
-            log.condemn(step)
-        if proof.one.log == self.own_log:
-            self._begin_log(kept)
-        gone = kept[(log.count - log.base) * self._code.entry_bytes :]
-        return LedgerChange(
-            retract=(EntryRange(log.id, log.count, gone),) if gone else (), proof=proof
-        )
+        with self.modify(name) as log:
+            codes = log.codes(log.base, log.summed_count)
+            log.void_at(step)
+        if name == self.own_log:
+            self._begin_log(salt=codes)
+        voided = codes[(log.count - log.base) * self._code.entry_bytes :]
+        retracted = (EntryRange(name, log.count, voided),) if voided else ()
+        return LedgerChange(retract=retracted, proof=proof)
 
     def _is_signed(self, batch: SignedBatch) -> bool:
-        """Return True if `batch` is as its author signed it: a disk may alter it, and peers would
-        blame us for passing it on.
+        """Detect disk corruption, for which peers would penalize this node if it forwarded the
+        batch.
         """
         with suppress(RemoteError):
             check_batch(batch, self._scope, self._verify)

@@ -1,10 +1,10 @@
-"""Messages of the ledger mode, and their encoding.
+"""Messages of the ledger modes, and their binary encoding.
 
-Owns the ledger's messages, all of fixed binary fields in big-endian order: a gradient is one byte,
-so msgpack's markers would cost too much. Signed batches carry the whole id of their log, with the
-author's key, so that a stranger's entries can be checked at once. All other messages name logs by a
-tag of 20 bytes. Must never raise anything but RemoteError for input, nor allocate for a length
-before it has been compared with the data.
+All fields have a fixed size and are big-endian: an entry can be a single byte, so msgpack's type
+markers would cost too much. A signed batch carries its log's full id, including the author's key,
+so that it can be verified at once. All other messages refer to logs by a 20-byte *tag*.
+
+Decoding raises only `RemoteError`, and checks each length against the data before it allocates.
 """
 
 from __future__ import annotations
@@ -23,15 +23,14 @@ from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Buffer, Digest
 from p2pnode.protocols.wire.messages import Message, message
 
-# 13 of an author, since two keys with the same 8 bytes are found in 2^32 tries; 7 of its log.
+# 13 bytes identify the author and 7 the log. With 8, a collision would take only 2^32 attempts.
 TAG_BYTES = 20
 COUNT_MAX = (1 << 48) - 1
-ROWS_MAX = 250  # in one part of a vector: 12 KB
-CODE_BYTES_MAX = 4  # the widest entry
-# Of a single sparse update (`sparse.code`); two of them fit a frame, as a proof.
-ENTRY_BYTES_MAX = 5_248
+ROWS_MAX = 250  # Per `VersionVector` message: 12 kB.
+CODE_BYTES_MAX = 4  # The widest scalar entry.
+ENTRY_BYTES_MAX = 5_248  # The largest sparse entry. A proof with two of them fits in a frame.
 BATCH_OVERHEAD_BYTES = LOG_ID_BYTES + 6 + 2 + 2 + SIGNATURE_BYTES
-BATCHES_HEADER_BYTES = HEADER_BYTES + 1  # of a frame of batches: version, type, part
+BATCHES_HEADER_BYTES = HEADER_BYTES + 1  # Version, type and `BatchesKind`.
 
 _SUMMARY = struct.Struct(">16s6s16s16s16sB")
 _ROW = struct.Struct(f">{TAG_BYTES}s6s6s16s")
@@ -47,10 +46,15 @@ _ANSWER = 2
 
 @message(16)
 class LedgerSummary(Message):
-    """State of a ledger: its digest and number of entries, and a digest of the known proofs.
+    """A constant-size summary of a ledger. All digests have 16 bytes.
 
-    `fingerprinted`, `state`: the ledger's digest when the sum was last hashed, and that hash
-    (zeros: never). All of 16 bytes. `graft`: a request to push the batches of all authors again.
+    Attributes:
+        ledger: Digest of the ledger.
+        entries: Number of entries.
+        proofs: Digest of the known proofs of equivocation.
+        fingerprinted: The ledger's digest when the sum was last hashed, or zeros.
+        state: That hash of the sum, or zeros.
+        graft: Asks the receiver to push the batches of all authors again.
     """
 
     ledger: bytes
@@ -72,7 +76,7 @@ class LedgerSummary(Message):
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        _exactly(data, _SUMMARY.size, "ledger summary")
+        _check_size(data, _SUMMARY.size, "ledger summary")
         ledger, entries, proofs, fingerprinted, state, graft = _SUMMARY.unpack(data)
         if graft > 1:
             raise malformed("ledger summary with an unknown flag")
@@ -81,12 +85,13 @@ class LedgerSummary(Message):
 
 @message(17)
 class VersionVector(Message):
-    """Entries that the sender has of some authors, by tag, each once.
+    """The sender's entry counts for some logs.
 
-    To compare a row may take the hash of a block of entries.
-
-    `more`: further parts follow. `answer`: only the rows in which the sender is ahead of the
-    receiver.
+    Attributes:
+        rows: One row per log, sorted by tag. Comparing a row may require hashing a block of
+            entries, so duplicates are rejected.
+        more: True if further parts follow.
+        answer: True if this holds only the rows in which the sender is ahead of the receiver.
     """
 
     rows: tuple[AuthorSummary, ...]
@@ -94,15 +99,16 @@ class VersionVector(Message):
     answer: bool
 
     def pack(self) -> Iterable[Buffer]:
-        yield bytes((_MORE * self.more | _ANSWER * self.answer,))
+        flags = (_MORE if self.more else 0) | (_ANSWER if self.answer else 0)
+        yield bytes([flags])
         for row in self.rows:
             yield _ROW.pack(row.tag, row.base.to_bytes(6), row.count.to_bytes(6), row.head)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        flags = _flags(data, _MORE | _ANSWER, "version vector")
+        flags = _unpack_flags(data, _MORE | _ANSWER, "version vector")
         rows: list[AuthorSummary] = []
-        for tag, base, count, head in _items(data[1:], _ROW, ROWS_MAX, "version vector"):
+        for tag, base, count, head in _unpack_items(data[1:], _ROW, ROWS_MAX, "version vector"):
             row = AuthorSummary(tag, int.from_bytes(base), int.from_bytes(count), head)
             if row.base > row.count:
                 raise malformed("version vector with a base above its count")
@@ -114,9 +120,7 @@ class VersionVector(Message):
 
 @message(18)
 class BatchRequest(Message):
-    """Request for batches: for each author its tag, the first step, and the step before which to
-    end (`COUNT_MAX`: no end).
-    """
+    """Requests ranges of entries, each as (tag, first step, end step). `COUNT_MAX` means no end."""
 
     wants: tuple[tuple[bytes, int, int], ...]
 
@@ -127,51 +131,49 @@ class BatchRequest(Message):
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        found = _items(data, _WANT, limits.ask_items_max, "batch request", least=1)
+        items = _unpack_items(data, _WANT, limits.ask_items_max, "batch request", minimum=1)
         return cls(
-            tuple((tag, int.from_bytes(first), int.from_bytes(last)) for tag, first, last in found)
+            tuple((tag, int.from_bytes(first), int.from_bytes(last)) for tag, first, last in items)
         )
 
 
 class BatchesKind(IntEnum):
-    """Kind of a frame of batches."""
+    """Why a `SignedBatches` message was sent."""
 
-    NEWS = 0  # pushed
-    ANSWER = 1  # requested, and more follow
-    END = 2  # the last of an answer that holds all batches requested
-    FULL = 3  # the last of an answer that could have been longer: request again
+    PUSH = 0  # Not requested.
+    ANSWER = 1  # Part of an answer; more frames follow.
+    END = 2  # The last frame of a complete answer.
+    FULL = 3  # The last frame of a truncated answer; request the rest again.
 
 
 @message(19)
 class SignedBatches(Message):
-    """Signed batches, of any authors."""
+    """Signed batches of any authors."""
 
     batches: tuple[SignedBatch, ...]
-    part: BatchesKind
+    kind: BatchesKind
 
     def pack(self) -> Iterable[Buffer]:
-        yield bytes((self.part,))
+        yield bytes((self.kind,))
         for batch in self.batches:
             yield from _pack_batch(batch)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        part = _flags(data, max(BatchesKind), "frame of batches")
+        kind = _unpack_flags(data, max(BatchesKind), "frame of batches")
         batches = []
-        at = 1
-        while at < len(data):
-            batch, at = _unpack_batch(data, at, limits)
+        offset = 1
+        while offset < len(data):
+            batch, offset = _unpack_batch(data, offset, limits)
             batches.append(batch)
-        if not batches and part not in (BatchesKind.END, BatchesKind.FULL):
+        if not batches and kind not in (BatchesKind.END, BatchesKind.FULL):
             raise malformed("frame of no batches")
-        return cls(tuple(batches), BatchesKind(part))
+        return cls(tuple(batches), BatchesKind(kind))
 
 
 @message(20)
 class Prune(Message):
-    """Request to push no more batches of these authors (tags): they come sooner from other
-    peers.
-    """
+    """Asks a peer to stop pushing these logs, because another peer delivers them sooner."""
 
     tags: tuple[bytes, ...]
 
@@ -181,7 +183,10 @@ class Prune(Message):
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         return cls(
-            tuple(tag for (tag,) in _items(data, _TAG, limits.ask_items_max, "prune", least=1))
+            tuple(
+                tag
+                for (tag,) in _unpack_items(data, _TAG, limits.ask_items_max, "prune", minimum=1)
+            )
         )
 
 
@@ -192,21 +197,20 @@ class Equivocation(Message):
     proof: EquivocationProof
 
     def pack(self) -> Iterable[Buffer]:
-        return *_pack_batch(self.proof.one), *_pack_batch(self.proof.other)
+        yield from _pack_batch(self.proof.first)
+        yield from _pack_batch(self.proof.second)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        one, at = _unpack_batch(data, 0, limits)
-        other, end = _unpack_batch(data, at, limits)
-        _exactly(data, end, "proof")
-        return cls(EquivocationProof(one, other))
+        first, offset = _unpack_batch(data, 0, limits)
+        second, end = _unpack_batch(data, offset, limits)
+        _check_size(data, end, "proof")
+        return cls(EquivocationProof(first, second))
 
 
 @dataclass(frozen=True, slots=True)
 class LogPosition:
-    """Position in an author's log: its tag, a number of entries and the head of the log there (16
-    bytes).
-    """
+    """A log's tag, an entry count, and the 16-byte hash of those entries."""
 
     tag: bytes
     count: int
@@ -215,10 +219,7 @@ class LogPosition:
 
 @message(22)
 class StableVector(Message):
-    """Entries that all `contributors` (tags) have, in this epoch.
-
-    No entry of an author without a position is common to all.
-    """
+    """The entries that all `contributors` hold in a compaction epoch. Omitted logs count as 0."""
 
     epoch: int
     contributors: tuple[bytes, ...]
@@ -227,8 +228,8 @@ class StableVector(Message):
     def pack(self) -> Iterable[Buffer]:
         yield _STABLE_HEADER.pack(self.epoch.to_bytes(6), len(self.contributors))
         yield from self.contributors
-        for place in self.positions:
-            yield _POSITION.pack(place.tag, place.count.to_bytes(6), place.head)
+        for position in self.positions:
+            yield _POSITION.pack(position.tag, position.count.to_bytes(6), position.head)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
@@ -239,31 +240,31 @@ class StableVector(Message):
         if not 1 <= count <= limits.stable_vector_contributors_max or end > len(data):
             raise malformed("stable vector with an impossible number of contributors")
         tags = tuple(tag for (tag,) in _TAG.iter_unpack(data[_STABLE_HEADER.size : end]))
-        found = _items(data[end:], _POSITION, limits.stable_vector_positions_max, "stable vector")
+        items = _unpack_items(
+            data[end:], _POSITION, limits.stable_vector_positions_max, "stable vector"
+        )
         positions = tuple(
-            LogPosition(tag, int.from_bytes(count), head) for tag, count, head in found
+            LogPosition(tag, int.from_bytes(count), head) for tag, count, head in items
         )
         return cls(int.from_bytes(epoch), tags, positions)
 
 
 @message(23)
 class LedgerCheckpointRequest(Message):
-    """Request for an offer of the receiver's checkpoint."""
+    """Asks a peer to offer its checkpoint."""
 
     def pack(self) -> Iterable[Buffer]:
         return ()
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        _exactly(data, 0, "checkpoint request")
+        _check_size(data, 0, "checkpoint request")
         return cls()
 
 
 @message(24)
 class LedgerCheckpointOffer(Message):
-    """Offer of a checkpoint of a checkpoint with `entries` entries below it: blob `digest` of
-    `size` bytes.
-    """
+    """Offers a checkpoint of `entries` entries, as a blob of `size` bytes."""
 
     digest: Digest
     size: int
@@ -274,7 +275,7 @@ class LedgerCheckpointOffer(Message):
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        _exactly(data, _OFFER.size, "offer of a checkpoint")
+        _check_size(data, _OFFER.size, "offer of a checkpoint")
         digest, size, entries = _OFFER.unpack(data)
         if not 1 <= size <= UINT_MAX or entries > UINT_MAX:
             raise malformed("offer of an impossible checkpoint")
@@ -302,18 +303,18 @@ def batch_bytes(batch: SignedBatch) -> int:
 def split_into_frames(
     batches: Iterable[SignedBatch], limits: Limits
 ) -> Iterator[tuple[SignedBatch, ...]]:
-    """Yield `batches` in their order, in groups that each fit into a frame."""
+    """Group batches, in order, so that each group fits in one frame."""
     group: list[SignedBatch] = []
-    room = limits.frame_bytes_max - BATCHES_HEADER_BYTES
-    left = room
+    capacity = limits.frame_bytes_max - BATCHES_HEADER_BYTES
+    remaining = capacity
     for batch in batches:
         size = batch_bytes(batch)
-        if size > left:
+        if size > remaining:
             yield tuple(group)
             group = []
-            left = room
+            remaining = capacity
         group.append(batch)
-        left -= size
+        remaining -= size
     if group:
         yield tuple(group)
 
@@ -326,13 +327,13 @@ def _pack_batch(batch: SignedBatch) -> tuple[Buffer, ...]:
     return head, batch.payload, batch.signature
 
 
-def _unpack_batch(data: memoryview, at: int, limits: Limits) -> tuple[SignedBatch, int]:
-    """Return the batch at byte `at`, and its end."""
-    if len(data) - at < BATCH_OVERHEAD_BYTES:
+def _unpack_batch(data: memoryview, offset: int, limits: Limits) -> tuple[SignedBatch, int]:
+    """Return the batch that starts at `offset`, and the offset of its end."""
+    if len(data) - offset < BATCH_OVERHEAD_BYTES:
         raise malformed("batch shorter than its overhead")
-    author, step, count, size = _BATCH.unpack_from(data, at)
+    author, step, count, size = _BATCH.unpack_from(data, offset)
     first = int.from_bytes(step)
-    start = at + _BATCH.size
+    start = offset + _BATCH.size
     end = start + size + SIGNATURE_BYTES
     if not 1 <= count <= limits.batch_entries_max or first + count > COUNT_MAX:
         raise malformed("batch of an impossible length or place")
@@ -343,22 +344,21 @@ def _unpack_batch(data: memoryview, at: int, limits: Limits) -> tuple[SignedBatc
     return SignedBatch(LogId(author), first, count, payload, signature), end
 
 
-def _exactly(data: memoryview, size: int, what: str) -> None:
+def _check_size(data: memoryview, size: int, name: str) -> None:
     if len(data) != size:
-        raise malformed(f"{what} of {len(data)} bytes instead of {size}")
+        raise malformed(f"{name} of {len(data)} bytes instead of {size}")
 
 
-def _items(
-    data: memoryview, item: struct.Struct, most: int, what: str, least: int = 0
+def _unpack_items(
+    data: memoryview, item: struct.Struct, maximum: int, name: str, minimum: int = 0
 ) -> Iterator[tuple[Any, ...]]:
-    """Return the items that fill `data`."""
     count, rest = divmod(len(data), item.size)
-    if rest or not least <= count <= most:
-        raise malformed(f"{what} of {len(data)} bytes")
+    if rest or not minimum <= count <= maximum:
+        raise malformed(f"{name} of {len(data)} bytes")
     return item.iter_unpack(data)
 
 
-def _flags(data: memoryview, most: int, what: str) -> int:
-    if not data or data[0] > most:
-        raise malformed(f"{what} with unknown flags")
+def _unpack_flags(data: memoryview, maximum: int, name: str) -> int:
+    if not data or data[0] > maximum:
+        raise malformed(f"{name} with unknown flags")
     return data[0]

@@ -1,14 +1,12 @@
-"""Requests for batches that we lack, and answers to the requests of peers.
+"""Request missing batches from peers, and answer their requests.
 
-Owns the choice of peer for each author, the time at which an answer counts as lost, and the length
-of answers. A request names some authors and a step for each. The answer is a bounded number of
-frames with their batches; its last frame tells whether it holds all of them. There is one request
-for each peer and one peer for each author at a time. Frames of a requested answer don't count as a
-flood, however fast they come. Must never ask faster than peers answer, nor again for entries that
-an answer has shown its sender to lack.
+A request names some logs and a range of steps in each. The answer is a bounded number of frames,
+and the last frame states whether it is complete. At any time there is at most one request per peer,
+and one peer per log, so a node never asks faster than its peers answer. Frames of an answer are
+exempt from the link's rate limit. If an answer shows that a peer lacks entries it has claimed, they
+are not requested from it again.
 
-Frames may be lost: then later batches leave a gap and aren't taken, and after a timeout we ask
-again, another peer if there is one. Idea: windows as in `fetch`; credit-based flow control.
+If a frame is lost, the request times out and is repeated, preferably to another peer.
 """
 
 from __future__ import annotations
@@ -34,21 +32,19 @@ from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits
 
-MISSES_MAX = 2  # doublings of the timeout
-PATIENCE_S_MAX = 20.0  # 12 KB at 10 kbit/s
-FORGET = 0.9  # of the slowest frame, with each
-# And two round trips: new entries may be on their way for so long after another peer has them
-# (guess).
-UNDER_WAY_S = 0.1
-# So long a returning node waits for more peers to ask: else the first one sends it the entries of
-# all (guess).
-OTHERS_S = 1.0
-# An answer fills a line for so long: if shorter, most of the time would pass between two (guess).
+MAX_TIMEOUT_DOUBLINGS = 2
+TIMEOUT_S_MAX = 20.0  # Enough for a 12 kB frame at 10 kbit/s.
+FRAME_TIME_DECAY = 0.9  # Of the slowest frame time, per frame.
+# Plus two round trips: how long a push may lag behind another peer's announcement. Not tuned.
+IN_FLIGHT_S = 0.1
+# A returning node waits for more peers, so that the first need not send everything. Not tuned.
+SOURCE_WAIT_S = 1.0
+# How long an answer may occupy a link. Shorter answers would leave it mostly idle. Not tuned.
 ANSWER_S = 8.0
 
 
 class RangeRepair:
-    """Requests of one node. `peer_states`: by active peer."""
+    """Fills gaps in the ledger by requesting ranges of entries from active peers."""
 
     def __init__(
         self,
@@ -61,286 +57,263 @@ class RangeRepair:
         self._limits = limits
         self._peer_states = peer_states
         self._broadcast = broadcast
-        self._asked: dict[bytes, PeerId] = {}  # the peer that each author is requested from
-        # Our number of entries of an author, and since when we lack more.
-        self._lacked: dict[bytes, tuple[int, float]] = {}
+        self._sources: dict[bytes, PeerId] = {}  # The peer from which each log is requested.
+        # For each log, the local count and the time since which more is known to exist.
+        self._missing_since: dict[bytes, tuple[int, float]] = {}
 
-    # --- requests ---------------------------------------------------------------------------------
+    # Requests
 
     def request_missing(self, turn: Turn) -> None:
-        """Ask every peer that has entries we lack and owes us no answer."""
-        for peer_state in self._peer_states.values():
-            if peer_state.asked or turn.now < peer_state.ask_at or not peer_state.has_more:
+        """Send a request to each peer that has missing entries and no outstanding request."""
+        for state in self._peer_states.values():
+            if state.requested or turn.now < state.next_request_at or not state.has_more:
                 continue
-            wants, peer_state.ask_at = self._missing_from(peer_state, turn.now)
-            if not wants:
+            wanted, state.next_request_at = self._select_logs(state, turn.now)
+            if not wanted:
                 continue
-            if not peer_state.asks.take(turn.now):
-                peer_state.ask_at = turn.now + 1.0 / peer_state.asks.per_s
-                continue
-            peer_state.asked = wants
-            peer_state.gained = False
-            peer_state.due = self._limits.answer_frames_max
-            peer_state.since = turn.now if peer_state.since == NEVER else peer_state.since
-            peer_state.patience = turn.now + self._patience_s(peer_state)
-            self._asked.update(dict.fromkeys(wants, peer_state.link.peer))
-            turn.send(
-                peer_state.link.peer,
-                BatchRequest(
-                    tuple(self._want(peer_state, tag, first) for tag, first in wants.items())
-                ),
-            )
-
-    def _want(self, peer_state: PeerLedgerState, tag: bytes, first: int) -> tuple[bytes, int, int]:
-        """Return the request for an author of whom we have `first` entries; it ends before the
-        entries that came early.
-        """
-        log = self._ledger.log_of(tag)
-        early = None if log is None or tag in peer_state.forked else self._ledger.next_early(log)
-        return tag, peer_state.forked.get(tag, first), COUNT_MAX if early is None else early
-
-    def _patience_s(self, peer_state: PeerLedgerState) -> float:
-        """Return the timeout for a frame of an answer: the larger of twice the slowest lately, and
-        a round trip with its margin.
-
-        It doubles with each lost request.
-        """
-        usual = max(self._limits.ask_patience_s + 2 * peer_state.trip_s, 2 * peer_state.frame_s)
-        return min(PATIENCE_S_MAX, usual * 2.0**peer_state.misses)
-
-    def _missing_from(
-        self, peer_state: PeerLedgerState, now: float
-    ) -> tuple[dict[bytes, int], float]:
-        """Return the authors to request from `peer_state`, with our number of entries of each, and
-        the time of the next try.
-        """
-        wants: dict[bytes, int] = {}
-        later = math.inf
-        for tag in [*peer_state.orphans, *peer_state.forked, *peer_state.ahead]:
-            if len(wants) >= self._limits.ask_items_max:
-                break
-            if tag in peer_state.orphans or self.is_missing(peer_state, tag):
-                if tag in self._asked or not self._is_source(peer_state, tag):
-                    continue
-                if (due := self._lacked_since(tag, now) + self._under_way_s(peer_state, tag)) > now:
-                    later = min(later, due)
-                else:
-                    wants[tag] = self._our_count(tag)
+            if state.request_bucket.take(turn.now):
+                self._send_request(state, wanted, turn)
             else:
-                peer_state.ahead.pop(tag, None)
-                peer_state.forked.pop(tag, None)
-        return wants, NEVER if wants or later == math.inf else later
+                state.next_request_at = turn.now + 1.0 / state.request_bucket.per_s
 
-    def _is_source(self, peer_state: PeerLedgerState, tag: bytes) -> bool:
-        """Return True if this peer is the one to ask for this author: the author itself, or one of
-        those with more, in turn.
+    def _send_request(self, state: PeerLedgerState, wanted: dict[bytes, int], turn: Turn) -> None:
+        state.requested = wanted
+        state.answer_had_news = False
+        state.free_frames = self._limits.answer_frames_max
+        if state.last_frame_at == NEVER:
+            state.last_frame_at = turn.now
+        state.request_deadline = turn.now + self._timeout_s(state)
+        self._sources.update(dict.fromkeys(wanted, state.link.peer))
+        ranges = tuple(self._wanted_range(state, tag, count) for tag, count in wanted.items())
+        turn.send(state.link.peer, BatchRequest(ranges))
+
+    def _wanted_range(
+        self, state: PeerLedgerState, tag: bytes, local_count: int
+    ) -> tuple[bytes, int, int]:
+        """Return the range to request. It ends where batches that arrived early begin."""
+        if tag in state.forked:
+            return tag, state.forked[tag], COUNT_MAX
+        log = self._ledger.find_log(tag)
+        end = None if log is None else self._ledger.next_early_step(log)
+        return tag, local_count, COUNT_MAX if end is None else end
+
+    def _timeout_s(self, state: PeerLedgerState) -> float:
+        """Return how long to wait for the next frame of an answer, with exponential backoff."""
+        by_round_trip_s = self._limits.ask_patience_s + 2 * state.round_trip_s
+        timeout_s = max(by_round_trip_s, 2 * state.slowest_frame_s)
+        return min(TIMEOUT_S_MAX, timeout_s * 2.0**state.timeouts)
+
+    def _select_logs(self, state: PeerLedgerState, now: float) -> tuple[dict[bytes, int], float]:
+        """Return the logs to request from a peer with their local counts, and when to try next."""
+        wanted: dict[bytes, int] = {}
+        retry_at = math.inf
+        for tag in [*state.orphans, *state.forked, *state.ahead]:
+            if len(wanted) >= self._limits.ask_items_max:
+                break
+            if tag not in state.orphans and not self.is_missing(state, tag):
+                state.ahead.pop(tag, None)
+                state.forked.pop(tag, None)
+            elif tag not in self._sources and self._is_source(state, tag):
+                due_at = self._first_missed_at(tag, now) + self._push_wait_s(state, tag)
+                if due_at > now:
+                    retry_at = min(retry_at, due_at)
+                else:
+                    wanted[tag] = self._local_count(tag)
+        if wanted or retry_at == math.inf:
+            return wanted, NEVER
+        return wanted, retry_at
+
+    def _is_source(self, state: PeerLedgerState, tag: bytes) -> bool:
+        """Return True if this is the peer to ask for a log: its author, or one chosen by the
+        tag.
         """
-        if tag in peer_state.orphans or tag in peer_state.forked:
+        if tag in state.orphans or tag in state.forked:
             return True
-        having = [
-            one
-            for one in self._peer_states.values()
-            if not one.misses and tag in one.ahead and self.is_missing(one, tag)
+        holders = [
+            other
+            for other in self._peer_states.values()
+            if not other.timeouts and tag in other.ahead and self.is_missing(other, tag)
         ]
-        log = self._ledger.log_of(tag)
-        itself = [one for one in having if log is not None and one.link.peer == author_of(log)]
-        return not having or (itself or having)[tag[0] % len(itself or having)] is peer_state
-
-    def _lacked_since(self, tag: bytes, now: float) -> float:
-        """Return the time since which we lack this author's next entry, as far as requests have
-        shown.
-        """
-        ours = self._our_count(tag)
-        if self._lacked.get(tag, (-1, now))[0] != ours:
-            self._set_lacked(tag, ours, now)
-        return self._lacked[tag][1]
-
-    def _set_lacked(self, tag: bytes, ours: int, since: float) -> None:
-        if len(self._lacked) >= self._limits.ledger_authors_max:
-            self._lacked.clear()
-        self._lacked[tag] = ours, since
-
-    def _under_way_s(self, peer_state: PeerLedgerState, tag: bytes) -> float:
-        """Return how long to wait for entries that this peer has already to be pushed to us: a
-        request would bring them twice.
-
-        It is short for entries that were passed over, and for authors whose batches no peer pushes
-        to us.
-        """
-        log = self._ledger.log_of(tag)
-        if log is None or tag in peer_state.orphans or tag in peer_state.forked:
-            return 0.0
-        if not self._broadcast.is_fed(log):
-            return 0.0 if author_of(log) == peer_state.link.peer else OTHERS_S
-        # While no entries are made, those already sent are nearly here.
-        trips = 1 if self._broadcast.idle else 2
-        return (
-            UNDER_WAY_S + trips * peer_state.trip_s if self._ledger.next_early(log) is None else 0.0
-        )
-
-    def is_missing(self, peer_state: PeerLedgerState, tag: bytes) -> bool:
-        """Return True if `peer_state` has entries of this author that would count here, as far as
-        we know.
-        """
-        ours = self._our_count(tag)
-        log = self._ledger.log_of(tag)
-        if tag in peer_state.forked:
+        if not holders:
             return True
-        more = peer_state.theirs.get(tag, 0) > ours >= peer_state.beyond.get(tag, 0)
-        return more and (log is None or self._ledger.takes(log, ours))
+        log = self._ledger.find_log(tag)
+        author = None if log is None else author_of(log)
+        candidates = [other for other in holders if other.link.peer == author] or holders
+        return candidates[tag[0] % len(candidates)] is state
 
-    def _our_count(self, tag: bytes) -> int:
-        log = self._ledger.log_of(tag)
-        return 0 if log is None else self._broadcast.count(log)
+    def _first_missed_at(self, tag: bytes, now: float) -> float:
+        """Return when this node first noticed that it lacks the log's next entry."""
+        local_count = self._local_count(tag)
+        if tag not in self._missing_since or self._missing_since[tag][0] != local_count:
+            self._mark_missing(tag, local_count, now)
+        return self._missing_since[tag][1]
+
+    def _mark_missing(self, tag: bytes, local_count: int, since: float) -> None:
+        if len(self._missing_since) >= self._limits.ledger_authors_max:
+            self._missing_since.clear()
+        self._missing_since[tag] = local_count, since
+
+    def _push_wait_s(self, state: PeerLedgerState, tag: bytes) -> float:
+        """Return how long to wait for a push before requesting, to avoid receiving entries
+        twice.
+        """
+        log = self._ledger.find_log(tag)
+        if log is None or tag in state.orphans or tag in state.forked:
+            return 0.0
+        if not self._broadcast.has_parent(log):
+            return 0.0 if author_of(log) == state.link.peer else SOURCE_WAIT_S
+        if self._ledger.next_early_step(log) is not None:
+            return 0.0  # The push has skipped the missing entries.
+        round_trips = 1 if self._broadcast.is_idle else 2
+        return IN_FLIGHT_S + round_trips * state.round_trip_s
+
+    def is_missing(self, state: PeerLedgerState, tag: bytes) -> bool:
+        """Return True if the peer seems to have entries of a log that the ledger would accept."""
+        local_count = self._local_count(tag)
+        if tag in state.forked:
+            return True
+        log = self._ledger.find_log(tag)
+        has_next_entry = state.bases.get(tag, 0) <= local_count < state.counts.get(tag, 0)
+        return has_next_entry and (log is None or self._ledger.accepts(log, local_count))
+
+    def _local_count(self, tag: bytes) -> int:
+        log = self._ledger.find_log(tag)
+        return 0 if log is None else self._ledger.signed_count(log)
 
     @property
     def missing_entries(self) -> int:
-        """Number of entries that peers have, or claim to have, and we lack."""
+        """Number of entries that this node lacks and some peer claims to have."""
         claims: dict[bytes, int] = {}
-        for peer_state in self._peer_states.values():
-            for tag in peer_state.ahead:
-                if self.is_missing(peer_state, tag):
-                    claims[tag] = max(claims.get(tag, 0), peer_state.theirs.get(tag, 0))
-        return sum(count - self._our_count(tag) for tag, count in claims.items())
+        for state in self._peer_states.values():
+            for tag in state.ahead:
+                if self.is_missing(state, tag):
+                    claims[tag] = max(claims.get(tag, 0), state.counts.get(tag, 0))
+        return sum(count - self._local_count(tag) for tag, count in claims.items())
 
     @property
-    def usually_missing(self) -> int:
-        """Median over peers of the entries that each has, or claims to have, and we lack: a single
-        peer can't raise it.
-        """
-        found = [
-            sum(
-                one.theirs[tag] - self._our_count(tag)
-                for tag in one.ahead
-                if self.is_missing(one, tag)
-            )
-            for one in self._peer_states.values()
-        ]
-        return median_low(found or [0])
+    def median_missing_entries(self) -> int:
+        """The median of the peers' claims, which a single peer cannot raise."""
+        claims = []
+        for state in self._peer_states.values():
+            tags = [tag for tag in state.ahead if self.is_missing(state, tag)]
+            claims.append(sum(state.counts[tag] - self._local_count(tag) for tag in tags))
+        return median_low(claims) if claims else 0
 
-    # --- answers ----------------------------------------------------------------------------------
+    # Answers
 
     def on_answer(
-        self, peer_state: PeerLedgerState, batches: SignedBatches, now: float, *, gained: bool
+        self, state: PeerLedgerState, message: SignedBatches, now: float, *, has_news: bool
     ) -> None:
-        """Process a frame of an answer; `gained`: it had new entries."""
-        if peer_state.since != NEVER:
-            # After a miss, the lost request took part of it.
-            took_s = 0.0 if peer_state.misses else now - peer_state.since
-            peer_state.frame_s = max(took_s, FORGET * peer_state.frame_s)
-            peer_state.since = now
-        if not peer_state.asked:
+        """Process one frame of an answer, after its batches have been added to the ledger."""
+        if state.last_frame_at != NEVER:
+            # After a timeout, the elapsed time includes the lost request.
+            elapsed_s = 0.0 if state.timeouts else now - state.last_frame_at
+            state.slowest_frame_s = max(elapsed_s, FRAME_TIME_DECAY * state.slowest_frame_s)
+            state.last_frame_at = now
+        if not state.requested:
             return
-        peer_state.gained = peer_state.gained or gained
-        peer_state.misses = 0
-        peer_state.patience = (
-            now + self._patience_s(peer_state) if peer_state.due else now
-        )  # an answer with more frames than allowed gets no more time
-        for batch in batches.batches:
+        state.answer_had_news |= has_news
+        state.timeouts = 0
+        # An answer that exceeds its frame limit gets no more time.
+        state.request_deadline = now + self._timeout_s(state) if state.free_frames else now
+        for batch in message.batches:
             tag = self._ledger.tag(batch.log)
-            # The next entries it lacks are requested at once.
-            self._set_lacked(tag, self._our_count(tag), NEVER)
-            if tag in peer_state.forked:
-                peer_state.forked[tag] = max(peer_state.forked[tag], batch.first + batch.count)
-        if batches.part is not BatchesKind.ANSWER:
-            self._finish_request(peer_state, whole=batches.part is BatchesKind.END)
+            self._mark_missing(tag, self._local_count(tag), NEVER)  # Request the rest at once.
+            if tag in state.forked:
+                state.forked[tag] = max(state.forked[tag], batch.first + batch.count)
+        if message.kind is not BatchesKind.ANSWER:
+            self._finish_request(state, is_complete=message.kind is BatchesKind.END)
 
-    def _finish_request(self, peer_state: PeerLedgerState, *, whole: bool) -> None:
-        """End a request.
-
-        Entries that its answer should have held and didn't, the peer lacks, or we don't take.
-        """
-        peer_state.since = NEVER
-        for tag, before in peer_state.asked.items():
-            peer_state.orphans.pop(tag, None)
-            if whole:
-                peer_state.forked.pop(tag, None)
-            if (
-                self._our_count(tag) == before
-                and (whole or not peer_state.gained)
-                and tag not in peer_state.forked
-            ):
-                peer_state.ahead.pop(tag, None)
-                if tag in peer_state.theirs:
-                    peer_state.theirs[tag] = min(peer_state.theirs[tag], self._our_count(tag))
-        self.abandon_request(peer_state)
+    def _finish_request(self, state: PeerLedgerState, *, is_complete: bool) -> None:
+        """End a request, and forget the peer's claims that its answer did not confirm."""
+        state.last_frame_at = NEVER
+        is_exhausted = is_complete or not state.answer_had_news
+        for tag, old_count in state.requested.items():
+            state.orphans.pop(tag, None)
+            if is_complete:
+                state.forked.pop(tag, None)
+            if self._local_count(tag) == old_count and is_exhausted and tag not in state.forked:
+                state.ahead.pop(tag, None)
+                if tag in state.counts:
+                    state.counts[tag] = min(state.counts[tag], old_count)
+        self.abandon_request(state)
 
     def tick(self, turn: Turn) -> None:
-        """Give up answers that are overdue, so that other peers are asked."""
-        for peer_state in self._peer_states.values():
-            if peer_state.asked and turn.now >= peer_state.patience:
-                self.abandon_request(peer_state)
-                peer_state.misses = min(peer_state.misses + 1, MISSES_MAX)
-                peer_state.ask_at = (
-                    turn.now
-                    if len(self._peer_states) == 1
-                    else turn.now + self._limits.ask_patience_s / 4
-                )
+        """Time out overdue answers, and send any requests that are due."""
+        for state in self._peer_states.values():
+            if state.requested and turn.now >= state.request_deadline:
+                self.abandon_request(state)
+                state.timeouts = min(state.timeouts + 1, MAX_TIMEOUT_DOUBLINGS)
+                state.next_request_at = turn.now
+                if len(self._peer_states) > 1:  # Let another peer go first.
+                    state.next_request_at += self._limits.ask_patience_s / 4
         self.request_missing(turn)
 
-    def abandon_request(self, peer_state: PeerLedgerState) -> None:
-        """Give up the request to a peer, so that others are asked."""
-        for tag in peer_state.asked:
-            self._asked.pop(tag, None)
-        peer_state.asked = {}
+    def abandon_request(self, state: PeerLedgerState) -> None:
+        """Cancel the outstanding request to a peer, so that its logs can be requested elsewhere."""
+        for tag in state.requested:
+            self._sources.pop(tag, None)
+        state.requested = {}
 
     @property
     def deadline(self) -> float:
-        """Earliest time at which `tick` has something to do."""
+        """The time at which `tick` next has work to do."""
         times = [math.inf]
-        for peer_state in self._peer_states.values():
-            if peer_state.asked:
-                times.append(peer_state.patience)
-            elif peer_state.has_more and peer_state.ask_at != NEVER:
-                times.append(peer_state.ask_at)
+        for state in self._peer_states.values():
+            if state.requested:
+                times.append(state.request_deadline)
+            elif state.has_more and state.next_request_at != NEVER:
+                times.append(state.next_request_at)
         return min(times)
 
-    # --- requests of peers ------------------------------------------------------------------------
+    # Peers' requests
 
-    def on_request(self, peer_state: PeerLedgerState, ask: BatchRequest, turn: Turn) -> None:
-        """Answer with the requested batches, within the bounds; the peer may then ask again."""
-        if not peer_state.answers.take(turn.now):
+    def on_request(self, state: PeerLedgerState, request: BatchRequest, turn: Turn) -> None:
+        """Answer a request with as many batches as the link allows, and subscribe the peer."""
+        if not state.answer_bucket.take(turn.now):
             return
-        frame = self._limits.frame_bytes_max - BATCHES_HEADER_BYTES
-        # An answer is as long as the line has room for, or as it carries in `ANSWER_S` while no new
-        # entries wait
-        line = peer_state.line
-        news_waits = any(one.out for one in self._peer_states.values())
-        carried = max(1, line.room, 0 if news_waits else int(line.bytes_per_s * ANSWER_S))
-        left = min(self._limits.answer_frames_max * frame // 2, carried)
-        full = False
-        found: list[SignedBatch] = []
-        # Authors whose requested entries are compacted here.
+        bytes_left = self._answer_bytes_max(state)
+        is_truncated = False
+        batches: list[SignedBatch] = []
         compacted: dict[bytes, AuthorSummary] = {}
-        for tag, first, last in ask.wants:
-            log = self._ledger.log_of(tag)
+        for tag, first, last in request.wants:
+            log = self._ledger.find_log(tag)
             if log is None:
                 continue
-            peer_state.eager[tag] = None
-            if left <= 0:
-                full = True
+            state.eager[tag] = None
+            if bytes_left <= 0:
+                is_truncated = True
                 break
             row = self._ledger.row(log)
             if row is not None and first < row.base:
                 compacted[tag] = row
                 continue
-            batches = self._ledger.batches_from(log, first, left, last)
-            found += batches
-            left -= sum(map(batch_bytes, batches))
-            full = full or bool(
-                batches
-                and batches[-1].first + batches[-1].count < min(last, self._broadcast.count(log))
-            )
-        if compacted:
-            self._broadcast.send_versions(
-                peer_state, [compacted[tag] for tag in sorted(compacted)], turn, answer=True
-            )
-        line.short |= full
-        *groups, final = list(split_into_frames(found, self._limits))[
-            : self._limits.answer_frames_max
-        ] or [()]
-        for group in groups:
-            self._broadcast.send_batches(peer_state, SignedBatches(group, BatchesKind.ANSWER), turn)
-        self._broadcast.send_batches(
-            peer_state, SignedBatches(final, BatchesKind.FULL if full else BatchesKind.END), turn
-        )
+            part = self._ledger.batches_from(log, first, bytes_left, last)
+            batches += part
+            bytes_left -= sum(map(batch_bytes, part))
+            if part and part[-1].first + part[-1].count < min(last, self._ledger.signed_count(log)):
+                is_truncated = True
+
+        if compacted:  # These rows show the peer that it needs a checkpoint.
+            rows = [compacted[tag] for tag in sorted(compacted)]
+            self._broadcast.send_versions(state, rows, turn, answer=True)
+        self._send_answer(state, batches, turn, is_truncated=is_truncated)
+
+    def _answer_bytes_max(self, state: PeerLedgerState) -> int:
+        """Return the free window, or `ANSWER_S` of throughput if no pushes are waiting."""
+        size = max(1, state.window.available)
+        if not any(other.outbox for other in self._peer_states.values()):
+            size = max(size, int(state.window.bytes_per_s * ANSWER_S))
+        frame_bytes = self._limits.frame_bytes_max - BATCHES_HEADER_BYTES
+        return min(size, self._limits.answer_frames_max * frame_bytes // 2)
+
+    def _send_answer(
+        self, state: PeerLedgerState, batches: list[SignedBatch], turn: Turn, *, is_truncated: bool
+    ) -> None:
+        state.window.was_blocked |= is_truncated
+        frames = list(split_into_frames(batches, self._limits))[: self._limits.answer_frames_max]
+        last_frame = frames.pop() if frames else ()
+        for frame in frames:
+            self._broadcast.send_batches(state, SignedBatches(frame, BatchesKind.ANSWER), turn)
+        kind = BatchesKind.FULL if is_truncated else BatchesKind.END
+        self._broadcast.send_batches(state, SignedBatches(last_frame, kind), turn)

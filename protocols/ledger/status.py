@@ -1,39 +1,79 @@
-"""Status of a node's ledger: frozen data for people, metrics and checks. Never sent to peers."""
+"""A read-only view of a node's ledger, for status displays, metrics and tests."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import Enum
 
 from p2pnode.protocols.wire.identity import PeerId
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerStatus:
-    """State of learning by a ledger. Digests are in hex, empty where there is none yet."""
+class HoldReason(Enum):
+    """Why a node is not publishing. Each value is an explanation for the user."""
 
-    ledger: str  # digest of all signed entries that count
-    entries: int  # signed entries that count, compacted ones too
-    held: int  # bytes of memory that the ledger takes, about
+    CATCHING_UP = "it lacks many entries of other nodes, and fetches them first"
+    TOO_MANY_LOGS = (
+        "it has started too often since the ledger was last compacted; compaction needs more than "
+        "half of the participants"
+    )
+    LEDGER_FULL = (
+        "the ledger is full until it is compacted; compaction needs more than half of the "
+        "participants"
+    )
+    SLOW_LINKS = "the links are too slow for more; the next entry contains all steps since the last"
+    BYZANTINE_BOUND = "its next entry waits until others have contributed as much"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LedgerStatus:
+    """The state of a ledger and of the sum of its entries. Digests are in hex.
+
+    Attributes:
+        ledger: Digest of all valid, signed entries.
+        entries: Number of those entries, including compacted entries.
+        memory_bytes: Estimated memory use of the ledger.
+        authors: Number of authors.
+        own_steps: This node's entries from all its starts, including unpublished entries.
+        updates: Estimated number of local steps behind the other authors' entries.
+        unpublished: This node's entries that are not signed yet.
+        pending: Entries that are not in the sum yet.
+        waiting: Entries that the Byzantine bound holds back.
+        missing: Entries that peers report and this node lacks.
+        state_digest: The last hash of the sum, or empty if there is none yet.
+        state_at: The ledger's digest at the time of that hash.
+        rounds: Number of completed training jobs.
+        held_back: Why this node is not publishing, or None.
+        paused: True if training is paused.
+        settled: True if nothing is pending, unpublished or missing, and `state_digest` is current.
+        forked: Authors who signed two different entries for one step.
+        diverged: How often a peer reported a different sum for the same ledger.
+        compacted_entries: Number of entries in the checkpoint.
+        epoch: The current compaction epoch.
+        link_entries: New entries times active peers: the denominator of bytes per gradient.
+        batches: Number of new batches, received or produced.
+        copies: Number of batches that were pushed to this node a second time.
+    """
+
+    ledger: str
+    entries: int
+    memory_bytes: int
     authors: int
-    own_steps: int  # entries of our own, of all our starts, unpublished ones too
-    updates: int  # local updates of others for their entries (estimate)
-    unpublished: int  # entries of our own that aren't signed yet
-    pending: int  # entries that count and aren't in the sum yet
-    waiting: int  # entries that don't count yet: larger, or more, than those of other authors
-    missing: int  # entries that peers report and we lack
-    state_digest: str  # of the sum, when it was last hashed
-    state_at: str  # the ledger's digest at that time
-    rounds: int  # of probes
-    # The reason why none of our entries are published, in a sentence; empty where all is well.
-    held_back: str
+    own_steps: int
+    updates: int
+    unpublished: int
+    pending: int
+    waiting: int
+    missing: int
+    state_digest: str
+    state_at: str
+    rounds: int
+    held_back: HoldReason | None
     paused: bool
-    # Nothing pending, unpublished or known to be missing; the last hash is of the present ledger.
     settled: bool
-    forked: tuple[PeerId, ...]  # authors who signed two entries at one step of a log
-    diverged: int  # times that a peer had another state for the same ledger
-    compacted_entries: int  # compacted entries
+    forked: tuple[PeerId, ...]
+    diverged: int
+    compacted_entries: int
     epoch: int
-    # The sum over new entries of the number of active peers: the denominator of bytes per gradient.
     link_entries: int
-    batches: int  # batches that were new here, or our own
-    copies: int  # batches that were pushed here a second time
+    batches: int
+    copies: int

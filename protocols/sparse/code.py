@@ -64,7 +64,7 @@ MOVED_MIN = 0.0003  # mean change of a parameter that an author may always make:
 class SparseCode:
     """Code of entries for a model of `parameters` trained parameters.
 
-    `byzantine_max`: the largest number of lying authors (`ledger.log_table.Gate`). `adapter`:
+    `byzantine_max`: the largest number of lying authors (`ledger.byzantine_bound`). `adapter`:
     entries are dense, except with `byzantine_max`, whose bounds were measured with sparse entries.
     """
 

@@ -53,7 +53,7 @@ LOG_BLOCK = 256
 
 class Code(EntryCode):
     """Encoding of gradients, with the sizes and limits for the gate: see
-    `ledger.log_table.SizedCode`.
+    `ledger.byzantine_bound.SizedCode`.
     """
 
     log_block = LOG_BLOCK

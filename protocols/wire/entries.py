@@ -1,14 +1,12 @@
-"""Parts of a ledger: entries, signed batches of them, and positions in a log.
+"""Records that make up a ledger: entries, signed batches, and positions in a log.
 
-Frozen data, no logic.
+An *entry* is the result of one step of one author: a sparse update, or a projected gradient along a
+direction that every node can derive from (swarm, log, step). Each start of a node begins a new
+*log*. Steps are numbered from 0, so an entry count identifies a prefix of a log. The ledger only
+stores and sends entries; the swarm's code and recipe define their values.
 
-An *entry* is the result of one step of an author: a projected gradient along a direction that all
-nodes can generate from (swarm, log, step), or a sparse update. Each start of a node begins a new
-*log* (`LogId`). Its steps are 0, 1, 2 …, so a number of entries names a whole log. Code and recipe
-determine an entry's value; the ledger sends and stores entries.
-
-Source: "Just One Byte (per gradient)", Zelikman et al. 2023, arXiv 2306.10015; MeZO, Malladi et al.
-2023, arXiv 2305.17333.
+Sources: Zelikman et al. 2023, "Just One Byte (per gradient)", arXiv 2306.10015; Malladi et al. 2023
+(MeZO), arXiv 2305.17333.
 """
 
 from __future__ import annotations
@@ -24,12 +22,13 @@ CHAIN_BYTES = 32
 
 
 class EntryCode(Protocol):
-    """Encoding of entries, known by its `name` in recipes.
+    """An encoding of ledger entries.
 
-    `log_block`: entries between two kept links of a log's hash chain.
-
-    In memory, in `EntryRange.codes` and for hashes, an entry has `entry_bytes` bytes: its one
-    canonical form.
+    Attributes:
+        name: Identifies the code in settings and recipes.
+        entry_bytes: Size of an entry in its canonical form, which is used in memory and for
+            hashing.
+        log_block: Number of entries between two cached links of a log's hash chain.
     """
 
     name: str
@@ -37,24 +36,23 @@ class EntryCode(Protocol):
     log_block: int
 
     def sizes(self, codes: bytes) -> Sequence[int]:
-        """Return the size of each entry: how much it adds to the model, sign aside, in units of the
-        code.
-        """
+        """Return the magnitude of each entry's effect on the model, in the code's units."""
 
     def pack(self, codes: bytes) -> bytes:
         """Encode entries for the wire."""
 
     def unpack(self, payload: bytes, count: int) -> bytes:
-        """Return the `count` entries in a stranger's payload.
+        """Decode `count` entries from an untrusted payload.
 
-        Raises ValueError unless it equals what `pack` makes of them.
+        Raises:
+            ValueError: The payload is not exactly what `pack` would produce.
         """
 
 
 @dataclass(frozen=True, slots=True)
 class SignedBatch:
-    """Batch of `count` consecutive entries of a log from step `first` on, packed by the swarm's
-    code, and signed together.
+    """`count` consecutive entries of a log, starting at step `first`, packed and signed
+    together.
     """
 
     log: LogId
@@ -66,19 +64,15 @@ class SignedBatch:
 
 @dataclass(frozen=True, slots=True)
 class EquivocationProof:
-    """Proof of a fork: two batches of one log, both signed by its author, that differ at a common
-    step.
-    """
+    """Proof of a fork: two batches of one log, both signed by its author, that differ at a step."""
 
-    one: SignedBatch
-    other: SignedBatch
+    first: SignedBatch
+    second: SignedBatch
 
 
 @dataclass(frozen=True, slots=True)
 class EntryRange:
-    """Entries of a log from step `first` on, unpacked: a fixed number of bytes each, which the code
-    determines.
-    """
+    """Consecutive entries of a log in canonical form, starting at step `first`."""
 
     log: LogId
     first: int
@@ -87,7 +81,10 @@ class EntryRange:
 
 @dataclass(frozen=True, slots=True)
 class PrefixHash:
-    """Position in a log, after `count` entries. `chain`: the hash of all entries before it."""
+    """The hash `chain` of the first `count` entries of a log.
+
+    A tuple of these, one per log, is the version vector of a checkpoint.
+    """
 
     log: LogId
     count: int
@@ -96,9 +93,13 @@ class PrefixHash:
 
 @dataclass(frozen=True, slots=True)
 class AuthorSummary:
-    """State of one log at one node. `tag`: names the log (20 bytes).
+    """One row of a version vector: the state of one log at one node.
 
-    `count` entries, `base` of them compacted; `head`: 16 bytes of the hash of them all.
+    Attributes:
+        tag: The log's short name (20 bytes).
+        base: Number of entries that have been compacted.
+        count: Total number of entries.
+        head: Hash of all `count` entries (16 bytes).
     """
 
     tag: bytes
@@ -109,12 +110,13 @@ class AuthorSummary:
 
 @dataclass(frozen=True, slots=True)
 class SavedLedger:
-    """Ledger that a node has kept across a restart.
+    """The part of a ledger that survives a restart.
 
-    `ledger_checkpoint`: the blob that `vector` was compacted into and its size.
-
-    `batches`: all logged batches above the checkpoint, in any order; those of our own without a
-    signature were never published.
+    Attributes:
+        vector: The version vector of the checkpoint.
+        batches: All stored batches above the checkpoint, in any order.
+        proofs: All known proofs of equivocation.
+        ledger_checkpoint: Digest and size of the checkpoint's blob, if there is one.
     """
 
     vector: tuple[PrefixHash, ...] = ()

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from p2pnode.protocols.api.effects import AppendLedger, Effect, Send
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.ledger.log_table import join_counts
+from p2pnode.protocols.ledger.joined_logs import join_counts
 from p2pnode.protocols.ledger.messages import SignedBatches
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.wire.codec import decode
@@ -110,7 +110,7 @@ class LedgerChecks:
         if ledger is None:
             return
         self._checks.check_table(node, "authors", ledger.authors, limits.ledger_authors_max)
-        self._checks.check_table(node, "bytes of the ledger", ledger.held, limits.ledger_bytes_max)
+        self._checks.check_table(node, "bytes of the ledger", ledger.memory_bytes, limits.ledger_bytes_max)
         if ledger.diverged:
             self._checks.violated(
                 node, ViolationKind.SUMS_DIVERGED, "reports the same ledger with a different state"

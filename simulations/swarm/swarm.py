@@ -243,7 +243,7 @@ class SimulatedSwarm:
         mode = core.mode(LedgerMode)
         assert mode is not None, "poisoners write into a ledger"
         for peer in [self._keys[index].peer for index in self._scenario.poisoning]:
-            published = sum(mode.ledger.ends_of(peer).values())
+            published = sum(mode.ledger.author_counts(peer).values())
             if (
                 peer not in core.status(self._world.now).banned
                 and published >= self._scenario.ban_entries

@@ -49,11 +49,11 @@ def handle_with_tampering(
         if others := tuple(
             batch for batch in message.batches if author_of(batch.log) != local_peer
         ):
-            effects.append(Send(effect.peer, encode(SignedBatches(others, message.part))))
+            effects.append(Send(effect.peer, encode(SignedBatches(others, message.kind))))
         for batch in message.batches:
             if author_of(batch.log) == local_peer:
                 effects += [
-                    Send(effect.peer, data) for data in tamper(effect.peer, batch, message.part)
+                    Send(effect.peer, data) for data in tamper(effect.peer, batch, message.kind)
                 ]
     return effects
 

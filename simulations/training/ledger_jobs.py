@@ -22,7 +22,7 @@ from p2pnode.protocols.api.events import (
     Fingerprinted,
     TrainedLocally,
 )
-from p2pnode.protocols.ledger.log_table import join_counts
+from p2pnode.protocols.ledger.joined_logs import join_counts
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.disk import (

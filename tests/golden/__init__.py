@@ -289,9 +289,9 @@ def _scalars() -> dict[str, Message]:
         "checkpoint offer largest": LedgerCheckpointOffer(DIGEST, UINT_MAX, UINT_MAX),
         "run largest": SignedBatches(
             (SignedBatch(log_id(PEER, (1 << 63) - 1), last - 1024, 1024, bytes(4096), bytes(64)),),
-            BatchesKind.NEWS,
+            BatchesKind.PUSH,
         ),
-        "runs": SignedBatches(runs, BatchesKind.NEWS),
+        "runs": SignedBatches(runs, BatchesKind.PUSH),
         "runs, and more": SignedBatches(runs[:1], BatchesKind.ANSWER),
         "no runs": SignedBatches((), BatchesKind.END),
         "runs, full": SignedBatches(runs[1:], BatchesKind.FULL),

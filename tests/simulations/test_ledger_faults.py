@@ -230,14 +230,14 @@ def test_an_equivocator_signs_two_things_of_each_step(code: str) -> None:
     heard = [
         one
         for key in (b"a" * 32, b"b" * 32)
-        for frame in tamper(PeerId(key), run, BatchesKind.NEWS)
+        for frame in tamper(PeerId(key), run, BatchesKind.PUSH)
         for one in _batches(frame)
     ]
     assert len(heard) == 2
     changes = [ledger.add(one, 0.0) for one in heard]
     assert changes[0].add
     assert changes[1].proof is not None
-    assert ledger.ended == (run.log,)
+    assert ledger.forked_logs == (run.log,)
 
 
 @pytest.mark.parametrize("code", sorted(CODES))
@@ -249,7 +249,7 @@ def test_rubbish_is_refused(code: str) -> None:
     refused = taken = 0
     for _ in range(200):
         ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, recipe.rule, LAPTOP)
-        for frame in tamper(PeerId(b"a" * 32), run, BatchesKind.NEWS):
+        for frame in tamper(PeerId(b"a" * 32), run, BatchesKind.PUSH):
             try:
                 taken += sum(bool(ledger.add(one, 0.0).add) for one in _batches(frame))
             except RemoteError:
@@ -399,7 +399,7 @@ class CheckedLedgers:
 
     def publishes(self, who: int, run: SignedBatch) -> list[ViolationKind]:
         before = len(self.checks.violations)
-        frame = encode(SignedBatches((run,), BatchesKind.NEWS))
+        frame = encode(SignedBatches((run,), BatchesKind.PUSH))
         self.record.after(who, self.keys[who].peer, [Send(PeerId(b"x" * 32), frame)])
         return [violation.kind for violation in self.checks.violations[before:]]
 

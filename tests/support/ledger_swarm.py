@@ -1,9 +1,7 @@
-"""A swarm that learns from shared scalars; its driver is next to nothing: entries are random bytes,
-a sum is a dictionary.
+"""A swarm in `scalars` mode with a minimal driver: entries are random bytes, and a sum is a dict.
 
-Owns what stands for the training process, the disk and a lossy wire in the tests of the ledger
-mode. What it checks on the way is what a driver may rely on: one job at a time, nothing said before
-it is logged, never two entries for a step that was said, and a sum that has each entry once.
+It simulates the training process, the disk and a lossy network. It also checks what a driver may
+rely on: one job at a time, no two entries for one step, and a sum that holds each entry once.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.log_table import join_counts
+from p2pnode.protocols.ledger.joined_logs import join_counts
 from p2pnode.protocols.ledger.messages import SignedBatches
 from p2pnode.protocols.ledger.settings import ScalarsSettings
 from p2pnode.protocols.ledger.status import LedgerStatus
@@ -199,7 +197,7 @@ class LedgerSwarm(Swarm):
     # --- what tests do ----------------------------------------------------------------------------
 
     def join(self) -> None:
-        """Everybody knows node 0."""
+        """Every node knows node 0."""
         for number in self.cores:
             if number:
                 self.at(self.now + 0.01 * number, number, ev.Join((address(0),)))
@@ -229,8 +227,8 @@ class LedgerSwarm(Swarm):
             self.run(0.5)
             found = self.statuses(chosen)
             if (
-                all(one.settled for one in found)
-                and len({(one.ledger, one.state_digest) for one in found}) == 1
+                all(status.settled for status in found)
+                and len({(status.ledger, status.state_digest) for status in found}) == 1
             ):
                 self.check(chosen)
                 return self.now - began
@@ -240,7 +238,7 @@ class LedgerSwarm(Swarm):
     def check(self, numbers: Iterable[int]) -> None:
         """The sum of each is its ledger, and the sums are one."""
         sums = [self.trainers[i].sum for i in numbers if i not in self.stopped]
-        assert all(one == sums[0] for one in sums)
+        assert all(entries == sums[0] for entries in sums)
         for number in numbers:
             if number not in self.stopped:
                 ledger = ledger_mode(self.cores[number]).ledger
@@ -278,10 +276,10 @@ class LedgerSwarm(Swarm):
     def part(self, *halves: Iterable[int]) -> None:
         """From now on frames cross within each only, and links between them break."""
         self.apart = {number: side for side, half in enumerate(halves) for number in half}
-        for one in self.apart:
+        for number in self.apart:
             for other in self.apart:
-                if self.apart[one] != self.apart[other]:
-                    self.cut(one, other)
+                if self.apart[number] != self.apart[other]:
+                    self.cut(number, other)
 
     def heal(self) -> None:
         self.apart = {}
@@ -346,7 +344,7 @@ class LedgerSwarm(Swarm):
                 assert self.train, "models are off"
                 super()._carry_out(number, effect)
             case fx.Apply(add, retract):
-                for span in sorted(retract, key=lambda one: -one.first):
+                for span in sorted(retract, key=lambda entries: -entries.first):
                     trainer.retract(span)
                 for span in add:
                     trainer.add(span)

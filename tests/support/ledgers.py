@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 from torch import Tensor
 
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.ledger.author_log import LogRelation
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
+from p2pnode.protocols.ledger.log_comparison import LogRelation
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.spsa.directions import direction_key
 from p2pnode.protocols.spsa.recipe import Recipe
@@ -77,7 +77,7 @@ class Disk:
 
 
 @dataclass
-class Snapshot:
+class LedgerCheckpoint:
     vector: tuple[PrefixHash, ...]
     sums: Sums
 
@@ -94,7 +94,7 @@ class Replica:
         self.sums = Sums(PARAMETERS)
         self.counts = dict[LogId, int]()
         self.disk = Disk()
-        self.checkpoint: Snapshot | None = None
+        self.checkpoint: LedgerCheckpoint | None = None
 
     # --- the sum ----------------------------------------------------------------------------------
 
@@ -140,19 +140,19 @@ class Replica:
 
     # --- what it does -----------------------------------------------------------------------------
 
-    def hear(self, *batches: SignedBatch) -> None:
+    def receive(self, *batches: SignedBatch) -> None:
         for batch in batches:
             self.take(self.ledger.add(batch, now=0.0))
 
-    def probe(self, codes: bytes) -> None:
+    def train(self, codes: bytes) -> None:
         """Measure entries: they are in the sum at once, then in the ledger and on disk."""
         first = self.ledger.next_step
         log = self.ledger.own_log
         self._put(self.sums, EntryRange(log, first, codes), 1)
         self.counts[log] = first + len(codes)
-        self.take(self.ledger.own(log, first, codes))
+        self.take(self.ledger.append_own(log, first, codes))
 
-    def say(self, upto: int, entries_max: int) -> tuple[SignedBatch, ...]:
+    def publish(self, upto: int, entries_max: int) -> tuple[SignedBatch, ...]:
         batches = self.ledger.sign(self.identity, upto, entries_max)
         self.disk.batches += batches
         return batches
@@ -163,18 +163,18 @@ class Replica:
         for span in self.ledger.ranges_after({prefix.log: prefix.count for prefix in vector}):
             self._put(sums, span, -1)
         self.ledger.compact(vector)
-        self._found(Snapshot(tuple(vector), sums))
+        self._store_checkpoint(LedgerCheckpoint(tuple(vector), sums))
 
-    def adopt(self, checkpoint: Snapshot) -> bool:
+    def adopt(self, checkpoint: LedgerCheckpoint) -> bool:
         if self.ledger.refusal(checkpoint.vector):
             return False
         self.sums = sum_of(checkpoint.sums.values)
         self.counts = {prefix.log: prefix.count for prefix in checkpoint.vector}
         self.take(self.ledger.adopt(checkpoint.vector))
-        self._found(checkpoint)
+        self._store_checkpoint(checkpoint)
         return True
 
-    def _found(self, checkpoint: Snapshot) -> None:
+    def _store_checkpoint(self, checkpoint: LedgerCheckpoint) -> None:
         """A checkpoint is durable, and what it holds is trimmed from the disk."""
         below = {prefix.log: prefix.count for prefix in checkpoint.vector}
         self.checkpoint = checkpoint
@@ -190,8 +190,16 @@ class Replica:
         said.
         """
         self.starts += 1
-        saved = self.disk.vector, self.disk.batches, self.disk.proofs
-        restored = Ledger(self.peer, SCOPE, RECIPE.rule, self.limits, *saved, start=self.starts)
+        restored = Ledger(
+            self.peer,
+            SCOPE,
+            RECIPE.rule,
+            self.limits,
+            prefixes=self.disk.vector,
+            batches=self.disk.batches,
+            proofs=self.disk.proofs,
+            start=self.starts,
+        )
         assert (restored.digest, restored.proofs_digest, restored.entries) == (
             self.ledger.digest,
             self.ledger.proofs_digest,
@@ -207,13 +215,13 @@ class Replica:
         """Learn from what another says of its proofs and rows; whether there was something."""
         before = self.state
         for proof in other.ledger.proofs:
-            self.take(self.ledger.convict(proof))
+            self.take(self.ledger.add_proof(proof))
         for row in other.ledger.rows():
             seen = self.ledger.compare(row)
-            log = other.ledger.log_of(row.tag)
+            log = other.ledger.find_log(row.tag)
             assert log is not None
             if seen.kind in (LogRelation.MISSING, LogRelation.UNKNOWN, LogRelation.FORKED):
-                self.hear(*other.ledger.batches_from(log, seen.first, FULL))
+                self.receive(*other.ledger.batches_from(log, seen.first, FULL))
             elif seen.kind is LogRelation.BELOW and other.checkpoint is not None:
                 self.adopt(other.checkpoint)
         return self.state != before
@@ -236,9 +244,11 @@ class Replica:
 
 
 def meet_until_quiet(replicas: Sequence[Replica]) -> int:
-    """Everybody asks everybody until nobody learns anything; how many rounds that took."""
+    """Every node asks every node until nobody learns anything; how many rounds that took."""
     for rounds in range(4 * len(replicas) + 20):
-        if not sum(one.ask(other) for one in replicas for other in replicas if one is not other):
+        if not sum(
+            replica.ask(other) for replica in replicas for other in replicas if replica is not other
+        ):
             return rounds
     raise AssertionError("they talk for ever")
 

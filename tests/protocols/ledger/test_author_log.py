@@ -1,6 +1,4 @@
-"""One author's log: what covers what, hashes of prefixes, and what is left after checkpoints and
-convictions.
-"""
+"""A single log: batch coverage, the hash chain, compaction and forks."""
 
 from __future__ import annotations
 
@@ -17,7 +15,7 @@ from p2pnode.protocols.ledger.author_log import (
     SIZE_BYTES,
     AuthorLog,
     first_difference,
-    size_before,
+    total_size,
 )
 from p2pnode.protocols.spsa.codes import LOG_BLOCK as BLOCK
 from p2pnode.protocols.wire.entries import PrefixHash
@@ -35,7 +33,7 @@ def sizes(codes: bytes) -> bytes:
 def linked(link: bytes, codes: bytes) -> bytes:
     """The link of a chain after these entries."""
     for code in codes:
-        total = size_before(link) + code
+        total = total_size(link) + code
         link = sha256(link + bytes([code])).digest()[:-SIZE_BYTES] + total.to_bytes(
             SIZE_BYTES, "big"
         )
@@ -63,7 +61,7 @@ def ranges(log: AuthorLog, first: int = 0) -> list[tuple[int, int]]:
 # --- hashes ---------------------------------------------------------------------------------------
 
 
-def test_chain_and_head_are_what_is_written_down() -> None:
+def test_chain_matches_its_specification() -> None:
     chain = sha256(LOG_CONTEXT + SCOPE + ME).digest()[:-SIZE_BYTES] + bytes(SIZE_BYTES)
     log = log_of((0, 600))
     for block in range(2):
@@ -72,28 +70,28 @@ def test_chain_and_head_are_what_is_written_down() -> None:
     assert log.prefix_hash(512) == PrefixHash(ME, 512, chain)
     assert log.head(600) == linked(chain, CODES[512:600])[:HEAD_BYTES]
     assert log.head(512) == chain[:HEAD_BYTES]
-    assert size_before(log.chain_at(600)) == sum(CODES[:600])
+    assert total_size(log.chain_at(600)) == sum(CODES[:600])
 
 
 @pytest.mark.parametrize("width", [1, 4])
-def test_heads_depend_on_entries_and_not_on_runs(width: int) -> None:
+def test_heads_do_not_depend_on_batch_boundaries(width: int) -> None:
     one = log_of((0, 600), width=width)
     other = log_of((0, 1), (0, 300), (299, 301), (256, 600), width=width)
     assert [one.head(n) for n in range(601)] == [other.head(n) for n in range(601)]
     assert len({one.head(n) for n in range(601)}) == 601
 
 
-def test_heads_above_a_cut_stay_what_they_were() -> None:
+def test_compaction_preserves_later_heads() -> None:
     log = log_of((0, 250), (250, 700), (700, 1100))
     whole = log_of((0, 1100))
     log.adopt(log.prefix_hash(512))
     assert [log.head(n) for n in range(512, 1101)] == [whole.head(n) for n in range(512, 1101)]
     assert log.chain_at(1024) == whole.chain_at(1024)
     for count in (511, 1101):
-        with pytest.raises(ValueError, match="no mark"):
+        with pytest.raises(ValueError, match=str(count)):
             log.head(count)
     for count in (256, 1280):
-        with pytest.raises(ValueError, match="no mark"):
+        with pytest.raises(ValueError, match=str(count)):
             log.chain_at(count)
 
 
@@ -102,7 +100,7 @@ def test_heads_above_a_cut_stay_what_they_were() -> None:
         lambda one: st.tuples(st.just(one), st.lists(st.integers(0, len(one) - 1)))
     )
 )
-def test_the_first_difference_is_the_first(example: tuple[bytes, list[int]]) -> None:
+def test_first_difference_finds_the_earliest_step(example: tuple[bytes, list[int]]) -> None:
     one, places = example
     other = bytearray(one)
     for place in set(places):
@@ -117,7 +115,7 @@ def test_the_first_difference_is_the_first(example: tuple[bytes, list[int]]) -> 
 # --- runs -----------------------------------------------------------------------------------------
 
 
-def test_only_as_many_runs_are_kept_as_cover_the_entries() -> None:
+def test_keeps_only_batches_needed_to_cover_the_entries() -> None:
     log = AuthorLog(SCOPE, ME, 1, BLOCK, sizes)
     for first in range(900):
         log.extend(first, wide(first, first + 256), b"s")
@@ -128,7 +126,7 @@ def test_only_as_many_runs_are_kept_as_cover_the_entries() -> None:
     assert log.codes(0, log.end) == CODES[: log.end]
 
 
-def test_a_run_that_holds_others_takes_their_place() -> None:
+def test_covering_batch_replaces_others() -> None:
     assert ranges(log_of((0, 10), (10, 20), (20, 30), (0, 40))) == [(0, 40)]
     assert ranges(log_of((0, 10), (10, 20), (20, 30), (15, 40))) == [(0, 10), (10, 20), (15, 40)]
     assert ranges(log_of((0, 10), (10, 20), (20, 30), (30, 40)), 19) == [
@@ -139,7 +137,7 @@ def test_a_run_that_holds_others_takes_their_place() -> None:
     assert ranges(log_of((0, 10)), 10) == []
 
 
-def test_a_run_across_the_cut_stays_whole() -> None:
+def test_batch_across_the_checkpoint_stays_whole() -> None:
     log = log_of((0, 200), (200, 300), (300, 400))
     log.adopt(log.prefix_hash(256))
     assert (log.base, log.start, log.end) == (256, 200, 400)
@@ -151,7 +149,7 @@ def test_a_run_across_the_cut_stays_whole() -> None:
     assert (empty.start, empty.end, empty.head(300)) == (200, 300, log.head(300))
 
 
-def test_differences_are_found_wherever_both_have_something() -> None:
+def test_finds_differences_anywhere_in_the_overlap() -> None:
     log = log_of((0, 100), (100, 300))
     assert log.difference(50, CODES[50:400]) is None
     assert log.difference(300, b"\1\2\3") is None
@@ -164,30 +162,30 @@ def test_differences_are_found_wherever_both_have_something() -> None:
 # --- endings --------------------------------------------------------------------------------------
 
 
-def test_a_conviction_ends_the_log_at_a_block() -> None:
+def test_fork_voids_entries_from_its_block() -> None:
     log = log_of((0, 300), (300, 700), (700, 900))
     head = log.head(512)
-    log.condemn(800)
+    log.void_at(800)
     assert (log.count, log.limit, log.end) == (768, 768, 900)
-    log.condemn(600)
+    log.void_at(600)
     assert (log.count, log.end, ranges(log)) == (512, 700, [(0, 300), (300, 700)])
-    log.condemn(1000)
+    log.void_at(1000)
     assert (log.count, log.head(512)) == (512, head)
-    log.condemn(0)
-    assert (log.count, log.end, log.held < 2000) == (0, 0, True)
+    log.void_at(0)
+    assert (log.count, log.end, log.memory_bytes < 2000) == (0, 0, True)
 
 
-def test_what_is_compacted_stays_after_a_conviction() -> None:
+def test_fork_does_not_void_compacted_entries() -> None:
     log = log_of((0, 900))
     log.adopt(log.prefix_hash(512))
-    log.condemn(10)
+    log.void_at(10)
     assert (log.base, log.count, log.limit) == (512, 512, 512)
     log.adopt(PrefixHash(ME, 768, b"c" * 32))
     assert (log.base, log.count, log.limit, log.chain_at(768)) == (768, 768, 768, b"c" * 32)
 
 
 @pytest.mark.parametrize("count", [512, 1024])
-def test_a_snapshot_keeps_what_is_above_it(count: int) -> None:
+def test_adopting_keeps_entries_above_the_checkpoint(count: int) -> None:
     log = log_of((0, 600))
     whole = log_of((0, 1100))
     log.append(CODES[600:1100])
@@ -197,20 +195,20 @@ def test_a_snapshot_keeps_what_is_above_it(count: int) -> None:
     assert log.head(log.end) == whole.head(log.end)
 
 
-def test_a_snapshot_of_another_log_goes_on_from_there() -> None:
+def test_adopting_another_branch_continues_its_chain() -> None:
     log = log_of((0, 600))
     log.chain_at(512)
     log.adopt(PrefixHash(ME, 256, b"x" * 32))
     assert log.head(600) == linked(b"x" * 32, CODES[256:600])[:HEAD_BYTES]
-    with pytest.raises(ValueError, match="begins at 256"):
+    with pytest.raises(ValueError, match="256"):
         log.adopt(PrefixHash(ME, 0, b"x" * 32))
 
 
-def test_memory_is_given_back() -> None:
+def test_compaction_and_voiding_release_memory() -> None:
     log = log_of(*((first, first + 100) for first in range(0, 1100, 100)))
-    full = log.held
+    full = log.memory_bytes
     log.adopt(log.prefix_hash(1024))
-    assert log.held < full - 1000
-    log.condemn(0)
+    assert log.memory_bytes < full - 1000
+    log.void_at(0)
     log.adopt(PrefixHash(ME, 2048, b"c" * 32))
-    assert log.held == AuthorLog(SCOPE, ME, 1, BLOCK, sizes).held
+    assert log.memory_bytes == AuthorLog(SCOPE, ME, 1, BLOCK, sizes).memory_bytes

@@ -14,7 +14,7 @@ from tests.support.ledger_swarm import LedgerSwarm, ledger_core
 
 @pytest.mark.long
 @pytest.mark.parametrize(("nodes", "size", "seconds"), [(8, 256, 30), (8, 16, 10)])
-def test_bytes_of_a_gradient(
+def test_wire_cost_per_gradient_is_bounded(
     nodes: int, size: int, seconds: int, record_property: Callable[[str, object], None]
 ) -> None:
     """All control frames and 40 bytes for each, by new entries and active links, once trees have
@@ -33,7 +33,9 @@ def test_bytes_of_a_gradient(
     after = swarm.statuses()
 
     def grown(name: str) -> int:
-        return sum(getattr(one, name) for one in after) - sum(getattr(one, name) for one in before)
+        return sum(getattr(status, name) for status in after) - sum(
+            getattr(status, name) for status in before
+        )
 
     ways = {frozenset(pair): 0 for pair in swarm.sent}
     for pair, count in swarm.sent.items():
@@ -44,7 +46,7 @@ def test_bytes_of_a_gradient(
         "both_ways_a_link": 2 * sum(ways.values()) / grown("link_entries"),
         "busiest_link": max(ways.values()) / entries,
         "received_by_a_node": sum(ways.values()) / entries / nodes,
-        "copies": grown("copies") / grown("runs"),
+        "copies": grown("copies") / grown("batches"),
     }
     for name, value in figures.items():
         record_property(name, round(value, 4))
@@ -57,7 +59,7 @@ def test_bytes_of_a_gradient(
     assert figures["copies"] < 0.1
 
 
-def test_models_and_scalars_side_by_side() -> None:
+def test_models_and_scalars_modes_run_together() -> None:
     """Two jobs may be under way then, one of each; neither disturbs the other."""
     swarm = LedgerSwarm({i: ledger_core(i, models=True) for i in range(4)}, train=True)
     swarm.join()
@@ -65,20 +67,20 @@ def test_models_and_scalars_side_by_side() -> None:
     swarm.pause()
     swarm.settle(20)
     seen = [core.status(swarm.now) for core in swarm.cores.values()]
-    assert not any(one.faults for one in seen)
+    assert not any(status.faults for status in seen)
     assert all(gossip_mode(core).status().merges > 3 for core in swarm.cores.values())
     assert all(status.entries > 500 for status in swarm.statuses())
 
 
-def test_without_models_nobody_trains_offers_or_wants() -> None:
+def test_node_without_models_mode_ignores_offers() -> None:
     swarm = LedgerSwarm(
         {0: ledger_core(0), 1: ledger_core(1), 2: ledger_core(2, models=True)}, train=True
     )
     swarm.join()
     swarm.run(10)
     seen: list[Any] = [core.status(swarm.now) for core in swarm.cores.values()]
-    assert [one.sequence > 0 for one in seen] == [False, False, True]
+    assert [status.sequence > 0 for status in seen] == [False, False, True]
     assert seen[0].of(GossipStatus) is None
-    assert not any(one.faults or one.fetches for one in seen), (
+    assert not any(status.faults or status.fetches for status in seen), (
         "an offer of a model is nobody's fault"
     )

@@ -1,6 +1,4 @@
-"""Checkpoints and checkpoints: what everybody has is forgotten, who was away comes back, and no
-attacker can take anything from anybody.
-"""
+"""Compaction bounds memory, absent nodes recover by checkpoint, and attackers cause no loss."""
 
 from __future__ import annotations
 
@@ -30,7 +28,7 @@ from tests.support.ledger_swarm import LedgerSwarm, ledger_core, signed, small, 
 LIMITS = small()
 
 
-def swarm_of(count: int, *, limits: Any = LIMITS, **options: Any) -> LedgerSwarm:
+def make_swarm(count: int, *, limits: Any = LIMITS, **options: Any) -> LedgerSwarm:
     swarm = LedgerSwarm(
         {
             i: ledger_core(i, limits=limits, batch_entries=32, batch_wait_s=1.0)
@@ -47,15 +45,15 @@ def ledger(swarm: LedgerSwarm, number: int) -> Any:
 
 
 @pytest.mark.long
-def test_what_everybody_has_is_cut_and_nobody_who_contributed_needs_a_snapshot() -> None:
-    swarm = swarm_of(5)
+def test_compacts_stable_entries_without_forcing_adoption() -> None:
+    swarm = make_swarm(5)
     swarm.run(5)
     swarm.loss = 0.2  # once all have met: who is heard of by nobody is a newcomer
     held = []
     for _ in range(6):
         swarm.run(10)
-        held.append(max(one.held for one in swarm.statuses()))
-    assert all(one.compacted_entries > 3000 for one in swarm.statuses()), swarm.statuses()
+        held.append(max(status.memory_bytes for status in swarm.statuses()))
+    assert all(status.compacted_entries > 3000 for status in swarm.statuses()), swarm.statuses()
     assert max(held[3:]) < 2 * max(held[:3]), "memory is bounded"
     assert all(len(disk.batches) < 2000 for disk in swarm.disks.values()), "and so is the disk"
     assert swarm.counts["Adopt"] == 0
@@ -67,7 +65,7 @@ def test_what_everybody_has_is_cut_and_nobody_who_contributed_needs_a_snapshot()
 
 
 @pytest.mark.long
-def test_who_was_away_for_too_long_returns_by_snapshot_and_brings_what_he_made_alone() -> None:
+def test_long_absent_node_adopts_checkpoint_and_keeps_its_entries() -> None:
     limits = replace(LIMITS, away_s_max=20.0)
     swarm = LedgerSwarm(
         {i: ledger_core(i, limits=limits, batch_entries=32, batch_wait_s=1.0) for i in range(4)}
@@ -89,7 +87,7 @@ def test_who_was_away_for_too_long_returns_by_snapshot_and_brings_what_he_made_a
     assert swarm.status(0).entries == len(swarm.said)
 
 
-def test_after_a_snapshot_our_own_entries_are_in_the_sum_before_we_make_more() -> None:
+def test_applies_local_entries_after_adoption_before_training() -> None:
     """A node that learned alone after a restart has a log of which no checkpoint holds anything."""
     mode = ledger_mode(ledger_core(0))
     jobs = mode.jobs
@@ -102,11 +100,11 @@ def test_after_a_snapshot_our_own_entries_are_in_the_sum_before_we_make_more() -
         return effect
 
     assert isinstance(asked(1.0), fx.TrainLocally)
-    mode.ledger.own(jobs.on_trained(0, code), 0, code)
+    mode.ledger.append_own(jobs.on_trained(0, code, 1.0), 0, code)
     mode.ledger.add(signed(1, 0, some_codes(8, "theirs")), 1.0)
     assert isinstance(asked(1.0), fx.Apply)
     jobs.on_applied()
-    jobs.adopt = digest_of("checkpoint")
+    jobs.to_adopt = digest_of("checkpoint")
     assert isinstance(asked(2.0), fx.Adopt)
     vector = (PrefixHash(log_of(2), 256, bytes(32)),)
     jobs.on_adopted(vector)
@@ -116,8 +114,8 @@ def test_after_a_snapshot_our_own_entries_are_in_the_sum_before_we_make_more() -
     assert {span.log for span in effect.add} == {log_of(0), log_of(1)}
 
 
-def test_a_newcomer_fetches_a_snapshot_then_the_tail() -> None:
-    swarm = swarm_of(5)
+def test_newcomer_fetches_checkpoint_then_tail() -> None:
+    swarm = make_swarm(5)
     swarm.crash(4)
     swarm.run(40)
     assert swarm.status(0).compacted_entries > 1000
@@ -131,8 +129,8 @@ def test_a_newcomer_fetches_a_snapshot_then_the_tail() -> None:
     assert swarm.status(4).compacted_entries > 1000
 
 
-def test_a_restart_from_a_snapshot() -> None:
-    swarm = swarm_of(3)
+def test_restarts_from_checkpoint() -> None:
+    swarm = make_swarm(3)
     swarm.run(40)
     swarm.pause()
     swarm.settle(30)
@@ -147,8 +145,8 @@ def test_a_restart_from_a_snapshot() -> None:
 
 
 @pytest.mark.long
-def test_a_lying_floor_takes_nothing_from_anybody() -> None:
-    swarm = swarm_of(4)
+def test_forged_stable_vectors_lose_no_entries() -> None:
+    swarm = make_swarm(4)
     swarm.run(20)
     tags = tuple(ledger(swarm, 0).tag(log_of(i)) for i in range(4))
     lies = [
@@ -164,7 +162,7 @@ def test_a_lying_floor_takes_nothing_from_anybody() -> None:
             later = replace(lie, epoch=min(lie.epoch + round_, (1 << 48) - 1))
             swarm.at(swarm.now + at, 2, ev.Frame(identity(1).peer, encode(later)))
         swarm.run(10)
-    assert all(one.epoch < 1 << 24 for one in swarm.statuses())
+    assert all(status.epoch < 1 << 24 for status in swarm.statuses())
     swarm.run(30)
     swarm.pause()
     swarm.settle(60)
@@ -172,20 +170,22 @@ def test_a_lying_floor_takes_nothing_from_anybody() -> None:
 
 
 @pytest.mark.long
-def test_a_swarm_that_is_full_cuts_without_those_who_are_away() -> None:
+def test_full_ledger_compacts_without_absent_nodes() -> None:
     limits = replace(LIMITS, compaction_entries_min=1 << 30, ledger_bytes_max=100_000)
-    swarm = swarm_of(4, limits=limits)
+    swarm = make_swarm(4, limits=limits)
     swarm.run(5)
     swarm.crash(3)
     for _ in range(10):
         swarm.run(10)
-        assert max(one.held for one in swarm.statuses()) <= 1.1 * limits.ledger_bytes_max
+        assert (
+            max(status.memory_bytes for status in swarm.statuses()) <= 1.1 * limits.ledger_bytes_max
+        )
     assert all(swarm.status(i).compacted_entries > 0 for i in (0, 1, 2))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("full", [False, True])
-def test_halves_that_are_apart_for_long_lose_nothing(full: bool) -> None:
+def test_long_partition_loses_no_entries(full: bool) -> None:
     limits = replace(
         LIMITS,
         away_s_max=20.0,
@@ -196,26 +196,28 @@ def test_halves_that_are_apart_for_long_lose_nothing(full: bool) -> None:
     )
     swarm.join()
     swarm.run(10)
-    before = [one.compacted_entries for one in swarm.statuses()]
+    before = [status.compacted_entries for status in swarm.statuses()]
     swarm.part((0, 1), (2, 3))
     swarm.run(50)
-    assert [one.compacted_entries for one in swarm.statuses()] == before, (
+    assert [status.compacted_entries for status in swarm.statuses()] == before, (
         "neither half is more than half"
     )
     swarm.heal()
     swarm.run(40)
     swarm.pause()
     swarm.settle(60)
-    assert len({one.ledger for one in swarm.statuses()}) == 1
+    assert len({status.ledger for status in swarm.statuses()}) == 1
     assert swarm.status(0).entries == len(swarm.said), (
         "what either half has learned is in the sum of all"
     )
-    assert all(one.compacted_entries > 0 for one in swarm.statuses()), "and together they cut again"
+    assert all(status.compacted_entries > 0 for status in swarm.statuses()), (
+        "and together they cut again"
+    )
 
 
 @pytest.mark.long
-def test_a_snapshot_that_cannot_be_used_is_not_asked_for_again() -> None:
-    swarm = swarm_of(4)
+def test_unusable_checkpoint_is_not_fetched_again() -> None:
+    swarm = make_swarm(4)
     swarm.crash(3)
     swarm.run(40)
     swarm.restart(3, limits=LIMITS, batch_entries=32, batch_wait_s=1.0)
@@ -231,7 +233,7 @@ def test_a_snapshot_that_cannot_be_used_is_not_asked_for_again() -> None:
 
 
 @pytest.mark.long
-def test_a_disk_without_room_for_snapshots_keeps_nobody_from_learning() -> None:
+def test_full_disk_does_not_stop_training() -> None:
     """Neither one's own, nor one that is to be adopted: both are asked for again, now and then,
     until there is room.
     """
@@ -294,7 +296,7 @@ def test_a_disk_without_room_for_snapshots_keeps_nobody_from_learning() -> None:
     )
 
 
-def test_a_snapshot_that_nobody_has_any_more_gives_way_to_a_newer_one() -> None:
+def test_abandons_unavailable_checkpoint_for_a_newer_one() -> None:
     """Its sources have made the next checkpoint, as they do when our link to them breaks for a
     while.
     """
@@ -330,7 +332,7 @@ def test_a_snapshot_that_nobody_has_any_more_gives_way_to_a_newer_one() -> None:
     )
 
 
-def test_a_peer_comes_back_in_the_middle_of_a_snapshot_where_models_are_exchanged_too() -> None:
+def test_resumes_checkpoint_fetch_alongside_models_mode() -> None:
     """Both ways of learning fetch blobs; each goes on with its own."""
     size = 3 * CHUNK_BYTES
     bench = Bench(scalars=ScalarsSettings("log"), models=True)
@@ -347,7 +349,7 @@ def test_a_peer_comes_back_in_the_middle_of_a_snapshot_where_models_are_exchange
     bench.down(1)
     before = len(bench.all)
     bench.befriend(1)
-    assert any(isinstance(one, Want) for one in bench.said(1, bench.all[before:])), (
+    assert any(isinstance(status, Want) for status in bench.said(1, bench.all[before:])), (
         "it goes on with what is missing"
     )
     bench.chunk(1, "cut", 1, size)
@@ -367,7 +369,7 @@ def offer_checkpoint(bench: Bench, name: str, size: int) -> None:
         bench.say(number, LedgerCheckpointOffer(digest_of(name, size), size, 256))
 
 
-def test_half_a_snapshot_is_no_model() -> None:
+def test_partial_checkpoint_is_not_merged_as_a_model() -> None:
     """Whoever offers a checkpoint as a model, while it is on its way here, must not have us merge
     what isn't whole.
     """
@@ -381,7 +383,7 @@ def test_half_a_snapshot_is_no_model() -> None:
     assert bench.gossip.models_ready == 0
 
 
-def test_half_a_model_is_no_snapshot() -> None:
+def test_partial_model_is_not_adopted_as_a_checkpoint() -> None:
     """The same the other way round."""
     size = 3 * CHUNK_BYTES
     bench = Bench(scalars=ScalarsSettings("log"), size=size)
@@ -394,12 +396,12 @@ def test_half_a_model_is_no_snapshot() -> None:
 
 
 @pytest.mark.long
-def test_a_disk_of_before_the_last_cut_forks_nobody() -> None:
+def test_disk_from_before_last_compaction_causes_no_fork() -> None:
     """Peers hold what the node has signed since, the first of it in a checkpoint; until it has
     that, it signs nothing.
     """
     options = {"limits": LIMITS, "batch_entries": 32, "batch_wait_s": 1.0}
-    swarm = swarm_of(4)
+    swarm = make_swarm(4)
     swarm.run(20)
     disk = swarm.disks[3]
     old = replace(disk, batches=list(disk.batches))
@@ -419,7 +421,7 @@ def test_a_disk_of_before_the_last_cut_forks_nobody() -> None:
 
 
 @pytest.mark.long
-def test_a_snapshot_may_take_as_long_as_a_model() -> None:
+def test_checkpoint_fetch_may_take_over_an_hour() -> None:
     """Over 64 kbit/s 32 MB take more than an hour; what was begun again after that would never be
     here.
     """

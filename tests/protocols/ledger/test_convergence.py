@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from p2pnode.protocols.ledger.ledger import LedgerChange
+from p2pnode.protocols.ledger.log_table import CheckpointRefusal
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from tests.support.ledgers import (
@@ -71,12 +72,12 @@ def stable_counts(replicas: list[Replica]) -> dict[LogId, int]:
     return counts
 
 
-def in_line(vector: tuple[PrefixHash, ...], cuts: list[tuple[PrefixHash, ...]]) -> bool:
+def is_comparable(vector: tuple[PrefixHash, ...], vectors: list[tuple[PrefixHash, ...]]) -> bool:
     """Whether of this cut and any other one is ahead, and both are of the same logs: what a swarm
     has to hold.
     """
     here = {prefix.log: prefix for prefix in vector}
-    for other in cuts:
+    for other in vectors:
         there = {prefix.log: prefix for prefix in other}
         signs = {_count(here, author) - _count(there, author) for author in here | there}
         shared = here.keys() & there.keys()
@@ -95,7 +96,7 @@ def _count(prefixes: dict[PeerId, PrefixHash], author: PeerId) -> int:
 
 @FULLY
 @given(st.binary(min_size=40, max_size=240))
-def test_any_order_any_split_any_repetition_gives_the_same_bits(data: bytes) -> None:
+def test_sum_is_independent_of_order_batching_and_repetition(data: bytes) -> None:
     program = Program(data)
     lengths = {
         number: LENGTHS[program.choose(len(LENGTHS))] + program.choose(2) * 240
@@ -120,16 +121,16 @@ def test_any_order_any_split_any_repetition_gives_the_same_bits(data: bytes) -> 
                 assert (
                     checkpoint is None
                     or replica.adopt(checkpoint)
-                    or replica.ledger.refusal(checkpoint.vector) == "behind ours"
+                    or replica.ledger.refusal(checkpoint.vector) is CheckpointRefusal.BEHIND
                 )
             case 4 | 5 | 6:
                 number = AUTHORS[program.choose(len(AUTHORS))]
-                replica.hear(*(batch for batch in batches if batch.log == log_of(number)))
+                replica.receive(*(batch for batch in batches if batch.log == log_of(number)))
             case _:
-                replica.hear(batches[program.choose(len(batches))])
+                replica.receive(batches[program.choose(len(batches))])
     for replica in replicas:
         for batch in sorted(batches, key=lambda batch: batch.first):
-            replica.hear(batch)
+            replica.receive(batch)
         assert replica.ledger.entries == sum(lengths.values())
     check_equal(replicas)
     whole = Replica(9)
@@ -161,7 +162,7 @@ def lie(replica: Replica, number: int, program: Program) -> SignedBatch:
 
 @FULLY
 @given(st.binary(min_size=40, max_size=240))
-def test_whatever_attackers_sign_all_end_with_the_same_and_no_honest_entry_is_lost(
+def test_converges_without_losing_honest_entries_under_equivocation(
     data: bytes,
 ) -> None:
     program = Program(data)
@@ -170,12 +171,12 @@ def test_whatever_attackers_sign_all_end_with_the_same_and_no_honest_entry_is_lo
     signed: defaultdict[LogId, bytes] = defaultdict(bytes)
 
     def say(replica: Replica, upto: int, entries_max: int) -> None:
-        batches = replica.say(upto, entries_max)
+        batches = replica.publish(upto, entries_max)
         said[replica.peer] += batches
         for batch in batches:
             signed[batch.log] += RECIPE.rule.unpack(batch.payload, batch.count)
 
-    cuts: list[tuple[PrefixHash, ...]] = []
+    vectors: list[tuple[PrefixHash, ...]] = []
     while not program.over:
         replica = replicas[program.choose(len(replicas))]
         match program.choose(12):
@@ -186,22 +187,22 @@ def test_whatever_attackers_sign_all_end_with_the_same_and_no_honest_entry_is_lo
                 vector = (
                     replica.ledger.vector_at(stable_counts(present)) if replica in present else ()
                 )
-                if vector and in_line(vector, cuts):
+                if vector and is_comparable(vector, vectors):
                     replica.compact(vector)
-                    cuts.append(vector)
+                    vectors.append(vector)
             case 2:
                 replica.ask(replicas[program.choose(len(replicas))])
             case 3:
-                replica.probe(
+                replica.train(
                     codes_of(9, 0, LENGTHS[program.choose(len(LENGTHS))], program.choose(8))
                 )
             case 4:
                 say(replica, replica.ledger.next_step - program.choose(3), 1 + program.choose(300))
             case 5:
                 other = replicas[program.choose(len(replicas))]
-                replica.hear(*said[other.peer][-3:])
+                replica.receive(*said[other.peer][-3:])
             case _:
-                replica.hear(lie(replica, ATTACKERS[program.choose(len(ATTACKERS))], program))
+                replica.receive(lie(replica, ATTACKERS[program.choose(len(ATTACKERS))], program))
     for replica in replicas:
         say(replica, replica.ledger.next_step, 256)
     meet_until_quiet(replicas)

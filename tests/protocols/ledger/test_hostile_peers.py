@@ -1,6 +1,4 @@
-"""Attackers who know the ledger mode: whatever is well formed, in any order, from many links, and
-every table stays in its bounds.
-"""
+"""Well-formed but malicious ledger messages overflow no table and stop no node."""
 
 from __future__ import annotations
 
@@ -30,8 +28,8 @@ from p2pnode.protocols.ledger.messages import (
     VersionVector,
     split_into_frames,
 )
-from p2pnode.protocols.ledger.peer_state import MET_S_MAX
-from p2pnode.protocols.ledger.repair import UNDER_WAY_S
+from p2pnode.protocols.ledger.peer_state import HANDSHAKE_S_MAX
+from p2pnode.protocols.ledger.repair import IN_FLIGHT_S
 from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.codec import encode
@@ -48,7 +46,7 @@ AUTHORS = 60
 SETTINGS = ScalarsSettings("log", batch_entries=16, batch_wait_s=0.5)
 
 
-def bench_of(limits: Limits = LAPTOP) -> Bench:
+def make_bench(limits: Limits = LAPTOP) -> Bench:
     bench = Bench(limits=limits, scalars=SETTINGS)
     bench.tick()
     return bench
@@ -182,7 +180,7 @@ def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
 @pytest.mark.parametrize(
     "limits", [LAPTOP, pytest.param(EDGE, marks=pytest.mark.long)], ids=["laptop", "edge"]
 )
-def test_every_table_stays_within_its_limit_whatever_attackers_say(limits: Limits) -> None:
+def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
     tight = small(
         limits,
         penalty_half_life_s=0.1,
@@ -190,7 +188,7 @@ def test_every_table_stays_within_its_limit_whatever_attackers_say(limits: Limit
         ledger_bytes_max=200_000,
         compaction_entries_min=512,
     )
-    bench = bench_of(tight)
+    bench = make_bench(tight)
     attackers = Attackers(bench, 1)
     draw = random.Random(2)
     said = 0
@@ -221,13 +219,13 @@ def test_every_table_stays_within_its_limit_whatever_attackers_say(limits: Limit
     assert status.forked
 
 
-def test_who_forges_a_signature_or_a_proof_is_blamed_and_who_relays_a_fork_is_not() -> None:
-    bench = bench_of()
+def test_penalizes_forgery_but_not_forwarding_a_fork() -> None:
+    bench = make_bench()
     bench.befriend(1, 2, 3)
     bench.say(
         1,
         SignedBatches(
-            (replace(signed(9, 0, some_codes(16, "a")), signature=bytes(64)),), BatchesKind.NEWS
+            (replace(signed(9, 0, some_codes(16, "a")), signature=bytes(64)),), BatchesKind.PUSH
         ),
     )
     assert bench.score(1) == PENALTY_SIGNATURE
@@ -235,7 +233,7 @@ def test_who_forges_a_signature_or_a_proof_is_blamed_and_who_relays_a_fork_is_no
     bench.say(2, Equivocation(EquivocationProof(same, same)))
     assert bench.score(2) > 0
     for codes in ("a", "b"):
-        bench.say(3, SignedBatches((signed(9, 0, some_codes(16, codes)),), BatchesKind.NEWS))
+        bench.say(3, SignedBatches((signed(9, 0, some_codes(16, codes)),), BatchesKind.PUSH))
     assert bench.score(3) == 0
     status = bench.ledger.status()
     assert status is not None
@@ -243,7 +241,7 @@ def test_who_forges_a_signature_or_a_proof_is_blamed_and_who_relays_a_fork_is_no
 
 
 def test_proofs_beyond_the_rate_limit_are_sent_after_the_next_summaries() -> None:
-    bench = bench_of(replace(LAPTOP, pushes_per_s_max=0.1, pushes_burst_max=1))
+    bench = make_bench(replace(LAPTOP, pushes_per_s_max=0.1, pushes_burst_max=1))
     bench.befriend(2)
     for author in range(100, 103):
         bench.say(
@@ -257,27 +255,27 @@ def test_proofs_beyond_the_rate_limit_are_sent_after_the_next_summaries() -> Non
     bench.befriend(3)
     nothing = LedgerSummary(bytes(16), 0, bytes(16), bytes(16), bytes(16), graft=False)
     told = [
-        one
+        status
         for _ in range(5)
-        for one in bench.said(3, bench.say(3, nothing, after=10.0))
-        if isinstance(one, Equivocation)
+        for status in bench.said(3, bench.say(3, nothing, after=10.0))
+        if isinstance(status, Equivocation)
     ]
-    assert len({one.proof.one.log for one in told}) == len(told) == 3
+    assert len({message.proof.first.log for message in told}) == len(told) == 3
 
 
-def test_a_gap_is_asked_for_and_what_came_behind_it_is_kept() -> None:
-    bench = bench_of()
+def test_requests_a_gap_and_keeps_later_batches() -> None:
+    bench = make_bench()
     bench.befriend(1, 2)
     batches = [signed(9, 16 * i, some_codes(16, i)) for i in range(4)]
-    bench.say(1, SignedBatches((batches[0],), BatchesKind.NEWS))
-    assert [type(one) for one in bench.said(2)] == [VersionVector], (
+    bench.say(1, SignedBatches((batches[0],), BatchesKind.PUSH))
+    assert [type(message) for message in bench.said(2)] == [VersionVector], (
         "it is told of a new author, and may ask"
     )
-    bench.say(2, SignedBatches((batches[0],), BatchesKind.NEWS))
-    assert [type(one) for one in bench.said(2)] == [Prune]
-    bench.say(1, SignedBatches((batches[1],), BatchesKind.NEWS))
+    bench.say(2, SignedBatches((batches[0],), BatchesKind.PUSH))
+    assert [type(message) for message in bench.said(2)] == [Prune]
+    bench.say(1, SignedBatches((batches[1],), BatchesKind.PUSH))
     assert not bench.said(2), "once"
-    bench.say(1, SignedBatches((batches[3],), BatchesKind.NEWS))
+    bench.say(1, SignedBatches((batches[3],), BatchesKind.PUSH))
     (ask,) = bench.said(1)
     assert isinstance(ask, BatchRequest)
     assert [places for _, *places in ask.wants] == [[32, 48]]
@@ -288,33 +286,33 @@ def test_a_gap_is_asked_for_and_what_came_behind_it_is_kept() -> None:
     assert (status.entries, status.missing, status.copies) == (64, 0, 1)
 
 
-def test_what_a_third_has_sooner_is_asked_for_only_if_it_does_not_come_by_itself() -> None:
-    bench = bench_of()
+def test_waits_for_a_push_before_requesting() -> None:
+    bench = make_bench()
     bench.befriend(1, 2)
-    bench.say(1, SignedBatches((signed(9, 0, some_codes(16, 0)),), BatchesKind.NEWS))
+    bench.say(1, SignedBatches((signed(9, 0, some_codes(16, 0)),), BatchesKind.PUSH))
     row = AuthorSummary(bench.ledger.ledger.tag(log_of(9)), 0, 32, bytes(16))
     bench.say(2, VersionVector((row,), more=False, answer=True))
-    assert not [one for one in bench.said(2) if isinstance(one, BatchRequest)], (
+    assert not [message for message in bench.said(2) if isinstance(message, BatchRequest)], (
         "peer 1 may be pushing it"
     )
-    bench.wait(UNDER_WAY_S + 2 * MET_S_MAX)
-    ask = next(one for one in bench.said(2, bench.all) if isinstance(one, BatchRequest))
+    bench.wait(IN_FLIGHT_S + 2 * HANDSHAKE_S_MAX)
+    ask = next(message for message in bench.said(2, bench.all) if isinstance(message, BatchRequest))
     assert ask.wants == ((row.tag, 16, COUNT_MAX),)
 
 
-def test_a_question_is_answered_in_pieces_that_the_line_carries_and_un_prunes() -> None:
-    bench = bench_of()
+def test_answer_fits_the_window_and_resubscribes_the_peer() -> None:
+    bench = make_bench()
     bench.befriend(1, 2)
 
     def pong(after: float = 0.01) -> None:
-        for one in bench.said(2):
-            if isinstance(one, Ping):
-                bench.say(2, Pong(one.token), after=after)
+        for message in bench.said(2):
+            if isinstance(message, Ping):
+                bench.say(2, Pong(message.token), after=after)
 
     for i in range(400):
         bench.say(
             1,
-            SignedBatches((signed(9, 1024 * i, some_codes(1024, i)),), BatchesKind.NEWS),
+            SignedBatches((signed(9, 1024 * i, some_codes(1024, i)),), BatchesKind.PUSH),
             after=0.02,
         )
         pong()
@@ -324,12 +322,12 @@ def test_a_question_is_answered_in_pieces_that_the_line_carries_and_un_prunes() 
     bench.say(2, BatchRequest(((tag, 1024 * 400, COUNT_MAX),)))
     pong()
     bench.say(2, Prune((tag,)))
-    bench.say(1, SignedBatches((signed(9, 1024 * 400, some_codes(16, "x")),), BatchesKind.NEWS))
+    bench.say(1, SignedBatches((signed(9, 1024 * 400, some_codes(16, "x")),), BatchesKind.PUSH))
     assert not bench.said(2)
     frames = []
     for _ in range(12):
         bench.say(2, BatchRequest(((tag, 0, COUNT_MAX), (bytes(20), 0, COUNT_MAX))), after=0.1)
-        parts = [one.part for one in bench.said(2) if isinstance(one, SignedBatches)]
+        parts = [message.kind for message in bench.said(2) if isinstance(message, SignedBatches)]
         assert parts == [BatchesKind.ANSWER] * (len(parts) - 1) + [BatchesKind.FULL]
         frames.append(len(parts))
         pong(after=20.0)
@@ -339,15 +337,15 @@ def test_a_question_is_answered_in_pieces_that_the_line_carries_and_un_prunes() 
         bench.say(2, BatchRequest(((tag, 0, 1),)), after=1.0)
         pong()
     bench.say(
-        1, SignedBatches((signed(9, 1024 * 400 + 16, some_codes(16, "y")),), BatchesKind.NEWS)
+        1, SignedBatches((signed(9, 1024 * 400 + 16, some_codes(16, "y")),), BatchesKind.PUSH)
     )
-    assert [type(one) for one in bench.said(2)] == [SignedBatches]
+    assert [type(message) for message in bench.said(2)] == [SignedBatches]
     effects = [bench.say(2, BatchRequest(((tag, 0, COUNT_MAX),))) for _ in range(100)]
     assert sum(map(len, effects)) < 60 * LAPTOP.answer_frames_max, "nobody makes us talk all day"
 
 
-def test_claims_that_nobody_honours_are_soon_forgotten() -> None:
-    bench = bench_of()
+def test_forgets_claims_that_a_peer_cannot_serve() -> None:
+    bench = make_bench()
     bench.befriend(1)
     bench.say(
         1,
@@ -375,11 +373,11 @@ def test_claims_that_nobody_honours_are_soon_forgotten() -> None:
         SignedBatches((signed(8, 5, b"a"),), BatchesKind.ANSWER),
     ],
 )
-def test_who_says_that_it_has_more_of_our_own_log_and_never_gives_it_does_not_stop_us(
+def test_false_claim_about_the_local_log_does_not_stop_training(
     answer: Message,
 ) -> None:
     """It may be true: our disk may have been put back. But not for ever."""
-    bench = bench_of()
+    bench = make_bench()
     bench.befriend(1)
     claim = VersionVector(
         (AuthorSummary(bench.ledger.ledger.tag(log_of(0)), 0, 1 << 20, bytes(16)),),
@@ -397,8 +395,8 @@ def test_who_says_that_it_has_more_of_our_own_log_and_never_gives_it_does_not_st
     assert len(Bench.of(fx.TrainLocally, bench.all)) == 2
 
 
-def test_who_answers_drop_by_drop_keeps_nobody_else_from_answering() -> None:
-    bench = bench_of()
+def test_slow_answer_does_not_block_other_peers() -> None:
+    bench = make_bench()
     bench.befriend(1, 2)
     claim = VersionVector(
         (AuthorSummary(bench.ledger.ledger.tag(log_of(9)), 0, 1024, bytes(16)),),
@@ -412,10 +410,10 @@ def test_who_answers_drop_by_drop_keeps_nobody_else_from_answering() -> None:
             1, SignedBatches((signed(8, 0, some_codes(1, "a")),), BatchesKind.ANSWER), after=0.9
         )
         bench.tick()
-    assert any(isinstance(one, BatchRequest) for one in bench.said(2, bench.all))
+    assert any(isinstance(message, BatchRequest) for message in bench.said(2, bench.all))
 
 
-def test_no_question_or_claim_of_a_member_keeps_a_node_busy() -> None:
+def test_requests_and_claims_cost_little_cpu_time() -> None:
     """A frame that named authors again and again made us pack all their batches, or hash them, as
     often: for 2 s.
     """
@@ -428,11 +426,11 @@ def test_no_question_or_claim_of_a_member_keeps_a_node_busy() -> None:
     payload = code.pack(code.entry(places, levels, levels, 0 * places, 0 * places))
     batches = [sign_batch(identity(9), SCOPE, step, 1, payload) for step in range(799)]
     for group in split_into_frames(batches, LAPTOP):
-        bench.say(1, SignedBatches(group, BatchesKind.NEWS), after=0.02)
+        bench.say(1, SignedBatches(group, BatchesKind.PUSH), after=0.02)
     tag = bench.ledger.ledger.tag(identity(9).peer)
     for _ in range(30):  # it answers quickly, so it may be sent much at a time
         bench.say(2, BatchRequest(((tag, 0, COUNT_MAX),)), after=0.1)
-        for ping in [one for one in bench.said(2) if isinstance(one, Ping)]:
+        for ping in [message for message in bench.said(2) if isinstance(message, Ping)]:
             bench.say(2, Pong(ping.token), after=0.001)
     question = BatchRequest(((tag, 0, 0),) * LAPTOP.ask_items_max)
     assert min(cpu_s(bench, question) for _ in range(3)) < 0.02

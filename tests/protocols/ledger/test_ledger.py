@@ -1,6 +1,4 @@
-"""A ledger against strangers: what is a fault, whose, what it costs, and how two ledgers find out
-who lacks what.
-"""
+"""A ledger validates untrusted batches, enforces its limits, and compares version vectors."""
 
 from __future__ import annotations
 
@@ -14,9 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.ledger.author_log import OVERHEAD_BYTES, STEPS_MAX, LogRelation
+from p2pnode.protocols.ledger.author_log import STEPS_MAX
+from p2pnode.protocols.ledger.early_batches import OVERHEAD_BYTES
 from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.ledger import NOTHING, Ledger, LedgerChange
+from p2pnode.protocols.ledger.ledger import NO_CHANGE, Ledger, LedgerChange
+from p2pnode.protocols.ledger.log_comparison import LogRelation
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
@@ -42,47 +42,47 @@ from tests.support.ledgers import (
 # --- what is taken --------------------------------------------------------------------------------
 
 
-def test_a_run_is_taken_once_and_only_what_is_new_of_it() -> None:
+def test_adds_only_the_new_part_of_a_batch() -> None:
     ledger = ledger_of()
     first = batch(2, 0, 10)
     assert ledger.add(first, 0.0) == LedgerChange(
         add=(EntryRange(ALICE, 0, codes_of(2, 0, 10)),), batches=(first,)
     )
-    assert ledger.add(first, 0.0) is NOTHING
-    assert ledger.add(batch(2, 3, 9), 0.0) is NOTHING
-    assert ledger.add(batch(2, 11, 20), 0.0) is NOTHING  # a gap
-    assert ledger.add(batch(3, 1, 20), 0.0) is NOTHING
+    assert ledger.add(first, 0.0) is NO_CHANGE
+    assert ledger.add(batch(2, 3, 9), 0.0) is NO_CHANGE
+    assert ledger.add(batch(2, 11, 20), 0.0) is NO_CHANGE  # a gap
+    assert ledger.add(batch(3, 1, 20), 0.0) is NO_CHANGE
     assert ledger.add(batch(2, 5, 12), 0.0).add == (EntryRange(ALICE, 10, codes_of(2, 10, 12)),)
     assert ledger.counts() == {ALICE: 12}
     assert ledger.entries == 12
 
 
-def test_what_comes_before_its_predecessor_is_taken_with_it() -> None:
+def test_early_batch_is_added_with_its_predecessor() -> None:
     ledger = ledger_of()
     first = batch(2, 0, 10)
     second = batch(2, 10, 20)
     third = batch(2, 20, 30)
     for early in (third, second, second):
-        assert ledger.add(early, 0.0) is NOTHING
+        assert ledger.add(early, 0.0) is NO_CHANGE
     change = ledger.add(first, 0.0)
     assert change.batches == (first, second, third)
     assert b"".join(span.codes for span in change.add) == codes_of(2, 0, 30)
     assert ledger.counts() == {ALICE: 30}
-    assert ledger.add(third, 0.0) is NOTHING
+    assert ledger.add(third, 0.0) is NO_CHANGE
 
 
-def test_what_came_early_and_is_passed_by_leaves_no_gap() -> None:
+def test_overtaken_early_batch_leaves_no_gap() -> None:
     """Else a peer would be asked for an end that we have already, and at once for all that is under
     way.
     """
     ledger = ledger_of()
     ledger.add(batch(2, 10, 20), 0.0)
-    assert ledger.next_early(ALICE) == 10
+    assert ledger.next_early_step(ALICE) == 10
     ledger.add(batch(2, 0, 12), 0.0)
-    assert ledger.next_early(ALICE) is None
+    assert ledger.next_early_step(ALICE) is None
 
 
-def test_only_so_much_is_kept_of_what_comes_too_early_and_nothing_that_is_forged() -> None:
+def test_early_batches_are_verified_and_bounded() -> None:
     ledger = ledger_of(limits=replace(LAPTOP, early_bytes_max=2 * (OVERHEAD_BYTES + 10)))
     assert (
         fault(ledger.add, replace(batch(2, 10, 20), signature=bytes(64)), 0.0).penalty
@@ -105,10 +105,10 @@ def test_only_so_much_is_kept_of_what_comes_too_early_and_nothing_that_is_forged
         batch(2, 0, LAPTOP.batch_entries_max + 1),
     ],
 )
-def test_nonsense_is_a_fault_of_who_passes_it_on(bad: SignedBatch) -> None:
+def test_malformed_batch_penalizes_its_sender(bad: SignedBatch) -> None:
     ledger = ledger_of()
     assert fault(ledger.add, bad, 0.0).penalty == PENALTY_MALFORMED
-    assert (ledger.logs, ledger.held, ledger.entries) == ((), 0, 0)
+    assert (ledger.logs, ledger.memory_bytes, ledger.entries) == ((), 0, 0)
 
 
 @pytest.mark.parametrize(
@@ -123,14 +123,14 @@ def test_nonsense_is_a_fault_of_who_passes_it_on(bad: SignedBatch) -> None:
         sign_batch(identity(2), b"another swarm's scope, 32 bytes.", 0, 10, codes_of(2, 0, 10)),
     ],
 )
-def test_a_signature_covers_author_place_entries_and_swarm(bad: SignedBatch) -> None:
+def test_signature_covers_author_position_entries_and_swarm(bad: SignedBatch) -> None:
     ledger = ledger_of()
     assert fault(ledger.add, bad, 0.0).penalty == PENALTY_SIGNATURE
     assert ledger.logs == ()
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf"), 1.5, -0.0])
-def test_what_is_no_number_ends_its_authors_log_everywhere(value: float) -> None:
+def test_invalid_float_ends_the_log_on_every_node(value: float) -> None:
     """Signed nonsense is refused by all in the same way, so all end where the author last made
     sense.
     """
@@ -142,15 +142,15 @@ def test_what_is_no_number_ends_its_authors_log_everywhere(value: float) -> None
     for ledger, order in zip(
         ledgers, ([sound, nonsense, beyond], [beyond, nonsense, nonsense, sound]), strict=True
     ):
-        for one in order:
-            if one is nonsense:
-                assert fault(ledger.add, one, 0.0).penalty == PENALTY_MALFORMED
+        for signed_batch in order:
+            if signed_batch is nonsense:
+                assert fault(ledger.add, signed_batch, 0.0).penalty == PENALTY_MALFORMED
             else:
-                ledger.add(one, 0.0)
+                ledger.add(signed_batch, 0.0)
     assert ledgers[0].counts() == ledgers[1].counts() == {ALICE: 2}
     assert ledgers[0].digest == ledgers[1].digest
     assert (
-        fault(ledgers[0].convict, EquivocationProof(sound, nonsense)).penalty == PENALTY_MALFORMED
+        fault(ledgers[0].add_proof, EquivocationProof(sound, nonsense)).penalty == PENALTY_MALFORMED
     )  # nonsense is no second opinion
     # It may come to its senses.
     assert ledgers[0].add(sign_batch(identity(2), SCOPE, 2, 1, struct.pack(">f", 0.25)), 0.0).add
@@ -164,42 +164,44 @@ def test_what_is_no_number_ends_its_authors_log_everywhere(value: float) -> None
     st.binary(max_size=70),
     st.sampled_from([2, 3]),
 )
-def test_no_run_raises_anything_but_a_remote_error(
+def test_arbitrary_batches_raise_only_remote_error(
     payload: bytes, first: int, count: int, signature: bytes, author: int
 ) -> None:
     ledger = ledger_of(batch(2, 0, 20))
-    before = (ledger.digest, ledger.held, ledger.logs)
+    before = (ledger.digest, ledger.memory_bytes, ledger.logs)
     bad = SignedBatch(log_of(author), first, count, payload, signature)
     for call in (
         lambda: ledger.add(bad, 0.0),
-        lambda: ledger.convict(EquivocationProof(bad, batch(2, 0, 20))),
+        lambda: ledger.add_proof(EquivocationProof(bad, batch(2, 0, 20))),
     ):
         with suppress(RemoteError):
-            assert call() is NOTHING
-    assert (ledger.digest, ledger.held, ledger.logs) == before
+            assert call() is NO_CHANGE
+    assert (ledger.digest, ledger.memory_bytes, ledger.logs) == before
 
 
 # --- limits ---------------------------------------------------------------------------------------
 
 
-def test_an_author_has_a_rate_and_what_is_over_it_may_come_later() -> None:
+def test_rate_limits_each_author() -> None:
     ledger = ledger_of(limits=replace(LAPTOP, entries_per_s_max=10.0, entries_burst_max=50))
     assert ledger.add(batch(2, 0, 50), 100.0).add
-    assert ledger.add(batch(2, 50, 60), 100.0) is NOTHING
+    assert ledger.add(batch(2, 50, 60), 100.0) is NO_CHANGE
     assert ledger.add(batch(3, 0, 10), 100.0).add  # somebody else's is another
-    assert ledger.add(batch(2, 50, 60), 100.9) is NOTHING
+    assert ledger.add(batch(2, 50, 60), 100.9) is NO_CHANGE
     assert ledger.add(batch(2, 50, 60), 101.0).add
     assert ledger.add(batch(2, 60, 110), 1000.0).add  # never more than the burst
-    assert ledger.add(batch(2, 110, 111), 1000.0) is NOTHING
-    assert ledger.add(batch(2, 110, 111), 0.0) is NOTHING  # a clock that goes back gives nothing
+    assert ledger.add(batch(2, 110, 111), 1000.0) is NO_CHANGE
+    assert ledger.add(batch(2, 110, 111), 0.0) is NO_CHANGE  # a clock that goes back gives nothing
 
 
-def test_there_is_room_for_so_many_authors_and_so_many_bytes() -> None:
+def test_limits_authors_and_memory() -> None:
     ledger = ledger_of(
         batch(2, 0, 10), batch(3, 0, 10), limits=replace(LAPTOP, ledger_authors_max=2)
     )
-    assert ledger.add(batch(4, 0, 10), 0.0) is NOTHING
-    assert ledger.convict(EquivocationProof(batch(4, 0, 10), batch(4, 0, 10, seed=1))) is NOTHING
+    assert ledger.add(batch(4, 0, 10), 0.0) is NO_CHANGE
+    assert (
+        ledger.add_proof(EquivocationProof(batch(4, 0, 10), batch(4, 0, 10, seed=1))) is NO_CHANGE
+    )
     assert ledger.logs == tuple(sorted((ALICE, BOB)))
     assert ledger.add(batch(2, 10, 20), 0.0).add
     assert ledger.refusal((PrefixHash(EVE, 256, b"c" * 32),))
@@ -210,33 +212,33 @@ def test_there_is_room_for_so_many_authors_and_so_many_bytes() -> None:
         limits=replace(LAPTOP, ledger_bytes_max=2950),
     )
     assert full.counts() == {ALICE: 1000}
-    assert full.held <= 2950
-    assert full.add(batch(2, 1000, 1010), 0.0) is NOTHING
+    assert full.memory_bytes <= 2950
+    assert full.add(batch(2, 1000, 1010), 0.0) is NO_CHANGE
     full.compact((full.prefix_at(ALICE, 768),))
     assert full.add(batch(2, 1000, 1010), 0.0).add
     # Our own have been measured, and are never refused.
-    assert not full.own(full.own_log, 0, b"\1" * 9000).retract
+    assert not full.append_own(full.own_log, 0, b"\1" * 9000).retract
 
 
-def test_held_follows_what_is_held() -> None:
+def test_memory_estimate_follows_the_contents() -> None:
     ledger = ledger_of(
         *(batch(number, first, first + 100) for number in (2, 3) for first in range(0, 1000, 100))
     )
-    assert 2000 < ledger.held < 2 * 1024 + 2000 + 20 * 400 + 500
-    before = ledger.held
+    assert 2000 < ledger.memory_bytes < 2 * 1024 + 2000 + 20 * 400 + 500
+    before = ledger.memory_bytes
     ledger.compact(ledger.vector_at({ALICE: 768, BOB: 768}))
-    assert ledger.held < before - 1200
-    ledger.convict(EquivocationProof(batch(2, 0, 10), batch(2, 0, 10, seed=1)))
-    ledger.convict(EquivocationProof(batch(3, 0, 10), batch(3, 0, 10, seed=1)))
-    assert ledger.held < 3000
+    assert ledger.memory_bytes < before - 1200
+    ledger.add_proof(EquivocationProof(batch(2, 0, 10), batch(2, 0, 10, seed=1)))
+    ledger.add_proof(EquivocationProof(batch(3, 0, 10), batch(3, 0, 10, seed=1)))
+    assert ledger.memory_bytes < 3000
     assert ledger.entries == 2 * 768
 
 
 # --- rows -----------------------------------------------------------------------------------------
 
 
-def seen(ours: Ledger, theirs: Ledger, author: LogId = ALICE) -> tuple[LogRelation, int]:
-    row = theirs.row(author)
+def seen(ours: Ledger, peer_ledger: Ledger, author: LogId = ALICE) -> tuple[LogRelation, int]:
+    row = peer_ledger.row(author)
     assert row is not None
     found = ours.compare(row)
     assert (
@@ -246,7 +248,7 @@ def seen(ours: Ledger, theirs: Ledger, author: LogId = ALICE) -> tuple[LogRelati
     return found.kind, found.first
 
 
-def test_rows_tell_who_lacks_what() -> None:
+def test_rows_show_which_node_lacks_entries() -> None:
     short = ledger_of(batch(2, 0, 300))
     long = ledger_of(batch(2, 0, 600))
     none = ledger_of(batch(3, 0, 5))
@@ -266,18 +268,21 @@ def test_rows_tell_who_lacks_what() -> None:
     assert seen(ledger_of(batch(2, 0, 600)), long) == (LogRelation.SAME, 0)
 
 
-def test_of_two_logs_that_differ_the_one_that_is_in_a_snapshot_goes_first() -> None:
-    vector = ledger_of(batch(2, 0, 600))
+def test_compacted_branch_wins_a_fork() -> None:
+    compacted = ledger_of(batch(2, 0, 600))
     loose = ledger_of(other(0, 600, 100))
-    vector.compact(vector.vector_at({ALICE: 256}))
-    assert seen(vector, loose) == (LogRelation.FORKED, 256)
-    assert seen(loose, vector) == (LogRelation.BELOW, 0)
+    compacted.compact(compacted.vector_at({ALICE: 256}))
+    assert seen(compacted, loose) == (LogRelation.FORKED, 256)
+    assert seen(loose, compacted) == (LogRelation.BELOW, 0)
     both = ledger_of(other(0, 600, 100))
     both.compact(both.vector_at({ALICE: 256}))
-    assert {seen(vector, both)[0], seen(both, vector)[0]} == {LogRelation.FORKED, LogRelation.BELOW}
+    assert {seen(compacted, both)[0], seen(both, compacted)[0]} == {
+        LogRelation.FORKED,
+        LogRelation.BELOW,
+    }
 
 
-def test_a_row_with_a_lie_changes_nothing() -> None:
+def test_false_row_changes_nothing() -> None:
     ledger = ledger_of(batch(2, 0, 600))
     before = ledger.digest
     row = ledger.row(ALICE)
@@ -291,7 +296,7 @@ def test_a_row_with_a_lie_changes_nothing() -> None:
     assert (ledger.digest, ledger.checkpoint_vector, ledger.counts()) == (before, (), {ALICE: 600})
 
 
-def test_runs_are_served_from_a_step_on_in_bounded_bytes() -> None:
+def test_serves_batches_from_a_step_within_a_byte_limit() -> None:
     batches = [batch(2, first, first + 100) for first in range(0, 1000, 100)]
     ledger = ledger_of(*batches)
     assert ledger.batches_from(ALICE, 250, FULL) == tuple(batches[2:])
@@ -303,7 +308,7 @@ def test_runs_are_served_from_a_step_on_in_bounded_bytes() -> None:
 
 
 @pytest.mark.parametrize("code", ["linear", "log", "sign", "float32"])
-def test_runs_leave_as_they_came_in_any_code(code: str) -> None:
+def test_batches_round_trip_in_every_code(code: str) -> None:
     rule = code_named(code)
     codes = b"".join(rule.encode(((step * 37) % 101 - 50) / 50, 1.0) for step in range(1000))
     batches = []

@@ -1,6 +1,4 @@
-"""Whose entries count in an invited swarm: those of members, and of the banned as many as their ban
-says.
-"""
+"""Entries count only for members, and for banned authors only up to their ban."""
 
 from __future__ import annotations
 
@@ -24,13 +22,13 @@ OUT = 3
 NEWCOMER = 4
 
 
-def swarm_of(rosters: list[Roster]) -> LedgerSwarm:
+def make_swarm(rosters: list[Roster]) -> LedgerSwarm:
     """Nodes that learn from scalars, each with what it knows of the members."""
     settings = ScalarsSettings(CODE, cycle_s=2.0)
     swarm = LedgerSwarm(
         {
-            n: make_core(n, models=False, scalars=settings, roster=one)
-            for n, one in enumerate(rosters)
+            n: make_core(n, models=False, scalars=settings, roster=roster)
+            for n, roster in enumerate(rosters)
         }
     )
     swarm.attackers.add(OUT)
@@ -50,13 +48,13 @@ def entries(swarm: LedgerSwarm, number: int, author: int) -> int:
     """How many of an author's entries count for a node."""
     return (
         ledger_mode(swarm.cores[number])
-        .ledger.ends_of(identity(author).peer)
+        .ledger.author_counts(identity(author).peer)
         .get(log_of(author), 0)
     )
 
 
-def test_of_somebody_banned_counts_what_the_first_ban_says_though_some_had_more() -> None:
-    swarm = swarm_of([roster_of(1, 2, 3, 4) for _ in range(5)])
+def test_first_ban_decides_how_many_entries_count() -> None:
+    swarm = make_swarm([roster_of(1, 2, 3, 4) for _ in range(5)])
     swarm.join()
     swarm.run(8)
     swarm.part([0, 1], [2, OUT, 4])
@@ -76,9 +74,9 @@ def test_of_somebody_banned_counts_what_the_first_ban_says_though_some_had_more(
     assert [entries(swarm, number, OUT) for number in (0, 1, 2, 4)] == [few] * 4
 
 
-def test_whose_ban_counts_no_more_is_back_with_all_that_it_did() -> None:
+def test_lifted_ban_restores_all_entries() -> None:
     """As its maker was banned by an earlier member."""
-    swarm = swarm_of([roster_of(1, 2, 3) for _ in range(4)])
+    swarm = make_swarm([roster_of(1, 2, 3) for _ in range(4)])
     swarm.join()
     swarm.run(8)
     ban(swarm, 1)
@@ -93,8 +91,8 @@ def test_whose_ban_counts_no_more_is_back_with_all_that_it_did() -> None:
     assert entries(swarm, 0, OUT) == swarm.status(OUT).own_steps
 
 
-def test_a_newcomer_whom_one_node_has_admitted_contributes_everywhere() -> None:
-    swarm = swarm_of([*(roster_of(1, 2, 3) for _ in range(4)), Roster(SWARM_ID)])
+def test_entries_of_a_new_member_count_everywhere() -> None:
+    swarm = make_swarm([*(roster_of(1, 2, 3) for _ in range(4)), Roster(SWARM_ID)])
     for number in (1, 2, 3):
         meet(swarm, number, 0)
     swarm.run(5)
@@ -107,9 +105,9 @@ def test_a_newcomer_whom_one_node_has_admitted_contributes_everywhere() -> None:
     assert entries(swarm, 0, NEWCOMER) == swarm.status(NEWCOMER).own_steps > 0
 
 
-def test_who_knows_a_ban_but_no_entries_gets_those_of_the_banned_too() -> None:
+def test_node_with_empty_ledger_fetches_entries_from_before_a_ban() -> None:
     """As after a damaged disk: records of members are taken over, entries come from peers."""
-    swarm = swarm_of([roster_of(1, 2, 3, NEWCOMER) for _ in range(5)])
+    swarm = make_swarm([roster_of(1, 2, 3, NEWCOMER) for _ in range(5)])
     swarm.frozen.add(NEWCOMER)
     for number in (1, 2, 3):
         meet(swarm, number, 0)
@@ -118,7 +116,7 @@ def test_who_knows_a_ban_but_no_entries_gets_those_of_the_banned_too() -> None:
     swarm.run(1)
     known = swarm.cores[0]._roster.roster.held(RecordKind.BAN, identity(1).peer).values()
     roster = roster_of(1, 2, 3, NEWCOMER)
-    roster.add(RecordKind.BAN, [one.signed for one in known])
+    roster.add(RecordKind.BAN, [record.signed for record in known])
     settings = ScalarsSettings(CODE, cycle_s=2.0)
     swarm.cores[NEWCOMER] = make_core(
         NEWCOMER, models=False, scalars=settings, roster=roster, now=swarm.now
@@ -131,8 +129,8 @@ def test_who_knows_a_ban_but_no_entries_gets_those_of_the_banned_too() -> None:
     assert entries(swarm, NEWCOMER, OUT) == entries(swarm, 0, OUT) > 0
 
 
-def test_of_somebody_uninvited_nothing_counts() -> None:
-    swarm = swarm_of([roster_of(1, 2) for _ in range(4)])
+def test_entries_of_non_members_do_not_count() -> None:
+    swarm = make_swarm([roster_of(1, 2) for _ in range(4)])
     swarm.join()
     swarm.run(8)
     assert swarm.status(OUT).own_steps > 0

@@ -1,4 +1,4 @@
-"""Ledger mode as a swarm: everybody ends with the same, whatever happens on the way."""
+"""A swarm converges to one ledger despite loss, partitions, crashes and forks."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger import ledger
+from p2pnode.protocols.ledger.changes import MAX_FORKS
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
-from p2pnode.protocols.ledger.mode import FORKS_MAX
+from p2pnode.protocols.ledger.status import HoldReason
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId, start_of
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -25,38 +26,38 @@ from tests.support.core import identity, ledger_mode, log_of
 from tests.support.ledger_swarm import Disk, LedgerSwarm, ledger_core, signed, some_codes
 
 
-def swarm_of(count: int, *, seed: int = 1, loss: float = 0.0, **options: object) -> LedgerSwarm:
+def make_swarm(count: int, *, seed: int = 1, loss: float = 0.0, **options: object) -> LedgerSwarm:
     swarm = LedgerSwarm({i: ledger_core(i, **options) for i in range(count)}, seed=seed, loss=loss)  # type: ignore[arg-type]
     swarm.join()
     return swarm
 
 
-def test_a_swarm_has_one_ledger_and_one_state() -> None:
-    swarm = swarm_of(6)
+def test_swarm_converges_to_one_ledger_and_sum() -> None:
+    swarm = make_swarm(6)
     swarm.run(20)
     swarm.pause()
     swarm.settle(20)
-    assert all(one.entries > 2000 and not one.diverged for one in swarm.statuses())
+    assert all(status.entries > 2000 and not status.diverged for status in swarm.statuses())
     assert all(not core.status(swarm.now).faults for core in swarm.cores.values())
 
 
 @pytest.mark.long
-def test_a_fifth_of_all_frames_vanishes() -> None:
-    swarm = swarm_of(6, loss=0.2, batch_entries=32)
+def test_converges_with_20_percent_frame_loss() -> None:
+    swarm = make_swarm(6, loss=0.2, batch_entries=32)
     swarm.run(30)
     swarm.pause()
     swarm.settle(60)
-    assert all(one.entries > 2000 for one in swarm.statuses())
+    assert all(status.entries > 2000 for status in swarm.statuses())
     assert not any("FORKED" in key or "DIVERGED" in key for key in swarm.counts), swarm.counts
 
 
 @pytest.mark.long
-def test_two_halves_that_went_on_alone_become_one_and_nothing_is_lost() -> None:
-    swarm = swarm_of(8, loss=0.05)
+def test_partitions_merge_without_losing_entries() -> None:
+    swarm = make_swarm(8, loss=0.05)
     swarm.run(10)
     swarm.part(range(4), range(4, 8))
     swarm.run(30)
-    before = [one.entries for one in swarm.statuses()]
+    before = [status.entries for status in swarm.statuses()]
     swarm.heal()
     swarm.run(10)
     swarm.pause()
@@ -76,7 +77,7 @@ def trace_of_a_run() -> str:
     """A hash over every effect of a small swarm that loses frames, is cut in two, and has an
     attacker.
     """
-    swarm = swarm_of(5, loss=0.1, batch_entries=16, batch_wait_s=0.5)
+    swarm = make_swarm(5, loss=0.1, batch_entries=16, batch_wait_s=0.5)
     swarm.trace = []
     swarm.run(5)
     swarm.part((0, 1), (2, 3, 4))
@@ -87,7 +88,7 @@ def trace_of_a_run() -> str:
         swarm.at(
             swarm.now,
             number,
-            ev.Frame(identity(number + 1).peer, encode(SignedBatches((batch,), BatchesKind.NEWS))),
+            ev.Frame(identity(number + 1).peer, encode(SignedBatches((batch,), BatchesKind.PUSH))),
         )
     swarm.run(5)
     swarm.heal()
@@ -96,8 +97,8 @@ def trace_of_a_run() -> str:
 
 
 @pytest.mark.long
-def test_same_seed_same_effects_whatever_the_hash_seed() -> None:
-    def batch(hash_seed: str) -> str:
+def test_effects_do_not_depend_on_the_hash_seed() -> None:
+    def trace_with(hash_seed: str) -> str:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         done = subprocess.run(
             [sys.executable, "-c", TRACE],
@@ -109,13 +110,13 @@ def test_same_seed_same_effects_whatever_the_hash_seed() -> None:
         )
         return done.stdout.strip()
 
-    assert batch("4242") == trace_of_a_run()  # which has a hash seed of its own
+    assert trace_with("4242") == trace_of_a_run()  # which has a hash seed of its own
 
 
-def test_nobody_probes_while_paused_and_everything_is_said() -> None:
-    swarm = swarm_of(3, batch_wait_s=1000.0, batch_entries=100_000)
+def test_pause_stops_training_and_publishes_everything() -> None:
+    swarm = make_swarm(3, batch_wait_s=1000.0, batch_entries=100_000)
     swarm.run(10)
-    assert all(one.unpublished > 100 for one in swarm.statuses())
+    assert all(status.unpublished > 100 for status in swarm.statuses())
     swarm.pause()
     swarm.settle(20)
     rounds = swarm.counts["TrainLocally"]
@@ -131,8 +132,8 @@ def test_nobody_probes_while_paused_and_everything_is_said() -> None:
     assert swarm.counts["TrainLocally"] > rounds
 
 
-def test_whoever_leaves_says_what_it_has_first() -> None:
-    swarm = swarm_of(3, batch_wait_s=1000.0, batch_entries=100_000)
+def test_publishes_before_leaving() -> None:
+    swarm = make_swarm(3, batch_wait_s=1000.0, batch_entries=100_000)
     swarm.run(10)
     mine = swarm.status(2).own_steps
     swarm.at(swarm.now, 2, ev.Leave())
@@ -144,9 +145,9 @@ def test_whoever_leaves_says_what_it_has_first() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
-def test_crashes_at_any_moment_never_make_two_entries_of_one_step(seed: int) -> None:
+def test_crashes_never_cause_equivocation(seed: int) -> None:
     """The harness asserts it for every frame that is sent."""
-    swarm = swarm_of(4, seed=seed, batch_entries=16, batch_wait_s=0.5)
+    swarm = make_swarm(4, seed=seed, batch_entries=16, batch_wait_s=0.5)
     draw = random.Random(seed)
     for _ in range(15):
         number = draw.randrange(4)
@@ -160,8 +161,8 @@ def test_crashes_at_any_moment_never_make_two_entries_of_one_step(seed: int) -> 
     assert not any("FORKED" in key for key in swarm.counts), swarm.counts
 
 
-def test_a_restart_needs_nobody() -> None:
-    swarm = swarm_of(3)
+def test_restart_restores_the_ledger_without_peers() -> None:
+    swarm = make_swarm(3)
     swarm.run(20)
     swarm.pause()
     swarm.settle(20)
@@ -180,22 +181,22 @@ def test_a_restart_needs_nobody() -> None:
     )
 
 
-def test_who_starts_without_end_uses_up_its_own_room_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crash_looping_node_holds_back_only_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledger, "LOGS_MAX", 2)
-    swarm = swarm_of(3, batch_entries=16, batch_wait_s=0.5)
+    swarm = make_swarm(3, batch_entries=16, batch_wait_s=0.5)
     for _ in range(3):
         swarm.run(10)
         swarm.crash(2)
         swarm.restart(2, batch_entries=16, batch_wait_s=0.5)
     steps = swarm.status(0).own_steps
     swarm.run(20)
-    assert "it has started" in swarm.status(2).held_back
+    assert swarm.status(2).held_back is HoldReason.TOO_MANY_LOGS
     assert swarm.status(0).own_steps > steps
     swarm.pause()
     swarm.settle(30)
 
 
-def put_back_an_old_disk(swarm: LedgerSwarm) -> None:
+def restore_old_disk(swarm: LedgerSwarm) -> None:
     """Node 2 is off, and its disk is of ten seconds before it went."""
     swarm.run(10)
     old = list(swarm.disks[2].batches)
@@ -204,10 +205,10 @@ def put_back_an_old_disk(swarm: LedgerSwarm) -> None:
     swarm.disks[2].batches = old
 
 
-def test_a_disk_that_was_rolled_back_forks_nobody() -> None:
+def test_rolled_back_disk_causes_no_fork() -> None:
     """Each start begins a new log; the harness watches for a second byte."""
-    swarm = swarm_of(4, batch_entries=16, batch_wait_s=0.5)
-    put_back_an_old_disk(swarm)
+    swarm = make_swarm(4, batch_entries=16, batch_wait_s=0.5)
+    restore_old_disk(swarm)
     swarm.run(1)
     swarm.restart(2, batch_entries=16, batch_wait_s=0.5)
     swarm.run(15)
@@ -217,10 +218,10 @@ def test_a_disk_that_was_rolled_back_forks_nobody() -> None:
 
 
 @pytest.mark.long
-def test_who_learns_alone_from_an_old_disk_contradicts_nobody() -> None:
+def test_training_alone_from_an_old_disk_causes_no_fork() -> None:
     """Peers that are away have later entries of it, from before it was put back."""
-    swarm = swarm_of(3, batch_entries=16, batch_wait_s=0.5)
-    put_back_an_old_disk(swarm)
+    swarm = make_swarm(3, batch_entries=16, batch_wait_s=0.5)
+    restore_old_disk(swarm)
     swarm.part((0, 1), (2,))
     swarm.restart(2, batch_entries=16, batch_wait_s=0.5)
     swarm.run(5)
@@ -235,9 +236,9 @@ def test_who_learns_alone_from_an_old_disk_contradicts_nobody() -> None:
     assert not any("FORKED" in key for key in swarm.counts), swarm.counts
 
 
-def test_nobody_measures_faster_than_peers_take() -> None:
+def test_training_respects_the_peers_rate_limit() -> None:
     """Else they lag ever further behind, though all that each has is a bound on attackers."""
-    swarm = swarm_of(2, limits=replace(LAPTOP, entries_per_s_max=20.0, entries_burst_max=500))
+    swarm = make_swarm(2, limits=replace(LAPTOP, entries_per_s_max=20.0, entries_burst_max=500))
     swarm.run(60)
     swarm.pause()
     swarm.settle(10)
@@ -264,7 +265,7 @@ def test_catching_up_is_fast(record_property: Callable[[str, object], None]) -> 
 
 
 @pytest.mark.long
-def test_catching_up_by_runs_of_16_on_a_link_that_loses_a_fifth_is_no_flood() -> None:
+def test_catching_up_on_a_lossy_link_is_not_a_flood() -> None:
     disk = Disk()
     for author in range(10, 14):
         for first in range(0, 4096, 16):
@@ -282,9 +283,9 @@ def test_catching_up_by_runs_of_16_on_a_link_that_loses_a_fifth_is_no_flood() ->
     ), "a hello was lost"
 
 
-def test_who_comes_back_asks_each_for_its_own_entries() -> None:
+def test_returning_node_spreads_requests_over_authors() -> None:
     """Once all it lacked came from the first that it met."""
-    swarm = swarm_of(4, batch_entries=16, batch_wait_s=0.5)
+    swarm = make_swarm(4, batch_entries=16, batch_wait_s=0.5)
     swarm.run(5)
     swarm.crash(3)
     swarm.run(20)
@@ -296,7 +297,7 @@ def test_who_comes_back_asks_each_for_its_own_entries() -> None:
     assert max(sent) < sum(sent) / 2, sent
 
 
-class ThinLine(LedgerSwarm):
+class SlowLinkSwarm(LedgerSwarm):
     """64 kbit/s each way, and 0.8 s to the other side."""
 
     free = 0.0
@@ -313,12 +314,12 @@ class ThinLine(LedgerSwarm):
 
 
 @pytest.mark.long
-def test_catching_up_over_a_thin_line_asks_for_nothing_again_that_is_on_its_way() -> None:
+def test_catching_up_on_a_slow_link_avoids_duplicates() -> None:
     disk = Disk()
     for author in range(10, 14):
         for first in range(0, 30_720, 256):
             disk.batches.append(signed(author, first, some_codes(256, author)))
-    swarm = ThinLine(
+    swarm = SlowLinkSwarm(
         {0: ledger_core(0, restored=disk.restored()), 1: ledger_core(1)}, disks={0: disk, 1: Disk()}
     )
     swarm.pause()
@@ -333,8 +334,8 @@ def test_catching_up_over_a_thin_line_asks_for_nothing_again_that_is_on_its_way(
 
 
 @pytest.mark.long
-def test_a_log_with_two_things_at_one_step_ends_there_for_all() -> None:
-    swarm = swarm_of(6, batch_entries=16, batch_wait_s=0.5)
+def test_forked_log_ends_on_all_nodes() -> None:
+    swarm = make_swarm(6, batch_entries=16, batch_wait_s=0.5)
     swarm.attackers.add(5)
     swarm.run(8)
     one, other = (signed(9, 0, some_codes(700, name)) for name in "ab")
@@ -344,7 +345,7 @@ def test_a_log_with_two_things_at_one_step_ends_there_for_all() -> None:
         swarm.at(
             swarm.now,
             number,
-            ev.Frame(identity(5).peer, encode(SignedBatches((batch,), BatchesKind.NEWS))),
+            ev.Frame(identity(5).peer, encode(SignedBatches((batch,), BatchesKind.PUSH))),
         )
     for number, codes in ((2, "c"), (3, "d")):
         first = ledger_mode(swarm.cores[number]).ledger.counts()[log_of(5)]
@@ -352,7 +353,7 @@ def test_a_log_with_two_things_at_one_step_ends_there_for_all() -> None:
         swarm.at(
             swarm.now,
             number,
-            ev.Frame(identity(5).peer, encode(SignedBatches((batch,), BatchesKind.NEWS))),
+            ev.Frame(identity(5).peer, encode(SignedBatches((batch,), BatchesKind.PUSH))),
         )
     swarm.run(10)
     swarm.pause()
@@ -368,12 +369,12 @@ def test_a_log_with_two_things_at_one_step_ends_there_for_all() -> None:
     )
 
 
-def test_a_node_whose_log_forks_begins_another_and_goes_on() -> None:
+def test_node_begins_a_new_log_after_a_fork() -> None:
     """A machine that is put back while it runs can't notice that.
 
     Only who forks again and again is shut out.
     """
-    swarm = swarm_of(3, batch_entries=16, batch_wait_s=0.5)
+    swarm = make_swarm(3, batch_entries=16, batch_wait_s=0.5)
     swarm.run(10)
     swarm.attackers.add(2)
     first = ledger_mode(swarm.cores[0]).ledger.counts()[log_of(2)] - 16
@@ -383,7 +384,7 @@ def test_a_node_whose_log_forks_begins_another_and_goes_on() -> None:
         0,
         ev.Frame(
             identity(1).peer,
-            encode(SignedBatches((signed(2, first, some_codes(16, "x")),), BatchesKind.NEWS)),
+            encode(SignedBatches((signed(2, first, some_codes(16, "x")),), BatchesKind.PUSH)),
         ),
     )
     swarm.run(3)
@@ -396,28 +397,31 @@ def test_a_node_whose_log_forks_begins_another_and_goes_on() -> None:
     reports = [
         effect for _, number, effect in swarm.trace if number == 2 and isinstance(effect, fx.Report)
     ]
-    assert any(one.kind is fx.ReportKind.FORKED and one.peer == identity(2).peer for one in reports)
+    assert any(
+        report.kind is fx.ReportKind.FORKED and report.peer == identity(2).peer
+        for report in reports
+    )
 
 
-def test_another_state_for_the_same_ledger_is_reported_loudly() -> None:
-    swarm = swarm_of(3)
+def test_reports_a_diverged_sum() -> None:
+    swarm = make_swarm(3)
     swarm.run(10)
     swarm.trainers[1].sum[log_of(1), 0] ^= 1  # a bit flips in somebody's memory
     swarm.trace = []
     swarm.pause()
     swarm.run(20)
-    assert sum(one.diverged for one in swarm.statuses()) >= 2
+    assert sum(status.diverged for status in swarm.statuses()) >= 2
     assert any(
         isinstance(effect, fx.Report) and effect.kind is fx.ReportKind.DIVERGED
         for _, _, effect in swarm.trace
     )
 
 
-def test_who_forks_again_and_again_is_shut_out() -> None:
-    swarm = swarm_of(3, batch_entries=16, batch_wait_s=0.5)
+def test_disconnects_a_repeatedly_forking_author() -> None:
+    swarm = make_swarm(3, batch_entries=16, batch_wait_s=0.5)
     swarm.attackers.add(2)
     swarm.run(5)
-    for seed in range(FORKS_MAX):
+    for seed in range(MAX_FORKS):
         swarm.run(5)
         log = ledger_mode(swarm.cores[2]).ledger.own_log
         first = ledger_mode(swarm.cores[0]).ledger.counts()[log] - 16
@@ -425,7 +429,7 @@ def test_who_forks_again_and_again_is_shut_out() -> None:
         swarm.at(
             swarm.now,
             0,
-            ev.Frame(identity(1).peer, encode(SignedBatches((batch,), BatchesKind.NEWS))),
+            ev.Frame(identity(1).peer, encode(SignedBatches((batch,), BatchesKind.PUSH))),
         )
     swarm.run(3)
     for number in (0, 1):

@@ -1,6 +1,4 @@
-"""Our own log, before and after disasters, and checkpoints: what a ledger forgets, and what it
-takes from checkpoints.
-"""
+"""The local log across backups and rollbacks, and the adoption of checkpoints."""
 
 from __future__ import annotations
 
@@ -10,7 +8,10 @@ import pytest
 
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
+from p2pnode.protocols.ledger.log_table import CheckpointRefusal
+from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, PrefixHash, SignedBatch
+from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.identity import start_of
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.ledgers import (
@@ -35,11 +36,11 @@ from tests.support.ledgers import (
 # --- our own --------------------------------------------------------------------------------------
 
 
-def test_our_own_are_seen_by_nobody_until_they_are_signed() -> None:
+def test_unsigned_entries_are_invisible_to_peers() -> None:
     ledger = ledger_of()
     codes = codes_of(1, 0, 2500)
     mine = ledger.own_log
-    assert ledger.own(mine, 0, codes) == LedgerChange()
+    assert ledger.append_own(mine, 0, codes) == LedgerChange()
     assert (ledger.next_step, ledger.unpublished, ledger.entries, ledger.rows()) == (
         2500,
         2500,
@@ -50,12 +51,16 @@ def test_our_own_are_seen_by_nobody_until_they_are_signed() -> None:
     assert ledger.batches_from(mine, 0, FULL) == ()
     assert ledger.ranges_after({}) == (EntryRange(mine, 0, codes),)
     batches = ledger.sign(identity(1), 600, 256)
-    assert [(one.first, one.count) for one in batches] == [(0, 256), (256, 256), (512, 88)]
+    assert [(signed_batch.first, signed_batch.count) for signed_batch in batches] == [
+        (0, 256),
+        (256, 256),
+        (512, 88),
+    ]
     assert (ledger.next_step, ledger.unpublished, ledger.entries) == (2500, 1900, 600)
     assert ledger_of(*batches, author=9).digest == ledger.digest
     assert ledger.sign(identity(1), 600, 256) == ()
     # No run above batch_entries_max.
-    assert sum(one.count for one in ledger.sign(identity(1), 9999, 5000)) == 1900
+    assert sum(signed_batch.count for signed_batch in ledger.sign(identity(1), 9999, 5000)) == 1900
 
 
 def restored(
@@ -63,42 +68,44 @@ def restored(
     prefixes: tuple[PrefixHash, ...] = (),
     proofs: tuple[EquivocationProof, ...] = (),
 ) -> Ledger:
-    return Ledger(ME, SCOPE, RECIPE.rule, LAPTOP, prefixes, batches, proofs, start=99)
+    return Ledger(
+        ME, SCOPE, RECIPE.rule, LAPTOP, prefixes=prefixes, batches=batches, proofs=proofs, start=99
+    )
 
 
-def test_a_restored_backup_contradicts_nothing() -> None:
+def test_restored_backup_causes_no_fork() -> None:
     """Each start begins a new log, so a node needn't know what it signed after the backup was
     made.
     """
     node = Replica(1)
     friend = Replica(5)
-    node.probe(codes_of(1, 0, 100))
-    node.say(100, 100)
+    node.train(codes_of(1, 0, 100))
+    node.publish(100, 100)
     backup = list(node.disk.batches)
-    node.probe(codes_of(1, 100, 150))
-    node.say(150, 25)
+    node.train(codes_of(1, 100, 150))
+    node.publish(150, 25)
     friend.ask(node)
     node.disk.batches = backup
     node.ledger = restored(tuple(backup))
     node.restart()
-    node.probe(codes_of(1, 0, 70, seed=3))
-    node.say(70, 70)
+    node.train(codes_of(1, 0, 70, seed=3))
+    node.publish(70, 70)
     meet_until_quiet([node, friend])
     check_equal([node, friend])
     assert sorted(friend.ledger.counts().values()) == [70, 150]
-    assert not friend.ledger.ended
+    assert not friend.ledger.forked_logs
 
 
-def test_who_runs_on_from_an_old_picture_of_itself_begins_another_log() -> None:
+def test_rolled_back_process_begins_a_new_log() -> None:
     """As a virtual machine that is put back while it runs: it can't notice that by itself."""
     node = Replica(1)
     friend = Replica(5)
-    node.probe(codes_of(1, 0, 300))
-    node.say(280, 256)
+    node.train(codes_of(1, 0, 300))
+    node.publish(280, 256)
     log = node.ledger.own_log
     friend.ask(node)
     # Of the other future.
-    friend.hear(
+    friend.receive(
         sign_batch(identity(1), SCOPE, 280, 30, codes_of(1, 280, 310, seed=1), start_of(log))
     )
     node.ask(friend)
@@ -106,83 +113,95 @@ def test_who_runs_on_from_an_old_picture_of_itself_begins_another_log() -> None:
         node.ledger.own_log > log,
         node.ledger.next_step,
         node.ledger.unpublished,
-        node.ledger.ended,
+        node.ledger.forked_logs,
     ) == (True, 0, 0, ())
-    node.probe(codes_of(1, 0, 10))
-    node.say(10, 10)
+    node.train(codes_of(1, 0, 10))
+    node.publish(10, 10)
     meet_until_quiet([node, friend])
     check_equal([node, friend])
 
 
-def test_a_fork_ends_one_log_and_not_its_author() -> None:
+def test_fork_ends_the_log_but_not_its_author() -> None:
     node = Replica(1)
     friend = Replica(5)
-    node.probe(codes_of(1, 0, 300))
-    node.say(280, 256)
+    node.train(codes_of(1, 0, 300))
+    node.publish(280, 256)
     log = node.ledger.own_log
-    node.hear(sign_batch(identity(1), SCOPE, 0, 20, codes_of(1, 0, 20, seed=1), start_of(log)))
-    assert (node.ledger.ended, node.ledger.forks(ME), node.ledger.next_step) == ((log,), 1, 0)
+    node.receive(sign_batch(identity(1), SCOPE, 0, 20, codes_of(1, 0, 20, seed=1), start_of(log)))
+    assert (node.ledger.forked_logs, node.ledger.count_forks(ME), node.ledger.next_step) == (
+        (log,),
+        1,
+        0,
+    )
     late = EntryRange(log, 300, b"\1\2")  # made meanwhile
-    assert node.ledger.own(log, 300, late.codes) == LedgerChange(retract=(late,))
-    node.probe(codes_of(1, 0, 50))
-    node.say(50, 50)
+    assert node.ledger.append_own(log, 300, late.codes) == LedgerChange(retract=(late,))
+    node.train(codes_of(1, 0, 50))
+    node.publish(50, 50)
     meet_until_quiet([node, friend])
     check_equal([node, friend])
     assert friend.ledger.counts() == {node.ledger.own_log: 50}
 
 
-def test_two_copies_that_ran_on_from_one_picture_choose_different_logs() -> None:
+def test_clones_of_a_process_choose_different_logs() -> None:
     copies = [Replica(1), Replica(1)]
     friend = Replica(5)
     for seed, copy in enumerate(copies):
-        copy.probe(codes_of(1, 0, 300, seed=seed))
-        copy.say(300, 256)
+        copy.train(codes_of(1, 0, 300, seed=seed))
+        copy.publish(300, 256)
     meet_until_quiet([*copies, friend])
     assert copies[0].ledger.own_log != copies[1].ledger.own_log
-    assert friend.ledger.forks(ME) == 1
+    assert friend.ledger.count_forks(ME) == 1
 
 
-def test_the_digest_is_that_of_a_ledger_that_was_made_at_once() -> None:
+def test_incremental_digest_equals_a_fresh_digest() -> None:
     """It is kept while authors come, grow and go; one that heard all in another order, and never
     looked, has the same.
     """
     ledger = ledger_of()
     seen = set()
     batches = [batch(number, 0, 20 + number) for number in (9, 2, 7, 5, 3, 8, 4, 6)]
-    for one in batches:
-        ledger.add(one, 0.0)
+    for signed_batch in batches:
+        ledger.add(signed_batch, 0.0)
         seen.add(ledger.digest)
     for attacker in (5, 9, 2):
-        ledger.convict(EquivocationProof(batch(attacker, 0, 5), batch(attacker, 0, 5, seed=1)))
+        ledger.add_proof(EquivocationProof(batch(attacker, 0, 5), batch(attacker, 0, 5, seed=1)))
         seen.add(ledger.digest)
     assert len(seen) == 11
     assert (
         ledger.digest
-        == ledger_of(*(one for one in reversed(batches) if one.log in ledger.counts())).digest
+        == ledger_of(
+            *(
+                signed_batch
+                for signed_batch in reversed(batches)
+                if signed_batch.log in ledger.counts()
+            )
+        ).digest
     )
     assert len(ledger.counts()) == 5
 
 
-def test_a_disk_that_contradicts_itself() -> None:
+def test_handles_an_inconsistent_saved_ledger() -> None:
     # The rest can be had again.
     assert restored((batch(2, 0, 10), batch(2, 20, 30))).counts() == {ALICE: 10}
     assert restored((replace(batch(2, 0, 10), payload=b"\x01" * 10),)).counts() == {}, (
         "what the disk has altered is left out"
     )
-    with pytest.raises(ValueError, match="fit"):
+    with pytest.raises(ValueError, match="saved ledger") as caught:
         restored((sign_batch(identity(2), SCOPE, 0, 10, b"\x80" * 10),))
-    with pytest.raises(ValueError, match="two logs"):
+    assert caught.value.__cause__.penalty == PENALTY_MALFORMED
+    with pytest.raises(ValueError, match=CheckpointRefusal.DUPLICATE_LOG.value):
         restored((), (PrefixHash(ALICE, 256, bytes(32)), PrefixHash(ALICE, 256, b"b" + bytes(31))))
-    with pytest.raises(ValueError, match="contradict"):
+    with pytest.raises(ValueError, match="saved ledger") as caught:
         restored((), (), (EquivocationProof(batch(2, 0, 10), batch(2, 0, 10)),))
+    assert caught.value.__cause__.penalty == PENALTY_SIGNATURE
     # Both signed: that is a proof.
-    assert restored((batch(2, 0, 20), other(0, 20, 3))).ended == (ALICE,)
+    assert restored((batch(2, 0, 20), other(0, 20, 3))).forked_logs == (ALICE,)
 
 
 # --- checkpoints ----------------------------------------------------------------------------------
 
 
-def test_a_cut_must_be_of_our_entries_when_it_is_made() -> None:
+def test_compaction_requires_matching_entries() -> None:
     ledger = ledger_of(batch(2, 0, 600), batch(3, 0, 600))
     vector = ledger.vector_at({ALICE: 512, BOB: 256})
     assert [prefix.count for prefix in sorted(vector, key=lambda prefix: -prefix.count)] == [
@@ -195,7 +214,7 @@ def test_a_cut_must_be_of_our_entries_when_it_is_made() -> None:
         (replace(vector[0], chain=b"c" * 32),),
         (replace(vector[0], count=768),),
     ):
-        with pytest.raises(ValueError, match=r"mark|cut"):
+        with pytest.raises(ValueError, match=r"at (256|512|768) "):
             ledger.compact(bad)
     assert ledger.checkpoint_vector == ()
     ledger.compact(vector)
@@ -208,15 +227,15 @@ def test_a_cut_must_be_of_our_entries_when_it_is_made() -> None:
     late = ledger.vector_at({ALICE: 512})
     ledger.add(other(0, 600, 300), 0.0)
     # A proof came while the checkpoint was made.
-    with pytest.raises(ValueError, match="no mark at 512"):
+    with pytest.raises(ValueError, match="at 512 "):
         ledger.compact(late)
 
 
-def test_snapshots_ahead_behind_unknown_and_of_another_log() -> None:
+def test_adopts_newer_checkpoints_and_refuses_older_or_malformed_ones() -> None:
     far = ledger_of(batch(2, 0, 1000), batch(3, 0, 1000))
     far.compact(far.vector_at({ALICE: 768, BOB: 256}))
     node = ledger_of(batch(2, 0, 900), batch(4, 0, 20))
-    node.own(node.own_log, 0, b"\5\6")
+    node.append_own(node.own_log, 0, b"\5\6")
     change = node.adopt(far.checkpoint_vector)
     assert set(change.add) == {
         EntryRange(ALICE, 768, codes_of(2, 768, 900)),
@@ -226,23 +245,23 @@ def test_snapshots_ahead_behind_unknown_and_of_another_log() -> None:
     assert node.counts() == {ALICE: 900, BOB: 256, EVE: 20}
     behind = ledger_of(batch(2, 0, 1000))
     behind.compact(behind.vector_at({ALICE: 512}))
-    assert node.refusal(behind.checkpoint_vector) == node.refusal(()) == "behind ours"
-    with pytest.raises(ValueError, match="behind ours"):
+    assert node.refusal(behind.checkpoint_vector) is node.refusal(()) is CheckpointRefusal.BEHIND
+    with pytest.raises(ValueError, match=CheckpointRefusal.BEHIND.value):
         node.adopt(behind.checkpoint_vector)
     assert node.refusal((*far.checkpoint_vector, far.checkpoint_vector[0]))
     assert node.refusal((replace(far.checkpoint_vector[0], count=-1),))
     assert node.refusal((replace(far.checkpoint_vector[0], chain=b""),))
     attacker = ledger_of(other(0, 1000, 100), batch(3, 0, 256))
-    assert attacker.refusal(far.checkpoint_vector) == ""
+    assert attacker.refusal(far.checkpoint_vector) is None
     # The swarm has settled on the other log; what was said after that is the same.
     attacker.adopt(far.checkpoint_vector)
     meet = ledger_of(batch(2, 0, 1000), batch(3, 0, 256))
     assert attacker.digest == meet.digest
 
 
-def test_our_own_log_in_a_snapshot_that_knows_more_of_it_than_we_do() -> None:
+def test_checkpoint_ahead_of_the_local_log_begins_a_new_log() -> None:
     node = ledger_of()
-    node.own(node.own_log, 0, codes_of(1, 0, 100))
+    node.append_own(node.own_log, 0, codes_of(1, 0, 100))
     past = ledger_of(sign_batch(identity(1), SCOPE, 0, 600, codes_of(1, 0, 600)), author=9)
     past.compact(past.vector_at(past.counts()))
     assert node.adopt(past.checkpoint_vector).add == ()
@@ -250,16 +269,16 @@ def test_our_own_log_in_a_snapshot_that_knows_more_of_it_than_we_do() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_deep_forks_below_the_cuts_of_some(seed: int) -> None:
+def test_converges_after_a_fork_below_some_checkpoints(seed: int) -> None:
     """One has compacted what another then learns to be a lie, a third knows neither: all end with
     the checkpoint's.
     """
     replicas = [Replica(number) for number in (5, 6, 7)]
     for replica in replicas[:2]:
-        replica.hear(batch(2, 0, 1000), batch(3, 0, 300))
+        replica.receive(batch(2, 0, 1000), batch(3, 0, 300))
     replicas[0].compact(replicas[0].ledger.vector_at({ALICE: 768}))
-    replicas[(1, 2, 0)[seed]].hear(other(0, 900, 10))
-    replicas[2].hear(other(0, 40, 30))
+    replicas[(1, 2, 0)[seed]].receive(other(0, 900, 10))
+    replicas[2].receive(other(0, 40, 30))
     meet_until_quiet(replicas)
     check_equal(replicas)
     assert replicas[0].ledger.counts() == {ALICE: 768, BOB: 300}

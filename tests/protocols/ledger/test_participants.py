@@ -1,6 +1,4 @@
-"""Made-up names that contribute next to nothing have no weight: not in the pace, not in shares, not
-in checkpoints.
-"""
+"""Authors with negligible entries have no influence on pacing, shares or compaction."""
 
 from __future__ import annotations
 
@@ -10,10 +8,11 @@ import numpy as np
 
 from p2pnode.protocols.api.effects import TrainLocally
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.ledger.compaction import Compaction, Participants
+from p2pnode.protocols.ledger.compaction import Compaction
 from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.ledger import EVERYBODY, Ledger
-from p2pnode.protocols.ledger.settings import SparseSettings, limits_for
+from p2pnode.protocols.ledger.ledger import OPEN_ROSTER, Ledger
+from p2pnode.protocols.ledger.participants import Participants
+from p2pnode.protocols.ledger.settings import SparseSettings, adapt_limits
 from p2pnode.protocols.ledger.sum_jobs import SumJobs
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -21,7 +20,7 @@ from tests.support.core import identity
 from tests.support.ledgers import SCOPE
 
 CODE = SparseCode(2000)
-LIMITS = limits_for(CODE, LAPTOP)
+LIMITS = adapt_limits(CODE, LAPTOP)
 ME = 1
 HONEST = range(1, 5)
 MADE_UP = range(100, 105)
@@ -54,23 +53,30 @@ def peers(numbers: Iterable[int]) -> set[bytes]:
     return {identity(number).peer for number in numbers}
 
 
-def test_names_that_say_next_to_nothing_are_no_participants() -> None:
+def test_negligible_authors_are_not_participants() -> None:
     ledger, participants = filled(100)
     assert participants.within(DAY_S, 1.0) == peers(HONEST)
     newcomer = Participants(ledger, identity(9).peer, 1, 0.0)
     assert newcomer.within(DAY_S, 1.0) == peers([*HONEST, 9]), (
         "who has no entries yet knows as much"
     )
-    participants.note(identity(2).peer, 2 * DAY_S)
+    participants.on_entries(identity(2).peer, 2 * DAY_S)
     assert participants.within(DAY_S, 2 * DAY_S) == peers([ME, 2])
 
 
-def test_they_make_nobody_slower_and_hold_no_cut_back() -> None:
+def test_negligible_authors_affect_neither_pace_nor_compaction() -> None:
     """Five names with 15 MB of such entries stopped a swarm of four for a week: they were its
     majority, and never agreed.
     """
     ledger, participants = filled(100)
-    jobs = SumJobs(ledger, participants, SparseSettings(CODE.name), LIMITS, CODE.entry_bytes, 0.0)
+    jobs = SumJobs(
+        ledger,
+        participants,
+        SparseSettings(CODE.name),
+        LIMITS,
+        entry_bytes=CODE.entry_bytes,
+        now=0.0,
+    )
     turn = Turn(1.0)
     jobs.step(turn)
     jobs.on_applied()
@@ -79,11 +85,19 @@ def test_they_make_nobody_slower_and_hold_no_cut_back() -> None:
         len(HONEST)
     ]
 
-    compaction = Compaction(ledger, identity(ME).peer, LIMITS, {}, participants, EVERYBODY, 0.0)
+    compaction = Compaction(
+        ledger,
+        me=identity(ME).peer,
+        limits=LIMITS,
+        peer_states={},
+        participants=participants,
+        members=OPEN_ROSTER,
+        now=0.0,
+    )
     compaction.tick(Turn(LIMITS.compaction_s_min))
     assert compaction.epoch == 1
     # They say so in frames, which need cores.
-    compaction._tags |= dict.fromkeys(map(ledger.tag, peers(HONEST)))
+    compaction._contributors |= dict.fromkeys(map(ledger.tag, peers(HONEST)))
     vector = compaction.tick(Turn(2 * LIMITS.compaction_s_min))
     assert sum(prefix.count for prefix in vector) > 400, (
         "entries of made-up names are forgotten too"

@@ -14,7 +14,7 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.core.core import PENALTY_EARLY
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED
-from p2pnode.protocols.ledger.mode import PENALTY_FORK
+from p2pnode.protocols.ledger.changes import PENALTY_FORK
 from p2pnode.protocols.membership.peer_scores import PeerScores
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.identity import PeerId

@@ -1,6 +1,4 @@
-"""What counts where members may lie: the same everywhere, whatever the order, and no more than
-others have made.
-"""
+"""The Byzantine bound admits the same entries on every node, and limits attackers."""
 
 from __future__ import annotations
 
@@ -11,11 +9,11 @@ import numpy as np
 import pytest
 from torch import nn
 
-from p2pnode.protocols.ledger import log_table
-from p2pnode.protocols.ledger.author_log import GONE_MAX, SIZE_BYTES
+from p2pnode.protocols.ledger import byzantine_bound
+from p2pnode.protocols.ledger.author_log import SIZE_BYTES, TOTAL_SIZE_MAX
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
-from p2pnode.protocols.ledger.settings import limits_for
+from p2pnode.protocols.ledger.settings import adapt_limits
 from p2pnode.protocols.sparse.code import LEVELS, SparseCode
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SignedBatch
@@ -25,7 +23,7 @@ from tests.support.core import identity, log_of
 from tests.support.ledgers import RECIPE, SCOPE, SWARM
 
 CODE = SparseCode(2000, byzantine_max=2)
-LIMITS = limits_for(CODE, LAPTOP)
+LIMITS = adapt_limits(CODE, LAPTOP)
 # One entry of a lower level counts whatever others do.
 FIRST = int(np.searchsorted(LEVELS, CODE.size_min // CODE.values))
 HIGHEST = CODE.levels - 1
@@ -69,11 +67,11 @@ def fill(made: Ledger, batches: Iterable[SignedBatch]) -> None:
 
 def counted(made: Ledger) -> list[int]:
     """Of authors 1, 2, …"""
-    found = made.counted()
+    found = made.admitted_counts()
     return [found.get(log_of(author), 0) for author in range(1, 7)]
 
 
-def test_what_is_larger_than_others_entries_waits_and_all_after_it() -> None:
+def test_oversized_entry_waits_with_its_successors() -> None:
     honest = [batches(author, [FIRST - 1, FIRST + 1, FIRST + 2]) for author in (1, 2, 3)]
     attacker = batches(4, [FIRST - 1, HIGHEST, FIRST - 1])
     assert counted(ledger(*honest[0], *attacker)) == [1, 0, 0, 1, 0, 0]
@@ -81,8 +79,8 @@ def test_what_is_larger_than_others_entries_waits_and_all_after_it() -> None:
     assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [3, 3, 3, 1, 0, 0]
 
 
-def test_who_makes_more_entries_than_others_waits_for_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_table, "WAITING_BYTES_MAX", 100 * (CODE.entry_bytes + SIZE_BYTES))
+def test_author_with_too_many_entries_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(byzantine_bound, "WAITING_BYTES_MAX", 100 * (CODE.entry_bytes + SIZE_BYTES))
     many = batches(1, [SMALL] * 40)
     few = [batches(author, [SMALL] * 16) for author in (2, 3)]
     assert counted(ledger(*many))[0] == 8
@@ -94,8 +92,8 @@ def test_who_makes_more_entries_than_others_waits_for_them(monkeypatch: pytest.M
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 3))]
 )
-def test_neither_order_nor_cuts_nor_attackers_leave_a_trace(seed: int) -> None:
-    """1 s each: six authors, of whom two try everything, one of them with two logs."""
+def test_admission_is_independent_of_order_and_compaction(seed: int) -> None:
+    """Six authors, of whom two try everything, one of them with two logs."""
     draw = random.Random(seed)
     honest = [
         batches(
@@ -119,7 +117,7 @@ def test_neither_order_nor_cuts_nor_attackers_leave_a_trace(seed: int) -> None:
     ledgers = [ledger() for _ in range(3)]
     for made in ledgers:
         fill(made, said()[: draw.randrange(200)])
-        made.convict(proof)
+        made.add_proof(proof)
         fill(made, said())
     found = [counted(made) for made in ledgers]
     assert found[0] == found[1] == found[2]
@@ -127,29 +125,29 @@ def test_neither_order_nor_cuts_nor_attackers_leave_a_trace(seed: int) -> None:
     assert ledgers[0].digest == ledgers[1].digest
     vector = ledgers[0].vector_at({identity(author).peer: 16 for author in (1, 2, 3, 4)})
     ledgers[0].compact(vector)
-    again = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS, ledgers[0].checkpoint_vector)
+    again = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS, prefixes=ledgers[0].checkpoint_vector)
     fill(again, said())
-    again.convict(proof)
+    again.add_proof(proof)
     assert counted(ledgers[0]) == counted(again) == found[0], (
         "a cut tells how large entries below it were"
     )
 
 
-def test_a_proof_lowers_no_limit_and_leaves_one_place_less_for_attackers() -> None:
+def test_proof_never_lowers_the_bound() -> None:
     high = FIRST + 4
     logs = [batches(author, [high]) for author in (1, 2, 3)]
     made = ledger(*logs[0], *logs[1], *logs[2])
     assert counted(made) == [1, 1, 1, 0, 0, 0]
-    made.convict(EquivocationProof(logs[2][0], batches(3, [FIRST])[0]))
+    made.add_proof(EquivocationProof(logs[2][0], batches(3, [FIRST])[0]))
     assert counted(made) == [1, 1, 0, 0, 0, 0], "what it let through stays"
     fill(made, batches(4, [HIGHEST]))
     assert counted(made) == [1, 1, 0, 0, 0, 0], "a second attacker is still kept out"
 
 
 @pytest.mark.long
-def test_a_newcomer_gets_all_of_logs_that_need_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newcomer_receives_interdependent_logs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each author's later entries are larger than its first, and there are more than may wait."""
-    monkeypatch.setattr(log_table, "WAITING_BYTES_MAX", 50 * (CODE.entry_bytes + SIZE_BYTES))
+    monkeypatch.setattr(byzantine_bound, "WAITING_BYTES_MAX", 50 * (CODE.entry_bytes + SIZE_BYTES))
     logs = [
         batches(author, [min(HIGHEST, FIRST + step // 20) for step in range(300)])
         for author in (1, 2, 3)
@@ -160,7 +158,7 @@ def test_a_newcomer_gets_all_of_logs_that_need_each_other(monkeypatch: pytest.Mo
         wanted = [
             author
             for author in (1, 2, 3)
-            if at[author - 1] < 300 and made.takes(log_of(author), at[author - 1])
+            if at[author - 1] < 300 and made.accepts(log_of(author), at[author - 1])
         ]
         if not wanted:
             break
@@ -168,11 +166,11 @@ def test_a_newcomer_gets_all_of_logs_that_need_each_other(monkeypatch: pytest.Mo
     assert counted(made)[:3] == [300, 300, 300]
 
 
-def test_our_own_entries_pass_the_same_gate() -> None:
+def test_bound_applies_to_local_entries() -> None:
     me = identity(9)
     made = Ledger(me.peer, SCOPE, CODE, LIMITS)
     assert made.allowance() == (8, CODE.size_min)
-    made.own(made.own_log, 0, entry(SMALL) * 8)
+    made.append_own(made.own_log, 0, entry(SMALL) * 8)
     left, spare = made.allowance()
     assert left == 0, "in the sum, unsigned ones too"
     assert spare == CODE.size_min - sum(CODE.sizes(entry(SMALL) * 8))
@@ -181,7 +179,7 @@ def test_our_own_entries_pass_the_same_gate() -> None:
     assert made.allowance()[0] == 5
 
 
-def test_who_has_moved_the_model_as_far_as_counts_waits_for_others() -> None:
+def test_author_at_the_size_bound_waits() -> None:
     """An attacker could else take the largest entry of a young model for ever, while those of
     others become small.
     """
@@ -189,16 +187,15 @@ def test_who_has_moved_the_model_as_far_as_counts_waits_for_others() -> None:
     attacker = batches(4, [FIRST - 1] * 17)
     assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [17, 17, 17, 2, 0, 0]
     made = Ledger(identity(9).peer, SCOPE, CODE, LIMITS)
-    made.own(made.own_log, 0, entry(FIRST - 1))
+    made.append_own(made.own_log, 0, entry(FIRST - 1))
     assert made.allowance()[0] == 0, "what there is room for would say nearly nothing"
 
 
 @pytest.mark.parametrize(
-    ("gone", "refused"), [(GONE_MAX, False), (GONE_MAX + 1, True), ((1 << 64) - 1, True)]
+    ("gone", "refused"),
+    [(TOTAL_SIZE_MAX, False), (TOTAL_SIZE_MAX + 1, True), ((1 << 64) - 1, True)],
 )
-def test_no_snapshot_says_that_an_author_has_gone_so_far_that_its_next_entry_is_too_much(
-    gone: int, refused: bool
-) -> None:
+def test_refuses_checkpoint_whose_total_size_could_overflow(gone: int, refused: bool) -> None:
     """Nobody can check that number.
 
     Entries that came later raised an error, after each restart again.
@@ -206,8 +203,8 @@ def test_no_snapshot_says_that_an_author_has_gone_so_far_that_its_next_entry_is_
     made = ledger()
     (author, *others) = (log_of(number) for number in range(1, 5))
     vector = tuple(
-        PrefixHash(one, CODE.log_block, bytes(24) + gone.to_bytes(SIZE_BYTES, "big"))
-        for one in sorted((author, *others))
+        PrefixHash(log, CODE.log_block, bytes(24) + gone.to_bytes(SIZE_BYTES, "big"))
+        for log in sorted((author, *others))
     )
     assert bool(made.refusal(vector)) == refused
     if not refused:
@@ -221,7 +218,7 @@ def test_no_snapshot_says_that_an_author_has_gone_so_far_that_its_next_entry_is_
                 for batch in batches(number, levels)[CODE.log_block :]
             ],
         )
-        assert made.counted()[author] == CODE.log_block
+        assert made.admitted_counts()[author] == CODE.log_block
 
 
 # --- scalars: what an author's entries are together is looked at ----------------------------------
@@ -259,7 +256,7 @@ class Node:
         self.model.add(*self.ledger.ranges_after(self.model.counts))
         return bool(change.batches)
 
-    def hear(self, batches: Iterable[SignedBatch]) -> None:
+    def receive(self, batches: Iterable[SignedBatch]) -> None:
         """Again and again until nothing is new."""
         left = list(batches)
         while len(
@@ -268,31 +265,31 @@ class Node:
             left = rest
 
 
-def test_who_has_gone_further_than_others_by_many_or_large_scalars_waits(
+def test_bound_limits_the_total_size_of_scalars(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(SCALARS.rule, "size_min", FEW)
     draw = random.Random(0)
     attacker = log_of(4)
     node = Node()
-    node.hear(said(4, [1.0] * 2000, draw))
+    node.receive(said(4, [1.0] * 2000, draw))
     assert node.model.counts == {attacker: 50}
     for author in (1, 2):
-        node.hear(said(author, [0.25] * 1000, draw))
+        node.receive(said(author, [0.25] * 1000, draw))
     assert node.model.counts[attacker] == 50 + 5 * (1000 * 33) // 4 // 129, (
         "as far as the third of them has gone, and a quarter more"
     )
-    node.hear(said(3, [0.25, -0.25] * 600, draw))
+    node.receive(said(3, [0.25, -0.25] * 600, draw))
     assert [node.model.counts[log_of(author)] for author in (1, 2, 3)] == [1000, 1000, 1200]
 
 
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))]
 )
-def test_sums_of_scalars_are_equal_whatever_order_runs_and_restarts(
+def test_scalar_sums_are_independent_of_order_and_restarts(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """1 s each: four honest authors and two attackers, of whom one forks its log."""
+    """Four honest authors and two attackers, of whom one forks its log."""
     monkeypatch.setattr(SCALARS.rule, "size_min", FEW)
     draw = random.Random(seed)
     honest = [
@@ -318,9 +315,9 @@ def test_sums_of_scalars_are_equal_whatever_order_runs_and_restarts(
     nodes = [Node() for _ in range(3)]
     for node in nodes:
         draw.shuffle(batches)
-        node.hear(batches[: draw.randrange(len(batches))])
-        node.take(node.ledger.convict(proof))
-        node.hear(batches)
+        node.receive(batches[: draw.randrange(len(batches))])
+        node.take(node.ledger.add_proof(proof))
+        node.receive(batches)
     first = nodes[0]
     logged = [
         batch
@@ -335,9 +332,11 @@ def test_sums_of_scalars_are_equal_whatever_order_runs_and_restarts(
     )
     assert all(first.model.counts[log[0].log] == log[-1].first + log[-1].count for log in honest)
     assert first.model.counts[attackers[0][0].log] < 1000
-    blocks = {author: count // 256 * 256 for author, count in first.ledger.counted().items()}
+    blocks = {
+        author: count // 256 * 256 for author, count in first.ledger.admitted_counts().items()
+    }
     first.ledger.compact(first.ledger.vector_at(blocks))
     first.take(LedgerChange())
-    assert first.ledger.counted() == nodes[1].ledger.counted(), (
+    assert first.ledger.admitted_counts() == nodes[1].ledger.admitted_counts(), (
         "a cut tells how far authors had gone below it"
     )

@@ -1,6 +1,4 @@
-"""Nodes that learn by local steps publish what they learned: no entries that wait for peers keep
-one silent for long.
-"""
+"""Pacing in `sparse` mode never stops a node from publishing for long."""
 
 from __future__ import annotations
 
@@ -12,7 +10,7 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.messages import LedgerMessage, VersionVector
-from p2pnode.protocols.ledger.mode import SILENT_S_MAX
+from p2pnode.protocols.ledger.pacer import MAX_SILENCE_S
 from p2pnode.protocols.ledger.settings import SparseSettings
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.codec import decode, encode
@@ -22,7 +20,7 @@ from p2pnode.protocols.wire.limits import EDGE, LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from tests.support.core import LATENCY_S, Swarm, address, identity, ledger_mode, log_of, make_core
 
-# of the last an entry is larger than the first window of a line
+# of the last an entry is larger than the initial congestion window
 SMALL = SparseCode(16)
 LARGE = SparseCode(100_000)
 ROUND_S = 0.05
@@ -102,7 +100,7 @@ def swarm_that_learned(
 
 
 @pytest.mark.parametrize("count", [2, 4])
-def test_all_publish_again_after_their_links_broke_while_they_had_one_ledger(count: int) -> None:
+def test_publishing_resumes_after_links_break(count: int) -> None:
     """Nobody tells of what all have, so nobody heard that its entries had arrived: all waited for
     that for ever.
     """
@@ -119,7 +117,7 @@ def test_all_publish_again_after_their_links_broke_while_they_had_one_ledger(cou
     )
 
 
-def test_a_peer_that_lacks_our_entries_and_never_asks_silences_us_for_a_while_only() -> None:
+def test_peer_that_never_requests_delays_publishing_only_briefly() -> None:
     swarm = swarm_that_learned(2)
     then = ledger_mode(swarm.cores[0]).ledger.row(log_of(0))
     assert then is not None
@@ -137,11 +135,11 @@ def test_a_peer_that_lacks_our_entries_and_never_asks_silences_us_for_a_while_on
     )
     before = swarm.own_entries()[0]
     swarm.pause(False)
-    swarm.run(SILENT_S_MAX)
+    swarm.run(MAX_SILENCE_S)
     assert swarm.own_entries()[0] > before
 
 
-def test_what_one_peer_says_that_we_lack_stops_nobody_who_has_begun() -> None:
+def test_single_peers_claim_does_not_block_training() -> None:
     """Of our own log, of others', or in a checkpoint.
 
     A claim took a node a minute, and answers in drops hours.
@@ -163,7 +161,7 @@ def test_what_one_peer_says_that_we_lack_stops_nobody_who_has_begun() -> None:
     assert swarm.own_entries()[0] >= before + 0.95 * 20 / CYCLE_S
 
 
-def test_a_network_that_stood_still_for_a_while_silences_nobody_for_much_longer() -> None:
+def test_publishing_resumes_soon_after_a_network_stall() -> None:
     """The pongs of that time came late, and there are no others until more is published."""
     cycle_s = 10.0
     swarm = swarm_that_learned(3, LARGE, cycle_s)
@@ -184,7 +182,7 @@ def rounds_in(swarm: SparseSwarm, seconds: float) -> list[int]:
     return [now - then for now, then in zip(swarm.own_entries(), before, strict=True)]
 
 
-def test_members_hurry_together_and_never_ahead_of_a_slow_one() -> None:
+def test_early_rounds_follow_the_slowest_member() -> None:
     swarm = swarm_that_learned(3, cycle_s=1.0)
     swarm.pause(False)
     for number in (0, 1):
@@ -202,11 +200,8 @@ def test_members_hurry_together_and_never_ahead_of_a_slow_one() -> None:
 
 
 @pytest.mark.long
-def test_rounds_of_the_largest_dense_adapter_reach_all_and_are_compacted() -> None:
-    """A round of one author is 256 entries, 2 MB in memory, and the smallest ledger holds 16 MB.
-
-    7 s.
-    """
+def test_largest_dense_adapter_is_replicated_and_compacted() -> None:
+    """A round of one author is 256 entries, 2 MB in memory, and the smallest ledger holds 16 MB."""
     code = SparseCode(1 << 22, adapter=True)
     settings = SparseSettings(code.name, cycle_s=20.0)
     swarm = SparseSwarm(

@@ -1,4 +1,4 @@
-"""Who starts again and again fills no table, loses nothing, and everybody still has the same."""
+"""Old logs are joined, so that frequent restarts fill no table and lose no entries."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from functools import reduce
 
 import pytest
 
-from p2pnode.protocols.ledger.ledger import NOTHING
-from p2pnode.protocols.ledger.log_table import LOGS_KEPT, join, join_counts
+from p2pnode.protocols.ledger.joined_logs import LOGS_KEPT, join, join_counts
+from p2pnode.protocols.ledger.ledger import NO_CHANGE
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.identity import START_BITS, LogId, author_of, is_past
 from tests.support.core import ledger_mode, log_of
@@ -32,7 +32,7 @@ def prefixes(count: int) -> list[PrefixHash]:
     ]
 
 
-def test_marks_joined_one_by_one_are_those_joined_at_once() -> None:
+def test_joining_incrementally_equals_joining_at_once() -> None:
     found = join(prefixes(5))
     assert found == reduce(lambda past, prefix: join([past, prefix]), prefixes(5))
     assert (found.count, is_past(found.log)) == (15, True)
@@ -42,21 +42,21 @@ def test_marks_joined_one_by_one_are_those_joined_at_once() -> None:
     assert join_counts(counts, [found.log]) == {found.log: 15, log_of(1, 6): 6, log_of(2): 7}
 
 
-def test_a_ledger_with_joined_logs_is_the_same_and_takes_no_more_of_them() -> None:
+def test_joining_preserves_the_digest_and_retires_the_logs() -> None:
     starts = range(LOGS_KEPT + 5)
     batches = [batch(2, 0, 10 + start, start=start) for start in starts]
     one = ledger_of(*batches, author=3)
     other = ledger_of(*batches, author=4)
     everything = one.vector_at(one.counts())
-    pasts = one.old(one.counts())
-    assert pasts == other.old(other.counts())
+    pasts = one.joinable_prefixes(one.counts())
+    assert pasts == other.joinable_prefixes(other.counts())
     change, vector = one.join_old(everything, pasts.values(), one.counts())
-    assert (change, len(vector)) == (NOTHING, LOGS_KEPT + 1)
+    assert (change, len(vector)) == (NO_CHANGE, LOGS_KEPT + 1)
     one.compact(vector)
     assert (one.checkpoint_vector, one.digest, one.entries) == (vector, other.digest, other.entries)
-    assert (len(one.logs), one.size_of(author_of(batches[0].log))) == (
+    assert (len(one.logs), one.author_size(author_of(batches[0].log))) == (
         len(vector),
-        other.size_of(author_of(batches[0].log)),
+        other.author_size(author_of(batches[0].log)),
     )
     for ledger, rows in ((one, other.rows()), (other, one.rows())):
         assert {ledger.compare(row).kind.value for row in rows} <= {"same", "ahead"}, (
@@ -68,15 +68,15 @@ def test_a_ledger_with_joined_logs_is_the_same_and_takes_no_more_of_them() -> No
     assert [
         other.compare(row).kind.value
         for row in one.rows()
-        if is_past(other.log_of(row.tag) or late.log)
+        if is_past(other.find_log(row.tag) or late.log)
     ] == ["below"]
-    assert other.refusal(vector) == ""
+    assert other.refusal(vector) is None
     other.adopt(vector)
     assert (other.digest, other.entries) == (one.digest, one.entries)
-    assert one.old(one.counts()) == pasts, "and nothing more is to be joined"
+    assert one.joinable_prefixes(one.counts()) == pasts, "and nothing more is to be joined"
 
 
-def a_life_of_restarts(seed: int, starts: int, *, disasters: bool) -> LedgerSwarm:
+def run_with_restarts(seed: int, starts: int, *, disasters: bool) -> LedgerSwarm:
     """One node of three starts again and again.
 
     `disasters`: disks are lost or come from a backup, clocks are of 1970 or 2038, and now and then
@@ -124,16 +124,16 @@ def logs_of_the_board(swarm: LedgerSwarm) -> list[LogId]:
     return [log for log in ledger_mode(swarm.cores[0]).ledger.logs if author_of(log) == BOARD]
 
 
-def test_a_board_that_starts_again_and_again_fills_no_table_and_loses_nothing() -> None:
-    swarm = a_life_of_restarts(1, 30, disasters=False)
+def test_frequent_restarts_fill_no_table_and_lose_nothing() -> None:
+    swarm = run_with_restarts(1, 30, disasters=False)
     assert swarm.status(0).entries == len(swarm.said)
     assert len(logs_of_the_board(swarm)) <= LOGS_KEPT + 4, "and those since the last cut"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
-def test_lost_disks_old_backups_and_wrong_clocks_leave_everybody_with_the_same(seed: int) -> None:
-    swarm = a_life_of_restarts(seed, 60, disasters=True)
+def test_converges_despite_lost_disks_backups_and_wrong_clocks(seed: int) -> None:
+    swarm = run_with_restarts(seed, 60, disasters=True)
     assert len(swarm.said) - swarm.status(0).entries <= 300, (
         "of a lost disk only what was on its way"
     )

@@ -1,0 +1,144 @@
+"""Delay-based congestion control for the entries that are sent to one peer.
+
+Once half of the window is in flight, a ping follows the entries. If its pong is much slower than
+the fastest round trip, there is a queue, and the window shrinks to what would have arrived in time,
+by at most half. If entries were blocked and there was no queue, the window doubles. After the first
+queue it grows additively, so that several peers share an uplink fairly.
+
+Sources: Brakmo and Peterson 1995 (TCP Vegas); RFC 6817 (LEDBAT); Chiu and Jain 1989 (fairness).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+# Window sizes, in bytes.
+INITIAL_WINDOW = 1 << 10  # One second at 8 kbit/s.
+WINDOW_MIN = 1 << 9
+WINDOW_MAX = 4 << 20
+WINDOW_STEP = 1 << 9
+
+# A longer round trip implies a queue; two satellite hops take 1.2 s. Not tuned.
+ROUND_TRIP_S_MAX = 3.0
+# Extra delay that indicates a queue. It is generous because training delays pongs too. Not tuned.
+QUEUE_DELAY_S = 1.0
+MIN_ROUND_TRIP_GROWTH = 1.005  # Per pong, so that the minimum follows a link that gets slower.
+PONG_TIMEOUT_S = 10.0  # Plus four round trips. Not tuned.
+TOKEN_MODULUS = 1 << 32
+
+
+class CongestionWindow:
+    """Limits the bytes in flight to one peer. Times are in seconds on the driver's clock.
+
+    Attributes:
+        size: The window, in bytes.
+        round_trip_s: The latest round-trip time, or 0 before the first pong.
+        has_seen_queue: True once a pong has indicated a queue.
+        was_blocked: True if a batch has had to wait since the last pong.
+    """
+
+    def __init__(self) -> None:
+        self.size = INITIAL_WINDOW
+        self.round_trip_s = 0.0
+        self.has_seen_queue = False
+        self.was_blocked = False
+        self._min_round_trip_s = math.inf
+        self._in_flight = 0
+        self._sent_since_ping = 0
+        self._token = 0
+        self._ping_sent_at: float | None = None  # None unless a pong is outstanding.
+        self._timed_out_ping: tuple[int, float] | None = None  # Its token and time.
+
+    @property
+    def available(self) -> int:
+        """Number of bytes that may be sent now."""
+        return max(0, self.size - self._in_flight)
+
+    @property
+    def bytes_per_s(self) -> float:
+        """Estimated throughput, or 0 if it is unknown."""
+        if not self.round_trip_s:
+            return 0.0
+        # The window has been adjusted to arrive without a queue, however late the last pong was.
+        return self.size / min(self.round_trip_s, self._min_round_trip_s + QUEUE_DELAY_S)
+
+    def count_sendable(self, sizes: Iterable[int]) -> int:
+        """Return how many batches of these sizes fit. An oversized batch is sent on its own."""
+        available = self.available
+        count = 0
+        for size in sizes:
+            available -= size
+            if available < 0 and (count or self._in_flight):
+                self.was_blocked = True
+                break
+            count += 1
+        return count
+
+    def on_sent(self, size: int) -> None:
+        """Record that `size` more bytes are in flight."""
+        self._in_flight += size
+        self._sent_since_ping += size
+
+    def ping(self, now: float) -> int | None:
+        """Return the token of a ping to send after the entries, or None if no ping is due."""
+        is_due = self.was_blocked or not self.round_trip_s or 2 * self._in_flight >= self.size
+        if self._ping_sent_at is not None or not self._in_flight or not is_due:
+            return None
+        self._ping_sent_at = now
+        self._sent_since_ping = 0
+        self._token = (self._token + 1) % TOKEN_MODULUS
+        return self._token
+
+    def on_pong(self, token: int, now: float) -> None:
+        """Acknowledge everything that was sent before the matching ping."""
+        if self._timed_out_ping is not None and token == self._timed_out_ping[0]:
+            self._resize(now - self._timed_out_ping[1], delivered=self.size)
+            self._timed_out_ping = None
+        elif self._ping_sent_at is not None and token == self._token:
+            delivered = self._in_flight - self._sent_since_ping
+            self._resize(now - self._ping_sent_at, delivered=delivered)
+            self._finish_ping()
+
+    @property
+    def pong_deadline(self) -> float:
+        """When the outstanding pong times out, or infinity if there is none."""
+        if self._ping_sent_at is None:
+            return math.inf
+        margin_s = 0.0 if self._min_round_trip_s == math.inf else 4 * self._min_round_trip_s
+        return self._ping_sent_at + PONG_TIMEOUT_S + margin_s
+
+    def tick(self, now: float) -> None:
+        """Time out an overdue pong, so that the bytes before its ping no longer block the
+        window.
+        """
+        if self._ping_sent_at is not None and now >= self.pong_deadline:
+            self._timed_out_ping = (self._token, self._ping_sent_at)
+            self._finish_ping()
+
+    def is_late(self, now: float) -> bool:
+        """Return True if the outstanding pong is already late enough to indicate a queue."""
+        if self._ping_sent_at is None:
+            return False
+        expected_s = min(self._min_round_trip_s, ROUND_TRIP_S_MAX)
+        return now > self._ping_sent_at + expected_s + QUEUE_DELAY_S
+
+    def _resize(self, round_trip_s: float, *, delivered: int) -> None:
+        """Adjust the window to a pong. After an oversized batch, `delivered` exceeds the window."""
+        self.round_trip_s = round_trip_s
+        aged_minimum_s = MIN_ROUND_TRIP_GROWTH * self._min_round_trip_s
+        self._min_round_trip_s = min(round_trip_s, aged_minimum_s, ROUND_TRIP_S_MAX)
+        target_s = self._min_round_trip_s + QUEUE_DELAY_S
+        if round_trip_s > target_s:
+            on_time = target_s / round_trip_s
+            reduced = int(self.size * max(0.5, on_time))
+            self.size = max(WINDOW_MIN, reduced, int(delivered * on_time))
+            self.has_seen_queue = True
+        elif self.was_blocked:
+            self.size += WINDOW_STEP if self.has_seen_queue else max(self.size, delivered)
+        self.size = min(WINDOW_MAX, self.size)
+
+    def _finish_ping(self) -> None:
+        self._in_flight = self._sent_since_ping
+        self._ping_sent_at = None
+        self.was_blocked = False

@@ -1,0 +1,48 @@
+"""A reassembly queue, as in TCP, for batches that arrive before their predecessors."""
+
+from __future__ import annotations
+
+from p2pnode.protocols.wire.entries import SignedBatch
+from p2pnode.protocols.wire.identity import LogId
+
+OVERHEAD_BYTES = 256  # Approximate memory per queued batch, excluding its payload.
+
+
+class EarlyBatches:
+    """Holds verified batches in at most `bytes_max` bytes of memory.
+
+    The oldest are dropped first.
+    """
+
+    def __init__(self, bytes_max: int) -> None:
+        self._batches: dict[tuple[LogId, int], SignedBatch] = {}
+        # Indexed by log, so that a log with many batches does not slow down the others.
+        self._firsts: dict[LogId, set[int]] = {}
+        self._bytes_max = bytes_max
+        self.memory_bytes = 0
+
+    def has(self, batch: SignedBatch) -> bool:
+        """Return True if a batch with the same log and first step is held."""
+        return (batch.log, batch.first) in self._batches
+
+    def keep(self, batch: SignedBatch) -> None:
+        """Queue a batch whose signature has been verified."""
+        self._batches[batch.log, batch.first] = batch
+        self._firsts.setdefault(batch.log, set()).add(batch.first)
+        self.memory_bytes += OVERHEAD_BYTES + len(batch.payload)
+        while self.memory_bytes > self._bytes_max:
+            self.pop(*next(iter(self._batches)))
+
+    def next_step(self, log: LogId, after: int) -> int | None:
+        """Return the step at which the log's first queued batch after step `after` starts."""
+        return min((first for first in self._firsts.get(log, ()) if first > after), default=None)
+
+    def pop(self, log: LogId, first: int) -> SignedBatch | None:
+        """Remove and return the batch that begins at step `first`; None if there is none."""
+        batch = self._batches.pop((log, first), None)
+        if batch is not None:
+            self.memory_bytes -= OVERHEAD_BYTES + len(batch.payload)
+            self._firsts[log].discard(first)
+            if not self._firsts[log]:
+                del self._firsts[log]
+        return batch

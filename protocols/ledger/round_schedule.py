@@ -1,0 +1,61 @@
+"""Decide when the next round of training may start.
+
+Rounds normally start `cycle_s` apart. While the model is improving, a node may start early if it
+has credit. It earns one credit each time that all recently active authors have published, so the
+slowest member or link sets the pace, and a fast member's data get no extra weight.
+
+Source: Jacobson 1988 (self-clocking in TCP).
+"""
+
+from __future__ import annotations
+
+from p2pnode.protocols.ledger.participants import Participants
+from p2pnode.protocols.ledger.settings import LedgerSettings
+from p2pnode.protocols.wire.limits import Limits
+
+MAX_CREDIT = 2  # Rounds ahead of the slowest member: one in transit while the next is computed.
+
+
+class RoundSchedule:
+    """The start times of one node's rounds.
+
+    Attributes:
+        is_improving: True while the model improves, which allows early rounds.
+    """
+
+    def __init__(
+        self, settings: LedgerSettings, limits: Limits, participants: Participants, now: float
+    ) -> None:
+        self._settings = settings
+        self._limits = limits
+        self._participants = participants
+        self.is_improving = False
+        self._early_start_at = now
+        self._regular_start_at = now
+        self._credit = MAX_CREDIT
+        self._credited_at = now
+
+    @property
+    def next_round_at(self) -> float:
+        """The earliest time at which the next round may start."""
+        if self.is_improving and self._credit > 0:
+            return self._early_start_at
+        return self._regular_start_at
+
+    def on_round_started(self, now: float) -> None:
+        """Spend a credit, and schedule the next round within the peers' rate limits."""
+        limits = self._limits
+        rate_limit_s = self._settings.local_steps / limits.entries_per_s_max
+        self._early_start_at = now + max(rate_limit_s, 1 / limits.pushes_per_s_max)
+        self._regular_start_at = now + max(self._settings.cycle_s, limits.round_s_min, rate_limit_s)
+        self._credit = max(-1, self._credit - 1)
+
+    def update_credit(self, now: float) -> None:
+        """Earn a credit if all recently active authors have published since the last one."""
+        if not self.is_improving:
+            return
+        active_since = now - self._limits.company_s
+        times = self._participants.last_entry_at.values()
+        if not any(active_since < time <= self._credited_at for time in times):
+            self._credited_at = now
+            self._credit = min(MAX_CREDIT, self._credit + 1)
