@@ -14,7 +14,6 @@ class Violation(StrEnum):
     BAD_SIGNATURE = "bad-signature"
     UNEXPECTED = "unexpected"  # A message is unrequested, repeated or out of order.
     FLOOD = "flood"  # A peer exceeded a rate limit.
-    EQUIVOCATION = "equivocation"  # An author signed conflicting ledger entries.
     OTHER_VERSION = "other-version"
     BAD_OFFER = "bad-offer"  # A signed offer makes impossible claims.
     BAD_MODEL = "bad-model"  # A model does not match the schema, or is not finite.

@@ -190,7 +190,9 @@ class CheckpointSync(Requester):
             self._size = size
             self._sources = sources
             deadline = turn.now + self._limits.checkpoint_fetch_s_max
-            self._transfers.fetch(digest, size, self, sources, stale_at=deadline, complete_bytes=0, turn=turn)
+            self._transfers.fetch(
+                digest, size, self, sources, stale_at=deadline, complete_bytes=0, turn=turn
+            )
 
     def on_fetched(self, turn: Turn) -> None:
         """Mark the fetched checkpoint for adoption."""

@@ -110,7 +110,9 @@ class LedgerChecks:
         if ledger is None:
             return
         self._checks.check_table(node, "authors", ledger.authors, limits.ledger_authors_max)
-        self._checks.check_table(node, "bytes of the ledger", ledger.memory_bytes, limits.ledger_bytes_max)
+        self._checks.check_table(
+            node, "bytes of the ledger", ledger.memory_bytes, limits.ledger_bytes_max
+        )
         if ledger.diverged:
             self._checks.violated(
                 node, ViolationKind.SUMS_DIVERGED, "reports the same ledger with a different state"

@@ -8,7 +8,6 @@ import pytest
 
 from p2pnode.protocols.ledger.ledger import NO_CHANGE, LedgerChange
 from p2pnode.protocols.ledger.log_comparison import LogRelation
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, SignedBatch
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from tests.support.ledgers import ALICE, BOB, FULL, batch, codes_of, fault, forged, ledger_of, other

@@ -9,11 +9,11 @@ import pytest
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
 from p2pnode.protocols.ledger.log_table import CheckpointRefusal
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.identity import start_of
 from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from tests.support.ledgers import (
     ALICE,
     BOB,
