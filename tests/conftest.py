@@ -57,7 +57,7 @@ LONG = (
     "p2pnode/network/test_contract",
     "cli/test_demo",
     "p2pnode/node/test_node",
-    "simulations/test_runs",
+    "simulations/test_simulation",
     "cli/test_commands",
     "simulations/test_ledger_runs",
     "p2pnode/network/test_rates",

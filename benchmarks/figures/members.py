@@ -151,7 +151,7 @@ class Untrained:
     def steps(self, effect: TrainLocally) -> int:
         return steps_of(self.code, effect.authors, effect.first, effect.count)
 
-    def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
+    def train(self, effect: TrainLocally) -> tuple[bytes, float]:
         self.counts[effect.log] += effect.count
         return self.entry * effect.count, 1.0
 

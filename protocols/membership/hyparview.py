@@ -17,7 +17,7 @@ shuffles. Changes:
 - A peer that must be let in never replaces one of the oldest active peers. Else five strangers in
   urgent need could surround a node at once.
 - Full views give a place to a random contact now and then. Else a crowd that joins at once would
-  stay in closed circles (`tests/simulations/test_runs.py`).
+  stay in closed circles (`tests/simulations/test_simulation.py`).
 - Full views dial lost peers, one each `reach_s`. Else the halves of a partitioned swarm would never
   find each other again (`tests/protocols/membership/test_partitions.py`).
 

@@ -209,9 +209,9 @@ class SimulatedNode:
             case Train(steps, age):
                 environment.trainers.train(self.index, steps, age)
                 self._start_job(self._pace(steps), partial(self._trained, steps))
-            case Merge(own_weight, inputs, judged):
+            case Merge(local_weight, inputs, validate):
                 environment.trainers.merge(
-                    self.index, own_weight, partial(self._received, inputs), judged=judged
+                    self.index, local_weight, partial(self._received, inputs), validate=validate
                 )
                 self._start_job(environment.scenario.merge_s, self._merged)
             case TrainLocally() | Apply() | Fingerprint() | Compact() | Adopt() if (

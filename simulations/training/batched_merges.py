@@ -47,11 +47,13 @@ def merge_received(learners: Learners, requests: Sequence[MergeRequest]) -> dict
     finite = finite_rows(offered).tolist()
     plans: list[MergePlan] = []
     first = 0
-    for row, own_weight, received in requests:
+    for row, local_weight, received in requests:
         authors = list(range(first, first + len(received)))
         first += len(received)
         if received and all(finite[author] for author in authors):
-            plans.append(MergePlan(row, own_weight, authors, [weight for _, weight, _ in received]))
+            plans.append(
+                MergePlan(row, local_weight, authors, [weight for _, weight, _ in received])
+            )
     before = {
         plan.row: learners.mergers[plan.row].before_merge(learners.hosts[plan.row])
         for plan in plans

@@ -71,12 +71,12 @@ class TrainerShard:
     def merge(
         self,
         row: int,
-        own_weight: float,
+        local_weight: float,
         received: list[tuple[Digest, float, bytes]],
         validate: bool,
     ) -> MergeOutcome:
         """See `LocalTrainers.merged`."""
-        self._trainers.merge(row, own_weight, lambda: received, judged=validate)
+        self._trainers.merge(row, local_weight, lambda: received, validate=validate)
         return self._trainers.merged(row)
 
     def call(self, row: int, method: str, *arguments: Any) -> Any:
@@ -171,10 +171,10 @@ class DistributedTrainers:
         return loss, model if math.isfinite(loss) else self._start("roll_back", node, before())()
 
     def merge(
-        self, node: int, own_weight: float, received: ReceivedSource, *, judged: bool = True
+        self, node: int, local_weight: float, received: ReceivedSource, *, validate: bool = True
     ) -> None:
         """See `LocalTrainers`. The merge starts at once, because its inputs can't change."""
-        self._merging[node] = self._start("merge", node, own_weight, received(), judged)
+        self._merging[node] = self._start("merge", node, local_weight, received(), validate)
 
     def merged(self, node: int) -> MergeOutcome:
         """See `LocalTrainers`."""

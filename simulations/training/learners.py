@@ -451,14 +451,14 @@ class Learners:
         local_weight: float,
         inputs: Sequence[tuple[Digest, float, State]],
         *,
-        judged: bool = True,
+        validate: bool = True,
     ) -> MergeOutcome:
-        """Merge the valid models in `inputs`. If `judged`, the result must pass validation."""
+        """Merge the valid models in `inputs`. If `validate`, the result must pass validation."""
         received = [
             (weight, {name: value.to(self.device) for name, value in state.items()})
             for _, weight, state in inputs
         ]
-        result = self.mergers[row].merge(self.hosts[row], local_weight, received, validate=judged)
+        result = self.mergers[row].merge(self.hosts[row], local_weight, received, validate=validate)
         used = tuple(inputs[index][0] for index in result.used)
         harmful = tuple(inputs[index][0] for index in result.harmful)
         faults = tuple((inputs[index][0], reason) for index, reason in result.faults.items())

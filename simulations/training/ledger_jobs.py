@@ -91,7 +91,7 @@ class SimulatedLedgerJobs:
         match effect:
             case TrainLocally():
                 self.model.sum.log = effect.log
-                return TrainedLocally(effect.first, *self.model.probe(effect))
+                return TrainedLocally(effect.first, *self.model.train(effect))
             case Apply(add, retract):
                 try:
                     self.model.change(add, retract)

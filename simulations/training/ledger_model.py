@@ -32,7 +32,7 @@ class LedgerModel(ABC):
     sum: SpsaModel | SparseModel
 
     @abstractmethod
-    def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
+    def train(self, effect: TrainLocally) -> tuple[bytes, float]:
         """Train, and return the new entries with the mean loss.
 
         Each entry is applied before the next is created. If training diverges, there are fewer.

@@ -113,7 +113,7 @@ class SparseLedgerModel(LedgerModel):
                 self.sum, self._local, distort=distort, steps_per_interval=steps_per_interval
             )
 
-    def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
+    def train(self, effect: TrainLocally) -> tuple[bytes, float]:
         result = self._rounds.train(effect, threading.Event())
         for member in self.sum.ignored:
             self._first_ignored_step.setdefault(member, result.steps)
@@ -146,14 +146,14 @@ class SparseLedgerModel(LedgerModel):
         return fresh.digest
 
     def compared(
-        self, index: int, tested: Pairs, odd: frozenset[PeerId], seed: int
+        self, index: int, test_data: Pairs, outlier_ids: frozenset[PeerId], seed: int
     ) -> MemberResult:
         """Compare this member's models with a model that is trained alone for as many steps.
 
         Args:
             index: The member's index.
-            tested: The samples to evaluate on.
-            odd: The members whose data or updates are unlike the others'.
+            test_data: The samples to evaluate on.
+            outlier_ids: The members whose data or updates are unlike the others'.
             seed: The scenario's seed.
         """
         task = self._task
@@ -162,7 +162,7 @@ class SparseLedgerModel(LedgerModel):
         rng = np.random.default_rng([seed, index])
 
         def accuracy(task: Task) -> float:
-            return evaluate_module(task, task.model, Samples(tested, samples.device))[1] or 0.0
+            return evaluate_module(task, task.model, Samples(test_data, samples.device))[1] or 0.0
 
         # Balancing the classes only helps in a swarm.
         loss = cross_entropy if isinstance(task.loss, BalancedCrossEntropy) else task.loss
@@ -185,10 +185,12 @@ class SparseLedgerModel(LedgerModel):
             )
             personalized = accuracy(task)
 
-        if author_of(self.sum.log) in odd:
+        if author_of(self.sum.log) in outlier_ids:
             return MemberResult(index, True, alone, shared, personalized, 0, self._first_muted_step)
-        detections = [step for member, step in self._first_ignored_step.items() if member in odd]
-        honest_ignored = len(self.sum.ignored.keys() - odd)
+        detections = [
+            step for member, step in self._first_ignored_step.items() if member in outlier_ids
+        ]
+        honest_ignored = len(self.sum.ignored.keys() - outlier_ids)
         first_detection = min(detections, default=None)
         return MemberResult(
             index, False, alone, shared, personalized, honest_ignored, first_detection

@@ -65,18 +65,20 @@ class LocalTrainers:
         return loss, self._learners.blob(node)
 
     def merge(
-        self, node: int, own_weight: float, received: ReceivedSource, *, judged: bool = True
+        self, node: int, local_weight: float, received: ReceivedSource, *, validate: bool = True
     ) -> None:
         """Start merging the received models into the node's model. See the `Merge` effect."""
-        self._merging[node] = own_weight, received, judged
+        self._merging[node] = local_weight, received, validate
 
     def merged(self, node: int) -> MergeOutcome:
         """Finish the merge. The outcome has the node's model if it was kept."""
         if self._learners.merges_are_means and node not in self._merged:
             self._merge_all()
         if (outcome := self._merged.pop(node, None)) is None:
-            own_weight, received, judged = self._merging.pop(node)
-            outcome = self._learners.merge(node, own_weight, self._decoded(received), judged=judged)
+            local_weight, received, validate = self._merging.pop(node)
+            outcome = self._learners.merge(
+                node, local_weight, self._decoded(received), validate=validate
+            )
         return replace(outcome, model=self._learners.blob(node)) if outcome.kept else outcome
 
     def _decoded(self, received: ReceivedSource) -> list[tuple[Digest, float, State]]:
@@ -89,8 +91,8 @@ class LocalTrainers:
         batch_models = READ_BYTES // self._learners.model_bytes_max
         requests: list[MergeRequest] = []
         count = 0
-        for node, (own_weight, received, _) in sorted(self._merging.items()):
-            requests.append((node, own_weight, self._decoded(received)))
+        for node, (local_weight, received, _) in sorted(self._merging.items()):
+            requests.append((node, local_weight, self._decoded(received)))
             count += len(requests[-1][2])
             if count > batch_models:
                 self._merged |= merge_received(self._learners, requests)

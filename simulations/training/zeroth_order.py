@@ -43,7 +43,7 @@ class ZerothOrderModel(LedgerModel):
         self._task = task
         self._is_poisoner = is_poisoner
 
-    def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
+    def train(self, effect: TrainLocally) -> tuple[bytes, float]:
         """See `LedgerModel`."""
         codes = b""
         losses = list[float]()

@@ -1,6 +1,4 @@
-"""Any task runs in the simulator as it is: its models are trained as one where they can be, else
-one after the other.
-"""
+"""Any task runs in the simulator, as a batch if possible and sequentially otherwise."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import Dataset
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
@@ -23,6 +21,7 @@ from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.tasks.task import Metric, Shard, Task
+from tests.support.errors import raises
 
 INPUTS = torch.randn(300, 8, generator=torch.Generator().manual_seed(0))
 LABELS = INPUTS[:, :3].argmax(1)
@@ -184,12 +183,12 @@ def copied(learners: Learners, row: int) -> State:
         (normalised, ""),
         (whole, ""),
         pytest.param(language, "", marks=pytest.mark.long),
-        (augmented, "its data aren't the same tensors each time"),
+        (augmented, "not a fixed pair of tensors"),
         (recurrent, "torch can't run several of its models as one"),
         (missing, "some of its samples aren't finite"),
     ],
 )
-def test_it_learns_and_merges(
+def test_task_learns_and_merges(
     task: Callable[[Shard], Task], said: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     torch.manual_seed(0)
@@ -208,7 +207,7 @@ def test_it_learns_and_merges(
     assert after < 0.5 * before if swarm.metric.lower_is_better else after > before + 0.15
 
 
-def test_running_statistics_are_measured_again_after_a_merge() -> None:
+def test_running_statistics_are_remeasured_after_a_merge() -> None:
     """They belong to the weights; each node's own data is another here."""
     swarm = learners(normalised)
     name = "1.running_mean"
@@ -220,17 +219,16 @@ def test_running_statistics_are_measured_again_after_a_merge() -> None:
     torch.testing.assert_close(found, (INPUTS @ weight.T).mean(0), atol=0.1, rtol=0.1)
 
 
-@pytest.mark.parametrize(
-    ("task", "sentence"), [(shared, "make a new one at each call"), (unequal, "give all the same")]
-)
-def test_what_cannot_be_is_told(task: Callable[[Shard], Task], sentence: str) -> None:
-    with pytest.raises(ConfigError, match=sentence):
+@pytest.mark.parametrize(("task", "named"), [(shared, "one model"), (unequal, "node 1")])
+def test_rejects_shared_or_mismatched_models(task: Callable[[Shard], Task], named: str) -> None:
+    with raises(ErrorCode.INCONSISTENT_MODELS, "task") as caught:
         learners(task)
+    assert named in str(caught.value)
 
 
 @pytest.mark.parametrize("changes", [{"hidden": [8]}, {"convolutional": True}])
-def test_a_model_of_the_scenario_is_for_classes(changes: dict[str, object]) -> None:
-    with pytest.raises(ConfigError, match="this task has none"):
+def test_rejects_scenario_model_for_task_without_classes(changes: dict[str, object]) -> None:
+    with raises(ErrorCode.TASK_UNFIT_FOR_SCENARIO, next(iter(changes))):
         Learners(
             build({"task": "tests.simulations.test_other_metrics:error", "nodes": 2, **changes}),
             World(1),
@@ -238,8 +236,8 @@ def test_a_model_of_the_scenario_is_for_classes(changes: dict[str, object]) -> N
         )
 
 
-def test_a_split_that_the_task_does_not_ask_for_is_told() -> None:
-    with pytest.raises(ConfigError, match="divides its data itself"):
+def test_rejects_split_that_the_task_ignores() -> None:
+    with raises(ErrorCode.TASK_UNFIT_FOR_SCENARIO, "split"):
         Learners(
             build({"task": f"{__name__}:normalised", "nodes": 2, "split": "sizes"}), World(1), 2
         )

@@ -1,6 +1,4 @@
-"""Attacks do what they say, on the bytes that honest nodes receive; results are of honest nodes
-alone.
-"""
+"""Attacks change the bytes that honest nodes receive, and results cover only honest nodes."""
 
 from __future__ import annotations
 
@@ -13,7 +11,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.cli.main import main
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.events import Event, Frame
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.wire.codec import decode
@@ -27,6 +25,7 @@ from p2pnode.simulations.attacks.models import AttackerView, adaptive, alie, mim
 from p2pnode.simulations.environment.rules import DROP
 from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.simulation import Simulation
+from tests.support.errors import raises
 
 SMALL = (
     "nodes=5",
@@ -79,7 +78,7 @@ class Received:
     def first(self) -> State:
         """The attacker's first model.
 
-        Nobody has met anybody by then: but for the lie it is that of a run without.
+        No nodes have met by then, so only the attack distinguishes it from an honest run.
         """
         return self.model(self.offers[0].digest)
 
@@ -107,42 +106,42 @@ def flat(state: State) -> Tensor:
     [
         ("flip10", -10),
         *(
-            pytest.param(*one, marks=pytest.mark.long)
-            for one in (("flip", -1), ("zeros", 0), ("scale3", 3))
+            pytest.param(*item, marks=pytest.mark.long)
+            for item in (("flip", -1), ("zeros", 0), ("scale3", 3))
         ),
     ],
 )
-def test_a_model_times_a_number(attack: str, factor: int) -> None:
-    lie = received(attack)
+def test_scaling_attacks_multiply_the_model(attack: str, factor: int) -> None:
+    attacked = received(attack)
     honest = received("none")
-    assert torch.equal(flat(lie.first), factor * flat(honest.first))
-    assert lie.result.ok, lie.result.violations
-    assert lie.result.merges > 0
-    assert len({offer.digest for offer in lie.offers}) > 1, (
+    assert torch.equal(flat(attacked.first), factor * flat(honest.first))
+    assert attacked.result.ok, attacked.result.violations
+    assert attacked.result.merges > 0
+    assert len({offer.digest for offer in attacked.offers}) > 1, (
         "else its peers would ask for the same bytes too often"
     )
 
 
 @pytest.mark.long
-def test_progress_is_undone_ten_times() -> None:
-    lie = received("ipm")
+def test_ipm_undoes_ten_times_the_progress() -> None:
+    attacked = received("ipm")
     honest = received("none")
     progress = flat(honest.first) - flat(honest.start)
-    torch.testing.assert_close(flat(lie.first) - flat(lie.start), -9 * progress)
+    torch.testing.assert_close(flat(attacked.first) - flat(attacked.start), -9 * progress)
 
 
 @pytest.mark.long
-def test_noise_has_the_spread_of_the_model_and_nothing_else_of_it() -> None:
-    lie = received("noise").first
+def test_noise_matches_only_the_models_spread() -> None:
+    attacked = received("noise").first
     honest = received("none").initial
     weights = "0.weight"
-    assert float(lie[weights].std()) == pytest.approx(float(honest[weights].std()), rel=0.05)
+    assert float(attacked[weights].std()) == pytest.approx(float(honest[weights].std()), rel=0.05)
     assert (
         abs(
             float(
-                torch.corrcoef(torch.stack([lie[weights].flatten(), honest[weights].flatten()]))[
-                    0, 1
-                ]
+                torch.corrcoef(
+                    torch.stack([attacked[weights].flatten(), honest[weights].flatten()])
+                )[0, 1]
             )
         )
         < 0.1
@@ -151,33 +150,38 @@ def test_noise_has_the_spread_of_the_model_and_nothing_else_of_it() -> None:
 
 @pytest.mark.long
 def test_all_attackers_copy_an_honest_node() -> None:
-    lie = received("mimic")
-    copied = lie.models[-1]
-    honest = [lie.model(digest) for digest in sorted(lie.others & lie.arrived)]
-    assert any(torch.allclose(flat(copied), flat(one), rtol=1e-4, atol=0) for one in honest)
-    assert not {offer.digest for offer in lie.offers} & lie.others, "nor can one tell by the digest"
+    attacked = received("mimic")
+    copied = attacked.models[-1]
+    honest = [attacked.model(digest) for digest in sorted(attacked.others & attacked.arrived)]
+    assert any(
+        torch.allclose(flat(copied), flat(honest_model), rtol=1e-4, atol=0)
+        for honest_model in honest
+    )
+    assert not {offer.digest for offer in attacked.offers} & attacked.others, (
+        "nor can one tell by the digest"
+    )
 
 
 @pytest.mark.parametrize(("attack", "field"), [("ages", "age"), ("none+samples", "samples")])
-def test_claims_of_an_age_or_samples(attack: str, field: str) -> None:
-    lie = received(attack)
-    assert {getattr(offer, field) for offer in lie.offers} == {INFLATED_VALUE}
-    assert bool(flat(lie.first).any()) == attack.startswith("none"), (
+def test_offers_claim_inflated_age_or_samples(attack: str, field: str) -> None:
+    attacked = received(attack)
+    assert {getattr(offer, field) for offer in attacked.offers} == {INFLATED_VALUE}
+    assert bool(flat(attacked.first).any()) == attack.startswith("none"), (
         "zeros, unless joined with a model"
     )
 
 
 @pytest.mark.long
-def test_an_attacker_has_eight_names_more() -> None:
-    lie = received("sybil")
-    authors = {offer.author for offer in lie.offers}
-    assert lie.attacker in authors
+def test_sybil_offers_under_eight_fake_identities() -> None:
+    attacked = received("sybil")
+    authors = {offer.author for offer in attacked.offers}
+    assert attacked.attacker in authors
     assert len(authors) == SYBIL_IDENTITIES + 1
-    assert not any(flat(model).any() for model in lie.models)
+    assert not any(flat(model).any() for model in attacked.models)
 
 
 @pytest.mark.long
-def test_a_run_with_the_same_seed_is_the_same() -> None:
+def test_same_seed_gives_same_run() -> None:
     again = Received("noise")
     assert (
         again.result.trace_hash
@@ -187,7 +191,7 @@ def test_a_run_with_the_same_seed_is_the_same() -> None:
     assert again.result.series == received("noise").result.series
 
 
-def test_results_are_of_honest_nodes_alone() -> None:
+def test_results_cover_only_honest_nodes() -> None:
     """Out of reach, an attacker that knows everything wrong changes nothing."""
     found = []
     for attack in ("none", "labelflip"):
@@ -204,9 +208,7 @@ def test_results_are_of_honest_nodes_alone() -> None:
 
 
 @pytest.mark.long  # 10 s
-def test_who_has_four_attackers_among_five_neighbors_hears_the_honest_one_whatever_age_they_claim() -> (
-    None
-):
+def test_inflated_ages_do_not_drown_out_the_only_honest_neighbor() -> None:
     """It ended at 0.62, as alone: an honest model counted for nothing beside one of a billion
     steps.
     """
@@ -229,7 +231,7 @@ def test_a_grid_shows_means_over_seeds(
     assert (none.split()[0], zeros.split()[0]) == ("attack=none", "attack=zeros")
     assert "±" in none
     assert [run.partition(":")[0] for run in runs] == [
-        f"attack={one} seed={seed}" for one in ("none", "zeros") for seed in (1, 2)
+        f"attack={attack} seed={seed}" for attack in ("none", "zeros") for seed in (1, 2)
     ]
 
 
@@ -240,21 +242,27 @@ def known(honest: Sequence[State], target: float = 0.0) -> AttackerView:
     """Attackers that learned 1 and had 0 before; a model does the more damage the nearer it is to
     `target`.
     """
-    one = {"w": torch.ones(2)}
+    ones = {"w": torch.ones(2)}
     nothing = {"w": torch.zeros(2)}
 
     def damage(model: State) -> float:
         return -float((model["w"] - target).abs().sum())
 
     return AttackerView(
-        one, nothing, honest, honest[0], torch.Generator(), damage, lambda make: make()
+        learned=ones,
+        earlier=nothing,
+        honest=honest,
+        copied=honest[0],
+        generator=torch.Generator(),
+        damage=damage,
+        agreed=lambda make: make(),
     )
 
 
 HONEST = [{"w": torch.tensor([2.0, 1.0])}, {"w": torch.tensor([3.0, 1.0])}]
 
 
-def test_a_little_is_enough() -> None:
+def test_alie_sends_mean_minus_standard_deviations() -> None:
     spread = torch.tensor([1.0, 2.0, 3.0]).std(correction=0)
     torch.testing.assert_close(
         alie(known(HONEST))["w"], torch.stack([2 - 1.5 * spread, torch.tensor(1.0)])
@@ -262,26 +270,26 @@ def test_a_little_is_enough() -> None:
     torch.testing.assert_close(mimic(known(HONEST))["w"], HONEST[0]["w"])
 
 
-def test_who_knows_the_rule_sends_what_does_most_damage_by_it() -> None:
+def test_adaptive_attack_picks_most_damaging_model() -> None:
     tame, wild = (flat(adaptive(known(HONEST, target))) for target in (1.5, -100.0))
     mean = torch.tensor([2.0, 1.0])
     assert (wild - mean).norm() > 5 * (tame - mean).norm()
 
 
-def test_labels_flipped_and_pictures_marked() -> None:
-    pictures = torch.rand(4, 64)
+def test_data_attacks_flip_labels_and_mark_images() -> None:
+    images = torch.rand(4, 64)
     labels = torch.tensor([0, 9, 3, 4])
-    assert labelflip(pictures, labels, 10)[1].tolist() == [9, 0, 6, 5]
-    marked, changed = backdoor(pictures, labels, 10)
+    assert labelflip(images, labels, 10)[1].tolist() == [9, 0, 6, 5]
+    marked, changed = backdoor(images, labels, 10)
     assert changed.tolist() == [0, 9, 0, 4]
-    assert torch.equal(marked[1::2], pictures[1::2])
-    assert torch.equal(marked[::2], with_trigger(pictures)[::2])
-    assert (marked[0] != pictures[0]).sum() <= 4
-    with pytest.raises(ConfigError, match="take another attack"):
+    assert torch.equal(marked[1::2], images[1::2])
+    assert torch.equal(marked[::2], with_trigger(images)[::2])
+    assert (marked[0] != images[0]).sum() <= 4
+    with raises(ErrorCode.TASK_UNFIT_FOR_SCENARIO, "attack"):
         with_trigger(torch.rand(4, 63))
 
 
-def test_a_backdoor_works_on_who_learned_it() -> None:
+def test_backdoor_works_on_a_model_trained_with_it() -> None:
     simulation = Simulation(load("attacks", [*SMALL, "attack=backdoor", "seconds=4"], 1))
     simulation.rules.add(lambda packet: DROP)
     result = simulation.run()
@@ -292,14 +300,14 @@ def test_a_backdoor_works_on_who_learned_it() -> None:
     assert result.series[-1].trigger < 0.5
 
 
-def test_attacks_are_named_and_joined() -> None:
+def test_attacks_are_selected_by_name_and_combined() -> None:
     assert len({*ATTACKS}) == 15
     joined = Attack("backdoor+flip+sybil")
     assert [len(kind) for kind in (joined.data, joined.models, joined.claims)] == [1, 1, 1]
-    with pytest.raises(
-        ConfigError, match=r"there is no attack 'ailie'; take one of alie, .*joined by \+"
-    ) as caught:
+    with raises(ErrorCode.UNKNOWN_NAME, "attack") as caught:
         load("attacks", ["attack=flip+ailie"])
+    assert "'ailie'" in str(caught.value)
+    assert "alie, " in str(caught.value)
     assert "\n" not in str(caught.value)
-    with pytest.raises(ConfigError, match="set mode to models or modest"):
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "attack"):
         load("sparse", ["attack=flip"])

@@ -1,6 +1,4 @@
-"""What a swarm is compared with: a server beats being alone, and the command puts all of them into
-one table.
-"""
+"""The baselines that a swarm is compared with."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ SMALL = {
 }
 
 
-def test_a_server_knows_what_nobody_learns_alone() -> None:
+def test_server_beats_training_alone() -> None:
     curves = {name: series for name, _, series in baselines(build(SMALL), 62)}
     alone, server, pooled = (curves[name] for name in (ALONE, SERVER, POOLED))
     assert [point.steps for point in alone] == [0, 15, 30, 45, 60, 62]
@@ -39,7 +37,7 @@ def test_a_server_knows_what_nobody_learns_alone() -> None:
     )
 
 
-def test_each_has_the_learning_rate_that_suits_it() -> None:
+def test_each_baseline_tunes_its_learning_rate() -> None:
     fast = {**SMALL, "lr": 1.0, "momentum": 0.9}
     assert {name: factor for name, factor, _ in baselines(build(fast), 62)}[POOLED] == 0.25
     slow = {**SMALL, "lr": 0.01}
@@ -49,7 +47,7 @@ def test_each_has_the_learning_rate_that_suits_it() -> None:
     ] * 3
 
 
-def test_between_two_tests_lies_a_line() -> None:
+def test_at_steps_interpolates_linearly() -> None:
     series = [
         Point(0.0, 0, steps, mean, mean / 2, mean)
         for steps, mean in ((0.0, 0.1), (30.0, 0.7), (60.0, 0.9))
@@ -63,7 +61,7 @@ def test_between_two_tests_lies_a_line() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("as_json", [False, True])
-def test_the_command_prints_all_four(
+def test_command_prints_swarm_and_baselines(
     as_json: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     changes = [

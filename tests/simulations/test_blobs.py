@@ -1,4 +1,4 @@
-"""Models that simulated nodes keep: each once, and the older ones not in memory."""
+"""The blob cache stores each model once, and spills older models to disk."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from p2pnode.simulations.environment import blobs
 from p2pnode.simulations.environment.blobs import BlobCache
 
 
-def test_older_models_leave_memory_and_come_back_as_they_were(
+def test_older_blobs_are_spilled_and_read_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(blobs, "MEMORY_BYTES", 3000)
     blob_cache = BlobCache()
     contents = [bytes([index]) * 1000 for index in range(10)]
     kept = [blob_cache.add(data, Tree.of(data)) for data in contents]
-    assert [not one._data for one in kept] == [True] * 7 + [False] * 3
-    assert [one.data for one in kept] == contents
-    assert [one.has_chunk(0, memoryview(contents[0])) for one in kept] == [True] + [False] * 9
-    assert [one.has(bytes([9]) * 64, 936) for one in kept] == [False] * 9 + [True]
+    assert [not blob._data for blob in kept] == [True] * 7 + [False] * 3
+    assert [blob.data for blob in kept] == contents
+    assert [blob.has_chunk(0, memoryview(contents[0])) for blob in kept] == [True] + [False] * 9
+    assert [blob.has(bytes([9]) * 64, 936) for blob in kept] == [False] * 9 + [True]
     assert blob_cache.add(contents[0], Tree.of(contents[0])) is kept[0]
     del kept[2]
     gc.collect()
@@ -29,10 +29,10 @@ def test_older_models_leave_memory_and_come_back_as_they_were(
     more = blob_cache.add(b"more" * 250, Tree.of(b"more" * 250))
     assert blob_cache._spool is not None
     assert blob_cache._spool._end == 7000
-    assert [one.data for one in (*kept, more)] == [*contents[:2], *contents[3:], b"more" * 250]
+    assert [blob.data for blob in (*kept, more)] == [*contents[:2], *contents[3:], b"more" * 250]
 
 
-def test_a_chunk_of_a_known_model_is_not_hashed_again_and_any_other_is(
+def test_only_chunks_of_unknown_blobs_are_hashed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     blob_cache = BlobCache()

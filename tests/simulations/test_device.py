@@ -1,4 +1,4 @@
-"""Where models are trained, merged and tested: on the device that a scenario names."""
+"""Models are trained, merged and evaluated on the scenario's device."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ import math
 import pytest
 import torch
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.trainers import LocalTrainers
+from tests.support.errors import raises
 from tests.support.pretended_cuda import pretended_cuda
 
 MEANS = {"merge": "FedAvg", "merge_tolerance": 0.0}
@@ -37,7 +38,7 @@ def learned(device: str, **changes: object) -> list[object]:
             ],
         )
     merged = [trainers.merged(node) for node in range(3)]
-    assert all(one.kept and one.is_finite for one in merged)
+    assert all(outcome.kept and outcome.is_finite for outcome in merged)
     trainers.restore(0, models[0])
     return [
         losses,
@@ -49,7 +50,7 @@ def learned(device: str, **changes: object) -> list[object]:
 @pytest.mark.parametrize(
     "changes", [{}, pytest.param({"convolutional": True, **MEANS}, marks=pytest.mark.long)]
 )
-def test_all_tensors_are_in_one_place(changes: dict[str, object]) -> None:
+def test_all_tensors_are_on_one_device(changes: dict[str, object]) -> None:
     """On a device that is only pretended, so it shows nothing of a real one's arithmetic."""
     with pretended_cuda() as device:
         there = learned("auto", **changes)
@@ -59,7 +60,7 @@ def test_all_tensors_are_in_one_place(changes: dict[str, object]) -> None:
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no CUDA device")
 @pytest.mark.parametrize("changes", [{}, MEANS])
-def test_a_real_device_learns_as_the_cpu_does(changes: dict[str, object]) -> None:
+def test_real_device_learns_like_the_cpu(changes: dict[str, object]) -> None:
     there, here = (
         [loss for loss, _ in learned(device, **changes)[0]] for device in ("cuda", "cpu")
     )  # type: ignore[attr-defined]
@@ -70,11 +71,11 @@ def test_a_real_device_learns_as_the_cpu_does(changes: dict[str, object]) -> Non
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
-def test_a_device_that_is_not_there_is_told() -> None:
-    with pytest.raises(ConfigError, match="torch finds no CUDA device"):
+def test_rejects_missing_device() -> None:
+    with raises(ErrorCode.NO_GPU):
         run(build({"device": "cuda"}))
 
 
-def test_ledgers_are_for_the_cpu() -> None:
-    with pytest.raises(ConfigError, match="leave device out"):
+def test_ledger_modes_reject_other_devices() -> None:
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "device"):
         run(build({"device": "auto", "mode": "sparse", "same_init": True}))

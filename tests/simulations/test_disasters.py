@@ -1,10 +1,4 @@
-"""Half of a swarm vanishes, the half with the most links: whoever is left finds the others, and
-goes on learning.
-
-What a node starts with is its neighbors in a Barabási–Albert graph, nothing else.
-`P2PNODE_DISASTER_SEEDS` and `P2PNODE_DISASTER_NODES` run more; the learning curves of the whole
-setting are `benchmarks/figures/disaster.py`'s.
-"""
+"""After half of a swarm is lost, the survivors reconnect."""
 
 from __future__ import annotations
 
@@ -47,11 +41,11 @@ def disaster(seed: int, disaster_s: float) -> tuple[float, float]:
 
 
 @pytest.mark.long
-def test_no_survivor_is_alone_for_a_minute() -> None:
+def test_survivors_reconnect_within_a_minute() -> None:
     took = [disaster(seed, DISASTER_S) for seed in range(SEEDS)]
-    late = [one for one in took if one[1] > TOGETHER_S]
-    social = sorted(one[0] for one in took)
-    whole = sorted(one[1] for one in took)
+    late = [times for times in took if times[1] > TOGETHER_S]
+    social = sorted(times[0] for times in took)
+    whole = sorted(times[1] for times in took)
     facts = {
         "alone_s_worst": social[-1],
         "whole_s_p50": whole[len(whole) // 2],
@@ -62,7 +56,7 @@ def test_no_survivor_is_alone_for_a_minute() -> None:
 
 
 @pytest.mark.long
-def test_who_knew_two_others_that_die_soon_after_has_heard_of_more_by_then() -> None:
+def test_newcomer_learns_more_contacts_before_its_first_two_die() -> None:
     """The first shuffle goes out with the first link: ten seconds of waiting were too many."""
     for seed in range(SEEDS):
         assert max(disaster(seed, 6.0)) <= TOGETHER_S, seed
@@ -70,7 +64,7 @@ def test_who_knew_two_others_that_die_soon_after_has_heard_of_more_by_then() -> 
 
 @pytest.mark.long  # test_faults.py has it smaller
 @pytest.mark.parametrize("repair", [True, False])
-def test_the_scenario_small(repair: bool) -> None:
+def test_small_disaster_scenario_passes(repair: bool) -> None:
     small = [
         "task=digits",
         "nodes=16",
@@ -92,7 +86,7 @@ def test_the_scenario_small(repair: bool) -> None:
 
 
 @pytest.mark.long
-def test_nights_at_random_leave_nobody_alone_who_is_on() -> None:
+def test_random_nights_isolate_no_running_node() -> None:
     result = run(
         load("night", ["nodes=12", "seconds=70", "hidden=[8]", "local_steps=1", "evaluate_s=70"])
     )

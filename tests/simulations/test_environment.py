@@ -1,4 +1,4 @@
-"""Virtual time, randomness, rules, wires and topologies: the ground a simulation stands on."""
+"""Virtual time, randomness, packet rules, links and topologies."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.events import DialFailed, Event, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, Identity, PeerId
 from p2pnode.simulations.environment.network import (
@@ -34,6 +34,7 @@ from p2pnode.simulations.environment.signatures import Signatures, SimulatedIden
 from p2pnode.simulations.environment.topology import components, neighbors
 from p2pnode.simulations.environment.world import World, tag_of
 from p2pnode.simulations.scenarios.scenario import TOPOLOGIES
+from tests.support.errors import raises
 
 LATENCY_S = 0.1
 BYTES_PER_S = 1e6
@@ -109,7 +110,7 @@ class Bench:
 # --- time and randomness --------------------------------------------------------------------------
 
 
-def test_things_due_at_once_happen_in_the_order_asked_for() -> None:
+def test_simultaneous_actions_run_in_scheduling_order() -> None:
     world = World(1)
     seen = []
 
@@ -127,7 +128,7 @@ def test_things_due_at_once_happen_in_the_order_asked_for() -> None:
     assert seen[-1] == (2.0, "later")
 
 
-def test_whatever_is_scheduled_meanwhile_happens_in_the_order_of_time() -> None:
+def test_actions_scheduled_during_a_run_are_ordered_by_time() -> None:
     world = World(1)
     seen = []
     draw = Random(1)
@@ -146,19 +147,19 @@ def test_whatever_is_scheduled_meanwhile_happens_in_the_order_of_time() -> None:
     assert len(seen) == 2 * 499 + 1, "nothing is forgotten"
 
 
-def test_a_new_consumer_of_randomness_shifts_nobody() -> None:
-    one = World(5)
+def test_new_random_consumer_does_not_affect_others() -> None:
+    first = World(5)
     other = World(5)
     other.randomness("newcomer").random()
-    assert [one.randomness("core", i).random() for i in range(3)] == [
+    assert [first.randomness("core", i).random() for i in range(3)] == [
         other.randomness("core", i).random() for i in range(3)
     ]
-    assert one.randomness("core", 1).random() != one.randomness("core", 11).random()
+    assert first.randomness("core", 1).random() != first.randomness("core", 11).random()
     assert World(5).seed("core", 1) != World(6).seed("core", 1)
     assert World(5).seed("a", "bc") != World(5).seed("ab", "c")
 
 
-def test_the_trace_tells_time_node_and_content_apart() -> None:
+def test_trace_depends_on_time_node_and_content() -> None:
     def trace(now: float, node: int, data: bytes) -> str:
         world = World(1)
         world.run(now)
@@ -176,7 +177,7 @@ def test_the_trace_tells_time_node_and_content_apart() -> None:
     assert hashes[0] == hashes[-1]
 
 
-def test_every_event_has_a_tag_of_its_own_in_the_trace() -> None:
+def test_event_tags_are_unique() -> None:
     """So that renaming a class changes no hash."""
     kinds = {kind.__name__ for kind in get_args(Event)}
     assert len(set(map(tag_of, kinds))) == len(kinds)
@@ -197,7 +198,7 @@ def _packet(kind: PacketKind = PacketKind.FRAME) -> Packet:
     return Packet(kind, 0, 1, 0.0)
 
 
-def test_a_drop_is_a_drop_and_delays_add_up() -> None:
+def test_drop_wins_and_delays_add_up() -> None:
     rules = PacketRules()
     assert rules.apply(_packet()) == Verdict()
     rules.add(lambda packet: PASS)
@@ -216,7 +217,7 @@ def test_a_drop_is_a_drop_and_delays_add_up() -> None:
     assert rules.apply(_packet()) == Verdict()
 
 
-def test_loss_takes_its_share_of_frames_and_nothing_else() -> None:
+def test_loss_drops_its_fraction_of_frames_only() -> None:
     rule = loss(0.2, Random(3))
     lost = sum(rule(_packet()) == DROP for _ in range(5000))
     assert 900 < lost < 1100
@@ -242,7 +243,7 @@ def test_a_link_opens_at_both_ends_after_the_handshake() -> None:
     ]
 
 
-def test_frames_take_latency_and_their_turn_on_the_uplink() -> None:
+def test_frames_wait_for_latency_and_uplink() -> None:
     bench = Bench().connected()
     for data in (b"x" * 500_000, b"y" * 500_000):
         bench.send(0, 1, data, bulk=True)
@@ -258,7 +259,7 @@ def test_frames_take_latency_and_their_turn_on_the_uplink() -> None:
     assert (bench.network.messages, bench.network.bytes) == (4, 1_000_002)
 
 
-def test_a_delayed_frame_holds_up_those_behind_it() -> None:
+def test_delayed_frame_blocks_later_frames() -> None:
     bench = Bench().connected()
     lift = bench.rules.add(lambda packet: Verdict(delay_s=2.0))
     bench.send(0, 1, b"first")
@@ -269,7 +270,7 @@ def test_a_delayed_frame_holds_up_those_behind_it() -> None:
     assert bench.machines[1].frames()[1][0] == pytest.approx(3.1, abs=1e-3)
 
 
-def test_a_lost_frame_is_counted_and_its_link_stays() -> None:
+def test_lost_frame_is_counted_and_link_stays_up() -> None:
     bench = Bench().connected()
     with active(bench.rules, lambda packet: DROP):
         bench.send(0, 1, b"gone")
@@ -279,7 +280,7 @@ def test_a_lost_frame_is_counted_and_its_link_stays() -> None:
     assert (bench.network.messages, bench.network.lost) == (2, 1)
 
 
-def test_more_than_the_queue_holds_is_dropped() -> None:
+def test_full_queue_drops_frames() -> None:
     bench = Bench().connected()
     chunk = bytes(1 << 20)
     for _ in range(80):
@@ -287,7 +288,7 @@ def test_more_than_the_queue_holds_is_dropped() -> None:
     assert bench.network.dropped == 80 - 64
 
 
-def test_hanging_up_sends_what_is_queued_first() -> None:
+def test_hang_up_flushes_queued_frames() -> None:
     bench = Bench().connected()
     bench.send(0, 1, b"x" * 1_000_000, bulk=True)
     bench.hang_up(0, 1)
@@ -299,7 +300,7 @@ def test_hanging_up_sends_what_is_queued_first() -> None:
     assert far.last()[0] == pytest.approx(2.1)
 
 
-def test_a_flush_does_not_last_for_ever() -> None:
+def test_flush_has_a_time_limit() -> None:
     bench = Bench().connected()
     bench.send(0, 1, b"x" * 20_000_000, bulk=True)
     bench.hang_up(0, 1)
@@ -308,7 +309,7 @@ def test_a_flush_does_not_last_for_ever() -> None:
     assert not bench.machines[1].up
 
 
-def test_a_link_that_is_cut_loses_what_is_under_way_and_both_are_told() -> None:
+def test_broken_link_loses_frames_and_notifies_both_ends() -> None:
     bench = Bench().connected()
     assert bench.network.up == [(0, 1)]
     bench.send(0, 1, b"x" * 1000)
@@ -324,7 +325,7 @@ def test_a_link_that_is_cut_loses_what_is_under_way_and_both_are_told() -> None:
     assert not bench.machines[1].frames()
 
 
-def test_two_who_dial_each_other_get_one_link() -> None:
+def test_simultaneous_dials_open_one_link() -> None:
     bench = Bench()
     bench.dial(0, 1)
     bench.world.run(0.05)
@@ -336,7 +337,7 @@ def test_two_who_dial_each_other_get_one_link() -> None:
     ]
 
 
-def test_dialing_nobody_nowhere_and_the_dead() -> None:
+def test_dial_fails_for_unknown_or_stopped_peer() -> None:
     bench = Bench(4)
     near, far = bench.machines[:2]
     bench.network.dial(near, None, ("/sim/99/p2p/nobody",))
@@ -351,7 +352,7 @@ def test_dialing_nobody_nowhere_and_the_dead() -> None:
     assert failures[2:] == [(pytest.approx(0.4), "refused"), (pytest.approx(5.3), "timed out")]
 
 
-def test_a_partition_stops_dials() -> None:
+def test_partition_blocks_dials() -> None:
     bench = Bench()
     bench.rules.add(lambda packet: DROP)
     bench.dial(0, 1)
@@ -362,7 +363,7 @@ def test_a_partition_stops_dials() -> None:
     )
 
 
-def test_a_process_that_ends_closes_its_links_and_lost_power_does_not() -> None:
+def test_exit_closes_links_but_power_loss_does_not() -> None:
     ended = Bench().connected()
     dark = Bench().connected()
     ended.stop(0, silent=False)
@@ -399,25 +400,25 @@ ACTS = st.one_of(
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.floats(0, 0.5), ACTS), max_size=40))
-def test_links_keep_their_contract_whatever_is_done_to_them(
+def test_links_keep_their_contract_under_random_faults(
     faults: list[tuple[float, tuple[str, int, int]]],
 ) -> None:
     bench = Bench(3)
     sent = 0
-    for wait, (act, one, other) in faults:
+    for wait, (act, first, other) in faults:
         bench.world.run(bench.world.now + wait)
-        machine = bench.machines[one]
-        if not machine.alive or (act != "stop" and one == other):
+        machine = bench.machines[first]
+        if not machine.alive or (act != "stop" and first == other):
             continue
         if act == "stop":
-            bench.stop(one, silent=bool(other))
+            bench.stop(first, silent=bool(other))
         elif act == "send":
             sent += 1
-            bench.send(one, other, sent.to_bytes(4, "big"))
+            bench.send(first, other, sent.to_bytes(4, "big"))
         elif act == "hang_up":
-            bench.hang_up(one, other)
+            bench.hang_up(first, other)
         elif bench.machines[other].peer not in machine.up:
-            bench.dial(one, other)
+            bench.dial(first, other)
     bench.world.run(bench.world.now + 60)
     # What Recorder asserts on the way, and: order, and links known at both ends.
     for machine in bench.machines:
@@ -436,7 +437,7 @@ def test_links_keep_their_contract_whatever_is_done_to_them(
 
 
 @pytest.mark.parametrize("kind", [kind for kind in TOPOLOGIES if kind != "overlay"])
-def test_topologies_are_connected_symmetric_and_the_same_for_a_seed(kind: str) -> None:
+def test_topologies_are_connected_symmetric_and_deterministic(kind: str) -> None:
     graph = neighbors(kind, 20, 4, seed=3)
     assert graph == neighbors(kind, 20, 4, seed=3)
     assert graph is not None
@@ -451,10 +452,10 @@ def test_topologies_are_connected_symmetric_and_the_same_for_a_seed(kind: str) -
     assert degrees == {"fully_connected": {19}, "ring": {2}, "k_regular": {4}}.get(kind, degrees)
 
 
-def test_impossible_topologies_are_named() -> None:
-    with pytest.raises(ConfigError, match="change degree or nodes"):
+def test_rejects_impossible_topologies() -> None:
+    with raises(ErrorCode.IMPOSSIBLE_TOPOLOGY, "degree"):
         neighbors("k_regular", 5, 5, seed=1)
-    with pytest.raises(ConfigError, match="raise degree"):
+    with raises(ErrorCode.IMPOSSIBLE_TOPOLOGY, "degree"):
         neighbors("erdos_renyi", 200, 1, seed=1)
     assert neighbors("overlay", 5, 5, seed=1) is None
     assert components([1, 2, 3, 4], [(1, 2)], [1, 2, 3, 4]) == 3
@@ -464,16 +465,16 @@ def test_impossible_topologies_are_named() -> None:
 # --- signatures -----------------------------------------------------------------------------------
 
 
-def test_a_simulated_signature_holds_for_its_key_purpose_and_text_alone() -> None:
+def test_simulated_signature_binds_key_context_and_body() -> None:
     run = Signatures()
-    one, other = (SimulatedIdentity(bytes([number]) * 32, run) for number in (1, 2))
-    signature = one.sign(b"for ", b"this")
+    first, other = (SimulatedIdentity(bytes([number]) * 32, run) for number in (1, 2))
+    signature = first.sign(b"for ", b"this")
     assert len(signature) == SIGNATURE_BYTES
-    assert other.verify(one.peer, b"for ", b"this", signature)
-    assert not other.verify(one.peer, b"for ", b"that", signature)
-    assert not other.verify(one.peer, b"not ", b"this", signature)
-    assert not one.verify(other.peer, b"for ", b"this", signature)
+    assert other.verify(first.peer, b"for ", b"this", signature)
+    assert not other.verify(first.peer, b"for ", b"that", signature)
+    assert not other.verify(first.peer, b"not ", b"this", signature)
+    assert not first.verify(other.peer, b"for ", b"this", signature)
     stranger = Identity(bytes([3]) * 32)
-    assert one.verify(stranger.peer, b"for ", b"this", stranger.sign(b"for ", b"this")), (
+    assert first.verify(stranger.peer, b"for ", b"this", stranger.sign(b"for ", b"this")), (
         "its key isn't of this run"
     )

@@ -1,4 +1,4 @@
-"""A fast run says of learning what a faithful one says, and refuses what it can't have."""
+"""Fast runs learn like faithful runs, and reject scenarios that need a network."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from statistics import mean
 import pytest
 import torch
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.result import Result
@@ -19,6 +19,7 @@ from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.batched_merges import MergePlan, merge_together
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.trainers import LocalTrainers
+from tests.support.errors import raises
 
 SWARM = build(
     {
@@ -39,24 +40,24 @@ def runs(**changes: object) -> list[Result]:
 
 
 @pytest.mark.long
-def test_a_fast_run_ends_where_a_faithful_one_ends() -> None:
+def test_fast_run_ends_like_a_faithful_run() -> None:
     """Within 0.02 in the mean of three seeds; measured: 0.941 and 0.942."""
     fast = runs()
     faithful = runs(fidelity="faithful")
     assert all(result.ok for result in faithful)
     ours, theirs = (
-        mean(one.series[-1].accuracy_mean for one in several) for several in (fast, faithful)
+        mean(item.series[-1].accuracy_mean for item in several) for several in (fast, faithful)
     )
     assert ours == pytest.approx(theirs, abs=0.02)
-    assert mean(one.merges for one in fast) == pytest.approx(
-        mean(one.merges for one in faithful), rel=0.15
+    assert mean(item.merges for item in fast) == pytest.approx(
+        mean(item.merges for item in faithful), rel=0.15
     )
-    assert mean(one.bytes for one in fast) == pytest.approx(
-        mean(one.bytes for one in faithful), rel=0.35
+    assert mean(item.bytes for item in fast) == pytest.approx(
+        mean(item.bytes for item in faithful), rel=0.35
     )
 
 
-def test_the_same_seed_is_the_same_run() -> None:
+def test_same_seed_gives_same_run() -> None:
     short = replace(SWARM, seconds=1.5)
     first = run(short)
     again = run(short)
@@ -65,7 +66,7 @@ def test_the_same_seed_is_the_same_run() -> None:
     assert first.series == again.series
 
 
-def test_merges_together_are_merges_alone() -> None:
+def test_batched_merges_equal_separate_merges() -> None:
     scenario = replace(SWARM, nodes=6, merge="FedAvg", merge_tolerance=0.0)
     wanted = [
         MergePlan(0, 2.0, [1, 2], [1.0, 0.5]),
@@ -87,7 +88,7 @@ def test_merges_together_are_merges_alone() -> None:
         torch.testing.assert_close(value, found[1][name], msg=name)
 
 
-def test_merges_that_wait_are_carried_out_when_the_first_is_due() -> None:
+def test_queued_merges_run_when_the_first_is_due() -> None:
     scenario = replace(SWARM, nodes=6, merge="FedAvg", merge_tolerance=0.0)
     found = []
     for together in (True, False):
@@ -120,7 +121,7 @@ def test_merges_that_wait_are_carried_out_when_the_first_is_due() -> None:
         torch.testing.assert_close(value, found[1][name], msg=name)
 
 
-def test_local_steps_begin_beyond_a_merge_that_followed_a_merge() -> None:
+def test_momentum_applies_after_consecutive_merges() -> None:
     """In a faithful run, whose peers get the merged model itself, and in a fast one."""
     learners = Learners(
         replace(SWARM, nodes=2, merge="FedAvg", merge_tolerance=0.0, merge_momentum=0.5),
@@ -153,7 +154,7 @@ def test_local_steps_begin_beyond_a_merge_that_followed_a_merge() -> None:
     assert calm.series[-1] != quick.series[-1]
 
 
-def test_models_that_came_are_merged_whichever_node_takes_them() -> None:
+def test_batched_merge_handles_uneven_inputs() -> None:
     """They are fewer than there are nodes, and not as many for each."""
     learners = Learners(replace(SWARM, nodes=6, merge="FedAvg", merge_tolerance=0.0), World(1), 6)
     offered = {name: value[:3].clone() for name, value in learners.fleet.state.items()}
@@ -161,6 +162,7 @@ def test_models_that_came_are_merged_whichever_node_takes_them() -> None:
     assert merge_together(learners, offered, wanted) == [True, True]
 
 
-def test_what_needs_a_network_is_refused() -> None:
-    with pytest.raises(ConfigError, match="leave loss, mode out, or fidelity"):
+def test_rejects_scenario_that_needs_a_network() -> None:
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "loss") as caught:
         run(replace(SWARM, loss=0.1, mode="sparse", same_init=True))
+    assert "loss, mode" in str(caught.value)

@@ -1,6 +1,4 @@
-"""Misfortunes one by one: what each does to the network, to a node and to its disk, and what is
-left afterwards.
-"""
+"""The effect of each kind of fault on the network, a node and its disk."""
 
 from __future__ import annotations
 
@@ -12,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.effects import Merge, MergeInput
 from p2pnode.protocols.api.events import Frame
 from p2pnode.protocols.core.status import CoreStatus
@@ -43,6 +41,7 @@ from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation, run
 from p2pnode.simulations.swarm.checks import Checks
 from p2pnode.simulations.violations import ViolationKind
+from tests.support.errors import raises
 from tests.support.simulations import CheckedNode
 
 SMALL = {
@@ -81,7 +80,7 @@ OTHER_SHAPES = ("lopsided", "one", "bridge", "one_way", "flapping")
 @pytest.mark.parametrize(
     ("shape", "size"), [("halves", 10), ("flapping", 10), ("lopsided", 2), ("one", 1)]
 )
-def test_parts_have_their_shape(shape: str, size: int) -> None:
+def test_partitions_have_their_shape(shape: str, size: int) -> None:
     order = list(range(20))
     Random(1).shuffle(order)
     heard = reached(partition_of_shape(shape, order), PacketKind.FRAME, 20)
@@ -91,7 +90,7 @@ def test_parts_have_their_shape(shape: str, size: int) -> None:
     }
 
 
-def test_one_way_is_one_way_and_opens_no_link() -> None:
+def test_one_way_partition_passes_one_direction_and_no_dials() -> None:
     rule = one_way({0, 1, 2})
     assert reached(rule, PacketKind.FRAME) == reached(rule, PacketKind.CLOSE)
     assert (0, 3) in reached(rule, PacketKind.FRAME)
@@ -99,7 +98,7 @@ def test_one_way_is_one_way_and_opens_no_link() -> None:
     assert not {(0, 3), (3, 0)} & reached(rule, PacketKind.DIAL)
 
 
-def test_a_bridge_is_heard_by_both_sides() -> None:
+def test_bridge_reaches_both_sides() -> None:
     heard = reached(bridged({0, 1, 2}, 5), PacketKind.FRAME)
     assert {(0, 5), (5, 0), (3, 5), (5, 3), (0, 1), (3, 4)} <= heard
     assert not {(0, 3), (3, 0), (1, 4)} & heard
@@ -123,7 +122,7 @@ def test_a_partition_ends(shape: str) -> None:
 
 
 @pytest.mark.long
-def test_islands_learn_apart_and_then_meet() -> None:
+def test_islands_learn_separately_and_then_meet() -> None:
     apart = {
         "islands": 2,
         "topology": "fully_connected",
@@ -154,12 +153,14 @@ def test_islands_learn_apart_and_then_meet() -> None:
 # --- contacts -------------------------------------------------------------------------------------
 
 
-def test_contacts_are_read_and_nothing_else_passes(tmp_path: Path) -> None:
+def test_only_packets_during_contacts_pass(tmp_path: Path) -> None:
     trace = tmp_path / "trace.txt"
     # Windows writes a byte order mark.
     trace.write_text("\ufeff20 1 2 10.5  # later\n\n2 0 1 10\n5 1 0 1\n", "utf-8")
     contacts = read_contacts(trace, 3)
-    assert [(one.start, one.one, one.other, one.duration) for one in contacts] == [
+    assert [
+        (contact.start, contact.first, contact.second, contact.duration) for contact in contacts
+    ] == [
         (2, 0, 1, 10),
         (5, 1, 0, 1),
         (20, 1, 2, 10.5),
@@ -167,7 +168,9 @@ def test_contacts_are_read_and_nothing_else_passes(tmp_path: Path) -> None:
     rule = only_contacts(contacts)
     passing = [(at, a, b) for at in (1, 2, 7, 11.9, 12, 25, 31) for a in range(3) for b in range(3)]
     heard = [
-        one for one in passing if rule(Packet(PacketKind.FRAME, one[1], one[2], one[0])) == PASS
+        contact
+        for contact in passing
+        if rule(Packet(PacketKind.FRAME, contact[1], contact[2], contact[0])) == PASS
     ]
     assert heard == [
         (2, 0, 1),
@@ -182,29 +185,31 @@ def test_contacts_are_read_and_nothing_else_passes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "sentence"),
+    ("line", "code", "subject"),
     [
-        ("1 0 2", "write lines 'time a b duration'"),
-        ("1 0 two 3", "write lines 'time a b duration'"),
-        ("1 0 2 3 4", "write lines 'time a b duration'"),
-        ("-1 0 2 3", "a time from 0 on"),
-        ("1 0 2 0", "a duration above 0"),
-        ("nan 0 2 1", "a time from 0 on"),
-        ("1 0 3 1", "contact .1 0 3 1. in trace.txt needs .* two different nodes from 0 to 2"),
-        ("1 1 1 1", "two different nodes"),
+        ("1 0 2", ErrorCode.UNREADABLE_FILE, "contacts"),
+        ("1 0 two 3", ErrorCode.UNREADABLE_FILE, "contacts"),
+        ("1 0 2 3 4", ErrorCode.UNREADABLE_FILE, "contacts"),
+        ("-1 0 2 3", ErrorCode.INVALID_VALUE, "contacts"),
+        ("1 0 2 0", ErrorCode.INVALID_VALUE, "contacts"),
+        ("nan 0 2 1", ErrorCode.INVALID_VALUE, "contacts"),
+        ("1 0 3 1", ErrorCode.INVALID_VALUE, "contacts"),
+        ("1 1 1 1", ErrorCode.INVALID_VALUE, "contacts"),
     ],
 )
-def test_a_bad_line_is_one_sentence(tmp_path: Path, line: str, sentence: str) -> None:
+def test_rejects_invalid_contact_line(
+    tmp_path: Path, line: str, code: ErrorCode, subject: str | None
+) -> None:
     trace = tmp_path / "trace.txt"
     trace.write_text(line + "\n")
-    with pytest.raises(ConfigError, match=sentence) as caught:
+    with raises(code, subject) as caught:
         read_contacts(trace, 3)
     assert "\n" not in str(caught.value)
-    with pytest.raises(ConfigError, match="can't be read"):
+    with raises(ErrorCode.UNREADABLE_FILE, "contacts"):
         read_contacts(tmp_path / "none.txt", 3)
 
 
-def test_a_trace_lies_beside_its_scenario(tmp_path: Path) -> None:
+def test_contact_trace_is_relative_to_the_scenario(tmp_path: Path) -> None:
     (tmp_path / "trace.txt").write_text("1 0 1 5\n")
     (tmp_path / "mine.toml").write_text(
         'nodes = 3\nhidden = [4]\ncontacts = "trace.txt"\nseconds = 8.0\n'
@@ -224,7 +229,7 @@ def test_a_trace_lies_beside_its_scenario(tmp_path: Path) -> None:
 # --- wires ----------------------------------------------------------------------------------------
 
 
-def test_repeated_late_and_held_frames() -> None:
+def test_rules_duplicate_reorder_and_hold_frames() -> None:
     frame = Packet(PacketKind.FRAME, 0, 1, 2.0)
     rules = PacketRules()
     rules.add(duplicated(1.0, 3.0, Random(1)))
@@ -248,7 +253,7 @@ def test_repeated_late_and_held_frames() -> None:
     assert hold_until(5.0, (0,))(Packet(PacketKind.FRAME, 0, 1, 5.0)) == PASS
 
 
-def test_moments_are_as_many_as_was_said() -> None:
+def test_random_times_match_their_rate() -> None:
     found = random_times(6.0, 6000.0, Random(2))
     assert found == sorted(found)
     assert 540 < len(found) < 660
@@ -269,7 +274,7 @@ WIRES: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("kind", ["unordered", pytest.param("slow", marks=pytest.mark.long)])
-def test_bad_wires_break_no_promise_and_get_well(kind: str) -> None:
+def test_swarm_recovers_from_link_faults(kind: str) -> None:
     result = run(small(**WIRES[kind], seconds=24.0, heal_s=12.0))
     assert result.ok, result.violations
     assert result.merges > 20
@@ -280,17 +285,17 @@ def test_bad_wires_break_no_promise_and_get_well(kind: str) -> None:
 # --- machines -------------------------------------------------------------------------------------
 
 
-def test_nights_are_as_long_as_was_said() -> None:
+def test_nights_match_on_share() -> None:
     for more in ({"on_s": 20.0}, {"day_s": 100.0}):
         scenario = small(seconds=20_000.0, on_share=0.3, **more)
         spans = nights(scenario, Random(3), 20_000.0)
         assert all(start < end <= 20_000 for start, end in spans)
-        assert all(one[1] <= other[0] for one, other in pairwise(spans))
+        assert all(night[1] <= other[0] for night, other in pairwise(spans))
         assert 0.6 < sum(end - start for start, end in spans) / 20_000 < 0.8
     assert nights(small(), Random(3), 100.0) == []
 
 
-def test_a_node_that_is_frozen_is_told_everything_afterwards() -> None:
+def test_paused_node_handles_queued_events_on_resume() -> None:
     simulation = Simulation(small())
     simulation.world.run(6.0)
     node = simulation.nodes[3]
@@ -330,7 +335,7 @@ NIGHTS = {
         pytest.param("scalars", NIGHTS, marks=pytest.mark.long),
     ],
 )
-def test_machines_that_fail_break_no_promise_and_get_well(mode: str, bad: dict[str, Any]) -> None:
+def test_swarm_recovers_from_machine_faults(mode: str, bad: dict[str, Any]) -> None:
     scalars = {
         "scalar_lr": 1e-3,
         "epsilon": 1e-3,
@@ -347,7 +352,7 @@ def test_machines_that_fail_break_no_promise_and_get_well(mode: str, bad: dict[s
 
 
 @pytest.mark.long
-def test_a_disaster_takes_the_most_linked_and_repair_finds_new_neighbors() -> None:
+def test_disaster_kills_most_linked_nodes_and_repair_reconnects() -> None:
     many = {
         "nodes": 14,
         "topology": "barabasi_albert",
@@ -372,30 +377,37 @@ def test_a_disaster_takes_the_most_linked_and_repair_finds_new_neighbors() -> No
 
 
 @pytest.mark.parametrize(
-    ("changes", "sentence"),
+    ("changes", "code", "subject"),
     [
         (
             {"partition_shape": "quarters"},
-            "no partition_shape 'quarters'; take one of halves, lopsided",
+            ErrorCode.UNKNOWN_NAME,
+            "partition_shape",
         ),
-        ({"loss_fraction": 0.5}, "set disaster_s"),
-        ({"repair": True}, "the overlay repairs itself"),
-        ({"disjoint_classes": True}, "set islands=2"),
-        ({"islands": 7}, "more islands than nodes"),
-        ({"islands": 2, "islands_until_s": 99.0}, "after the end"),
-        ({"day_s": 100.0}, "set on_share below 1"),
-        ({"topology": "ring", "leave_per_minute": 0.1}, "repair=true"),
+        ({"loss_fraction": 0.5}, ErrorCode.CONFLICTING_SETTINGS, "disaster_s"),
+        ({"repair": True}, ErrorCode.CONFLICTING_SETTINGS, "repair"),
+        ({"disjoint_classes": True}, ErrorCode.CONFLICTING_SETTINGS, "disjoint_classes"),
+        ({"islands": 7}, ErrorCode.CONFLICTING_SETTINGS, "islands"),
+        (
+            {"islands": 2, "islands_until_s": 99.0},
+            ErrorCode.CONFLICTING_SETTINGS,
+            "islands_until_s",
+        ),
+        ({"day_s": 100.0}, ErrorCode.CONFLICTING_SETTINGS, "on_share"),
+        ({"topology": "ring", "leave_per_minute": 0.1}, ErrorCode.CONFLICTING_SETTINGS, "topology"),
     ],
 )
-def test_a_wrong_scenario_is_told_in_a_sentence(changes: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(ConfigError, match=sentence):
+def test_rejects_invalid_fault_keys(
+    changes: dict[str, Any], code: ErrorCode, subject: str | None
+) -> None:
+    with raises(code, subject):
         small(**changes)
 
 
 # --- disks ----------------------------------------------------------------------------------------
 
 
-def test_what_is_synced_lasts_and_of_the_rest_any_part_at_the_front() -> None:
+def test_crash_keeps_synced_writes_and_a_prefix_of_pending_ones() -> None:
     left: set[int] = set()
     for seed in range(50):
         world = World(seed)
@@ -411,7 +423,7 @@ def test_what_is_synced_lasts_and_of_the_rest_any_part_at_the_front() -> None:
     assert left == {2, 3, 4, 5}
 
 
-def test_a_full_disk_answers_when_there_is_room() -> None:
+def test_write_to_full_disk_completes_when_space_returns() -> None:
     world = World(1)
     disk = SimulatedDisk()
     told = list[float]()
@@ -421,19 +433,19 @@ def test_a_full_disk_answers_when_there_is_room() -> None:
     assert told == [7.5]
 
 
-def test_a_checkpoint_that_is_torn_gives_way_to_the_one_before() -> None:
+def test_torn_checkpoint_falls_back_to_the_previous_one() -> None:
     disk = SimulatedDisk()
     model = Simulation(small()).environment.blob_cache
     assert not model
     for at in (1.0, 2.0, 3.0):
         disk.add_checkpoint(SimulatedCheckpoint(at=at, model=None))  # type: ignore[arg-type]
-    assert [one.at for one in disk.checkpoints] == [2.0, 3.0]
+    assert [checkpoint.at for checkpoint in disk.checkpoints] == [2.0, 3.0]
     disk.crash(Random(1), torn=True)
     disk.crash(Random(1), torn=True)
-    assert [one.at for one in disk.checkpoints] == [2.0]
+    assert [checkpoint.at for checkpoint in disk.checkpoints] == [2.0]
 
 
-def test_who_comes_back_goes_on_from_its_checkpoint() -> None:
+def test_restarted_node_resumes_from_its_checkpoint() -> None:
     simulation = Simulation(small(crash_per_minute=0.0))
     simulation.world.run(10.5)
     swarm = simulation.swarm
@@ -446,7 +458,7 @@ def test_who_comes_back_goes_on_from_its_checkpoint() -> None:
     back: CoreStatus = simulation.nodes[4].core.status(12.0)
     assert (back.steps, back.age, back.digest) == (saved.steps, saved.age, saved.model.tree.digest)
     assert back.sequence >= seen.sequence
-    assert {one.peer for one in saved.known} >= {one.peer for one in back.known}
+    assert {contact.peer for contact in saved.known} >= {contact.peer for contact in back.known}
     assert back.passive_count > 0
     result = simulation.run()
     assert result.ok, result.violations
@@ -462,7 +474,7 @@ def _merge(checks: Checks, digest: bytes) -> list[ViolationKind]:
     return [violation.kind for violation in checks.violations[before:]]
 
 
-def test_what_went_into_the_checkpoint_is_not_merged_again_and_what_was_lost_may_be() -> None:
+def test_only_merges_lost_in_a_crash_may_be_repeated() -> None:
     node = CheckedNode()
     author = node.author
     scope = node.scope
@@ -477,7 +489,7 @@ def test_what_went_into_the_checkpoint_is_not_merged_again_and_what_was_lost_may
     assert _merge(node.checks, b"a") == [ViolationKind.MERGED_TWICE]
 
 
-def test_a_number_that_was_said_stays_said_over_a_crash() -> None:
+def test_published_sequence_numbers_survive_a_crash() -> None:
     node = CheckedNode()
     assert node.publishes(3, b"a") == []
     node.checks.restarted(0, 0)

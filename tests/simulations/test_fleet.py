@@ -1,4 +1,4 @@
-"""Many models trained as one must be each model trained alone."""
+"""Training models as a batch equals training each separately."""
 
 from __future__ import annotations
 
@@ -173,7 +173,7 @@ class World:
         ),
     ],
 )
-def test_models_trained_together_are_models_trained_alone(
+def test_batched_training_equals_separate_training(
     make: Callable[[], nn.Module], optimizer: Optimizer
 ) -> None:
     world = World(make, optimizer)
@@ -191,7 +191,7 @@ def weighted(labels: Tensor) -> Loss:
 
 
 @pytest.mark.parametrize("loss_for", [BalancedCrossEntropy, weighted])
-def test_each_has_the_loss_of_its_own_labels(loss_for: Callable[[Tensor], Loss]) -> None:
+def test_each_row_uses_its_own_balanced_loss(loss_for: Callable[[Tensor], Loss]) -> None:
     world = World(loss_for=loss_for)
     for row in (0, 2, 3):
         world.fleet.enqueue(row, 4)
@@ -201,12 +201,12 @@ def test_each_has_the_loss_of_its_own_labels(loss_for: Callable[[Tensor], Loss])
 
 
 @pytest.mark.parametrize("optimizer", [momentum, adam])
-def test_who_trains_with_whom_changes_nothing(optimizer: Optimizer) -> None:
+def test_batch_composition_does_not_affect_results(optimizer: Optimizer) -> None:
     """Though each has made another number of steps when they train together; and gradients are
     clipped for each alone.
     """
     world = World(optimizer=optimizer, clip_norm=0.3)
-    ask = world.fleet.ask
+    ask = world.fleet.enqueue
     trained = world.fleet.trained
     ask(0, 3)
     assert trained(0) == pytest.approx(world.train_alone(0, 3), rel=1e-4)
@@ -220,7 +220,7 @@ def test_who_trains_with_whom_changes_nothing(optimizer: Optimizer) -> None:
     world.assert_same()  # row 3 never trained and is what it was
 
 
-def test_a_model_that_is_put_in_keeps_its_momentum_until_it_is_calmed() -> None:
+def test_put_keeps_momentum_until_optimizer_is_reset() -> None:
     kept = World()
     calmed = World()
     for world in (kept, calmed):
@@ -241,7 +241,7 @@ def test_a_model_that_is_put_in_keeps_its_momentum_until_it_is_calmed() -> None:
     assert not torch.allclose(kept.fleet.row(0)[weight], calmed.fleet.row(0)[weight])
 
 
-def test_a_diverged_model_says_so_and_spoils_no_other() -> None:
+def test_diverged_model_reports_nan_and_affects_no_other() -> None:
     world = World()
     world.fleet.put(2, {name: value * math.inf for name, value in world.fleet.row(2).items()})
     for row in range(ROWS):
@@ -251,7 +251,7 @@ def test_a_diverged_model_says_so_and_spoils_no_other() -> None:
         assert world.fleet.trained(row) == pytest.approx(world.train_alone(row, 2), rel=1e-4)
 
 
-def test_a_node_that_is_gone_is_not_trained() -> None:
+def test_cancelled_row_is_not_trained() -> None:
     world = World()
     world.fleet.enqueue(0, 2)
     world.fleet.enqueue(1, 2)
@@ -262,7 +262,7 @@ def test_a_node_that_is_gone_is_not_trained() -> None:
 
 
 @pytest.mark.parametrize("make", [convolutions, perceptron])
-def test_outputs_and_losses_are_those_of_each_model(make: Callable[[], nn.Module]) -> None:
+def test_outputs_and_losses_match_each_model(make: Callable[[], nn.Module]) -> None:
     world = World(make)
     inputs, targets = world.data[0]
     states = [world.fleet.row(row) for row in (3, 1)]
@@ -275,7 +275,7 @@ def test_outputs_and_losses_are_those_of_each_model(make: Callable[[], nn.Module
         assert loss == pytest.approx(expected, rel=1e-5)
 
 
-def test_a_schedule_is_that_of_each_model_s_age() -> None:
+def test_schedule_follows_each_models_age() -> None:
     world = World(optimizer=adamw, schedule=lambda age: 0.5 if age < 12 else 0.0)
     before = {name: value.clone() for name, value in world.fleet.row(1).items()}
     world.fleet.enqueue(0, 2, age=0)
@@ -295,7 +295,7 @@ def test_a_schedule_is_that_of_each_model_s_age() -> None:
 @pytest.mark.parametrize(
     ("optimizer", "text"),
     [
-        (lambda parameters: torch.optim.Adagrad(parameters), "its optimizer is Adagrad"),
+        (lambda parameters: torch.optim.Adagrad(parameters), "Adagrad"),
         (
             lambda parameters: torch.optim.SGD(parameters, lr=0.1, momentum=0.9, dampening=0.5),
             "dampening",
@@ -303,11 +303,11 @@ def test_a_schedule_is_that_of_each_model_s_age() -> None:
         (lambda parameters: torch.optim.SGD(parameters, lr=0.1, maximize=True), "maximize"),
         (
             lambda parameters: scheduled(torch.optim.SGD(parameters, lr=0.1)),
-            "hangs on its optimizer",
+            "scheduler",
         ),
     ],
 )
-def test_optimizers_it_cannot_follow_are_left_to_others(optimizer: Optimizer, text: str) -> None:
+def test_unsupported_optimizers_are_not_batchable(optimizer: Optimizer, text: str) -> None:
     with pytest.raises(NotBatchable, match=text):
         World(optimizer=optimizer)
 
@@ -317,17 +317,17 @@ def scheduled(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
     return optimizer
 
 
-def test_samples_are_in_memory_once() -> None:
+def test_samples_are_stored_once() -> None:
     inputs = torch.randn(12, 3)
     targets = torch.arange(12)
     slices = [(inputs[at : at + 4], targets[at : at + 4]) for at in (0, 4, 8)]
     assert concatenate_shards(slices)[0].data_ptr() == inputs.data_ptr()
 
-    copies = {node: (one.clone(), other.clone()) for node, (one, other) in enumerate(slices)}
+    copies = {node: (x.clone(), other.clone()) for node, (x, other) in enumerate(slices)}
     pieces = consolidate(copies)
     assert all(
-        torch.equal(pieces[node][0], one) and torch.equal(pieces[node][1], other)
-        for node, (one, other) in copies.items()
+        torch.equal(pieces[node][0], x) and torch.equal(pieces[node][1], other)
+        for node, (x, other) in copies.items()
     )
     joined, _, first = concatenate_shards(
         [require_tensors(pieces[node], "") for node in (0, 1, 2, 1)]
@@ -336,7 +336,7 @@ def test_samples_are_in_memory_once() -> None:
     assert first == [0, 4, 8, 4]
 
 
-def test_batches_are_whole_and_go_through_everything() -> None:
+def test_batches_are_full_and_cover_all_samples() -> None:
     def drawn(count: int, size: int, rounds: int) -> list[list[int]]:
         order = batches(count, size, np.random.default_rng(1))
         return [next(order).tolist() for _ in range(rounds)]
@@ -349,7 +349,7 @@ def test_batches_are_whole_and_go_through_everything() -> None:
         assert set(batch) == set(range(5))
 
 
-def test_the_perceptron_of_the_paper() -> None:
+def test_perceptron_matches_the_paper() -> None:
     torch.manual_seed(0)
     model = multilayer_perceptron(784, (256, 128, 64), 10)
     linears = [layer for layer in model if isinstance(layer, nn.Linear)]

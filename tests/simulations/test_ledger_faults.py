@@ -1,6 +1,4 @@
-"""Ledger mode in the simulator: scenario keys, common starts and shifts, byzantine nodes, disks,
-checks that can fail.
-"""
+"""The simulator's ledger modes: scenario keys, pretraining, Byzantine nodes, disks and checks."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.effects import (
     Adopt,
     AppendLedger,
@@ -63,6 +61,7 @@ from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 from p2pnode.simulations.training.networks import convolutional, shift_named
 from p2pnode.simulations.violations import ViolationKind
+from tests.support.errors import raises
 
 SCOPE = swarm_digest("test") + bytes(16)
 SMALL = {
@@ -93,35 +92,38 @@ def small(**changes: Any) -> Scenario:
 
 
 @pytest.mark.parametrize(
-    ("changes", "sentence"),
+    ("changes", "code", "subject"),
     [
-        ({"mode": "scalar"}, "no mode 'scalar' .did you mean 'scalars'"),
-        ({"same_init": False}, "set same_init=true or pretrain_steps"),
-        ({"shift": "mirrored"}, "no shift 'mirrored'"),
-        ({"convolutional": True}, "leave one out"),
-        ({"garblers": 2, "equivocators": 2}, "attackers are no bootstraps"),
+        ({"mode": "scalar"}, ErrorCode.UNKNOWN_NAME, "mode"),
+        ({"same_init": False}, ErrorCode.CONFLICTING_SETTINGS, "same_init"),
+        ({"shift": "mirrored"}, ErrorCode.UNKNOWN_NAME, "shift"),
+        ({"convolutional": True}, ErrorCode.CONFLICTING_SETTINGS, "convolutional"),
+        ({"garblers": 2, "equivocators": 2}, ErrorCode.CONFLICTING_SETTINGS, "nodes"),
     ],
 )
-def test_a_wrong_scenario_is_told_in_a_sentence(changes: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(ConfigError, match=sentence):
+def test_rejects_invalid_ledger_keys(
+    changes: dict[str, Any], code: ErrorCode, subject: str | None
+) -> None:
+    with raises(code, subject):
         small(**changes)
 
 
 @pytest.mark.parametrize(
-    ("changes", "sentence"),
+    ("changes", "named"),
     [
-        ({"code": "logg"}, "no code 'logg'"),
+        ({"code": "logg"}, "'logg'"),
         ({"scalar_lr": 1e-12}, "scalar_lr"),
         ({"schedule": "cosine"}, "needs a horizon"),
     ],
 )
-def test_a_wrong_recipe_is_told_in_a_sentence(changes: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(ConfigError, match=sentence) as caught:
+def test_rejects_invalid_recipe(changes: dict[str, Any], named: str) -> None:
+    with raises(ErrorCode.INVALID_VALUE) as caught:
         Learners(small(**changes), World(1), 4)
+    assert named in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
-def test_a_recipe_is_the_tasks_with_the_scenarios_changes() -> None:
+def test_scenario_overrides_the_tasks_recipe() -> None:
     learners = Learners(
         small(code="sign", scalar_lr=0.5, epsilon=0.25, scale=2.0, schedule="linear", horizon=10),
         World(1),
@@ -137,7 +139,7 @@ def test_a_recipe_is_the_tasks_with_the_scenarios_changes() -> None:
     assert learners.schema.digest == other.schema.digest
 
 
-def test_halves_hear_nothing_of_each_other() -> None:
+def test_partitioned_halves_exchange_nothing() -> None:
     rule = partition({1, 2})
     for kind in PacketKind:
         verdicts = {(a, b): rule(Packet(kind, a, b, 0.0)) for a in range(4) for b in range(4)}
@@ -147,7 +149,7 @@ def test_halves_hear_nothing_of_each_other() -> None:
         assert set(verdicts.values()) == {DROP, PASS}
 
 
-def test_who_vanishes_comes_back_while_there_are_faults() -> None:
+def test_crashed_nodes_return_before_faults_end() -> None:
     churn = {
         "nodes": 100,
         "seconds": 600.0,
@@ -156,18 +158,20 @@ def test_who_vanishes_comes_back_while_there_are_faults() -> None:
         "heal_s": 100.0,
     }
     forever, faults = (schedule(small(**churn, return_s=back), Random(1)) for back in (0.0, 200.0))
-    assert all(one.returns_at == math.inf for one in forever)
-    gone = [one for one in faults if one.kind is FaultKind.VANISH]
+    assert all(fault.returns_at == math.inf for fault in forever)
+    gone = [fault for fault in faults if fault.kind is FaultKind.VANISH]
     assert len(gone) > 20
-    assert all(one.at + 100 <= one.returns_at <= 500 or one.returns_at == 500 for one in gone)
-    assert sum(one.returns_at < 500 for one in gone) > 10
-    assert all(one.returns_at == math.inf for one in faults if one.kind is FaultKind.LEAVE)
+    assert all(
+        fault.at + 100 <= fault.returns_at <= 500 or fault.returns_at == 500 for fault in gone
+    )
+    assert sum(fault.returns_at < 500 for fault in gone) > 10
+    assert all(fault.returns_at == math.inf for fault in faults if fault.kind is FaultKind.LEAVE)
 
 
 # --- starts and shifts ----------------------------------------------------------------------------
 
 
-def test_a_pretrained_start_is_made_once_and_is_everybodys(cache: Path) -> None:
+def test_pretrained_weights_are_cached_and_shared(cache: Path) -> None:
     def starts(**changes: Any) -> list[dict[str, Tensor]]:
         learners = Learners(
             small(**{"hidden": [8], "pretrain_steps": 30, "same_init": False, **changes}),
@@ -192,7 +196,7 @@ def test_a_pretrained_start_is_made_once_and_is_everybodys(cache: Path) -> None:
     assert len(list(cache.iterdir())) == 2
 
 
-def test_what_is_shifted_is_unlearned_and_can_be_learned() -> None:
+def test_shift_lowers_pretrained_accuracy() -> None:
     def accuracy(**changes: Any) -> float:
         learners = Learners(
             small(**{"hidden": [], "convolutional": True, "pretrain_steps": 200, **changes}),
@@ -206,13 +210,13 @@ def test_what_is_shifted_is_unlearned_and_can_be_learned() -> None:
     assert accuracy(shift="rotated") < 0.5
 
 
-def test_shifts_keep_form_and_range() -> None:
+def test_shifts_keep_shape_and_range() -> None:
     images = torch.arange(18.0).reshape(2, 9)
     turned = shift_named("rotated", images)(images)
     negative = shift_named("inverted", images)(images)
     assert turned[0].tolist() == [2, 5, 8, 1, 4, 7, 0, 3, 6]
     assert negative[0].tolist() == [17 - x for x in range(9)]
-    with pytest.raises(ConfigError, match="no square image"):
+    with raises(ErrorCode.TASK_UNFIT_FOR_SCENARIO):
         convolutional(10, 2)
 
 
@@ -220,7 +224,7 @@ def test_shifts_keep_form_and_range() -> None:
 
 
 @pytest.mark.parametrize("code", sorted(CODES))
-def test_an_equivocator_signs_two_things_of_each_step(code: str) -> None:
+def test_equivocator_signs_two_versions_of_each_step(code: str) -> None:
     attacker = Identity(b"l" * 32)
     recipe = Recipe(1e-3, 1e-3, 4.0, code)
     codes = b"".join(recipe.encode(gradient) for gradient in (1.0, -2.0, 0.5))
@@ -228,20 +232,20 @@ def test_an_equivocator_signs_two_things_of_each_step(code: str) -> None:
     tamper = equivocation(attacker, SCOPE, recipe)
     ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, recipe.rule, LAPTOP)
     heard = [
-        one
+        batch
         for key in (b"a" * 32, b"b" * 32)
         for frame in tamper(PeerId(key), run, BatchesKind.PUSH)
-        for one in _batches(frame)
+        for batch in _batches(frame)
     ]
     assert len(heard) == 2
-    changes = [ledger.add(one, 0.0) for one in heard]
+    changes = [ledger.add(batch, 0.0) for batch in heard]
     assert changes[0].add
     assert changes[1].proof is not None
     assert ledger.forked_logs == (run.log,)
 
 
 @pytest.mark.parametrize("code", sorted(CODES))
-def test_rubbish_is_refused(code: str) -> None:
+def test_garbage_is_refused(code: str) -> None:
     attacker = Identity(b"l" * 32)
     recipe = Recipe(1e-3, 1e-3, 4.0, code)
     tamper = garbage(attacker, SCOPE, recipe, Random(3))
@@ -251,7 +255,7 @@ def test_rubbish_is_refused(code: str) -> None:
         ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, recipe.rule, LAPTOP)
         for frame in tamper(PeerId(b"a" * 32), run, BatchesKind.PUSH):
             try:
-                taken += sum(bool(ledger.add(one, 0.0).add) for one in _batches(frame))
+                taken += sum(bool(ledger.add(batch, 0.0).add) for batch in _batches(frame))
             except RemoteError:
                 refused += 1
     assert refused > 100
@@ -279,7 +283,7 @@ class Machine:
         learners = Learners(small(), World(1), 4)
         self.disk = disk
         model = learners.ledger_model(0, self.me, life)
-        self.ledger_jobs = SimulatedLedgerJobs(self, model, disk, lambda probes: probes * 0.1)
+        self.ledger_jobs = SimulatedLedgerJobs(self, model, disk, lambda steps: steps * 0.1)
 
     def keep(self, data: bytes) -> Digest:
         digest = Tree.of(data).digest
@@ -304,17 +308,17 @@ class Machine:
         self.disk.write(self.world, 0.005, partial(self.ledger_jobs.written, effect))
 
 
-def test_probes_take_their_time_and_are_in_the_sum() -> None:
+def test_training_takes_time_and_applies_its_entries() -> None:
     machine = Machine(SimulatedDisk())
     asked = TrainLocally(0, 20, log=machine.log)
     assert machine.ledger_jobs.seconds(asked) == 2.0
-    probed = machine.does(asked)
-    assert isinstance(probed, TrainedLocally)
-    assert (probed.first, len(probed.codes)) == (0, 20)
-    assert 1.5 < probed.loss < 4.0
+    trained = machine.does(asked)
+    assert isinstance(trained, TrainedLocally)
+    assert (trained.first, len(trained.codes)) == (0, 20)
+    assert 1.5 < trained.loss < 4.0
     assert machine.ledger_jobs.model.sum.counts == {machine.log: 20}
     other = Machine(SimulatedDisk())
-    other.does(Apply((EntryRange(machine.log, 0, probed.codes),)))
+    other.does(Apply((EntryRange(machine.log, 0, trained.codes),)))
     assert (
         other.does(Fingerprint())
         == machine.does(Fingerprint())
@@ -322,36 +326,36 @@ def test_probes_take_their_time_and_are_in_the_sum() -> None:
     )
 
 
-def test_a_snapshot_is_the_sum_without_its_tail_and_adopting_it_gives_the_sum() -> None:
+def test_checkpoint_excludes_the_tail_and_adoption_restores_the_sum() -> None:
     author = log_id(PeerId(b"a" * 32), 0)
     prefixes = (PrefixHash(author, 256, b"c" * 32),)
     codes = bytes(range(1, 128)) * 3
-    one = Machine(SimulatedDisk())
+    machine = Machine(SimulatedDisk())
     other = Machine(SimulatedDisk())
     empty = Machine(SimulatedDisk())
-    one.does(Apply((EntryRange(author, 0, codes),)))
+    machine.does(Apply((EntryRange(author, 0, codes),)))
     other.does(Apply((EntryRange(author, 0, codes[:256]),)))
-    compacted = one.does(Compact(prefixes, (EntryRange(author, 256, codes[256:]),)))
+    compacted = machine.does(Compact(prefixes, (EntryRange(author, 256, codes[256:]),)))
     assert compacted == other.does(Compact(prefixes, ()))
     assert isinstance(compacted, Compacted)
-    assert (one.violations, one.ledger_jobs.model.sum.counts) == ([], {author: 381})
-    data = one.blobs[compacted.digest]
+    assert (machine.violations, machine.ledger_jobs.model.sum.counts) == ([], {author: 381})
+    data = machine.blobs[compacted.digest]
     assert unpack_ledger_checkpoint(data)[0] == prefixes
     assert pack_ledger_checkpoint(*unpack_ledger_checkpoint(data)) == data
     empty.keep(data)
     assert empty.does(Adopt(compacted.digest)) == Adopted(prefixes)
     empty.does(Apply((EntryRange(author, 256, codes[256:]),)))
-    assert empty.ledger_jobs.model.sum.digest == one.ledger_jobs.model.sum.digest
+    assert empty.ledger_jobs.model.sum.digest == machine.ledger_jobs.model.sum.digest
     assert empty.does(Adopt(Digest(bytes(32)))) == Adopted((), "it isn't here")
     assert empty.does(Adopt(empty.keep(data[:-4]))).reason.startswith("a sum of")  # type: ignore[union-attr]
-    assert empty.ledger_jobs.model.sum.digest == one.ledger_jobs.model.sum.digest
-    one.does(Compact(prefixes, ()))
-    assert one.violations == [ViolationKind.INVALID_COMPACTION]
-    one.does(Apply((EntryRange(author, 500, b"\x01"),)))
-    assert one.violations[1] is ViolationKind.INVALID_APPLY
+    assert empty.ledger_jobs.model.sum.digest == machine.ledger_jobs.model.sum.digest
+    machine.does(Compact(prefixes, ()))
+    assert machine.violations == [ViolationKind.INVALID_COMPACTION]
+    machine.does(Apply((EntryRange(author, 500, b"\x01"),)))
+    assert machine.violations[1] is ViolationKind.INVALID_APPLY
 
 
-def test_a_crash_keeps_what_was_durable_and_nothing_else() -> None:
+def test_crash_keeps_only_durable_entries() -> None:
     disk = SimulatedDisk()
     key = Identity(b"a" * 32)
     codes = bytes(range(1, 128)) * 3
@@ -404,7 +408,7 @@ class CheckedLedgers:
         return [violation.kind for violation in self.checks.violations[before:]]
 
 
-def test_nobody_says_two_things_of_one_step() -> None:
+def test_checks_detect_equivocation_and_gaps() -> None:
     ledgers = CheckedLedgers()
     assert ledgers.logs(0, ledgers.run(0, 0, b"\x01\x02")) == []
     assert ledgers.publishes(0, ledgers.run(0, 0, b"\x01\x02")) == []
@@ -422,7 +426,7 @@ def test_nobody_says_two_things_of_one_step() -> None:
     ), "an attacker may"
 
 
-def test_lost_entries_and_wrong_sums_are_seen() -> None:
+def test_checks_detect_lost_entries_and_wrong_sums() -> None:
     ledgers = CheckedLedgers()
     learners = Learners(small(), World(1), 4)
     models = {who: learners.ledger_model(who, ledgers.keys[who].peer, 1) for who in range(2)}

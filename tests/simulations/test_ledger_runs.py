@@ -53,7 +53,7 @@ def small(**changes: Any) -> Scenario:
 
 
 def agreed(result: Result) -> None:
-    """Everybody ended with the same ledger and the same sum, and nothing is lost."""
+    """All nodes ended with the same ledger and the same sum, and nothing is lost."""
     assert result.ok, result.violations
     ending = result.ledger
     assert ending is not None
@@ -63,7 +63,7 @@ def agreed(result: Result) -> None:
 
 
 @pytest.mark.long
-def test_a_swarm_learns_from_bytes_and_ends_with_the_same_bits() -> None:
+def test_scalars_swarm_learns_and_ends_bit_identical() -> None:
     result = run(small(nodes=4, seconds=20.0, evaluate_s=20.0))
     agreed(result)
     first = result.series[0]
@@ -77,7 +77,7 @@ def test_a_swarm_learns_from_bytes_and_ends_with_the_same_bits() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("mbit", "quiet_s"), [(0.064, 12.0), (0.008, 20.0)])
-def test_entries_are_made_no_faster_than_lines_carry_them(mbit: float, quiet_s: float) -> None:
+def test_entry_rate_is_limited_by_bandwidth(mbit: float, quiet_s: float) -> None:
     """At full pace lines would fill, and ledgers differ in the end."""
     thin = {
         "latency_ms_min": 200.0,
@@ -93,7 +93,7 @@ def test_entries_are_made_no_faster_than_lines_carry_them(mbit: float, quiet_s: 
 
 
 @pytest.mark.long
-def test_a_swarm_learns_by_sparse_updates_whatever_is_lost_on_the_way() -> None:
+def test_sparse_swarm_learns_despite_frame_loss() -> None:
     """A frame in five is lost, two halves learn apart for a fifth of the time, nodes crash, and
     others join.
     """
@@ -127,7 +127,7 @@ def test_a_swarm_learns_by_sparse_updates_whatever_is_lost_on_the_way() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("byzantine_max", [2, 0])
-def test_a_member_that_publishes_the_opposite_does_not_ruin_the_model(byzantine_max: int) -> None:
+def test_negated_updates_do_not_ruin_the_model(byzantine_max: int) -> None:
     """Each entry is bounded, so the others learn on even where nobody doubts; all have the same
     model.
     """
@@ -150,9 +150,7 @@ def test_a_member_that_publishes_the_opposite_does_not_ruin_the_model(byzantine_
 
 
 @pytest.mark.long
-def test_a_member_that_publishes_opposite_gradients_ten_times_as_fast_is_borne_where_members_doubt() -> (
-    None
-):
+def test_byzantine_max_tolerates_a_fast_poisoner() -> None:
     """All have the same model, though each hears of entries at other times."""
     result = run(
         small(
@@ -171,7 +169,7 @@ def test_a_member_that_publishes_opposite_gradients_ten_times_as_fast_is_borne_w
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
-def test_halves_that_both_learned_become_one_with_nothing_lost(seed: int) -> None:
+def test_healed_partition_loses_no_entries(seed: int) -> None:
     simulation = Simulation(load("healing", [f"code={CODES[seed % len(CODES)]}", *SMALLER], seed))
     result = simulation.run()
     agreed(result)
@@ -188,7 +186,7 @@ def test_halves_that_both_learned_become_one_with_nothing_lost(seed: int) -> Non
 
 
 @pytest.mark.long
-def test_a_newcomer_returns_by_snapshot_and_nothing_is_lost() -> None:
+def test_newcomer_catches_up_from_ledger_checkpoint() -> None:
     """Ledgers are cut again and again; who joins late, or was off for long, gets what is below the
     checkpoint as a blob.
     """
@@ -216,13 +214,13 @@ def test_a_newcomer_returns_by_snapshot_and_nothing_is_lost() -> None:
     cuts = [
         node.core.status(60.0).of(LedgerStatus) for node in simulation.nodes.values() if node.alive
     ]
-    assert all(one is not None and one.compacted_entries > 1000 for one in cuts)
+    assert all(ledger is not None and ledger.compacted_entries > 1000 for ledger in cuts)
     late = [node.ledger_jobs for node in simulation.nodes.values() if node.index >= 4]
     assert any(jobs is not None and jobs.adopted for jobs in late)
 
 
 @pytest.mark.long
-def test_a_scenario_of_models_knows_no_pause() -> None:
+def test_models_mode_ignores_quiet_s() -> None:
     result = run(
         small(
             mode="models",
@@ -241,7 +239,7 @@ def test_a_scenario_of_models_knows_no_pause() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("entries", [1, 10])
-def test_a_banned_attacker_spoils_nothing_more(entries: int) -> None:
+def test_banned_attacker_does_no_further_harm(entries: int) -> None:
     """Five nodes and an attacker: all others end with one sum, though each heard of the ban at
     another time.
     """
@@ -264,7 +262,7 @@ def test_a_banned_attacker_spoils_nothing_more(entries: int) -> None:
 
 
 @pytest.mark.long
-def test_what_an_attacker_says_under_made_up_names_counts_only_in_an_open_swarm() -> None:
+def test_sybil_entries_count_only_in_an_open_swarm() -> None:
     changes = {
         "nodes": 5,
         "seconds": 16.0,

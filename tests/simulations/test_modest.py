@@ -1,6 +1,4 @@
-"""MoDeST in whole simulated swarms: what it learns, who rests, and what a swarm loses when most of
-it goes.
-"""
+"""MoDeST in simulated swarms: learning, idle nodes, crashes and attackers."""
 
 from __future__ import annotations
 
@@ -24,7 +22,11 @@ BEHIND = 3  # rounds: who trains ends that first, and then follows
 def parts(simulation: Simulation) -> list[Participation]:
     """What each living node has done so far."""
     found = [seen.of(GossipStatus) for _, seen in simulation.swarm.statuses()]
-    return [one.participation for one in found if one is not None and one.participation is not None]
+    return [
+        status.participation
+        for status in found
+        if status is not None and status.participation is not None
+    ]
 
 
 def of(seed: int = 1, **changes: Any) -> Result:
@@ -39,7 +41,7 @@ def of(seed: int = 1, **changes: Any) -> Result:
 
 
 @pytest.mark.long
-def test_a_swarm_learns_while_most_of_it_rests() -> None:
+def test_swarm_learns_while_most_nodes_are_idle() -> None:
     scenario = load(
         "modest",
         [
@@ -56,14 +58,14 @@ def test_a_swarm_learns_while_most_of_it_rests() -> None:
     result = simulation.run()
     assert not result.violations
     every = parts(simulation)
-    rounds = max(one.round for one in every)
-    assert max(one.trained for one in every) < rounds, "nobody trains all the time"
-    assert sum(one.trained for one in every) < rounds * 16 / 2, "and most rest in most rounds"
+    rounds = max(status.round for status in every)
+    assert max(status.trained for status in every) < rounds, "nobody trains all the time"
+    assert sum(status.trained for status in every) < rounds * 16 / 2, "and most rest in most rounds"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [3, 4, 7, 8, 9])
-def test_nodes_that_know_one_class_each_do_not_stay_apart(seed: int) -> None:
+def test_single_class_nodes_converge(seed: int) -> None:
     """What others learn looks like harm on their data.
 
     Two train in a round; alone each is right about half of the points.
@@ -87,7 +89,7 @@ def test_nodes_that_know_one_class_each_do_not_stay_apart(seed: int) -> None:
         load("modest", [f"{key}={value}" for key, value in changes.items()], seed)
     )
     series = simulation.run().series
-    rounds = [one.round for one in parts(simulation)]
+    rounds = [status.round for status in parts(simulation)]
     assert max(rounds) - min(rounds) <= BEHIND, "nobody goes on alone"
     late = [point.accuracy_mean for point in series[len(series) // 2 :]]
     assert sum(late) / len(late) > 0.8, (
@@ -113,7 +115,7 @@ PHASES: dict[str, Callable[[ModestMode, RoundState], bool]] = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("phase", PHASES)
-def test_who_loses_power_in_any_phase_of_a_round_starts_again_from_its_disk(phase: str) -> None:
+def test_node_recovers_from_power_loss_in_any_phase(phase: str) -> None:
     """One after the other, while each is in that phase, as soon as rounds go on.
 
     All are in the same one at the end.
@@ -133,7 +135,7 @@ def test_who_loses_power_in_any_phase_of_a_round_starts_again_from_its_disk(phas
     randomness = random.Random(1)
 
     def newest() -> int:
-        return max(one.round for one in parts(simulation))
+        return max(status.round for status in parts(simulation))
 
     def watch(_: Simulation) -> None:
         now = simulation.world.now
@@ -157,13 +159,13 @@ def test_who_loses_power_in_any_phase_of_a_round_starts_again_from_its_disk(phas
     assert len(killed) >= 4, "else rounds stood still for more than six seconds"
     assert not result.violations
     assert newest() > max(killed.values())
-    every = [one.round for one in parts(simulation)]
+    every = [status.round for status in parts(simulation)]
     assert len(every) == 8
     assert max(every) - min(every) <= BEHIND
 
 
 @pytest.mark.long
-def test_when_most_nodes_are_gone_the_others_know_as_much() -> None:
+def test_survivors_keep_accuracy_after_most_nodes_are_lost() -> None:
     """The crash scenario in a short form: from second 30 on ten vanish a minute, until 24 of 40 are
     gone.
     """
@@ -178,8 +180,8 @@ def test_when_most_nodes_are_gone_the_others_know_as_much() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("attack", ["zeros", "flip"])
-def test_attackers_among_trainers_and_aggregators_are_borne(attack: str) -> None:
-    """They hand over a lie in either part. Two of twenty."""
+def test_tolerates_attackers_among_trainers_and_aggregators(attack: str) -> None:
+    """Two of twenty nodes send crafted models, as trainers and as aggregators."""
     result = of(
         nodes=20,
         trainers=6,

@@ -1,6 +1,4 @@
-"""A task whose metric is no accuracy: `p2pnode simulate` gives its name and plain numbers, and
-knows which node is the worst.
-"""
+"""`p2pnode simulate` with a task whose metric is not an accuracy."""
 
 from __future__ import annotations
 
@@ -54,7 +52,7 @@ def simulate(*flags: str, changes: tuple[str, ...] = QUICK) -> str:
     return done.stdout
 
 
-def test_baselines() -> None:
+def test_baselines_show_the_tasks_metric() -> None:
     head, *lines = simulate("--set", f"task={ERROR}", "--baselines").splitlines()
     assert head.startswith("mean error (worst node) after")
     alone = next(line for line in lines if line.startswith("each node alone"))
@@ -63,12 +61,12 @@ def test_baselines() -> None:
 
 
 @pytest.mark.parametrize("changes", [("nodes=1",), ("nodes=6", "split=classes")])
-def test_baselines_of_any_split(changes: tuple[str, ...]) -> None:
+def test_baselines_work_with_any_split(changes: tuple[str, ...]) -> None:
     lines = simulate("--baselines", changes=(*QUICK, *changes)).splitlines()
     assert len(lines) == 5
 
 
-def test_attacks() -> None:
+def test_attacks_show_the_tasks_metric() -> None:
     head, line, *_ = simulate(
         "--set", f"task={ERROR}", "--set", "attack=flip", "--set", "attackers=0.34"
     ).splitlines()
@@ -77,7 +75,7 @@ def test_attacks() -> None:
 
 
 @pytest.mark.long
-def test_runs_with_several_metrics(tmp_path: Path) -> None:
+def test_compares_runs_with_different_metrics(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     answer = simulate("--compare", f"task=digits,{ERROR}", "--plot", str(tmp_path / "both.png"))
     heads = [line for line in answer.splitlines() if line.startswith("run")]
@@ -85,7 +83,7 @@ def test_runs_with_several_metrics(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("fidelity", ["faithful", "fast"])
-def test_a_score_below_zero_breaks_no_promise(fidelity: str) -> None:
+def test_negative_score_is_not_a_violation(fidelity: str) -> None:
     told: dict[str, Any] = json.loads(
         simulate("--set", f"task={SCORE}", "--set", f"fidelity={fidelity}", "--json")
     )

@@ -1,6 +1,4 @@
-"""Pictures of a run: what they show of a partition and of a disaster, and that a run isn't changed
-by being watched.
-"""
+"""Dashboard frames show a run's faults, and capturing them doesn't change the run."""
 
 from __future__ import annotations
 
@@ -32,7 +30,7 @@ WRONG = {
 
 
 @pytest.mark.long
-def test_a_watched_run_is_the_same_run_and_its_pictures_show_what_went_wrong() -> None:
+def test_frames_show_faults_without_changing_the_trace() -> None:
     scenario = build(LITTLE | WRONG)
     scenes: list[dict[str, Any]] = []
     watched = run(scenario, watch=lambda simulation: scenes.append(frame(simulation)))
@@ -40,7 +38,8 @@ def test_a_watched_run_is_the_same_run_and_its_pictures_show_what_went_wrong() -
     assert len(scenes) == SLICES
     json.dumps(scenes, allow_nan=False)
     told = [
-        (one["text"], one["begins"], one["ends"]) for one in describe_run(scenario)["incidents"]
+        (incident["text"], incident["begins"], incident["ends"])
+        for incident in describe_run(scenario)["incidents"]
     ]
     assert told == [("partition", 4.0, 10.0), ("disaster", 13.0, None)]
 

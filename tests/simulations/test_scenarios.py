@@ -1,4 +1,4 @@
-"""Scenarios as people write them, and the command that runs them."""
+"""Loading scenarios, and the `simulate` command."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from typer.testing import CliRunner
 
 from p2pnode.cli import commands, main, render
 from p2pnode.cli.plot import check_file
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ErrorCode
 from p2pnode.simulations import cluster
 from p2pnode.simulations.errors import ProcessLost
 from p2pnode.simulations.scenarios.loading import build, load, read_sweep, shipped
 from p2pnode.simulations.simulation import Simulation, run
+from tests.support.errors import printed_code, raises
 
 ROOT = Path(__file__).resolve().parents[2]
 KEYS = {
@@ -44,10 +45,10 @@ POINT_KEYS = {"t", "bytes", "steps", "accuracy_mean", "accuracy_min", "accuracy_
 # --- scenarios ------------------------------------------------------------------------------------
 
 
-def test_another_protocol_needs_no_word_about_the_encoding_of_models() -> None:
+def test_ledger_mode_drops_the_scenarios_encoding() -> None:
     assert load("quickstart", ["mode=sparse"]).encoding == "plain"
     assert load("quickstart", ["mode=modest"]).encoding == load("quickstart").encoding == "int8"
-    with pytest.raises(ConfigError, match="encoding does nothing"):
+    with raises(ErrorCode.UNUSED_SETTING, "encoding"):
         load("quickstart", ["mode=sparse", "encoding=int8"])
 
 
@@ -58,7 +59,7 @@ def test_shipped_scenarios_load() -> None:
         assert load(name).name == name
 
 
-def test_every_shipped_scenario_is_in_the_manual() -> None:
+def test_every_shipped_scenario_is_documented() -> None:
     manual = (ROOT / "docs" / "simulating.md").read_text("utf-8")
     missing = [name for name in shipped() if f"`{name}`" not in manual]
     assert not missing, (
@@ -66,7 +67,7 @@ def test_every_shipped_scenario_is_in_the_manual() -> None:
     )
 
 
-def test_a_file_its_changes_and_its_seed(tmp_path: Path) -> None:
+def test_overrides_and_seed_apply_to_a_file(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     # As Windows saves it.
     path.write_text("\ufeffnodes = 9\nhidden = [8, 4]\n[limits]\nshuffle_s = 5\n", "utf-8")
@@ -87,58 +88,78 @@ def test_a_file_its_changes_and_its_seed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "sentence"),
+    ("changes", "code", "subject"),
     [
-        (["node=3"], "no scenario key 'node' .did you mean 'nodes'"),
-        (["nodes=many"], "nodes is 'many'; give a whole number"),
-        (["nodes=2.5"], "give a whole number"),
-        (["nodes=true"], "give a whole number"),
-        (["loss=1.5"], "loss is 1.5; give one from 0 to 1"),
-        (["loss=nan"], "give one from 0 to 1"),
-        (["hidden=[3,0]"], "list of whole numbers above zero"),
-        (["same_init=1"], "true or false"),
-        (["topology=overlap"], "did you mean 'overlay'"),
-        (["topology=ring", "leave_per_minute=0.1"], "set topology=overlay"),
-        (["latency_ms_min=80"], "above latency_ms_max"),
-        (["bootstraps=50"], "more bootstraps than nodes"),
-        (["limits.shuffle=3"], "no limit 'shuffle' .did you mean 'shuffle_s'"),
-        (["limits.shuffle_s=0"], "must be above zero"),
-        (["limits.shuffle_s=fast"], "give a number"),
-        (["wires.loss=1"], "only limits has keys of its own"),
-        (["nodes"], "write key=value"),
-        (["=3"], "write key=value"),
+        (["node=3"], ErrorCode.UNKNOWN_NAME, "node"),
+        (["nodes=many"], ErrorCode.INVALID_VALUE, "nodes"),
+        (["nodes=2.5"], ErrorCode.INVALID_VALUE, "nodes"),
+        (["nodes=true"], ErrorCode.INVALID_VALUE, "nodes"),
+        (["loss=1.5"], ErrorCode.INVALID_VALUE, "loss"),
+        (["loss=nan"], ErrorCode.INVALID_VALUE, "loss"),
+        (["hidden=[3,0]"], ErrorCode.INVALID_VALUE, "hidden"),
+        (["same_init=1"], ErrorCode.INVALID_VALUE, "same_init"),
+        (["topology=overlap"], ErrorCode.UNKNOWN_NAME, "topology"),
+        (["topology=ring", "leave_per_minute=0.1"], ErrorCode.CONFLICTING_SETTINGS, "topology"),
+        (["latency_ms_min=80"], ErrorCode.CONFLICTING_SETTINGS, "latency_ms_min"),
+        (["bootstraps=50"], ErrorCode.CONFLICTING_SETTINGS, "bootstraps"),
+        (["limits.shuffle=3"], ErrorCode.UNKNOWN_NAME, "limits.shuffle"),
+        (["limits.shuffle_s=0"], ErrorCode.INVALID_VALUE, "limits"),
+        (["limits.shuffle_s=fast"], ErrorCode.INVALID_VALUE, "limits.shuffle_s"),
+        (["wires.loss=1"], ErrorCode.UNKNOWN_NAME, "wires.loss"),
+        (["nodes"], ErrorCode.INVALID_VALUE, "--set"),
+        (["=3"], ErrorCode.INVALID_VALUE, "--set"),
     ],
 )
-def test_a_wrong_scenario_is_told_in_a_sentence(changes: list[str], sentence: str) -> None:
-    with pytest.raises(ConfigError, match=sentence) as caught:
+def test_rejects_invalid_scenario(changes: list[str], code: ErrorCode, subject: str | None) -> None:
+    with raises(code, subject) as caught:
         load("quickstart", changes)
     assert "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("changes", "sentence"),
+    ("changes", "code", "subject"),
     [
-        ({"merge": "FedAvrg"}, "there is no merge 'FedAvrg'"),
-        ({"task": "digitz"}, "no built-in task"),
-        ({"topology": "k_regular", "degree": 7, "nodes": 5}, "change degree or nodes"),
+        ({"merge": "FedAvrg"}, ErrorCode.UNKNOWN_NAME, "merge"),
+        ({"task": "digitz"}, ErrorCode.UNKNOWN_NAME, None),
+        (
+            {"topology": "k_regular", "degree": 7, "nodes": 5},
+            ErrorCode.IMPOSSIBLE_TOPOLOGY,
+            "degree",
+        ),
     ],
 )
-def test_what_only_shows_when_it_is_put_together_is_told_too(
-    changes: dict[str, Any], sentence: str
+def test_rejects_invalid_scenario_during_assembly(
+    changes: dict[str, Any], code: ErrorCode, subject: str | None
 ) -> None:
-    with pytest.raises(ConfigError, match=sentence):
+    with raises(code, subject):
         Simulation(build(changes))
 
 
-def test_no_such_scenario(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"just_one_byte.*quickstart"):
+@pytest.mark.parametrize(
+    ("change", "suggestion"),
+    [
+        ("node=3", "'nodes'"),
+        ("topology=overlap", "'overlay'"),
+        ("limits.shuffle=3", "'shuffle_s'"),
+        ("mode=scalar", "'scalars'"),
+    ],
+)
+def test_suggests_the_nearest_name(change: str, suggestion: str) -> None:
+    with raises(ErrorCode.UNKNOWN_NAME) as caught:
+        load("quickstart", [change])
+    assert f"did you mean {suggestion}" in str(caught.value)
+
+
+def test_rejects_missing_or_unreadable_scenario(tmp_path: Path) -> None:
+    with raises(ErrorCode.UNKNOWN_SCENARIO, "quickestart") as caught:
         load("quickestart")
+    assert all(name in str(caught.value) for name in shipped())
     broken = tmp_path / "broken.toml"
     broken.write_text("nodes = = 3")
-    with pytest.raises(ConfigError, match="isn't TOML"):
+    with raises(ErrorCode.UNREADABLE_FILE, str(broken)):
         load(str(broken))
     broken.write_bytes(b"\xff\xfe")
-    with pytest.raises(ConfigError, match="can't be read"):
+    with raises(ErrorCode.UNREADABLE_FILE, str(broken)):
         load(str(broken))
 
 
@@ -146,7 +167,7 @@ def test_no_such_scenario(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def here(
+def simulate(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> Callable[..., tuple[object, str, str]]:
     """The same in this process: another takes seconds to import torch.
@@ -179,12 +200,12 @@ def scenario_file(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(path)
 
 
-def test_the_command_prints_one_document(
-    scenario_file: str, here: Callable[..., tuple[object, str, str]]
+def test_command_prints_one_json_document(
+    scenario_file: str, simulate: Callable[..., tuple[object, str, str]]
 ) -> None:
-    status, answer, rest = here(scenario_file, "--seed", "5", "--set", "nodes=5", "--json")
-    assert (status, rest) == (0, "")
-    document = json.loads(answer)
+    status, stdout, stderr = simulate(scenario_file, "--seed", "5", "--set", "nodes=5", "--json")
+    assert (status, stderr) == (0, "")
+    document = json.loads(stdout)
     assert set(document) >= KEYS
     assert (document["scenario"], document["seed"], document["nodes"], document["isolated"]) == (
         "small",
@@ -197,16 +218,18 @@ def test_the_command_prints_one_document(
     assert len(document["trace_hash"]) == 64
 
 
-def test_it_shows_who_holds_which_samples(here: Callable[..., tuple[object, str, str]]) -> None:
+def test_show_split_lists_each_nodes_samples(
+    simulate: Callable[..., tuple[object, str, str]],
+) -> None:
     given = ("quickstart", "--show-split", "--set", "split=classes", "--set", "nodes=6")
-    status, answer, rest = here(*given)
-    assert (status, rest) == (0, "")
-    first, *nodes, summary = answer.splitlines()
+    status, stdout, stderr = simulate(*given)
+    assert (status, stderr) == (0, "")
+    first, *nodes, summary = stdout.splitlines()
     assert first.split() == ["node", "samples", "classes", "0", "to", "9"]
     assert [node.split()[2].count("·") for node in nodes] == [8] * 6
     assert "6 nodes with " in summary
     assert "2.0 of 10 classes" in summary
-    document = json.loads(here(*given, "--json")[1])
+    document = json.loads(simulate(*given, "--json")[1])
     assert sum(node["samples"] for node in document["nodes"]) == 1437
     assert all(sum(node["classes"].values()) == node["samples"] for node in document["nodes"])
 
@@ -214,7 +237,7 @@ def test_it_shows_who_holds_which_samples(here: Callable[..., tuple[object, str,
 SWEEP = "[sweep]\nmerge = ['FedAvg', 'DecDiff']\nalpha = [0.0, 0.5]\nseed = [1, 2]\n"
 
 
-def test_a_sweep_is_lists_of_values(tmp_path: Path) -> None:
+def test_reads_sweep_as_lists_of_values(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_text("nodes = 3\n" + SWEEP)
     assert load(str(path)).nodes == 3
@@ -224,23 +247,23 @@ def test_a_sweep_is_lists_of_values(tmp_path: Path) -> None:
         "seed": ["1", "2"],
     }
     path.write_text("[sweep]\nseed = 3\n")
-    with pytest.raises(ConfigError, match="give a list"):
+    with raises(ErrorCode.INVALID_VALUE, "sweep.seed"):
         read_sweep(str(path))
 
 
 @pytest.mark.long
-def test_a_sweep_runs_every_combination_over_the_cores(
-    scenario_file: str, here: Callable[..., tuple[object, str, str]], tmp_path: Path
+def test_sweep_runs_every_combination(
+    scenario_file: str, simulate: Callable[..., tuple[object, str, str]], tmp_path: Path
 ) -> None:
     path = tmp_path / "sweep.toml"
     table = tmp_path / "series.csv"
     path.write_text(Path(scenario_file).read_text() + SWEEP)
     plot = tmp_path / "curves.png"
     drawn = ("--plot", str(plot)) if find_spec("matplotlib") else ()
-    status, answer, rest = here(str(path), "--set", "nodes=3", "--out", str(table), *drawn)
-    assert (status, rest) == (0, "")
+    status, stdout, stderr = simulate(str(path), "--set", "nodes=3", "--out", str(table), *drawn)
+    assert (status, stderr) == (0, "")
     assert not drawn or plot.read_bytes().startswith(b"\x89PNG")
-    rows = answer.splitlines()[1:5]
+    rows = stdout.splitlines()[1:5]
     assert [row.split()[:2] for row in rows] == [
         [f"merge={m}", f"alpha={a}"] for m in ("FedAvg", "DecDiff") for a in (0.0, 0.5)
     ]
@@ -248,12 +271,12 @@ def test_a_sweep_runs_every_combination_over_the_cores(
     with table.open() as file:
         series = list(csv.DictReader(file))
     assert len(series) == 8 * 4, "four moments of each run"
-    assert {(one["merge"], one["alpha"], one["seed"]) for one in series} == set(
+    assert {(summary["merge"], summary["alpha"], summary["seed"]) for summary in series} == set(
         product(("FedAvg", "DecDiff"), ("0.0", "0.5"), "12")
     )
     alone = run(load(scenario_file, ["nodes=3", "merge=DecDiff", "alpha=0.5"], 2))
-    told = json.loads(
-        here(
+    document = json.loads(
+        simulate(
             str(path),
             "--set",
             "nodes=3",
@@ -264,17 +287,17 @@ def test_a_sweep_runs_every_combination_over_the_cores(
             "--json",
         )[1]
     )
-    assert [one["trace_hash"] for one in told["runs"]][1] == alone.trace_hash, (
+    assert [summary["trace_hash"] for summary in document["runs"]][1] == alone.trace_hash, (
         "a worker runs what one runs here"
     )
 
 
 @pytest.mark.long
-def test_values_to_compare_may_be_lists(
-    scenario_file: str, here: Callable[..., tuple[object, str, str]]
+def test_compared_values_may_be_lists(
+    scenario_file: str, simulate: Callable[..., tuple[object, str, str]]
 ) -> None:
     found = json.loads(
-        here(scenario_file, "--set", "nodes=3", "--compare", "hidden=[8],[8, 4]", "--json")[1]
+        simulate(scenario_file, "--set", "nodes=3", "--compare", "hidden=[8],[8, 4]", "--json")[1]
     )
     assert [run["parameters"] for run in found["runs"]] == [
         64 * 8 + 8 + 8 * 10 + 10,
@@ -283,8 +306,8 @@ def test_values_to_compare_may_be_lists(
 
 
 @pytest.mark.long
-def test_the_command_compares_draws_and_says_what_failed(
-    scenario_file: str, here: Callable[..., tuple[object, str, str]], tmp_path: Path
+def test_command_compares_plots_and_reports_violations(
+    scenario_file: str, simulate: Callable[..., tuple[object, str, str]], tmp_path: Path
 ) -> None:
     pytest.importorskip("matplotlib")
     plot = tmp_path / "curves.png"
@@ -296,24 +319,20 @@ def test_the_command_compares_draws_and_says_what_failed(
         "--plot",
         str(plot),
     )
-    status, answer, rest = here(scenario_file, *values)
+    status, stdout, stderr = simulate(scenario_file, *values)
     assert status == 1
-    assert answer.splitlines()[0].split()[:2] == ["run", "steps"]
-    assert "merge=FedAvg: target at 6.000 s" in rest
+    assert stdout.splitlines()[0].split()[:2] == ["run", "steps"]
+    assert "merge=FedAvg: target at 6.000 s" in stderr
     assert plot.read_bytes().startswith(b"\x89PNG")
 
 
-def test_a_plot_without_matplotlib_says_how_to_get_it(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_plot_requires_matplotlib(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match=r"pip install matplotlib"):
+    with raises(ErrorCode.MISSING_PACKAGE):
         check_file(tmp_path / "curves.png")
 
 
-def test_a_long_run_says_now_and_then_how_far_it_is(
-    scenario_file: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_long_run_reports_progress(scenario_file: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(render, "PROGRESS_S", 0.0)
     done = CliRunner().invoke(commands.application(), ["simulate", scenario_file, "--json"])
     assert done.exit_code == 0, done.output
@@ -321,7 +340,7 @@ def test_a_long_run_says_now_and_then_how_far_it_is(
     assert "small: 3 of 6 virtual s\n" in done.stderr
 
 
-def test_progress_is_told_only_when_there_is_some(
+def test_progress_is_printed_only_when_it_changes(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(render, "PROGRESS_S", 0.0)
@@ -331,7 +350,7 @@ def test_progress_is_told_only_when_there_is_some(
     assert capsys.readouterr().err.splitlines() == ["1 of 3 runs", "3 of 3 runs"]
 
 
-def test_one_is_one() -> None:
+def test_counted_uses_singular_for_one() -> None:
     assert [render.counted(value, "violation") for value in (0, 1, 1200)] == [
         "0 violations",
         "1 violation",
@@ -340,39 +359,40 @@ def test_one_is_one() -> None:
 
 
 @pytest.mark.parametrize(("flag", "name"), [("--plot", "a.png"), ("--out", "a.csv")])
-def test_a_file_that_cannot_be_written_is_told_before_the_run(
+def test_rejects_unwritable_output_before_the_run(
     flag: str,
     name: str,
     scenario_file: str,
-    here: Callable[..., tuple[object, str, str]],
+    simulate: Callable[..., tuple[object, str, str]],
     tmp_path: Path,
 ) -> None:
     pytest.importorskip("matplotlib")
     (tmp_path / name).mkdir()
     for path in (tmp_path / name, tmp_path / "nowhere" / name, Path("/proc") / name):
-        status, answer, rest = here(scenario_file, flag, str(path))
-        assert (status, answer) == (2, "")
-        assert f"{path} can't be written" in rest
+        status, stdout, stderr = simulate(scenario_file, flag, str(path))
+        assert (status, stdout) == (2, "")
+        assert printed_code(stderr) is ErrorCode.UNWRITABLE_FILE
+        assert str(path) in stderr
 
 
 @pytest.mark.long
-def test_a_plot_that_cannot_be_written_costs_no_result(
-    scenario_file: str, here: Callable[..., tuple[object, str, str]], tmp_path: Path
+def test_results_are_printed_when_the_plot_fails(
+    scenario_file: str, simulate: Callable[..., tuple[object, str, str]], tmp_path: Path
 ) -> None:
     pytest.importorskip("matplotlib")
     full = tmp_path / "full.png"
     full.symlink_to("/dev/full")  # takes nothing, and says so only when it is written to
-    status, answer, rest = here(scenario_file, "--plot", str(full))
+    status, stdout, stderr = simulate(scenario_file, "--plot", str(full))
     assert status == 1
-    assert "No space left" in rest
-    assert answer.splitlines()[0].split()[:2] == ["run", "steps"], (
+    assert "No space left" in stderr
+    assert stdout.splitlines()[0].split()[:2] == ["run", "steps"], (
         "the answer is there all the same"
     )
 
 
-def test_a_run_whose_models_are_lost_ends_with_one_and_a_sentence(
+def test_lost_cluster_process_exits_with_status_1(
     scenario_file: str,
-    here: Callable[..., tuple[object, str, str]],
+    simulate: Callable[..., tuple[object, str, str]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A real process of a real cluster is lost in test_parts.py."""
@@ -388,43 +408,66 @@ def test_a_run_whose_models_are_lost_ends_with_one_and_a_sentence(
         yield make_trainers
 
     monkeypatch.setattr(cluster, "trainers_on", lost)
-    status, answer, rest = here(scenario_file, "--ray")
-    assert (status, answer) == (1, "")
-    assert "a process at local is gone; run it again." in rest
+    status, stdout, stderr = simulate(scenario_file, "--ray")
+    assert (status, stdout) == (1, "")
+    assert printed_code(stderr) is ErrorCode.CLUSTER_PROCESS_LOST
 
 
 @pytest.mark.parametrize(
-    ("arguments", "sentence"),
+    ("arguments", "code", "named"),
     [
-        (("quickstart", "--set", "nodez=3"), "did you mean 'nodes'"),
-        (("nowhere.toml",), "there is no scenario nowhere.toml"),
-        (("quickstart", "--compare", "merge"), "write --compare key=value,value"),
-        (("quickstart", "--plot", "curves.txt"), "curves.txt"),
-        (("swarm", "--seeds", "2", "--set", "lose=1"), "did you mean 'loss'"),
-        (("quickstart", "--seed", "2", "--compare", "seed=1,2"), "leave --seed out"),
+        (("quickstart", "--set", "nodez=3"), ErrorCode.UNKNOWN_NAME, "'nodes'"),
+        (("nowhere.toml",), ErrorCode.UNKNOWN_SCENARIO, "nowhere.toml"),
+        (("quickstart", "--compare", "merge"), ErrorCode.INVALID_VALUE, "--compare"),
+        (("quickstart", "--plot", "curves.txt"), ErrorCode.INVALID_VALUE, "curves.txt"),
+        (("swarm", "--seeds", "2", "--set", "lose=1"), ErrorCode.UNKNOWN_NAME, "'loss'"),
+        (
+            ("quickstart", "--seed", "2", "--compare", "seed=1,2"),
+            ErrorCode.CONFLICTING_SETTINGS,
+            "--seed",
+        ),
         (
             ("quickstart", "--ray", "--baselines"),
-            "--baselines is for one run on this machine; leave --ray out",
+            ErrorCode.CONFLICTING_SETTINGS,
+            "--ray",
         ),
-        (("quickstart", "--out", "series.txt"), "a table is a .csv or .parquet"),
+        (("quickstart", "--out", "series.txt"), ErrorCode.INVALID_VALUE, "series.txt"),
         (
             ("quickstart", "--show-split", "--compare", "alpha=0,1"),
-            "for one run on this machine; leave --compare out",
+            ErrorCode.CONFLICTING_SETTINGS,
+            "--compare",
         ),
-        (("quickstart", "--show-split", "--set", "split=class"), "did you mean 'classes'"),
-        (("quickstart", "--show-split", "--set", "split=owners"), "owners="),
-        (("swarm", "--set", "heal_s=0"), "set heal_s"),
-        (("modest", "--set", "gone=0.5", "--set", "nodes=4", "--set", "seconds=2"), "lower gone_s"),
+        (
+            ("quickstart", "--show-split", "--set", "split=class"),
+            ErrorCode.UNKNOWN_NAME,
+            "'classes'",
+        ),
+        (
+            ("quickstart", "--show-split", "--set", "split=owners"),
+            ErrorCode.INVALID_VALUE,
+            "owners=",
+        ),
+        (("swarm", "--set", "heal_s=0"), ErrorCode.CONFLICTING_SETTINGS, "heal_s"),
+        (
+            ("modest", "--set", "gone=0.5", "--set", "nodes=4", "--set", "seconds=2"),
+            ErrorCode.CONFLICTING_SETTINGS,
+            "gone_s",
+        ),
         (
             ("quickstart", "--baselines", "--seeds", "2"),
-            "for one run on this machine; leave --seeds out",
+            ErrorCode.CONFLICTING_SETTINGS,
+            "--seeds",
         ),
     ],
 )
-def test_bad_input_ends_with_two(
-    arguments: tuple[str, ...], sentence: str, here: Callable[..., tuple[object, str, str]]
+def test_invalid_input_exits_with_status_2(
+    arguments: tuple[str, ...],
+    code: ErrorCode,
+    named: str,
+    simulate: Callable[..., tuple[object, str, str]],
 ) -> None:
-    status, answer, rest = here(*arguments)
-    assert (status, answer) == (2, "")
-    assert sentence in rest
-    assert len(rest.strip().splitlines()) == 1
+    status, stdout, stderr = simulate(*arguments)
+    assert (status, stdout) == (2, "")
+    assert printed_code(stderr) is code
+    assert named in stderr
+    assert len(stderr.strip().splitlines()) == 1

@@ -1,6 +1,4 @@
-"""Seeds that draw their own faults: a handful of them, those that failed once, and the command that
-runs many.
-"""
+"""Seeds that draw their own faults, past regressions, and `simulate --seeds`."""
 
 from __future__ import annotations
 
@@ -16,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.simulations import seeds as seeds_module
 from p2pnode.simulations.scenarios.loading import REGRESSIONS, load
 from p2pnode.simulations.scenarios.random_faults import draw_faults
@@ -25,6 +23,7 @@ from p2pnode.simulations.seeds import run_all, run_seeds, seed_document
 from p2pnode.simulations.simulation import run_with_control
 from tests.project.tally import tally
 from tests.support.commands import command
+from tests.support.errors import raises
 from tests.support.processes import called
 from tests.support.waiting import wait_for
 
@@ -54,24 +53,24 @@ def run_here(scenario: str, changes: Sequence[str], seed: int) -> dict[str, Any]
 @pytest.mark.long
 @pytest.mark.timeout(120 + 20 * min(PART, SEEDS))
 @pytest.mark.parametrize("first", range(1, SEEDS + 1, PART))
-def test_no_seed_breaks_a_promise(first: int) -> None:
+def test_no_seed_violates_an_invariant(first: int) -> None:
     runs = runs_from(first)
-    failed = {one["seed"]: one["violations"] for one in runs if one["violations"]}
+    failed = {summary["seed"]: summary["violations"] for summary in runs if summary["violations"]}
     tally("swarm seeds", len(failed), len(runs), first_seed_of_a_part=first)
     assert not failed
-    assert [one["seed"] for one in runs] == list(range(first, min(first + PART, SEEDS + 1)))
-    assert len(runs) == 1 or {one["mode"] for one in runs} == {"models", "scalars"}
-    assert sum(sum(one["injected_faults"].values()) for one in runs) > len(runs)
+    assert [summary["seed"] for summary in runs] == list(range(first, min(first + PART, SEEDS + 1)))
+    assert len(runs) == 1 or {summary["mode"] for summary in runs} == {"models", "scalars"}
+    assert sum(sum(summary["injected_faults"].values()) for summary in runs) > len(runs)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("changes", sorted({tuple(one["changes"]) for one in FAILED}))
-def test_what_failed_once_never_does_again(changes: tuple[str, ...]) -> None:
-    for scenario in sorted({one["scenario"] for one in FAILED}):
+@pytest.mark.parametrize("changes", sorted({tuple(summary["changes"]) for summary in FAILED}))
+def test_past_regressions_pass(changes: tuple[str, ...]) -> None:
+    for scenario in sorted({summary["scenario"] for summary in FAILED}):
         again = [
-            one["seed"]
-            for one in FAILED
-            if tuple(one["changes"]) == changes and one["scenario"] == scenario
+            summary["seed"]
+            for summary in FAILED
+            if tuple(summary["changes"]) == changes and summary["scenario"] == scenario
         ]
         assert {seed: run_here(scenario, changes, seed)["violations"] for seed in again} == {
             seed: [] for seed in again
@@ -79,19 +78,19 @@ def test_what_failed_once_never_does_again(changes: tuple[str, ...]) -> None:
 
 
 @pytest.mark.long
-def test_a_seed_is_a_run_whatever_the_hash_seed_and_the_worker() -> None:
+def test_trace_is_independent_of_hash_seed_and_worker() -> None:
     """One of models with nodes that come, go and crash, one of scalars with a partition; this
     process has another hash seed.
     """
-    for one in runs_from(1)[1:3]:
-        assert {**one, "wall_seconds": 0} == json.loads(
-            json.dumps({**run_here("swarm", [], one["seed"]), "wall_seconds": 0})
+    for summary in runs_from(1)[1:3]:
+        assert {**summary, "wall_seconds": 0} == json.loads(
+            json.dumps({**run_here("swarm", [], summary["seed"]), "wall_seconds": 0})
         )
-    assert len({one["trace_hash"] for one in runs_from(1)}) == len(runs_from(1))
+    assert len({summary["trace_hash"] for summary in runs_from(1)}) == len(runs_from(1))
 
 
 @pytest.mark.long
-def test_the_command_tells_of_all_seeds_and_how_to_repeat_one_that_fails(
+def test_command_reports_all_seeds_and_how_to_repeat_failures(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0})  # one worker, which imports torch
@@ -109,9 +108,9 @@ def test_the_command_tells_of_all_seeds_and_how_to_repeat_one_that_fails(
     assert done.returncode == 1
     document = json.loads(done.stdout)
     assert (document["first"], document["seeds"], document["failed"]) == (8, 2, 2)
-    assert document["violations"] == sum(len(one["violations"]) for one in document["runs"])
-    assert [one["seed"] for one in document["runs"]] == [8, 9]
-    assert all(0 < one["end"]["accuracy_mean"] < 1 for one in document["runs"])
+    assert document["violations"] == sum(len(summary["violations"]) for summary in document["runs"])
+    assert [summary["seed"] for summary in document["runs"]] == [8, 9]
+    assert all(0 < summary["end"]["accuracy_mean"] < 1 for summary in document["runs"])
     again = (
         "p2pnode simulate swarm --seed 9 --set seconds=3 --set heal_s=1 --set quiet_s=0 --set "
         "target_accuracy=1.0"
@@ -120,20 +119,20 @@ def test_the_command_tells_of_all_seeds_and_how_to_repeat_one_that_fails(
     assert again in done.stderr
 
 
-def test_a_run_that_never_ends_is_one_failed_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_run_counts_as_one_failed_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(seeds_module, "SEED_S_MAX", 0.1)
     told: list[int] = []
     runs = run_seeds(
         "swarm", ["seconds=100000", "heal_s=1"], [4, 5], workers=1, progress=told.append
     )
-    assert {one["seed"]: one["violations"] for one in runs} == {
+    assert {summary["seed"]: summary["violations"] for summary in runs} == {
         key: ["end: the run died, or never ended"] for key in (4, 5)
     }
     assert told[-1] == 2
 
 
 @pytest.mark.long
-def test_a_cluster_runs_the_same_though_it_loses_a_worker() -> None:
+def test_cluster_repeats_the_run_of_a_lost_worker() -> None:
     """A real one, of this machine alone."""
     pytest.importorskip("ray", reason="pip install --no-deps -r .ci/requirements-ray.txt")
     scenarios = [load("swarm", ["seconds=12", "heal_s=6", "quiet_s=0"], seed) for seed in (2, 4)]
@@ -146,8 +145,8 @@ def test_a_cluster_runs_the_same_though_it_loses_a_worker() -> None:
     thread.start()
     found = run_all(scenarios, ray="local")
     thread.join()
-    assert [one and one.trace_hash for one in found] == [
-        run_with_control(one).trace_hash for one in scenarios
+    assert [item and item.trace_hash for item in found] == [
+        run_with_control(item).trace_hash for item in scenarios
     ]
     wait_for(lambda: not called("ray::_answer"), "the end of all that it started")
 
@@ -155,7 +154,7 @@ def test_a_cluster_runs_the_same_though_it_loses_a_worker() -> None:
 # --- what is drawn --------------------------------------------------------------------------------
 
 
-def test_every_seed_draws_a_scenario_of_its_own_and_every_fault_is_drawn() -> None:
+def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
     scenarios = [load("swarm", seed=seed) for seed in range(1, 400)]
     usual = Faults()
     apart: set[str] = set()
@@ -194,7 +193,7 @@ def test_every_seed_draws_a_scenario_of_its_own_and_every_fault_is_drawn() -> No
     )
 
 
-def test_what_is_set_holds_against_what_is_drawn() -> None:
+def test_overrides_win_over_drawn_values() -> None:
     seed = next(seed for seed in range(1, 100) if load("swarm", seed=seed).loss > 0.1)
     assert load("swarm", ["loss=0", "nodes=3", "limits.shuffle_s=7"], seed).loss == 0
     assert load("swarm", ["loss=0", "nodes=3"], seed).nodes == 3
@@ -209,7 +208,7 @@ def test_what_is_set_holds_against_what_is_drawn() -> None:
     )
 
 
-def test_islands_have_longer_to_heal_unless_told_otherwise() -> None:
+def test_islands_get_longer_to_heal_by_default() -> None:
     usual = load("swarm", ['draw=""'])
     seed = next(seed for seed in range(1, 100) if load("swarm", seed=seed).islands > 1)
     longer = load("swarm", seed=seed)
@@ -218,7 +217,7 @@ def test_islands_have_longer_to_heal_unless_told_otherwise() -> None:
     assert (told.heal_s, told.seconds) == (usual.heal_s, 50)
 
 
-def test_a_control_run_is_the_same_without_faults() -> None:
+def test_control_run_has_no_faults() -> None:
     wild = load("swarm", seed=6)
     control: Any = wild.control
     assert (control.nodes, control.seconds, control.heal_s, control.local_steps) == (
@@ -236,13 +235,13 @@ def test_a_control_run_is_the_same_without_faults() -> None:
     assert control.draw == ""
 
 
-def test_who_draws_must_heal() -> None:
-    with pytest.raises(ConfigError, match="set heal_s"):
+def test_drawn_faults_require_a_healed_phase() -> None:
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "heal_s"):
         load("swarm", ["heal_s=0"])
 
 
 @pytest.mark.long
-def test_a_task_may_print_in_a_worker(tmp_path: Path) -> None:
+def test_task_may_print_in_a_worker(tmp_path: Path) -> None:
     """It doesn't disturb the worker's answers."""
     task = (
         "from p2pnode.tasks.digits import digits\n"

@@ -54,7 +54,7 @@ def received(encoding: Encoding, schema: Schema, data: bytes) -> dict[str, Tenso
 @each_encoding
 @examples
 @given(models())
-def test_a_model_arrives_within_the_declared_error(
+def test_round_trip_stays_within_the_declared_error(
     encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]]
 ) -> None:
     schema, model = drawn
@@ -79,7 +79,7 @@ def test_a_model_arrives_within_the_declared_error(
 @each_encoding
 @examples
 @given(models())
-def test_the_same_model_gives_the_same_bytes_and_no_more_than_promised(
+def test_encoding_is_deterministic_and_within_size_max(
     encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]]
 ) -> None:
     schema, model = drawn
@@ -93,7 +93,7 @@ def test_the_same_model_gives_the_same_bytes_and_no_more_than_promised(
 @each_encoding
 @examples
 @given(models())
-def test_nothing_given_is_written_to(
+def test_inputs_are_not_modified(
     encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]]
 ) -> None:
     schema, model = drawn
@@ -109,7 +109,7 @@ def test_nothing_given_is_written_to(
 @each_encoding
 @examples
 @given(models(), st.data())
-def test_cut_and_lengthened_data_is_refused(
+def test_truncated_or_extended_data_is_refused(
     encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]], data: st.DataObject
 ) -> None:
     schema, model = drawn
@@ -123,7 +123,7 @@ def test_cut_and_lengthened_data_is_refused(
 @each_encoding
 @examples
 @given(models(), st.data())
-def test_damaged_data_is_refused_or_a_model(
+def test_damaged_data_is_refused_or_decodes(
     encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]], data: st.DataObject
 ) -> None:
     """Whose values may be anything: who merges looks at these."""
@@ -139,13 +139,13 @@ def test_damaged_data_is_refused_or_a_model(
 @examples
 @given(st.binary(max_size=80))
 @example(bytes(32))
-def test_bytes_of_a_stranger_are_refused_or_a_model(encoding: Encoding, data: bytes) -> None:
+def test_arbitrary_bytes_are_refused_or_decode(encoding: Encoding, data: bytes) -> None:
     received(encoding, LINEAR[0], data)
 
 
 @each_encoding
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-def test_what_is_not_finite_is_caught(encoding: Encoding, value: float) -> None:
+def test_non_finite_values_are_detected(encoding: Encoding, value: float) -> None:
     """By the encoding, or by the check that every model passes before it is merged; never made into
     a number.
     """
@@ -169,7 +169,7 @@ def test_a_model_of_another_schema_is_refused(encoding: Encoding) -> None:
 
 
 @each_encoding
-def test_any_memory_layout_is_encoded_alike(encoding: Encoding) -> None:
+def test_memory_layout_does_not_affect_the_bytes(encoding: Encoding) -> None:
     module = nn.Conv2d(3, 4, 5)
     strange = {
         name: nn.Parameter(value).to(memory_format=torch.channels_last)
@@ -183,7 +183,7 @@ def test_any_memory_layout_is_encoded_alike(encoding: Encoding) -> None:
 
 
 @pytest.mark.parametrize("name", ["bf16", "int8", "int4"])
-def test_a_model_in_half_precision_takes_no_more_than_one_in_full(name: str) -> None:
+def test_half_precision_is_no_larger_than_full_precision(name: str) -> None:
     """As many pretrained models are loaded."""
     module = nn.Linear(64, 64)
     encoding = encoding_named(name)
@@ -194,5 +194,5 @@ def test_a_model_in_half_precision_takes_no_more_than_one_in_full(name: str) -> 
 
 
 @pytest.mark.parametrize("name", ENCODINGS)
-def test_the_registry_has_their_names(name: str) -> None:
+def test_encodings_are_registered_by_name(name: str) -> None:
     assert encoding_named(name).name == name

@@ -20,7 +20,7 @@ PREFIX = "base_model.model.distilbert.transformer.layer."
 
 def outline(*sizes: int, frozen: int | None = None) -> tuple[str, ...]:
     """Of linear layers of these sizes; `frozen`: the seed of a frozen one before them."""
-    layers: list[nn.Module] = [nn.Linear(one, two) for one, two in itertools.pairwise(sizes)]
+    layers: list[nn.Module] = [nn.Linear(fan_in, two) for fan_in, two in itertools.pairwise(sizes)]
     if frozen is None:
         return schema_of(nn.Sequential(*layers)).outline
     torch.manual_seed(frozen)
@@ -117,12 +117,12 @@ def test_the_first_difference_is_named(
 
 @given(text=st.text(letters.ANY, max_size=200))
 @settings(max_examples=50, deadline=None, database=None)
-def test_whatever_a_stranger_says_is_quoted_or_compared(text: str) -> None:
+def test_peer_text_is_only_quoted_or_compared(text: str) -> None:
     assert "\n" not in difference(outline(8, 3), text)
     assert "\n" not in difference(outline(8, 3), f"3; {text}")
 
 
-def test_an_outline_fits_into_a_goodbye() -> None:
+def test_outline_fits_its_size_limit() -> None:
     assert (
         len(outline_text(outline(*[8] * 90), LAPTOP.text_bytes_max).encode())
         <= LAPTOP.text_bytes_max

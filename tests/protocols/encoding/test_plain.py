@@ -15,7 +15,14 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from p2pnode.protocols.encoding.plain import ALIGNMENT, Plain
-from p2pnode.protocols.encoding.tensors import ModelError, Role, Schema, TensorSpec, schema_of
+from p2pnode.protocols.encoding.tensors import (
+    ModelError,
+    ModelFault,
+    Role,
+    Schema,
+    TensorSpec,
+    schema_of,
+)
 from tests.support.schemas import plain_bytes, same, schemas
 
 PLAIN = Plain()
@@ -35,7 +42,7 @@ def filled(schema: Schema, seed: int) -> dict[str, Tensor]:
 
 @examples
 @given(schemas(), st.integers(0, 2**32))
-def test_there_and_back(schema: Schema, seed: int) -> None:
+def test_round_trip_is_exact(schema: Schema, seed: int) -> None:
     state = filled(schema, seed)
     data = plain_bytes(schema, state)
     assert len(data) == PLAIN.size_max(schema)
@@ -50,7 +57,7 @@ def test_there_and_back(schema: Schema, seed: int) -> None:
         assert same(PLAIN.decode(schema, buffer), state)
 
 
-def test_layout_is_the_protocol() -> None:
+def test_byte_layout_is_stable() -> None:
     """Pins the bytes: a change here is a new version of the protocol."""
     schema = Schema(
         (
@@ -91,14 +98,14 @@ def test_writable_buffers_are_viewed_and_others_copied(tmp_path: Path) -> None:
         assert path.read_bytes() == data
 
 
-def test_tensors_outlive_the_name_of_their_buffer() -> None:
+def test_tensors_keep_their_buffer_alive() -> None:
     schema = Schema((TensorSpec("a", (1 << 16,), torch.int64, Role.INTEGER),))
     state = PLAIN.decode(schema, bytearray(plain_bytes(schema, {"a": torch.arange(1 << 16)})))
     assert torch.equal(state["a"], torch.arange(1 << 16))
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16], ids=str)
-def test_large_tensors_travel_exactly(dtype: torch.dtype) -> None:
+def test_large_tensors_round_trip_exactly(dtype: torch.dtype) -> None:
     """hivemind's `test_compression.py` bounds the error of its 16 bit codec on this tensor; ours
     has none.
     """
@@ -117,7 +124,8 @@ def test_large_tensors_travel_exactly(dtype: torch.dtype) -> None:
     assert not back["t"].requires_grad
 
 
-def test_bools_from_strangers_are_bools() -> None:
+def test_rejects_bools_other_than_0_and_1() -> None:
     schema = Schema((TensorSpec("mask", (3,), torch.bool, Role.INTEGER),))
-    with pytest.raises(ModelError, match="'mask' holds bools"):
+    with pytest.raises(ModelError) as caught:
         PLAIN.decode(schema, bytes([0, 2, 1, 0, 0, 0, 0, 0]))
+    assert (caught.value.code, caught.value.tensor) == (ModelFault.MALFORMED, "mask")

@@ -17,6 +17,7 @@ from torch.nn.utils import parametrizations
 
 from p2pnode.protocols.encoding.tensors import (
     ModelError,
+    ModelFault,
     Role,
     Schema,
     TensorSpec,
@@ -50,7 +51,7 @@ class Everything(nn.Module):
         self.register_buffer("scratch", torch.ones(2), persistent=False)
 
 
-def test_roles() -> None:
+def test_assigns_roles_to_tensors() -> None:
     roles: dict[Role, set[str]] = {role: set() for role in Role}
     for spec in schema_of(Everything()).tensors:
         roles[spec.role].add(spec.name)
@@ -78,7 +79,7 @@ def test_schema_follows_the_state_dict() -> None:
     )
 
 
-def test_a_script_may_replace_the_state_dict_of_its_model() -> None:
+def test_tolerates_a_replaced_state_dict_method() -> None:
     """As LoRA scripts do, so that checkpoints hold the adapter alone."""
     model = nn.Linear(2, 1)
     names = [name for name, _ in named_tensors(model)]
@@ -86,7 +87,7 @@ def test_a_script_may_replace_the_state_dict_of_its_model() -> None:
     assert [name for name, _ in named_tensors(model)] == names == ["weight", "bias"]
 
 
-def test_a_root_layer_has_its_role() -> None:
+def test_assigns_role_to_a_root_layer() -> None:
     assert [spec.role for spec in schema_of(nn.LayerNorm(3)).tensors] == [Role.NORM] * 2
 
 
@@ -101,7 +102,7 @@ def test_tied_tensors_count_once() -> None:
     assert len(schema_of(empty).tensors) == 2
 
 
-def test_parametrised_and_recurrent_layers() -> None:
+def test_supports_parametrized_and_recurrent_layers() -> None:
     module = nn.ModuleList(
         [parametrizations.weight_norm(nn.Linear(3, 2)), nn.LSTM(2, 3, num_layers=2)]
     )
@@ -120,7 +121,7 @@ def test_extra_state_is_left_out() -> None:
     assert schema_of(WithExtraState(2, 2)) == schema_of(nn.Linear(2, 2))
 
 
-def test_a_complex_tensor_is_seen_as_its_two_parts() -> None:
+def test_complex_tensor_is_viewed_as_real() -> None:
     module = with_parameter(torch.tensor([1 + 2j, 3 - 4j]))
     assert schema_of(module).outline == ("p 2x2",)
     state_of(module)["p"].mul_(2)
@@ -138,27 +139,34 @@ def sparse() -> Tensor:
 
 
 @pytest.mark.parametrize(
-    ("make", "sentence"),
+    ("make", "code", "tensor"),
     [
-        (lambda: with_parameter(torch.ones(2).to(torch.float8_e4m3fn)), "'p' is float8"),
-        (lambda: with_parameter(sparse()), "'p' is a sparse"),
-        (lambda: nn.Linear(2, 2, device="meta"), "'weight' is a meta"),
-        (lambda: nn.LazyLinear(2), "'weight' isn't initialised yet"),
-        (lambda: nn.ReLU(), "no tensors"),
+        (
+            lambda: with_parameter(torch.ones(2).to(torch.float8_e4m3fn)),
+            ModelFault.UNSUPPORTED_DTYPE,
+            "p",
+        ),
+        (lambda: with_parameter(sparse()), ModelFault.UNSUPPORTED_LAYOUT, "p"),
+        (lambda: nn.Linear(2, 2, device="meta"), ModelFault.UNSUPPORTED_LAYOUT, "weight"),
+        (lambda: nn.LazyLinear(2), ModelFault.UNINITIALIZED, "weight"),
+        (lambda: nn.ReLU(), ModelFault.NO_TENSORS, None),
     ],
 )
-def test_what_cannot_be_exchanged(make: Callable[[], nn.Module], sentence: str) -> None:
+def test_rejects_tensors_that_cannot_be_exchanged(
+    make: Callable[[], nn.Module], code: ModelFault, tensor: str | None
+) -> None:
     with warnings.catch_warnings():
         # torch: lazy modules are new, sparse tensors a beta.
         warnings.simplefilter("ignore", UserWarning)
         module = make()
-    with pytest.raises(ModelError, match=sentence):
+    with pytest.raises(ModelError) as caught:
         schema_of(module)
+    assert (caught.value.code, caught.value.tensor) == (code, tensor)
 
 
 @examples
 @given(schemas(), st.data())
-def test_digest_tells_schemas_apart(schema: Schema, data: st.DataObject) -> None:
+def test_digest_distinguishes_schemas(schema: Schema, data: st.DataObject) -> None:
     other = data.draw(schemas())
     forms = [[(spec.name, spec.shape, spec.dtype) for spec in s.tensors] for s in (schema, other)]
     assert (schema.digest == other.digest) == (forms[0] == forms[1])
@@ -181,7 +189,7 @@ def test_digest_tells_schemas_apart(schema: Schema, data: st.DataObject) -> None
     assert len(schema.digest) == 16
 
 
-def test_one_element_of_a_matrix_is_bytes_too() -> None:
+def test_raw_bytes_handles_a_single_element() -> None:
     """torch calls it contiguous, and won't show its bytes."""
     matrix = torch.arange(12.0).reshape(4, 3)
     assert bytes(raw_bytes(matrix[:1, 1])) == struct.pack("f", 1.0)
@@ -189,7 +197,7 @@ def test_one_element_of_a_matrix_is_bytes_too() -> None:
 
 
 @pytest.mark.long
-def test_a_head_that_is_trained_again_makes_no_other_base() -> None:
+def test_retrained_head_does_not_change_frozen_digest() -> None:
     """PEFT keeps, frozen, what the head was before it is trained: drawn at random, where a
     pretrained model has none.
     """
@@ -212,7 +220,7 @@ def test_a_head_that_is_trained_again_makes_no_other_base() -> None:
     assert adapted(base=1, seed=2) != adapted(base=2, seed=2)
 
 
-def test_a_base_is_the_same_in_any_float_precision_and_another_after_any_training() -> None:
+def test_frozen_digest_ignores_precision_but_not_training() -> None:
     torch.manual_seed(0)
     base = nn.Sequential(nn.Linear(300, 300), nn.LayerNorm(300)).requires_grad_(False)
     digests = {

@@ -1,6 +1,4 @@
-"""The default rule: the same as VarianceCorrected where models agree, matching and a bounded step
-where they learned apart.
-"""
+"""The `Adaptive` merge rule."""
 
 from __future__ import annotations
 
@@ -12,25 +10,33 @@ from hypothesis import assume, event, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from p2pnode.protocols.encoding.tensors import Model, Role, Schema, TensorSpec, schema_of, state_of
+from p2pnode.protocols.encoding.tensors import (
+    Model,
+    ModelFault,
+    Role,
+    Schema,
+    TensorSpec,
+    schema_of,
+    state_of,
+)
 from p2pnode.protocols.merging import adaptive
 from p2pnode.protocols.merging.adaptive import KEPT_SHARE, MIN_AGREEMENT, STEP, Adaptive
 from p2pnode.protocols.merging.aligned import Aligned, match
-from p2pnode.protocols.merging.base import InvalidReceivedModel
 from p2pnode.protocols.merging.comparison import SAMPLE_SIZE, compare, sample
 from p2pnode.protocols.merging.decdiff import DecDiff
 from p2pnode.protocols.merging.mean import FedAvg
 from p2pnode.protocols.merging.merger import adapt_rule, without_alignment
 from p2pnode.protocols.merging.permutation import Chain, Order, chain_of, reordered
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
+from tests.support.merging import refuses
 from tests.support.networks import Residual, made, make_forward, mlp, network
 
 examples = settings(deadline=None, max_examples=15)
 State = dict[str, Tensor]
 
 
-def agreement(schema: Schema, one: Model, other: Model) -> float:
-    return float(compare(schema, [sample(schema, one), sample(schema, other)]).agreement[0, 1])
+def agreement(schema: Schema, first: Model, other: Model) -> float:
+    return float(compare(schema, [sample(schema, first), sample(schema, other)]).agreement[0, 1])
 
 
 def near(state: State, seed: int, noise: float = 0.02) -> State:
@@ -55,7 +61,7 @@ def mixed(schema: Schema, state: State, seed: int) -> State:
 
 @examples
 @given(st.integers(0, 4), st.integers(0, 2**32), st.integers(1, 4))
-def test_among_models_that_agree_it_is_variance_corrected(kind: int, seed: int, count: int) -> None:
+def test_equals_variance_corrected_if_models_agree(kind: int, seed: int, count: int) -> None:
     """To the bit, but for vectors, which are averaged."""
     module, _ = network(kind, seed)
     schema = schema_of(module)
@@ -74,9 +80,7 @@ def test_among_models_that_agree_it_is_variance_corrected(kind: int, seed: int, 
 
 @examples
 @given(st.integers(0, 2), st.integers(0, 2**32), st.integers(0, 2**32))
-def test_models_that_differ_in_the_order_of_units_come_to_one_order(
-    kind: int, seed: int, shuffle: int
-) -> None:
+def test_permuted_models_converge_to_one_order(kind: int, seed: int, shuffle: int) -> None:
     """Two parts that agree but for that: after one merge each way both have the same order, and
     what they compute is kept.
 
@@ -90,11 +94,11 @@ def test_models_that_differ_in_the_order_of_units_come_to_one_order(
     assume(agreement(schema, local, other) < MIN_AGREEMENT)
     ours = Adaptive().merge(schema, local, 1, [(1, other)])
     theirs = Adaptive().merge(schema, other, 1, [(1, local)])
-    one = all(torch.allclose(ours[name], theirs[name], rtol=1e-9, atol=1e-9) for name in local)
-    assert one or (
+    first = all(torch.allclose(ours[name], theirs[name], rtol=1e-9, atol=1e-9) for name in local)
+    assert first or (
         agreement(schema, ours, local) > 0.999 and agreement(schema, theirs, other) > 0.999
     )
-    event("one order" if one else "rank alike")
+    event("one order" if first else "rank alike")
     expected = make_forward(module, inputs, local)
     for state in (ours, theirs):
         assert torch.allclose(
@@ -105,7 +109,7 @@ def test_models_that_differ_in_the_order_of_units_come_to_one_order(
         )
 
 
-def test_where_two_orders_rank_alike_everybody_stays() -> None:
+def test_keeps_local_order_if_ranks_are_close() -> None:
     """Units of equal length rank alike in any order; what differs is noise, and nodes would go from
     one to the other for ever.
     """
@@ -127,7 +131,7 @@ def test_where_two_orders_rank_alike_everybody_stays() -> None:
         )
 
 
-def test_an_own_model_that_has_grown_huge_is_merged_all_the_same() -> None:
+def test_merges_into_a_huge_local_model() -> None:
     """Its training diverges, though its loss may still be finite."""
     module, _ = network(2, 0)
     module.float()
@@ -137,7 +141,7 @@ def test_an_own_model_that_has_grown_huge_is_merged_all_the_same() -> None:
     assert all(value.isfinite().all() for value in merged.values())
 
 
-def test_towards_strangers_no_tensor_moves_far() -> None:
+def test_step_toward_distant_models_is_bounded() -> None:
     """The mean is 15 away; one merge moves a tensor by less than 1, and keeps its variance near
     that of those that agree.
     """
@@ -155,7 +159,7 @@ def test_towards_strangers_no_tensor_moves_far() -> None:
 
 @pytest.mark.parametrize("value", [0.0, 0.3])
 @pytest.mark.parametrize("layers", ["all", "one"])
-def test_a_blank_model_changes_nothing(value: float, layers: str) -> None:
+def test_ignores_blank_model(value: float, layers: str) -> None:
     """Alone it leaves ours as it is, to the bit; beside others it is as if it weren't there."""
     schema = schema_of(mlp(50, 40, 30, 5).double())
     local, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
@@ -183,7 +187,7 @@ def test_a_blank_model_changes_nothing(value: float, layers: str) -> None:
 
 
 @pytest.mark.parametrize("factor", [-0.5, -1.0, -10.0])
-def test_an_opposite_model_changes_nothing(factor: float) -> None:
+def test_ignores_negated_model(factor: float) -> None:
     schema = schema_of(mlp(50, 40, 30, 5).double())
     local = state_of(made(mlp(50, 40, 30, 5), 1))
     opposite = {name: factor * value for name, value in near(local, 4).items()}
@@ -197,7 +201,7 @@ def test_an_opposite_model_changes_nothing(factor: float) -> None:
         assert all(torch.equal(merged[name], expected[name]) for name in local)
 
 
-def test_who_is_far_away_sets_nobody_elses_scale() -> None:
+def test_distant_model_does_not_set_the_scale() -> None:
     schema = schema_of(mlp(50, 40, 30, 5).double())
     local, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     huge = {name: 10 * value for name, value in stranger.items()}
@@ -208,7 +212,7 @@ def test_who_is_far_away_sets_nobody_elses_scale() -> None:
 
 
 @pytest.mark.parametrize("alone", [True, False])
-def test_who_has_huge_biases_sets_nobody_elses_scale(alone: bool) -> None:
+def test_huge_biases_do_not_set_the_scale(alone: bool) -> None:
     """An attacker of small weight did so in `simulate attacks --set attack=ipm --seed 3`: one merge
     took a node from 93 % to 82 %.
     """
@@ -223,8 +227,8 @@ def test_who_has_huge_biases_sets_nobody_elses_scale(alone: bool) -> None:
 
 
 @pytest.mark.parametrize("honest", [0, 1, 2])
-def test_who_sends_larger_and_larger_weights_makes_nobody_elses_grow(honest: int) -> None:
-    """No gate sees it: a model times 3 answers as before.
+def test_growing_weights_of_a_peer_do_not_spread(honest: int) -> None:
+    """Validation misses it, because a tripled model predicts the same.
 
     A node of `simulate attacks` had grown a thousandfold in the end.
     """
@@ -241,7 +245,7 @@ def test_who_sends_larger_and_larger_weights_makes_nobody_elses_grow(honest: int
     )
 
 
-def test_where_nobody_agrees_with_anybody_it_is_variance_corrected() -> None:
+def test_equals_variance_corrected_if_no_models_agree() -> None:
     """As among fresh initialisations.
 
     Several who agree with each other are approached carefully, also by one who is alone.
@@ -250,45 +254,45 @@ def test_where_nobody_agrees_with_anybody_it_is_variance_corrected() -> None:
     local, *others = (state_of(made(mlp(20, 16, 8, 3), seed)) for seed in (1, 2, 3, 4))
     for received in ([(1.0, model) for model in others], [(1.0, others[0])]):
         merged, expected = (
-            rule.merge(schema, local, 1, received) for rule in (Adaptive(), adaptive.AMONG_EQUALS)
+            rule.merge(schema, local, 1, received) for rule in (Adaptive(), adaptive.AGREEING_RULE)
         )
         assert all(torch.equal(merged[name], expected[name]) for name in local)
     swarm = [(1.0, others[0]), (1.0, near(others[0], 5))]
     merged, jump = (
         rule.merge(schema, local, 1, swarm)["0.weight"]
-        for rule in (Adaptive(), adaptive.AMONG_EQUALS)
+        for rule in (Adaptive(), adaptive.AGREEING_RULE)
     )
     assert float((merged - local["0.weight"]).norm()) < 0.5 * float(
         (jump - local["0.weight"]).norm()
     )
 
 
-def test_strangers_end_at_agreement() -> None:
+def test_unrelated_models_converge() -> None:
     """Nodes that only ever merge: apart at first, in the end of one mind, and in one order."""
     schema = schema_of(mlp(20, 16, 8, 3).double())
     models = [state_of(made(mlp(20, 16, 8, 3), seed)) for seed in (1, 2)]
     assert agreement(schema, models[0], models[1]) < MIN_AGREEMENT
     for _ in range(60):
-        one, other = models
+        first, other = models
         models = [
-            Adaptive().merge(schema, one, 1, [(1, other)]),
-            Adaptive().merge(schema, other, 1, [(1, one)]),
+            Adaptive().merge(schema, first, 1, [(1, other)]),
+            Adaptive().merge(schema, other, 1, [(1, first)]),
         ]
     assert agreement(schema, models[0], models[1]) > 0.999
     assert all(float(model["0.weight"].var()) == pytest.approx(1, rel=0.3) for model in models)
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
-def test_what_is_not_sound_is_refused_beside_strangers(bad: float) -> None:
+def test_refuses_invalid_model_among_distant_ones(bad: float) -> None:
     module = made(mlp(6, 5, 4, 2), 1)
     schema = schema_of(module)
     local = state_of(module)
     stranger, other = (state_of(made(mlp(6, 5, 4, 2), seed)) for seed in (2, 3))
     spoiled = {**other, "2.bias": torch.full_like(other["2.bias"], bad)}
     for models, index in (([stranger, spoiled], 1), ([spoiled, stranger], 0)):
-        with pytest.raises(InvalidReceivedModel, match=f"received model {index}: '2.bias'"):
+        with refuses(index, tensor="2.bias"):
             Adaptive().merge(schema, local, 1, [(1, model) for model in models])
-    with pytest.raises(InvalidReceivedModel, match=r"received model 1: '2\.bias' has shape"):
+    with refuses(1, tensor="2.bias", code=ModelFault.WRONG_SHAPE):
         Adaptive().merge(
             schema,
             local,
@@ -305,19 +309,19 @@ def test_agreement_is_the_correlation_of_layers() -> None:
         tuple(TensorSpec(name, (2, size), torch.float32, Role.WEIGHT) for name in ("a", "b"))
     )
     rng = torch.Generator().manual_seed(1)
-    one, other = ({name: torch.randn(2, size, generator=rng) for name in "ab"} for _ in "ab")
-    assert agreement(schema, one, one) == pytest.approx(1)
-    assert abs(agreement(schema, one, other)) < 0.03
-    assert agreement(schema, one, {**one, "b": other["b"]}) == pytest.approx(0.5, abs=0.02)
-    assert agreement(schema, one, {**one, "b": -one["b"]}) == pytest.approx(0)
-    assert agreement(schema, one, {**one, "b": torch.zeros(2, size)}) == pytest.approx(0.5), (
+    first, other = ({name: torch.randn(2, size, generator=rng) for name in "ab"} for _ in "ab")
+    assert agreement(schema, first, first) == pytest.approx(1)
+    assert abs(agreement(schema, first, other)) < 0.03
+    assert agreement(schema, first, {**first, "b": other["b"]}) == pytest.approx(0.5, abs=0.02)
+    assert agreement(schema, first, {**first, "b": -first["b"]}) == pytest.approx(0)
+    assert agreement(schema, first, {**first, "b": torch.zeros(2, size)}) == pytest.approx(0.5), (
         "a layer of zeros agrees with nothing"
     )
     vectors = Schema((TensorSpec("a", (3,), torch.float32, Role.WEIGHT),))
     assert agreement(vectors, {"a": torch.ones(3)}, {"a": -torch.ones(3)}) == 1
 
 
-def test_a_rule_fits_the_architecture_or_goes_without_matching() -> None:
+def test_alignment_is_disabled_for_unsuitable_architectures() -> None:
     inputs = torch.randn(4, 6, dtype=torch.float64)
     for module, sound in ((mlp(6, 6, 6, 3), True), (Residual(), False)):
         made(module, 1)
@@ -348,7 +352,7 @@ def test_a_rule_fits_the_architecture_or_goes_without_matching() -> None:
     st.integers(1, 3),
     st.integers(1, 3),
 )
-def test_all_layers_go_the_same_fraction_of_the_way(
+def test_all_layers_move_the_same_fraction(
     seed: int, distances: list[float], near_ones: int, strangers: int
 ) -> None:
     """However far each is from the strangers: the weights by about their share of `STEP`, all
@@ -379,12 +383,12 @@ def test_all_layers_go_the_same_fraction_of_the_way(
     assert expected < share / 30
 
 
-def test_strangers_of_one_mind_are_matched_alike(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_distant_models_that_agree_share_one_matching(monkeypatch: pytest.MonkeyPatch) -> None:
     """Once, by the first of them: each alone would match a little otherwise, and their mean be a
     blur.
     """
     schema = schema_of(mlp(50, 40, 30, 5).double())
-    local, one, other = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2, 3))
+    local, first, other = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2, 3))
     matched: list[object] = []
 
     def watched(schema: Schema, chain: Chain, local: Model, model: Model) -> list[Order]:
@@ -392,12 +396,12 @@ def test_strangers_of_one_mind_are_matched_alike(monkeypatch: pytest.MonkeyPatch
         return match(schema, chain, local, model)
 
     monkeypatch.setattr(adaptive, "match", watched)
-    strangers = [one, other, near(one, 4, 0.1), near(other, 5, 0.1)]
+    strangers = [first, other, near(first, 4, 0.1), near(other, 5, 0.1)]
     Adaptive().merge(schema, local, 1, [(1, near(local, 6)), *((1, model) for model in strangers)])
-    assert matched == [one, other]
+    assert matched == [first, other]
 
 
-def test_a_newcomer_takes_over_what_the_swarm_knows_at_once() -> None:
+def test_newcomer_adopts_the_swarms_model_at_once() -> None:
     """A model that counts next to nothing, of another initialisation: there is nothing of it to
     keep.
     """

@@ -14,10 +14,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from p2pnode.protocols.encoding.tensors import Role, Schema, TensorSpec, schema_of, state_of
+from p2pnode.protocols.encoding.tensors import (
+    ModelFault,
+    Role,
+    Schema,
+    TensorSpec,
+    schema_of,
+    state_of,
+)
 from p2pnode.protocols.merging.aligned import Aligned, align, match
 from p2pnode.protocols.merging.assignment import STEPS_PER_ROW_MAX, assign
-from p2pnode.protocols.merging.base import InvalidReceivedModel
 from p2pnode.protocols.merging.decdiff import DecDiff
 from p2pnode.protocols.merging.mean import FedAvg
 from p2pnode.protocols.merging.permutation import (
@@ -27,6 +33,7 @@ from p2pnode.protocols.merging.permutation import (
     reordered,
 )
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
+from tests.support.merging import refuses
 from tests.support.networks import Residual, convolutions, made, make_forward, mlp, network
 
 examples = settings(deadline=None, max_examples=20)
@@ -39,7 +46,7 @@ examples = settings(deadline=None, max_examples=20)
 @given(
     st.integers(1, 6), st.integers(0, 2**32), st.sampled_from(["normal", "ties", "gram", "steep"])
 )
-def test_no_other_assignment_scores_more(size: int, seed: int, kind: str) -> None:
+def test_assignment_is_optimal(size: int, seed: int, kind: str) -> None:
     rng = np.random.default_rng(seed)
     a, b = rng.standard_normal((2, size, 3))
     scores = {
@@ -57,7 +64,7 @@ def test_no_other_assignment_scores_more(size: int, seed: int, kind: str) -> Non
     assert scores[np.arange(size), places].sum() == pytest.approx(best, abs=1e-9)
 
 
-def test_an_assignment_has_a_bound_on_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_assignment_time_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scores that make every path long: still each column once, though not the best sum."""
     scores = -np.outer(np.arange(1.0, 200), np.arange(1.0, 200))
     best = assign(scores)
@@ -72,7 +79,7 @@ def test_an_assignment_has_a_bound_on_its_time(monkeypatch: pytest.MonkeyPatch) 
 # --- what is a chain
 
 
-def test_a_chain_is_told_from_names_and_shapes() -> None:
+def test_chain_is_recognized_from_names_and_shapes() -> None:
     chain = chain_of(schema_of(convolutions()))
     assert chain.widths == (5, 7, 9)
     assert [(axis.name, axis.dim, axis.layer, axis.spread) for axis in chain.axes if axis.dim] == [
@@ -104,7 +111,7 @@ def test_a_chain_is_told_from_names_and_shapes() -> None:
         (nn.ParameterDict({"w": torch.ones(3)}), "no linear layer"),
     ],
 )
-def test_what_is_no_chain_is_merged_by_the_inner_rule(module: nn.Module, why: str) -> None:
+def test_non_chain_is_merged_by_the_inner_rule(module: nn.Module, why: str) -> None:
     schema = schema_of(module)
     with pytest.raises(NotAChain, match=why):
         chain_of(schema)
@@ -118,11 +125,11 @@ def test_what_is_no_chain_is_merged_by_the_inner_rule(module: nn.Module, why: st
         for _ in "ab"
     )
     schema = Schema(tuple(spec for spec in schema.tensors if spec.name in local))
-    merged, plain = (one.merge(schema, local, 1, [(1, other)]) for one in (rule, FedAvg()))
+    merged, plain = (first.merge(schema, local, 1, [(1, other)]) for first in (rule, FedAvg()))
     assert all(torch.equal(merged[name], plain[name]) for name in local)
 
 
-def test_what_shapes_cannot_tell_a_few_inputs_can() -> None:
+def test_sample_inputs_reveal_what_shapes_hide() -> None:
     inputs = torch.randn(4, 6, dtype=torch.float64)
     for module, sound in ((Residual(), False), (mlp(6, 6, 6, 3), True)):
         made(module, 1)
@@ -156,7 +163,7 @@ def test_what_shapes_cannot_tell_a_few_inputs_can() -> None:
 
 @examples
 @given(st.integers(0, 4), st.integers(0, 2**32), st.integers(0, 2**32))
-def test_a_reordered_copy_computes_the_same_and_is_brought_back(
+def test_permuted_copy_is_equivalent_and_is_matched_back(
     kind: int, seed: int, shuffle: int
 ) -> None:
     """Exactly: every tensor to the bit, running statistics too; the function up to the order of
@@ -188,9 +195,7 @@ def test_a_reordered_copy_computes_the_same_and_is_brought_back(
 
 @examples
 @given(st.integers(0, 3), st.integers(0, 2**32), st.integers(0, 2**32))
-def test_the_order_of_a_received_models_units_does_not_matter(
-    kind: int, seed: int, shuffle: int
-) -> None:
+def test_result_is_independent_of_received_unit_order(kind: int, seed: int, shuffle: int) -> None:
     """A model that is near ours, and the same with its units exchanged, come to the same merge."""
     module, _ = network(kind, seed)
     schema = schema_of(module)
@@ -206,11 +211,11 @@ def test_the_order_of_a_received_models_units_does_not_matter(
     mixed = dict(
         reordered(chain, near, [torch.randperm(width, generator=rng) for width in chain.widths])
     )
-    one, other = (Aligned().merge(schema, local, 1, [(1, model)]) for model in (near, mixed))
-    assert all(torch.equal(one[name], other[name]) for name in local)
+    first, other = (Aligned().merge(schema, local, 1, [(1, model)]) for model in (near, mixed))
+    assert all(torch.equal(first[name], other[name]) for name in local)
 
 
-def test_matching_brings_models_that_learned_apart_closer() -> None:
+def test_matching_brings_separately_trained_models_closer() -> None:
     schema = schema_of(mlp(20, 30, 10, 3).double())
     local, other = (state_of(made(mlp(20, 30, 10, 3), seed)) for seed in (1, 2))
     (back,) = align(schema, local, [other])
@@ -221,7 +226,7 @@ def test_matching_brings_models_that_learned_apart_closer() -> None:
     assert after < 0.8 * before
 
 
-def test_wide_layers_stay_as_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wide_layers_are_not_matched(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pnode.protocols.merging.aligned.WIDTH_MAX", 8)
     schema = schema_of(mlp(4, 9, 6, 2).double())
     local, other = (state_of(made(mlp(4, 9, 6, 2), seed)) for seed in (1, 2))
@@ -231,20 +236,20 @@ def test_wide_layers_stay_as_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf, 3e38])
-def test_what_is_not_sound_is_refused_whoever_is_matched(bad: float) -> None:
+def test_refuses_invalid_models(bad: float) -> None:
     schema = schema_of(made(mlp(4, 9, 6, 2), 1, torch.float32))
     local, good, other = (
         state_of(made(mlp(4, 9, 6, 2), seed, torch.float32)) for seed in (1, 2, 3)
     )
     spoiled = {**other, "2.weight": torch.full_like(other["2.weight"], bad)}
     for rule in (Aligned(), Aligned(DecDiff())):
-        with pytest.raises(InvalidReceivedModel, match=r"received model 1: '2\.weight'"):
+        with refuses(1, tensor="2.weight"):
             rule.merge(schema, local, 1, [(1, good), (1, spoiled)])
-        with pytest.raises(InvalidReceivedModel, match="received model 0: the model lacks"):
+        with refuses(0, code=ModelFault.MISSING_TENSOR):
             rule.merge(schema, local, 1, [(1, {}), (1, good)])
-        with pytest.raises(InvalidReceivedModel, match=r"received model 1: '2\.weight' has shape"):
+        with refuses(1, tensor="2.weight", code=ModelFault.WRONG_SHAPE):
             rule.merge(schema, local, 1, [(1, good), (1, {**other, "2.weight": torch.ones(3)})])
-        with pytest.raises(InvalidReceivedModel, match=r"received model 0: '0\.bias' is float64"):
+        with refuses(0, tensor="0.bias", code=ModelFault.WRONG_DTYPE):
             rule.merge(
                 schema, local, 1, [(1, {**other, "0.bias": torch.ones(9).double()}), (1, good)]
             )
@@ -268,7 +273,7 @@ def test_half_precision_and_vectors_are_matched() -> None:
     assert all(torch.equal(merged[name], local[name]) for name in local)
 
 
-def test_a_schema_without_tensors_to_move() -> None:
+def test_handles_schema_without_hidden_units() -> None:
     schema = Schema(
         (
             TensorSpec("a.weight", (3, 0), torch.float32, Role.WEIGHT),

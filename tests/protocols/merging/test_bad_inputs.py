@@ -5,7 +5,6 @@ whichever way it comes.
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable
 from functools import cache
 
@@ -13,7 +12,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from p2pnode.protocols.encoding.tensors import ModelError, Role, Schema, TensorSpec, check
+from p2pnode.protocols.encoding.tensors import (
+    ModelError,
+    ModelFault,
+    Role,
+    Schema,
+    TensorSpec,
+    check,
+)
 from p2pnode.protocols.merging import RULES, rule_named
 from p2pnode.protocols.merging.base import InvalidReceivedModel, MergeRule
 from tests.support.schemas import plain_bytes
@@ -104,16 +110,25 @@ BAD_FORMS: list[tuple[str, Change]] = [
     ("count", lambda tensor: None),
 ]
 
-BAD_NAMES: list[tuple[str, Callable[[State], State]]] = [
-    ("lacks 'w'", lambda state: {name: state[name] for name in state if name != "w"}),
-    ("lacks 'double'", lambda state: {name: state[name] for name in state if name != "double"}),
-    ("lacks 'big', 'brain', 'count' and 7 more", lambda state: {}),
+BAD_NAMES: list[tuple[ModelFault, str, Callable[[State], State]]] = [
     (
-        "lacks 'w'",
+        ModelFault.MISSING_TENSOR,
+        "w",
+        lambda state: {name: state[name] for name in state if name != "w"},
+    ),
+    (
+        ModelFault.MISSING_TENSOR,
+        "double",
+        lambda state: {name: state[name] for name in state if name != "double"},
+    ),
+    (ModelFault.MISSING_TENSOR, "big", lambda state: {}),
+    (
+        ModelFault.MISSING_TENSOR,
+        "w",
         lambda state: {name.upper() if name == "w" else name: state[name] for name in state},
     ),
-    ("unknown 'x'", lambda state: {**state, "x": torch.zeros(1)}),
-    ("unknown 7", lambda state: {**state, 7: torch.zeros(1)}),  # type: ignore[dict-item]
+    (ModelFault.UNKNOWN_TENSOR, "x", lambda state: {**state, "x": torch.zeros(1)}),
+    (ModelFault.UNKNOWN_TENSOR, "7", lambda state: {**state, 7: torch.zeros(1)}),  # type: ignore[dict-item]
 ]
 
 
@@ -121,30 +136,26 @@ ALL_RULES = [rule_named(name) for name in RULES]
 each_rule = pytest.mark.parametrize("rule", ALL_RULES, ids=list(RULES))
 
 
-def refused(bad: State, sentence: str) -> None:
-    """Refused as received model 1 of 3 by every rule, and by `check`; nothing else is changed by
-    it.
+def refused(bad: State, tensor: str) -> ModelFault:
+    """Assert that `check` and every rule refuse `bad` because of `tensor`, and return the code.
+
+    The rules get it as the second of three received models, and must not change the others.
     """
+    with pytest.raises(ModelError) as checked:
+        check(SCHEMA, bad)  # type: ignore[arg-type]
+    assert not isinstance(checked.value, InvalidReceivedModel)
+    assert checked.value.tensor == tensor
+
     local = model(0)
     good = model(1)
-
-    def complaint(rule: MergeRule) -> str:
-        try:
+    for rule in ALL_RULES:
+        with pytest.raises(InvalidReceivedModel) as caught:
             rule.merge(SCHEMA, local, 1, [(1, good), (1, bad), (1, good)])  # type: ignore[list-item]
-        except InvalidReceivedModel as error:
-            return f"{error.index}: {error}"
-        return "none"
-
-    said = {rule.name: complaint(rule) for rule in ALL_RULES}
-    assert {
-        name: text
-        for name, text in said.items()
-        if not re.match(f"1: received model 1: .*{sentence}", text)
-    } == {}
+        error = caught.value
+        assert (error.index, error.code, error.tensor) == (1, checked.value.code, tensor), rule.name
+        assert error.reason == str(checked.value), rule.name
     assert (plain_bytes(SCHEMA, local), plain_bytes(SCHEMA, good)) == (made(0)[1], made(1)[1])
-    with pytest.raises(ModelError, match=sentence) as told:
-        check(SCHEMA, bad)  # type: ignore[arg-type]
-    assert not isinstance(told.value, InvalidReceivedModel)
+    return checked.value.code
 
 
 @pytest.mark.parametrize(
@@ -154,18 +165,23 @@ def refused(bad: State, sentence: str) -> None:
 )
 def test_a_bad_tensor_is_refused(name: str, change: Change) -> None:
     good = model(2)
-    refused({**good, name: change(good[name])}, f"'{name}'")
+    refused({**good, name: change(good[name])}, name)
 
 
-@pytest.mark.parametrize(
-    ("sentence", "change"), BAD_NAMES, ids=[sentence for sentence, _ in BAD_NAMES]
-)
-def test_bad_names_are_refused(sentence: str, change: Callable[[State], State]) -> None:
-    refused(change(dict(model(2))), sentence)
+@pytest.mark.parametrize(("code", "tensor", "change"), BAD_NAMES)
+def test_bad_names_are_refused(
+    code: ModelFault, tensor: str, change: Callable[[State], State]
+) -> None:
+    assert refused(change(dict(model(2))), tensor) is code
+
+
+def test_error_lists_only_the_first_missing_names() -> None:
+    with pytest.raises(ModelError, match="'big', 'brain', 'count' and 7 more"):
+        check(SCHEMA, {})
 
 
 @each_rule
-def test_an_own_model_that_is_broken_is_nobodys_fault(rule: MergeRule) -> None:
+def test_invalid_local_model_is_not_blamed_on_a_peer(rule: MergeRule) -> None:
     good = model(1)
     for local in (
         {**model(0), "w": torch.full((4, 3), math.nan)},
@@ -178,7 +194,7 @@ def test_an_own_model_that_is_broken_is_nobodys_fault(rule: MergeRule) -> None:
 
 
 @each_rule
-def test_strange_but_sound_models_are_merged(rule: MergeRule) -> None:
+def test_unusual_but_valid_models_are_merged(rule: MergeRule) -> None:
     """Denormals, zeros, large but averageable values, stretched views, gradients."""
     local = model(0)
     other = model(1)

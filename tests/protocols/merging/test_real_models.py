@@ -21,11 +21,12 @@ from p2pnode.protocols.encoding.plain import Plain
 from p2pnode.protocols.encoding.tensors import Model, Role, schema_of, state_of
 from p2pnode.protocols.merging import RULES, rule_named
 from p2pnode.protocols.merging.aligned import Aligned
-from p2pnode.protocols.merging.base import InvalidReceivedModel, MergeRule
+from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.decdiff import DecDiff
 from p2pnode.protocols.merging.mean import FedAvg
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
 from tests.support import merge_memory
+from tests.support.merging import refuses
 from tests.support.schemas import plain_bytes
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -61,7 +62,7 @@ def network(seed: int) -> nn.Sequential:
 
 
 @each_rule
-def test_each_role_has_its_treatment(rule: MergeRule) -> None:
+def test_each_role_is_merged_by_its_own_policy(rule: MergeRule) -> None:
     modules = [network(seed) for seed in (1, 2, 3)]
     schema = schema_of(modules[0])
     local, *others = (state_of(module) for module in modules)
@@ -175,7 +176,7 @@ def bound(name: str) -> float:
 @pytest.mark.long
 @reads_peak
 @pytest.mark.parametrize("name", [*RULES, "Stacked"])
-def test_memory_is_that_of_the_result_and_one_tensor(risen: dict[str, float], name: str) -> None:
+def test_peak_memory_is_the_result_plus_one_tensor(risen: dict[str, float], name: str) -> None:
     """And more would be noticed: a control stacks all models."""
     if name == "Stacked":
         assert risen[name] > bound(name) + merge_memory.TENSORS * merge_memory.TENSOR_MIB
@@ -186,7 +187,7 @@ def test_memory_is_that_of_the_result_and_one_tensor(risen: dict[str, float], na
 # --- the list of rules
 
 
-def test_the_example_of_a_rule_works() -> None:
+def test_example_rule_works() -> None:
     """The median of each coordinate; of an even number of models, the mean of the two in the
     middle.
     """
@@ -198,7 +199,7 @@ def test_the_example_of_a_rule_works() -> None:
         merged = rule.merge(schema, local, 1, [(1, other) for other in received])
         expected = np.median([model["0.weight"].numpy() for model in (local, *received)], axis=0)
         assert np.allclose(merged["0.weight"].numpy(), expected, rtol=1e-5, atol=1e-7)
-    with pytest.raises(InvalidReceivedModel, match="received model 1"):
+    with refuses(1):
         rule.merge(
             schema,
             local,
@@ -207,7 +208,7 @@ def test_the_example_of_a_rule_works() -> None:
         )
 
 
-def test_rules_by_name() -> None:
+def test_rules_are_loaded_by_name() -> None:
     assert rule_named("FedAvg") == FedAvg()
     assert rule_named("VarianceCorrected") == VarianceCorrected("received")
     assert rule_named("AlignedDecDiff") == Aligned(DecDiff())

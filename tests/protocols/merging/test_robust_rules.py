@@ -64,30 +64,28 @@ def merged(name: str, values: list[torch.Tensor]) -> torch.Tensor:
     ("ours", "theirs"),
     [("MultiKrum", "MultiKrum"), ("TrimmedMean", "TrMean"), ("NearestNeighbors", "MoNNA")],
 )
-def test_as_byzfl(byzfl: Any, count: int, ours: str, theirs: str) -> None:
+def test_rules_match_byzfl(byzfl: Any, count: int, ours: str, theirs: str) -> None:
     values = models(count, count)
     expected = getattr(byzfl, theirs)(f=(count - 1) // 3)([value.flatten() for value in values])
     assert torch.allclose(merged(ours, values).flatten(), expected, atol=1e-5)
 
 
 @pytest.mark.parametrize("name", ROBUST)
-@pytest.mark.parametrize("lie", ["ten times the opposite", "zeros", "noise"])
-def test_one_attacker_of_four_moves_the_result_no_further_than_honest_models_differ(
-    name: str, lie: str
-) -> None:
+@pytest.mark.parametrize("attack", ["ten times the opposite", "zeros", "noise"])
+def test_one_attacker_of_four_has_bounded_effect(name: str, attack: str) -> None:
     *honest, last = models(5, 3)
     bad = {
         "ten times the opposite": -10 * last,
         "zeros": 0 * last,
         "noise": 5 * torch.randn(60, 9),
-    }[lie]
+    }[attack]
     middle = torch.stack(honest).mean(0)
-    spread = max(float((one - middle).norm()) for one in honest)
+    spread = max(float((honest_model - middle).norm()) for honest_model in honest)
     assert float((merged(name, [*honest, bad]) - middle).norm()) < 1.5 * spread
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 9])
-def test_flag_aggregator_is_the_projection_on_the_subspace_that_least_squares_find(
+def test_flag_aggregator_projects_on_the_least_squares_subspace(
     count: int,
 ) -> None:
     """The authors' program in a few lines: singular vectors of weighted directions, written out."""
@@ -104,7 +102,7 @@ def test_flag_aggregator_is_the_projection_on_the_subspace_that_least_squares_fi
     assert torch.allclose(result.double().flatten(), local + step, atol=1e-5)
 
 
-def test_wfagg_merges_what_is_near_the_median_and_points_the_same_way() -> None:
+def test_wfagg_merges_models_near_and_aligned_with_the_median() -> None:
     """By hand, on two weights: the median of all is (2, 1); one is too far from it, another points
     elsewhere.
     """

@@ -58,7 +58,7 @@ def single(
 @st.composite
 def situations(draw: st.DrawFn) -> tuple[list[Tensor], list[float]]:
     """Two to seven tensors of one dtype, each with a scale and an offset of its own, and their
-    weights; the first is the own one.
+    weights; the first is the local one.
 
     Weights span all of float's range, but are given with a common factor, so that no model is
     without any influence.
@@ -118,7 +118,7 @@ def tolerance(dtype: torch.dtype, expected: np.ndarray, tensors: Sequence[Tensor
 
 
 @each_mean
-def test_vectors_of_p2pfl(rule: MergeRule) -> None:
+def test_matches_test_vectors_of_p2pfl(rule: MergeRule) -> None:
     """p2pfl's `aggregator_test.py`."""
     rows = torch.tensor([[1.0, 2, 3], [4, 5, 6], [7, 8, 9]])
     assert torch.equal(single(rule, rows[0], [rows[1], rows[2]]), torch.tensor([4.0, 5, 6]))
@@ -142,7 +142,7 @@ def test_fedavg_is_the_weighted_mean(situation: tuple[list[Tensor], list[float]]
 
 @examples
 @given(situations(), st.sampled_from(["received", "median"]))
-def test_variance_corrected_is_the_papers_rule(
+def test_variance_corrected_matches_the_paper(
     situation: tuple[list[Tensor], list[float]], target: str
 ) -> None:
     tensors, amounts = situation
@@ -158,7 +158,7 @@ def test_variance_corrected_is_the_papers_rule(
 
 @each_dtype
 @pytest.mark.parametrize("target", ["received", "median"])
-def test_the_variance_is_the_targets(dtype: torch.dtype, target: str) -> None:
+def test_result_has_the_target_variance(dtype: torch.dtype, target: str) -> None:
     rng = torch.Generator().manual_seed(1)
     scales = [0.3, 0.02, 0.1, 0.05]
     tensors = [
@@ -170,7 +170,7 @@ def test_the_variance_is_the_targets(dtype: torch.dtype, target: str) -> None:
 
 
 @pytest.mark.parametrize("count", [2, 8, 32])
-def test_variance_vanishes_and_comes_back(count: int) -> None:
+def test_correction_restores_vanishing_variance(count: int) -> None:
     """The paper's point: of N independent Xavier tensors the mean keeps s²/N, the corrected mean
     s².
     """
@@ -233,7 +233,9 @@ def test_variance_is_measured_at_any_scale(offset: float, scale: float, dtype: t
         ([1e-30, 0, 2e-30], [[3e-42, 1e-45, 0]]),  # denormals: measured in float64
     ],
 )
-def test_without_a_scale_the_mean_stays(local: list[float], received: list[list[float]]) -> None:
+def test_mean_is_not_stretched_without_a_target_variance(
+    local: list[float], received: list[list[float]]
+) -> None:
     for dtype in FLOATS:
         tensors = [torch.tensor(values).to(dtype) for values in (local, *received)]
         merged = single(VarianceCorrected(), tensors[0], tensors[1:])
@@ -245,7 +247,7 @@ def test_without_a_scale_the_mean_stays(local: list[float], received: list[list[
 
 @each_dtype
 @pytest.mark.parametrize("count", [2, 3, 9])
-def test_what_cancels_to_rounding_noise_is_not_stretched(dtype: torch.dtype, count: int) -> None:
+def test_rounding_noise_is_not_stretched(dtype: torch.dtype, count: int) -> None:
     rng = torch.Generator().manual_seed(count)
     some = torch.randn(count - 1, 2000, generator=rng, dtype=torch.float64)
     tensors = [tensor.to(dtype) for tensor in (*some, -3 * some.sum(0))]
@@ -267,7 +269,7 @@ def test_what_cancels_to_rounding_noise_is_not_stretched(dtype: torch.dtype, cou
     ),
     st.data(),
 )
-def test_any_usable_values_give_finite_ones_within_the_target(
+def test_valid_inputs_give_finite_results_within_the_target(
     rows: list[list[float]], data: st.DataObject
 ) -> None:
     tensors = [torch.tensor(row) for row in rows]
@@ -354,7 +356,7 @@ def test_identical_models_are_a_fixed_point(
 
 @each_mean
 @each_dtype
-def test_tensors_of_one_element_and_of_none(rule: MergeRule, dtype: torch.dtype) -> None:
+def test_merges_tensors_with_one_or_no_element(rule: MergeRule, dtype: torch.dtype) -> None:
     for shape in ((), (1,), (1, 1)):
         merged = single(
             rule, torch.full(shape, 2, dtype=dtype), [torch.full(shape, 5, dtype=dtype)], 2, [1]
@@ -366,7 +368,7 @@ def test_tensors_of_one_element_and_of_none(rule: MergeRule, dtype: torch.dtype)
     )
 
 
-def test_a_scale_of_one_but_for_rounding_is_one() -> None:
+def test_scale_within_rounding_of_one_changes_nothing() -> None:
     """Shares that add up to 1 - 2e-16 must not pull the smallest elements to the mean."""
     local = torch.tensor([1e-30, 1.0, 2.0, 3.0])
     for i in range(1, 200):
@@ -376,7 +378,7 @@ def test_a_scale_of_one_but_for_rounding_is_one() -> None:
 
 
 @each_rule
-def test_weights_of_any_scale(rule: MergeRule) -> None:
+def test_accepts_weights_of_any_scale(rule: MergeRule) -> None:
     rng = torch.Generator().manual_seed(0)
     a, b, c = torch.randn(3, 50, generator=rng)
     expected = single(rule, a, [b, c], 1, [1, 3])
@@ -388,7 +390,7 @@ def test_weights_of_any_scale(rule: MergeRule) -> None:
 
 
 @each_rule
-def test_weights_that_are_none(rule: MergeRule) -> None:
+def test_rejects_invalid_weights(rule: MergeRule) -> None:
     tensor = torch.ones(3)
     for bad in (0.0, -1.0, math.nan, math.inf, -math.inf):
         with pytest.raises(ValueError, match="positive finite"):
@@ -400,7 +402,7 @@ def test_weights_that_are_none(rule: MergeRule) -> None:
 
 
 @each_rule
-def test_parameters_and_any_memory_layout_are_welcome(rule: MergeRule) -> None:
+def test_accepts_parameters_and_any_memory_layout(rule: MergeRule) -> None:
     a, b = torch.randn(2, 2, 3, 4, 5, generator=torch.Generator().manual_seed(0))
     expected = single(rule, a, [b])
     assert torch.equal(single(rule, nn.Parameter(a), [nn.Parameter(b)]), expected)

@@ -1,4 +1,4 @@
-"""What is kept of merges: not one that has forgotten everything, and nobody is refused for good."""
+"""The validation check, retries after a refused merge, and distance weighting."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ def shifted(by: float) -> State:
 
 
 def after(*losses: float) -> ValidationCheck:
-    """A gate that has seen merges of these losses, each after local steps on the same data."""
+    """A check that has seen merges of these losses, each after local steps on the same data."""
     check = ValidationCheck(UNTRAINED, TOLERANCE)
     for loss in losses:
         check.accepts(loss, 0.01)
     return check
 
 
-def test_a_merge_that_has_forgotten_everything_is_refused_once_merges_are_good() -> None:
+def test_refuses_untrained_loss_once_merges_are_good() -> None:
     assert after().accepts(UNTRAINED, 0.01), "at first nobody knows what merges bring"
     assert not after(*[0.4] * 12).accepts(UNTRAINED, 0.01)
 
 
-def test_under_skew_a_merged_model_may_be_much_worse_than_the_one_before() -> None:
+def test_accepts_higher_loss_under_data_skew() -> None:
     """What honest merges did to nodes' local losses at Dirichlet 0.1, with no attacker about
     (digits, seed 1).
     """
@@ -54,14 +54,14 @@ def test_under_skew_a_merged_model_may_be_much_worse_than_the_one_before() -> No
 
 
 @pytest.mark.parametrize("loss", [UNTRAINED, 1.4 * UNTRAINED])
-def test_nobody_is_shut_out_for_good(loss: float) -> None:
+def test_refusals_are_not_permanent(loss: float) -> None:
     """The swarm has become what this node's data don't like: refused for a while, then taken."""
     check = after(*[0.001] * 50)
     refused = next(count for count in range(100) if check.accepts(loss, 0.001))
     assert 2 <= refused <= 12
 
 
-def test_what_is_not_finite_never_passes_and_unknown_losses_shut_nobody_out() -> None:
+def test_refuses_non_finite_loss_and_tolerates_unknown_losses() -> None:
     for untrained in (UNTRAINED, math.nan, math.inf):
         check = ValidationCheck(untrained, TOLERANCE)
         assert not check.accepts(math.nan, 1.0)
@@ -78,7 +78,7 @@ def test_losses_may_be_negative() -> None:
     assert check.limit(-100.0) == pytest.approx(-47.5, abs=0.1)
 
 
-def test_a_refused_merge_is_tried_again_without_the_most_distant_model() -> None:
+def test_retries_without_the_most_distant_model() -> None:
     tried: list[float] = []
 
     def keep(merged: State) -> bool:
@@ -93,7 +93,7 @@ def test_a_refused_merge_is_tried_again_without_the_most_distant_model() -> None
     assert tried == pytest.approx([3.5 / 4, 2.1 / 3])
 
 
-def test_tries_are_few_and_only_who_is_surely_the_reason_is_named() -> None:
+def test_retries_are_limited_and_only_a_sole_input_is_blamed() -> None:
     tried: list[State] = []
     for count in (1, 2, 3, 6):
         tried.clear()
@@ -111,7 +111,7 @@ def test_tries_are_few_and_only_who_is_surely_the_reason_is_named() -> None:
         assert len(tried) == min(count, RETRIES_MAX + 1)
 
 
-def test_a_merge_that_is_not_good_is_made_again_by_what_each_model_is_worth() -> None:
+def test_retries_with_evaluated_weight_factors() -> None:
     models = [(1.0, shifted(1.0)), (1.0, shifted(-2.0)), (1.0, shifted(9.0))]
     tried: list[float] = []
 
@@ -133,7 +133,7 @@ def test_a_merge_that_is_not_good_is_made_again_by_what_each_model_is_worth() ->
     assert tried[1] == pytest.approx((1 - 0.5 * 2) / 2.5, abs=1e-6)
 
 
-def test_where_no_model_is_worth_anything_nothing_changes() -> None:
+def test_keeps_nothing_if_all_models_are_harmful() -> None:
     result = merge_with_retries(
         FedAvg(),
         SCHEMA,
@@ -147,7 +147,7 @@ def test_where_no_model_is_worth_anything_nothing_changes() -> None:
     assert (result.kept, result.used, result.harmful) == (False, (0,), (0,))
 
 
-def test_what_is_no_model_is_left_out_of_every_try() -> None:
+def test_invalid_model_is_excluded_from_every_attempt() -> None:
     spoiled = LOCAL | {"0.bias": torch.full_like(LOCAL["0.bias"], math.nan)}
     models = [(1.0, shifted(1.0)), (1.0, spoiled), (1.0, shifted(0.8))]
     bound = LOCAL["0.bias"].max() + 0.5
@@ -201,7 +201,7 @@ def apart(by: float, seed: int) -> State:
     return {name: value + by * noise[name] / noise[name].norm() for name, value in LOCAL.items()}
 
 
-def test_a_model_counts_by_the_inverse_square_of_how_much_farther_it_is_than_usual() -> None:
+def test_weight_falls_with_inverse_square_of_distance() -> None:
     weighting = DistanceWeighting()
     for seed in range(4):
         assert weight_factors(
@@ -212,7 +212,7 @@ def test_a_model_counts_by_the_inverse_square_of_how_much_farther_it_is_than_usu
     assert weight_factors(weighting, apart(1e9, 99), LOCAL) == [MIN_WEIGHT_FACTOR, 1]
 
 
-def test_what_is_far_again_and_again_becomes_usual() -> None:
+def test_repeated_distance_becomes_typical() -> None:
     weighting = DistanceWeighting()
     for seed in range(HISTORY_LENGTH):
         weight_factors(weighting, apart(0.01, seed))
@@ -224,7 +224,7 @@ def test_what_is_far_again_and_again_becomes_usual() -> None:
     )
 
 
-def test_strangers_who_agree_count_in_full_and_one_alone_does_not() -> None:
+def test_distant_models_keep_full_weight_only_if_they_agree() -> None:
     """Parts of a swarm that meet; an attacker alone has nobody who agrees with it."""
     weighting = DistanceWeighting()
     for seed in range(HISTORY_LENGTH):
@@ -240,7 +240,7 @@ def test_strangers_who_agree_count_in_full_and_one_alone_does_not() -> None:
     )
 
 
-def test_what_is_no_model_is_left_to_the_rule() -> None:
+def test_invalid_model_is_left_to_the_merge_rule() -> None:
     weighting = DistanceWeighting()
     nan = LOCAL | {"0.weight": torch.full_like(LOCAL["0.weight"], math.nan)}
     assert weighting.assess(SCHEMA, LOCAL, [{}, nan, LOCAL | {"0.weight": torch.ones(1)}]) == (

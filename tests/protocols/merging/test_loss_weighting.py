@@ -1,4 +1,4 @@
-"""Models that are wrong about local data count for less, and nobody is shut out for good."""
+"""Models with a high loss on local data get less weight, but never permanently."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pnode.protocols.merging.loss_weighting import LOSS_TOLERANCE, LossWeighti
 UNTRAINED = 2.3
 
 
-def test_nothing_is_asked_while_merges_keep_what_was_learned() -> None:
+def test_evaluates_only_when_a_merge_undoes_progress() -> None:
     losses = LossWeighting(UNTRAINED)
     assert not losses.should_evaluate(0.2, 0.01)
     assert losses.should_evaluate(0.3, 0.01)
@@ -25,14 +25,14 @@ def test_nothing_is_asked_while_merges_keep_what_was_learned() -> None:
     )
 
 
-def test_who_knows_nothing_counts_in_full_and_who_learned_the_opposite_hardly() -> None:
+def test_untrained_model_keeps_its_weight_and_poisoned_model_loses_it() -> None:
     found = LossWeighting(UNTRAINED).weight_factors(
         [0.0, UNTRAINED, 10 * UNTRAINED, math.nan, math.inf]
     )
     assert found == pytest.approx([1, 1, 0.01, MIN_WEIGHT_FACTOR, MIN_WEIGHT_FACTOR])
 
 
-def test_after_one_wrong_model_all_are_tried_until_only_right_ones_are_remembered() -> None:
+def test_evaluates_until_the_history_has_only_good_models() -> None:
     losses = LossWeighting(UNTRAINED)
     losses.weight_factors([0.1, 12.0])
     for _ in range(HISTORY_LENGTH):
@@ -41,12 +41,12 @@ def test_after_one_wrong_model_all_are_tried_until_only_right_ones_are_remembere
     assert not losses.should_evaluate(0.01, 0.01)
 
 
-def test_while_no_model_is_good_yet_more_is_borne() -> None:
+def test_tolerates_higher_loss_while_no_model_is_good() -> None:
     assert LossWeighting(UNTRAINED).weight_factors([1.0, UNTRAINED + LOSS_TOLERANCE]) == [1, 1]
     assert LossWeighting(UNTRAINED).weight_factors([0.1, UNTRAINED + LOSS_TOLERANCE])[1] < 0.5
 
 
-def test_where_all_others_seem_wrong_they_count_in_full() -> None:
+def test_models_regain_full_weight_if_all_look_bad() -> None:
     """A node that alone knows a class: nobody has learned what its data say."""
     losses = LossWeighting(UNTRAINED)
     losses.weight_factors([0.1])

@@ -1,4 +1,4 @@
-"""A simulation whose nodes are trained in several processes is the same simulation."""
+"""Training nodes in several processes gives the same simulation."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from typing import Any
 
 import pytest
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.simulations.cluster import trainers_on
-from p2pnode.simulations.errors import ProcessLost
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -23,6 +22,7 @@ from p2pnode.simulations.training.distributed import (
     TrainerShard,
 )
 from p2pnode.simulations.training.learners import Learners
+from tests.support.errors import raises
 from tests.support.processes import called
 from tests.support.waiting import wait_for
 
@@ -68,9 +68,9 @@ def in_shards(count: int) -> Any:
     return make_trainers
 
 
-def same(one: Result, other: Result) -> None:
-    assert one.trace_hash == other.trace_hash
-    assert one.series == other.series
+def same(first: Result, other: Result) -> None:
+    assert first.trace_hash == other.trace_hash
+    assert first.series == other.series
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,9 @@ def same(one: Result, other: Result) -> None:
         ),
     ],
 )
-def test_it_is_the_same_run(changes: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_distributed_run_equals_local_run(
+    changes: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     scenario = replace(SWARM, **changes)
     # As with models so large that each goes alone.
     monkeypatch.setattr(distributed, "SENT_BYTES", 1)
@@ -101,16 +103,17 @@ def test_it_is_the_same_run(changes: dict[str, Any], monkeypatch: pytest.MonkeyP
     assert whole.events > 100
 
 
-def test_what_needs_all_models_in_one_process_is_refused() -> None:
-    with pytest.raises(ConfigError, match="with this fidelity and attack"):
+def test_rejects_keys_that_need_one_process() -> None:
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "fidelity") as caught:
         run(replace(SWARM, attack="flip", fidelity="fast"), make_trainers=in_shards(2))
+    assert "attack" in str(caught.value)
 
 
 # --- on a real cluster, of this machine alone -----------------------------------------------------
 
 
 @pytest.mark.long
-def test_a_cluster_trains_the_nodes_of_one_run_and_losing_a_process_ends_it() -> None:
+def test_cluster_run_matches_and_fails_when_a_process_is_lost() -> None:
     pytest.importorskip("ray", reason="pip install --no-deps -r .ci/requirements-ray.txt")
 
     def lose_one(now: float) -> None:
@@ -119,6 +122,6 @@ def test_a_cluster_trains_the_nodes_of_one_run_and_losing_a_process_ends_it() ->
 
     with trainers_on("local") as make_trainers:
         same(run(SWARM), run(SWARM, make_trainers=make_trainers))
-        with pytest.raises(ProcessLost, match="is gone, and with it what they had learned last"):
+        with raises(ErrorCode.CLUSTER_PROCESS_LOST):
             run(SWARM, lose_one, make_trainers=make_trainers)
     wait_for(lambda: not called("ray::TrainerShard"), "the end of all that it started")

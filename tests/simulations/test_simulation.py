@@ -1,4 +1,4 @@
-"""Whole runs of the simulator over the real core, its checks and its misfortunes."""
+"""Complete simulations with real cores, and the invariant checks."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def together() -> tuple[Result, list[float]]:
 
 
 @pytest.mark.long
-def test_nodes_that_know_one_address_find_each_other_and_learn(
+def test_nodes_find_each_other_from_one_address_and_learn(
     together: tuple[Result, list[float]],
 ) -> None:
     result, seen = together
@@ -77,7 +77,7 @@ def test_nodes_that_know_one_address_find_each_other_and_learn(
     assert seen[-1] == 12.0
 
 
-def test_models_are_tested_as_last_merged() -> None:
+def test_evaluates_last_merged_model() -> None:
     """As the daemon's are: local steps on skewed data take them away from that again."""
     simulation = Simulation(
         small(**CALM | {"cycle_s": 1.0, "seconds": 6.5}, topology="fully_connected")
@@ -90,14 +90,14 @@ def test_models_are_tested_as_last_merged() -> None:
 
     def noting(
         row: int,
-        own_weight: float,
+        local_weight: float,
         inputs: Sequence[tuple[Digest, float, State]],
         *,
-        judged: bool = True,
+        validate: bool = True,
     ) -> MergeOutcome:
         # A local step was just made.
         shown.append(learners.encode(nodes[row].model()) == merged.get(row))
-        outcome = merge(row, own_weight, inputs, judged=judged)
+        outcome = merge(row, local_weight, inputs, validate=validate)
         merged[row] = learners.blob(row)
         return outcome
 
@@ -114,7 +114,7 @@ def test_models_are_tested_as_last_merged() -> None:
         *(pytest.param(kind, marks=pytest.mark.long) for kind in ("k_regular", "fully_connected")),
     ],
 )
-def test_a_given_topology_is_the_active_view(kind: str) -> None:
+def test_fixed_topology_is_the_active_view(kind: str) -> None:
     simulation = Simulation(small(**CALM, topology=kind, degree=3))
     result = simulation.run()
     assert result.ok, result.violations
@@ -126,7 +126,7 @@ def test_a_given_topology_is_the_active_view(kind: str) -> None:
 
 
 @pytest.mark.long
-def test_exchanging_beats_being_alone_on_skewed_shards(
+def test_gossip_beats_training_alone_on_skewed_shards(
     together: tuple[Result, list[float]],
 ) -> None:
     simulation = Simulation(small(**SKEWED))
@@ -139,7 +139,7 @@ def test_exchanging_beats_being_alone_on_skewed_shards(
 
 
 @pytest.mark.long
-def test_variance_correction_brings_learning_back() -> None:
+def test_variance_correction_restores_learning() -> None:
     """The seed paper's gap, small: unrelated starts on a regular graph, merged every step with the
     neighbors' mean.
     """
@@ -165,7 +165,7 @@ def test_variance_correction_brings_learning_back() -> None:
 
 
 @pytest.mark.long
-def test_churn_and_loss_leave_nobody_alone() -> None:
+def test_churn_and_loss_isolate_no_node() -> None:
     wild = ["join_per_minute=0.6", "leave_per_minute=0.6"]
     result = run(load("churn", ["nodes=16", "seconds=60", "hidden=[8]", "local_steps=2", *wild]))
     assert result.ok, result.violations
@@ -178,7 +178,7 @@ def test_churn_and_loss_leave_nobody_alone() -> None:
 
 
 @pytest.mark.long
-def test_a_crowd_that_joins_at_once_through_one_address_becomes_one_overlay() -> None:
+def test_flash_crowd_forms_one_overlay() -> None:
     """More than one node has links for."""
     nodes = 40
     assert nodes > LAPTOP.links_max
@@ -198,7 +198,7 @@ def test_a_crowd_that_joins_at_once_through_one_address_becomes_one_overlay() ->
 
 
 @pytest.mark.long
-def test_models_of_several_chunks_travel_too() -> None:
+def test_transfers_models_of_several_chunks() -> None:
     result = run(
         small(
             nodes=3,
@@ -215,7 +215,7 @@ def test_models_of_several_chunks_travel_too() -> None:
 
 
 @pytest.mark.long
-def test_a_blob_nobody_holds_any_more_is_put_together_from_its_pieces() -> None:
+def test_uncached_blob_is_assembled_from_chunks() -> None:
     """As when an author is gone before its receiver has its model: the shared copy is only a
     saving.
     """
@@ -227,7 +227,7 @@ def test_a_blob_nobody_holds_any_more_is_put_together_from_its_pieces() -> None:
     assert result.trace_hash == run(calm).trace_hash
 
 
-def test_a_promise_that_is_not_kept_is_a_violation() -> None:
+def test_missed_target_accuracy_is_a_violation() -> None:
     result = run(small(**CALM, target_accuracy=1.0))
     assert [violation.kind for violation in result.violations] == [ViolationKind.TARGET_MISSED]
 
@@ -235,7 +235,7 @@ def test_a_promise_that_is_not_kept_is_a_violation() -> None:
 # --- checks ---------------------------------------------------------------------------------------
 
 
-def test_what_is_merged_must_have_been_offered_signed_sized_and_fresh() -> None:
+def test_merged_model_must_be_offered_signed_sized_and_fresh() -> None:
     node = CheckedNode()
     node.receives(node.offer(1, b"g"))
     assert node.merges(b"g") == []
@@ -251,7 +251,7 @@ def test_what_is_merged_must_have_been_offered_signed_sized_and_fresh() -> None:
     assert all(violation.kind.invariant == "S1" for violation in node.checks.violations)
 
 
-def test_nothing_is_merged_twice_under_one_number() -> None:
+def test_merging_a_sequence_number_twice_is_a_violation() -> None:
     node = CheckedNode()
     for digest in (b"a", b"b"):
         node.receives(node.offer(7, digest))
@@ -260,7 +260,7 @@ def test_nothing_is_merged_twice_under_one_number() -> None:
     assert node.merges(b"b") == [ViolationKind.MERGED_TWICE]
 
 
-def test_a_full_table_and_too_many_violations() -> None:
+def test_table_overflows_are_reported_up_to_a_limit() -> None:
     node = CheckedNode()
     node.checks.check_table(0, "links", 32, 32)
     assert node.checks.violations == []
@@ -271,7 +271,9 @@ def test_a_full_table_and_too_many_violations() -> None:
     assert node.checks.violation_messages[-1] == "and 10 more"
 
 
-def test_a_core_that_raises_is_caught_and_its_node_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_in_a_core_is_a_violation_and_stops_its_node(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     honest = Core.handle
 
     def planted(self: Core, event: Event, now: float) -> list[Effect]:
@@ -291,7 +293,7 @@ def test_a_core_that_raises_is_caught_and_its_node_is_lost(monkeypatch: pytest.M
 # --- misfortune -----------------------------------------------------------------------------------
 
 
-def test_the_schedule_of_misfortune() -> None:
+def test_fault_schedule_matches_the_scenario() -> None:
     scenario = small(
         nodes=100,
         seconds=300.0,
@@ -302,15 +304,15 @@ def test_the_schedule_of_misfortune() -> None:
     )
     faults = schedule(scenario, Random(1))
     assert faults == schedule(scenario, Random(1)) != schedule(scenario, Random(2))
-    assert [one.at for one in faults] == sorted(one.at for one in faults)
-    counts = {act: sum(one.kind is act for one in faults) for act in FaultKind}
+    assert [fault.at for fault in faults] == sorted(fault.at for fault in faults)
+    counts = {act: sum(fault.kind is act for fault in faults) for act in FaultKind}
     assert (counts[FaultKind.JOIN], counts[FaultKind.LINK_BREAK]) == (25, 100)
-    assert [one for one in faults if one.kind is not FaultKind.LINK_BREAK] == schedule(
+    assert [fault for fault in faults if fault.kind is not FaultKind.LINK_BREAK] == schedule(
         replace(scenario, link_breaks_per_minute=0.0), Random(1)
     )
     assert counts[FaultKind.LEAVE] + counts[FaultKind.VANISH] == 50
     assert min(counts[FaultKind.LEAVE], counts[FaultKind.VANISH]) >= 15
-    assert all(one.at < 240 for one in schedule(replace(scenario, heal_s=60.0), Random(1)))
+    assert all(fault.at < 240 for fault in schedule(replace(scenario, heal_s=60.0), Random(1)))
     assert schedule(small(), Random(1)) == []
 
 
