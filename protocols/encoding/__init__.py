@@ -1,16 +1,15 @@
-"""Turns a model into bytes and back: encodings (codec, compression), the schema, the checks of what
-was received.
+"""Encodings that turn a model into bytes and back, and the schema that describes a model.
 
-Owns the list of encodings by name, and the test whether two nodes use the same. A new encoding is a
-class with the members of `base.Encoding`, and a line in `ENCODINGS`, as in
-examples/extensions/deflated.py. Must never load torch here: the daemon names an encoding, and only
-its training process uses it.
+To add an encoding, implement `base.Encoding` and list it in `ENCODINGS`; see
+examples/extensions/deflated.py. This module must not import torch: the daemon only names an
+encoding, and its training process loads it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from hashlib import sha256
+from itertools import permutations
 from typing import TYPE_CHECKING
 
 from p2pnode.protocols.registry import load
@@ -18,7 +17,7 @@ from p2pnode.protocols.registry import load
 if TYPE_CHECKING:
     from p2pnode.protocols.encoding.base import Encoding
 
-# auto: FOR_MODELS where models alone travel (measured: docs/decisions/)
+# `auto` means `FOR_MODELS` in `models` mode, and `PLAIN` otherwise (measured: docs/decisions/).
 AUTO = "auto"
 PLAIN = "plain"
 FOR_MODELS = "int8"
@@ -33,15 +32,17 @@ ENCODINGS: Mapping[str, str] = {
 def encoding_named(name: str) -> Encoding:
     """Return the encoding called `name`.
 
-    Raise ValueError that lists the known names, the nearest first.
+    Raises:
+        ValueError: There is no such encoding. The message lists the known names, closest first.
     """
-    found: Encoding = load("model encoding", ENCODINGS, name)
-    return found
+    encoding: Encoding = load("model encoding", ENCODINGS, name)
+    return encoding
 
 
 def settled(encoding: str, mode: str) -> str:
-    """Return the encoding that `auto` stands for: `plain` where a ledger's sum is the model, which
-    must be equal on all nodes.
+    """Resolve `auto`.
+
+    A ledger's sum must be equal on all nodes, so it needs a lossless encoding.
     """
     if encoding != AUTO:
         return encoding
@@ -49,40 +50,30 @@ def settled(encoding: str, mode: str) -> str:
 
 
 def with_encoding(schema: bytes, encoding: str) -> bytes:
-    """Return the digest that nodes compare in their hellos: a schema's digest, shifted by a number
-    that belongs to the encoding.
+    """Return the digest that nodes compare when they connect.
 
-    A shift, not a hash of both, so that two nodes of one schema can tell which encodings they have.
-    That of `plain` is 0.
+    It is the schema's digest plus an offset for the encoding, which is 0 for `plain`. Unlike a hash
+    of both, this lets two nodes with the same schema work out each other's encoding.
     """
-    return ((int.from_bytes(schema) + _shift(encoding)) % _values(schema)).to_bytes(len(schema))
+    return ((int.from_bytes(schema) + _shift(encoding)) % _modulus(schema)).to_bytes(len(schema))
 
 
-def different_encodings(ours: bytes, theirs: bytes) -> tuple[str, str] | None:
-    """Return our encoding and theirs, if two digests of `with_encoding` differ only in these.
-
-    None: the schemas differ, too.
-    """
-    apart = (int.from_bytes(theirs) - int.from_bytes(ours)) % _values(ours)
-    pairs = ((one, other) for one in ENCODINGS for other in ENCODINGS if one != other)
-    return next(
-        (
-            (one, other)
-            for one, other in pairs
-            if (_shift(other) - _shift(one)) % _values(ours) == apart
-        ),
-        None,
-    )
+def different_encodings(local: bytes, remote: bytes) -> tuple[str, str] | None:
+    """Return the encodings behind two results of `with_encoding`, or None if the schemas differ."""
+    modulus = _modulus(local)
+    difference = (int.from_bytes(remote) - int.from_bytes(local)) % modulus
+    for local_encoding, remote_encoding in permutations(ENCODINGS, 2):
+        if (_shift(remote_encoding) - _shift(local_encoding)) % modulus == difference:
+            return local_encoding, remote_encoding
+    return None
 
 
 def _shift(encoding: str) -> int:
-    return (
-        0
-        if encoding == PLAIN
-        else int.from_bytes(sha256(b"p2pnode encoding " + encoding.encode()).digest()[:16])
-    )
+    if encoding == PLAIN:
+        return 0
+    return int.from_bytes(sha256(b"p2pnode encoding " + encoding.encode()).digest()[:16])
 
 
-def _values(digest: bytes) -> int:
+def _modulus(digest: bytes) -> int:
     """Return the number of digests of this length."""
     return 1 << 8 * len(digest)

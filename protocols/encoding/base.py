@@ -1,6 +1,4 @@
-"""Interface of model encodings: from a model to the bytes that travel, and back to a model at the
-other end.
-"""
+"""The interface of model encodings."""
 
 from __future__ import annotations
 
@@ -11,43 +9,37 @@ from p2pnode.protocols.encoding.tensors import Buffer, Model, Schema
 
 
 class Encoding(Protocol):
-    """Encoding of models, the same on all nodes of a swarm.
+    """An encoding of models. All nodes of a swarm use the same one.
 
-    It changes only the copy that peers receive.
+    A lossy encoding affects only the copy that peers receive.
     """
 
     @property
     def name(self) -> str:
-        """Return the name that users configure."""
+        """The name that users configure."""
 
     @property
     def error(self) -> float:
-        """Return the largest error of a received element, as a share of the largest in its tensor.
-
-        0: all are exact.
-        """
+        """The largest error of an element, relative to the largest magnitude in its tensor."""
 
     def encode(self, schema: Schema, model: Model) -> Iterable[Buffer]:
-        """Yield the bytes of a model in pieces, so that a second whole one is never in memory.
+        """Yield a model's bytes in pieces, so that no second full copy is in memory.
 
-        Equal models give equal bytes.
+        Equal models give equal bytes. Values are not checked; call `tensors.check` first.
 
-        Values aren't checked: `tensors.check` does that before. Raise ModelError when names, shapes
-        or dtypes aren't the schema's.
+        Raises:
+            ModelError: A name, shape or dtype doesn't match the schema.
         """
 
     def decode(self, schema: Schema, data: Buffer) -> Model:
-        """Return the model in `data`, with the schema's names, shapes and dtypes.
+        """Decode untrusted bytes into a model with the schema's names, shapes and dtypes.
 
-        A stranger made these bytes: trust none.
+        Values may still be wrong or non-finite; the merge checks them. Modifying the model never
+        writes to a read-only buffer.
 
-        Raise ModelError for anything that `encode` doesn't make of such a schema. Values may still
-        be wrong or not finite: the merge checks them. Changes of the model never reach a read-only
-        buffer.
+        Raises:
+            ModelError: `encode` could not have produced `data` for this schema.
         """
 
     def size_max(self, schema: Schema) -> int:
-        """Return the most bytes that `encode` makes of any model of the schema.
-
-        Larger offers are refused before a fetch.
-        """
+        """Return the largest encoded size for this schema. Larger offers are never fetched."""

@@ -1,18 +1,8 @@
-"""Block-wise quantisation: a large tensor travels as a small whole number for each value, and a
-scale for each block.
+"""Blockwise quantization (Dettmers et al. 2022, arXiv 2110.02861): the `int8` and `int4` encodings.
 
-Owns the quantiser: value = scale * q, q a whole number from -`largest` to `largest`, scale =
-largest magnitude of its block / `largest`, rounded to the nearest. Small tensors (biases,
-normalisation layers), float64 and integers travel unchanged. A node's own model is never rounded,
-only the received ones. Source: Dettmers et al. 2022, arXiv 2110.02861.
-
-`int8`: large tensors travel as a byte for each value and a scale for each 256, a quarter of
-float32's bytes.
-
-`int4`: large tensors travel as half a byte for each value and a scale for each 64, a seventh of
-float32's bytes.
-
-Two values share a byte, the first in its lower half, each with 8 added.
+Each value is sent as scale · q, where q is the nearest integer from -`largest` to `largest`, and
+the scale is the block's largest magnitude divided by `largest`. Small tensors, float64 tensors and
+integers are sent unchanged. Only the copies that peers receive are quantized.
 """
 
 from __future__ import annotations
@@ -35,71 +25,67 @@ from p2pnode.protocols.encoding.tensors import (
     check_forms,
 )
 
-SMALL = 1024  # values; smaller tensors aren't worth a rounding
-PIECE = 4096  # blocks rounded at a time, so that all intermediate values fit into a CPU's cache
-SCALES = "\x00scales"  # no module's name has a zero in it
+MIN_QUANTIZED_NUMEL = 1024  # Smaller tensors aren't worth quantizing.
+BLOCKS_PER_PASS = 4096  # All intermediate values then fit in the CPU's cache.
+SCALES = "\x00scales"  # No module's name contains a null byte.
 
 
 class Blockwise:
-    """Encoding with one scale for each `block` values.
-
-    A subclass defines how its whole numbers travel.
-    """
+    """Quantizes with one scale per `block` values. Subclasses define how integers are packed."""
 
     name: str
     error: float
     block: int
     largest: int
 
-    def travelling(self, spec: TensorSpec) -> TensorSpec:
-        """Return the tensor in which the whole numbers of `spec` travel."""
+    def encoded_spec(self, spec: TensorSpec) -> TensorSpec:
+        """Return the spec of the tensor that holds the packed integers of `spec`."""
         return replace(spec, dtype=torch.int8)
 
     def pack(self, numbers: Tensor) -> Tensor:
-        """Return whole numbers (int8, flat) as the values of that tensor."""
+        """Pack a flat int8 tensor."""
         return numbers
 
-    def unpack(self, travelled: Tensor) -> Tensor:
-        """Return the numbers given to `pack`, and perhaps one more; flat."""
-        return travelled.reshape(-1)
+    def unpack(self, encoded: Tensor) -> Tensor:
+        """Invert `pack`. The flat result may have one extra element."""
+        return encoded.reshape(-1)
 
     def encode(self, schema: Schema, model: Model) -> Iterator[Buffer]:
         """See `Encoding.encode`."""
         check_forms(schema, model)
-        travelling = self._travelling(schema)
+        encoded_schema = self._encoded_schema(schema)
         scales = State()
-        specs = {spec.name: spec for spec in travelling.tensors}
+        specs = {spec.name: spec for spec in encoded_schema.tensors}
 
         def make(name: str) -> Tensor:
             if name in scales:
-                return scales.pop(name)  # made with its tensor's numbers, which travel before it
+                return scales.pop(name)  # Computed with its tensor's integers, which precede it.
             value = model[name].detach()
             if name + SCALES not in specs:
                 return value
-            numbers, scales[name + SCALES] = self._quantised(value.reshape(-1))
+            numbers, scales[name + SCALES] = self._quantize(value.reshape(-1))
             return self.pack(numbers).view(specs[name].shape)
 
-        return Plain().encode(travelling, LazyModel(specs, make))
+        return Plain().encode(encoded_schema, LazyModel(specs, make))
 
     def decode(self, schema: Schema, data: Buffer) -> Model:
         """See `Encoding.decode`.
 
         A tensor gets its dtype on access, so a model that waits for its merge stays small.
         """
-        travelled = Plain().decode(self._travelling(schema), data)
+        encoded = Plain().decode(self._encoded_schema(schema), data)
         specs = {spec.name: spec for spec in schema.tensors}
-        return LazyModel(specs, lambda name: self._restored(specs[name], travelled))
+        return LazyModel(specs, lambda name: self._dequantize(specs[name], encoded))
 
     def size_max(self, schema: Schema) -> int:
         """Return the size that every model has."""
-        return Plain().size_max(self._travelling(schema))
+        return Plain().size_max(self._encoded_schema(schema))
 
-    def _travelling(self, schema: Schema) -> Schema:
-        """Return the schema of the tensors that travel."""
+    def _encoded_schema(self, schema: Schema) -> Schema:
         specs: list[TensorSpec] = []
         for spec in schema.tensors:
-            if _is_quantised(spec):
-                specs.append(self.travelling(spec))
+            if _is_quantized(spec):
+                specs.append(self.encoded_spec(spec))
                 shape = (-(-spec.numel // self.block),)
                 specs.append(
                     replace(spec, name=spec.name + SCALES, shape=shape, dtype=torch.float32)
@@ -108,77 +94,83 @@ class Blockwise:
                 specs.append(spec)
         return Schema(tuple(specs))
 
-    def _quantised(self, flat: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the whole numbers (int8) of a flat tensor, and the scale of each block."""
+    def _quantize(self, flat: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the int8 values of a flat tensor, and the scale of each block."""
         numbers = []
         scales = []
-        for piece in torch.split(flat, self.block * PIECE):
+        for piece in torch.split(flat, self.block * BLOCKS_PER_PASS):
             blocks = self._in_blocks(piece.float())
             scale = blocks.abs().amax(1) / self.largest
             steps = blocks / torch.where(scale > 0, scale, 1.0)[:, None]
-            whole = steps.round_().nan_to_num_(0.0)  # the scale shows values that aren't finite
-            numbers.append(whole.clamp_(-self.largest, self.largest).to(torch.int8))
+            rounded = steps.round_().nan_to_num_(0.0)  # The scale reveals non-finite values.
+            numbers.append(rounded.clamp_(-self.largest, self.largest).to(torch.int8))
             scales.append(scale)
         return torch.cat(numbers).view(-1)[: len(flat)], torch.cat(scales)
 
-    def _restored(self, spec: TensorSpec, travelled: Model) -> Tensor:
-        """Return a tensor of the model that `travelled`."""
-        value = travelled[spec.name]
-        if not _is_quantised(spec):
+    def _dequantize(self, spec: TensorSpec, encoded: Model) -> Tensor:
+        value = encoded[spec.name]
+        if not _is_quantized(spec):
             return value
         numbers = self._in_blocks(self.unpack(value))
-        scales = travelled[spec.name + SCALES]
-        found = torch.empty_like(numbers, dtype=spec.dtype)
-        for first in range(0, len(found), PIECE):
-            part, whole, scale = (one[first : first + PIECE] for one in (found, numbers, scales))
+        scales = encoded[spec.name + SCALES]
+        result = torch.empty_like(numbers, dtype=spec.dtype)
+        for first in range(0, len(result), BLOCKS_PER_PASS):
+            rows = slice(first, first + BLOCKS_PER_PASS)
+            part = result[rows]
             piece = (
                 part
                 if spec.dtype == torch.float32
                 else torch.empty(part.shape, dtype=torch.float32)
             )
             # A tensor's copy to itself costs nothing.
-            part.copy_(piece.copy_(whole).mul_(scale[:, None]))
-        return found.view(-1)[: spec.numel].view(spec.shape)
+            part.copy_(piece.copy_(numbers[rows]).mul_(scales[rows, None]))
+        return result.view(-1)[: spec.numel].view(spec.shape)
 
     def _in_blocks(self, flat: Tensor) -> Tensor:
-        """Return a flat tensor as (blocks, values), filled up with zeros."""
+        """Reshape a flat tensor to (blocks, values), padded with zeros."""
         missing = -len(flat) % self.block
         return (pad(flat, (0, missing)) if missing else flat).view(-1, self.block)
 
 
-def _is_quantised(spec: TensorSpec) -> bool:
-    return spec.dtype in (torch.float32, torch.bfloat16, torch.float16) and spec.numel >= SMALL
+def _is_quantized(spec: TensorSpec) -> bool:
+    return (
+        spec.dtype in (torch.float32, torch.bfloat16, torch.float16)
+        and spec.numel >= MIN_QUANTIZED_NUMEL
+    )
 
 
 class Int8(Blockwise):
-    """Encoding in a quarter of float32's bytes, and half of those of half precision."""
+    """One byte per value: a quarter of the size of float32."""
 
     name = "int8"
-    error = 0.51 / 127 + 2**-9  # half a step, and the rounding of the scale and of bfloat16
-    block = 256  # a sixty-fourth more bytes
+    error = 0.51 / 127 + 2**-9  # Half a step, plus the rounding of the scale and of bfloat16.
+    block = 256  # The scales add 1/64 to the size.
     largest = 127
 
 
-ZERO = 8
+INT4_OFFSET = 8
 
 
 class Int4(Blockwise):
-    """Encoding in a seventh of float32's bytes."""
+    """Half a byte per value: a seventh of the size of float32.
+
+    Two values share a byte, the first in the low nibble, each offset by 8.
+    """
 
     name = "int4"
-    error = 0.51 / 7 + 2**-9  # as of int8
-    block = 64  # an eighth more bytes: a large value costs fewer others their precision
+    error = 0.51 / 7 + 2**-9  # As for int8.
+    block = 64  # The scales add 1/8, but an outlier costs fewer values their precision.
     largest = 7
 
-    def travelling(self, spec: TensorSpec) -> TensorSpec:
-        """See `Blockwise.travelling`."""
+    def encoded_spec(self, spec: TensorSpec) -> TensorSpec:
+        """See `Blockwise.encoded_spec`."""
         return replace(spec, dtype=torch.uint8, shape=(-(-spec.numel // 2),))
 
     def pack(self, numbers: Tensor) -> Tensor:
         """See `Blockwise.pack`."""
-        pairs = (pad(numbers, (0, numbers.numel() % 2)) + ZERO).to(torch.uint8).view(-1, 2)
+        pairs = (pad(numbers, (0, numbers.numel() % 2)) + INT4_OFFSET).to(torch.uint8).view(-1, 2)
         return pairs[:, 0] | pairs[:, 1] << 4
 
-    def unpack(self, travelled: Tensor) -> Tensor:
+    def unpack(self, encoded: Tensor) -> Tensor:
         """See `Blockwise.unpack`."""
-        return torch.stack([travelled & 0xF, travelled >> 4], 1).view(-1).to(torch.int8) - ZERO
+        return torch.stack([encoded & 0xF, encoded >> 4], 1).view(-1).to(torch.int8) - INT4_OFFSET

@@ -1,7 +1,6 @@
-"""Tells whether two nodes number their classes alike, from hashes that fit into a hello.
+"""Detect whether two nodes number their classes differently, from hashes that fit into a hello.
 
-Owns these hashes and the sentences about them. Classes aren't part of a schema: a node that doesn't
-know their names takes part.
+Class names are not part of the schema, so a node that doesn't know them can still take part.
 """
 
 from __future__ import annotations
@@ -11,45 +10,47 @@ from collections.abc import Sequence
 from hashlib import sha256
 
 HASH_BYTES = 4
-CLASSES_MAX = 1024  # classes in a hello, which has room for no more. Of more, every second or third
+CLASSES_MAX = 1024  # A hello has no room for more hashes.
 
 
 def class_hashes(names: Sequence[str]) -> bytes:
-    """Return four bytes for each class in order, or for every n-th one of very many."""
-    return b"".join(_hash(name) for name in names[:: _every(names)])
+    """Return four bytes per class, or per n-th class if there are more than `CLASSES_MAX`."""
+    return b"".join(_hash(name) for name in names[:: _stride(names)])
 
 
-def moved_class(ours: Sequence[str], theirs: bytes) -> tuple[str, int, int] | None:
-    """Return a class that both have under other numbers, with ours and theirs; None where there is
-    none.
+def moved_class(local_names: Sequence[str], remote_hashes: bytes) -> tuple[str, int, int] | None:
+    """Return a class that the nodes number differently, with its local and remote number.
 
-    A name may stand for several classes, as 'crane' does in ImageNet. Of very many classes two have
-    to differ: hashes may agree.
+    A name may denote several classes, as 'crane' does in ImageNet. With more than `CLASSES_MAX`
+    classes, two must differ, because hashes may collide. Returns None if no class has moved.
     """
-    every = _every(ours)
+    stride = _stride(local_names)
     numbers = defaultdict[bytes, list[int]](list)
-    for number, name in enumerate(ours):
+    for number, name in enumerate(local_names):
         numbers[_hash(name)].append(number)
-    told = [theirs[at : at + HASH_BYTES] for at in range(0, len(theirs), HASH_BYTES)]
-    if every > 1 and len(theirs) != len(class_hashes(ours)):
-        return None  # they have another number of classes, and sent the hashes of others
-    moved = [
-        (found[0], at * every)
-        for at, one in enumerate(told)
-        if (found := numbers.get(one, [])) and at * every not in found
+    hashes = [
+        remote_hashes[position : position + HASH_BYTES]
+        for position in range(0, len(remote_hashes), HASH_BYTES)
     ]
-    if len(moved) < min(every, 2):
+    if stride > 1 and len(remote_hashes) != len(class_hashes(local_names)):
+        return None  # The peer has a different number of classes, so it hashed other ones.
+    moved = [
+        (local_numbers[0], position * stride)
+        for position, class_hash in enumerate(hashes)
+        if (local_numbers := numbers.get(class_hash, [])) and position * stride not in local_numbers
+    ]
+    if len(moved) < min(stride, 2):
         return None
-    number, other = moved[0]
-    return ours[number], number, other
+    number, remote_number = moved[0]
+    return local_names[number], number, remote_number
 
 
-def has_others(ours: Sequence[str], theirs: bytes) -> bool:
+def has_others(local_names: Sequence[str], remote_hashes: bytes) -> bool:
     """Return True if both nodes know their classes' names, and these differ."""
-    return bool(ours and theirs) and class_hashes(ours) != theirs
+    return bool(local_names and remote_hashes) and class_hashes(local_names) != remote_hashes
 
 
-def _every(names: Sequence[str]) -> int:
+def _stride(names: Sequence[str]) -> int:
     return -(-len(names) // CLASSES_MAX) or 1
 
 

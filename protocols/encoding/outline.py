@@ -1,9 +1,7 @@
-"""Outline of a schema: tells two users in which tensor their models differ, within the size of a
-goodbye.
+"""Describe where two models differ, in a text that fits into a close reason.
 
-Owns the outline (a line for each tensor: its name and shape) and the sentence about two of them. A
-peer's outline is a stranger's text: it is compared, and quoted where it is shown. Must never load
-torch.
+A schema's *outline* has one line per tensor, with its name and shape. A peer's outline is
+untrusted: it is only compared, and quoted when shown. This module must not import torch.
 """
 
 from __future__ import annotations
@@ -12,29 +10,28 @@ import re
 from collections.abc import Sequence
 from hashlib import sha256
 
-# The line for parameters that aren't exchanged, with the beginning of their digest for a shape.
+# The line for parameters that aren't exchanged. Its shape is a prefix of their digest.
 FROZEN = "frozen parameters"
-ENTRIES = "entries"  # the line for a ledger's entries, with the name of their code for a shape
-# In the name of a code: size and density, which the tensors describe better.
+ENTRIES = "entries"  # The line for ledger entries. Its shape is the name of their code.
+# The size and density in a code's name. The tensors describe those better.
 SIZE = re.compile(r"(?<=^sparse)-\d+(-1in\d+)?")
-HASH = "~"  # marks the hash of a name that takes too much room
-SHOWN_MAX = 60  # characters shown of a name that a peer has chosen
+HASH = "~"  # Marks a hashed name.
+SHOWN_MAX = 60  # Characters that are shown of a peer's text.
 
 
 def outline_text(outline: Sequence[str], size_max: int) -> str:
-    """Return the number of tensors, and as many of the last ones as `size_max` bytes hold: models
-    mostly differ in their heads.
+    """Return the number of tensors, followed by as many of the last lines as fit in `size_max`.
 
-    Of layers that are alike but for their number only the last is listed. Names take half of the
-    room, then their hashes do.
+    Models usually differ in their heads. Of layers that differ only in their number, only the last
+    is listed. Once half of the space is used, names are replaced by their hashes.
     """
     text = f"{len(outline)}"
-    told = set[str]()
+    listed = set[str]()
     for line in reversed(outline):
-        if (kind := _kind(line)) in told:
+        if (kind := _kind(line)) in listed:
             continue
-        told.add(kind)
-        name, shape = _parts(line)
+        listed.add(kind)
+        name, shape = _split_line(line)
         longer = f"{text}; {line}"
         if len(longer.encode()) > size_max // 2:
             longer = f"{text}; {_hashed(name)} {shape}"
@@ -44,51 +41,42 @@ def outline_text(outline: Sequence[str], size_max: int) -> str:
     return text
 
 
-def difference(ours: Sequence[str], theirs: str) -> str:
-    """Return where a model with the outline text `theirs` differs from ours; empty if unknown."""
-    count, *lines = "".join(letter if letter.isprintable() else "?" for letter in theirs).split(
-        "; "
-    )
-    mine = dict(_parts(line) for line in ours)
-    names = {_hashed(name): name for name in mine}
-    if not mine or not count.isdecimal():
+def difference(local: Sequence[str], remote_text: str) -> str:
+    """Describe how a peer's model differs from the local one, or return "" if that is unknown.
+
+    Args:
+        local: The local schema's outline.
+        remote_text: The peer's `outline_text`. It is untrusted.
+    """
+    printable = "".join(letter if letter.isprintable() else "?" for letter in remote_text)
+    count, *lines = printable.split("; ")
+    local_shapes = dict(map(_split_line, local))
+    if not local_shapes or not count.isdecimal():
         return ""
-    said = next((shape for name, shape in map(_parts, lines) if name == ENTRIES), "models")
-    ours_are = mine.get(ENTRIES, "models")
-    if lines and SIZE.sub("", said) != SIZE.sub("", ours_are):
+    remote = [_split_line(line) for line in lines]
+
+    remote_code = next((shape for name, shape in remote if name == ENTRIES), "models")
+    local_code = local_shapes.get(ENTRIES, "models")
+    if lines and SIZE.sub("", remote_code) != SIZE.sub("", local_code):
         return (
-            f"it exchanges {said[:SHOWN_MAX]}, we {ours_are}; set mode and byzantine_max alike on "
-            "all nodes"
+            f"it exchanges {remote_code[:SHOWN_MAX]}, we {local_code}; set mode and byzantine_max "
+            "alike on all nodes"
         )
-    has_others = False
-    for name, shape in (
-        (names.get(name, name), shape) for name, shape in map(_parts, reversed(lines))
-    ):
-        if name == ENTRIES or mine.get(name) == shape:
+
+    names_by_hash = {_hashed(name): name for name in local_shapes}
+    has_unknown_layers = False
+    for listed_name, shape in reversed(remote):
+        name = names_by_hash.get(listed_name, listed_name)
+        if name == ENTRIES or local_shapes.get(name) == shape:
             continue
-        if name.startswith(HASH):
-            has_others = True
-            continue
-        if name == FROZEN:
-            return (
-                "its frozen parameters are others than ours; start both from the same pretrained "
-                "weights, in the same precision if they have 4 or 8 bits, and from the same "
-                "torch.manual_seed where some of them are new"
-            )
-        if name not in mine:
-            return f"it has a tensor {name[:SHOWN_MAX]!r} ({shape[:SHOWN_MAX]}), ours hasn't"
-        told = f"'{name}' is {shape[:SHOWN_MAX]} there and {mine[name]} here"
-        same_but_first = shape.partition("x")[2] == mine[name].partition("x")[2]
-        return told + (
-            "; do both have the same number of classes?"
-            if same_but_first and _is_last(name, ours)
-            else ""
-        )
-    if has_others:
+        if not name.startswith(HASH):
+            return _tensor_difference(local, name, local_shapes.get(name), shape)
+        has_unknown_layers = True
+    if has_unknown_layers:
         return "it has other layers than ours"
-    if int(count) != len(ours):
-        return f"it has {int(count)} tensors, ours {len(ours)}"
-    if len(lines) == len(set(map(_kind, ours))):
+    if int(count) != len(local):
+        return f"it has {int(count)} tensors, ours {len(local)}"
+    if len(lines) == len(set(map(_kind, local))):
         return (
             "all its tensors are like ours, but it began with other weights or learns by another "
             "recipe; restart the newcomer"
@@ -96,9 +84,27 @@ def difference(ours: Sequence[str], theirs: str) -> str:
     return "they differ in one of the first layers"
 
 
+def _tensor_difference(
+    local: Sequence[str], name: str, local_shape: str | None, remote_shape: str
+) -> str:
+    if name == FROZEN:
+        return (
+            "its frozen parameters are others than ours; start both from the same pretrained "
+            "weights, in the same precision if they have 4 or 8 bits, and from the same "
+            "torch.manual_seed where some of them are new"
+        )
+    if local_shape is None:
+        return f"it has a tensor {name[:SHOWN_MAX]!r} ({remote_shape[:SHOWN_MAX]}), ours hasn't"
+    message = f"'{name}' is {remote_shape[:SHOWN_MAX]} there and {local_shape} here"
+    only_first_dim_differs = remote_shape.partition("x")[2] == local_shape.partition("x")[2]
+    if only_first_dim_differs and _is_last(name, local):
+        message += "; do both have the same number of classes?"
+    return message
+
+
 def _kind(line: str) -> str:
     """Return a text that is equal for layers that differ only in their number."""
-    name, shape = _parts(line)
+    name, shape = _split_line(line)
     return f"{re.sub('[0-9]+', '0', name)} {shape}"
 
 
@@ -106,12 +112,12 @@ def _hashed(name: str) -> str:
     return HASH + sha256(name.encode()).hexdigest()[:4]
 
 
-def _parts(line: str) -> tuple[str, str]:
+def _split_line(line: str) -> tuple[str, str]:
     name, _, shape = line.rpartition(" ")
     return name, shape
 
 
 def _is_last(name: str, outline: Sequence[str]) -> bool:
-    """Return True if it is a tensor of the last layer."""
-    names = [_parts(line)[0] for line in outline if not line.startswith((FROZEN, ENTRIES))]
+    """Return True if the tensor belongs to the last layer."""
+    names = [_split_line(line)[0] for line in outline if not line.startswith((FROZEN, ENTRIES))]
     return bool(names) and name.rpartition(".")[0] == names[-1].rpartition(".")[0]

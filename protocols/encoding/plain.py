@@ -1,16 +1,11 @@
-"""Encodings of tensors one after the other, as they lie in memory: `plain` and `bf16`.
+"""The `plain` and `bf16` encodings: raw tensors, one after the other.
 
-`plain` takes most bytes and loses no precision.
+The layout is little-endian buffers in schema order, each padded to 8 bytes. That is the safetensors
+format, with the schema in place of its JSON header. Lengths and values are never trusted.
 
-Owns the layout: little-endian buffers in schema order, each padded to 8 bytes. That is safetensors
-without its JSON header (huggingface/safetensors, format), which the schema replaces. Must never
-trust a length or a value it is given.
-
-`bf16`: float32 tensors travel as bfloat16, which halves the bytes. All others travel unchanged.
-
-A bfloat16 has the range of a float32 and 8 of its 24 significant bits (Kalamkar et al., arXiv
-1905.12322); values are rounded to the nearest. A node's own model isn't rounded, only the received
-ones, which are merged in float32.
+`plain` is lossless. `bf16` sends float32 tensors as bfloat16, rounded to nearest, which keeps their
+range and 8 of their 24 significant bits (Kalamkar et al., arXiv 1905.12322). Only the copies that
+peers receive are rounded, and they are merged in float32.
 """
 
 from __future__ import annotations
@@ -35,16 +30,16 @@ from p2pnode.protocols.encoding.tensors import (
     raw_bytes,
 )
 
-ALIGNMENT = 8  # bytes; the widest element, so that every tensor can be used where it lies
+ALIGNMENT = 8  # Bytes. This is the widest element, so every tensor can be used in place.
 
 assert torch.ones(1, dtype=torch.int16).view(torch.uint8)[0] == 1, (
-    "models travel as little-endian buffers; this machine isn't"
+    "models are sent as little-endian buffers, but this machine is big-endian"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Plain:
-    """Encoding of each tensor as its own bytes. A model in host memory isn't copied."""
+    """Sends each tensor's raw bytes. A model on the CPU is encoded without copying."""
 
     name = "plain"
     error = 0.0
@@ -59,20 +54,20 @@ class Plain:
             yield bytes(-spec.size % ALIGNMENT)
 
     def decode(self, schema: Schema, data: Buffer) -> State:
-        """See `Encoding.decode`. Bools are 0 or 1.
+        """See `Encoding.decode`.
 
-        Of a writable buffer (a bytearray, a private mapping) the tensors are views, which keep it
-        alive. A read-only buffer is copied, since torch has no read-only tensors.
+        The tensors are views of a writable buffer, and keep it alive. A read-only buffer is copied,
+        because torch has no read-only tensors.
         """
         view = memoryview(data).cast("B")
         size = self.size_max(schema)
         if len(view) != size:
             raise ModelError(f"{len(view)} bytes aren't a model of this schema, which takes {size}")
         model = {}
-        at = 0
+        offset = 0
         for spec in schema.tensors:
-            model[spec.name] = _tensor(spec, view[at : at + spec.size])
-            at += _padded(spec.size)
+            model[spec.name] = _tensor(spec, view[offset : offset + spec.size])
+            offset += _padded(spec.size)
         return model
 
     def size_max(self, schema: Schema) -> int:
@@ -98,10 +93,10 @@ def _padded(size: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class BFloat16:
-    """Encoding that halves each float32."""
+    """Sends float32 tensors as bfloat16, and all others unchanged."""
 
     name = "bf16"
-    error = 2.0**-8  # half a unit in the last of 8 bits
+    error = 2.0**-8  # Half a unit in the last of 8 bits.
 
     def encode(self, schema: Schema, model: Model) -> Iterator[Buffer]:
         """See `Encoding.encode`."""
@@ -121,7 +116,7 @@ class BFloat16:
 
 
 def _halved(schema: Schema) -> Schema:
-    """Return the schema of the tensors that travel."""
+    """Return the schema of the encoded tensors."""
     return Schema(
         tuple(
             replace(spec, dtype=torch.bfloat16) if spec.dtype == torch.float32 else spec

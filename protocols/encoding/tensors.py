@@ -1,11 +1,8 @@
-"""Models as named tensors.
+"""Models as named tensors: their schema, and the checks that every model passes before use.
 
-Owns the schema (the tensors, their order, and their roles) and the checks that any model passes
-before it is used. Must never write into a tensor it was given. Two nodes compare schema digests
-before any model moves.
-
-Roles follow Tian et al., arXiv 2404.04616, whose code treats normalisation layers and running
-statistics apart.
+Two nodes compare their schemas' digests before they exchange a model. Nothing here writes to a
+tensor. The roles follow the code of Tian et al. (arXiv 2404.04616), which treats normalization
+layers and running statistics separately.
 """
 
 from __future__ import annotations
@@ -25,8 +22,6 @@ from torch.nn.parameter import is_lazy
 from p2pnode.protocols.encoding.outline import FROZEN
 
 State = dict[str, Tensor]
-
-
 Buffer = bytes | bytearray | memoryview
 Model = Mapping[str, Tensor]
 
@@ -34,8 +29,8 @@ Model = Mapping[str, Tensor]
 DIGEST_BYTES = 16
 # Elements processed together on a CPU: a block and its scratch stay in the second-level cache.
 BLOCK = 1 << 16
-DEVICE_BLOCK = 1 << 24  # the same on a GPU, where each step costs a round trip (guess)
-NAMES_SHOWN = 3  # missing or unknown tensors named in an error
+DEVICE_BLOCK = 1 << 24  # On a GPU, where each operation costs a round trip. Not tuned.
+NAMES_SHOWN = 3  # Missing or unknown tensors that an error lists.
 
 FLOATS = frozenset({torch.float64, torch.float32, torch.float16, torch.bfloat16})
 INTEGERS = frozenset(
@@ -52,7 +47,7 @@ INTEGERS = frozenset(
     }
 )
 SENT = FLOATS | INTEGERS
-# torch's normalisation layers; _NormBase is every batch and instance norm, SyncBatchNorm too.
+# torch's normalization layers; _NormBase is every batch and instance norm, SyncBatchNorm too.
 NORM_LAYERS = (_NormBase, nn.GroupNorm, nn.LayerNorm, nn.RMSNorm)
 SCRIPTED_NORM_LAYERS = {f"{kind}Norm{d}d" for kind in ("Batch", "Instance") for d in (1, 2, 3)} | {
     "GroupNorm",
@@ -100,10 +95,7 @@ class ModelError(ValueError):
 
 
 class LazyModel(Mapping[str, Tensor]):
-    """Model of which `make` returns each tensor on access, so that only those in use take memory.
-
-    `names`: of all tensors.
-    """
+    """A model whose tensors are created by `make` on access, so only those in use take memory."""
 
     def __init__(self, names: Collection[str], make: Callable[[str], Tensor]) -> None:
         self._names = names
@@ -120,16 +112,13 @@ class LazyModel(Mapping[str, Tensor]):
 
 
 class Role(Enum):
-    """Role of a tensor, which decides how it is merged.
+    """Determines how a tensor is merged. Roles are local, and are never sent to peers."""
 
-    Each node's own knowledge: it doesn't travel.
-    """
-
-    WEIGHT = "weight"  # parameters, and float buffers outside normalisation layers
-    # Affine parameters of normalisation layers, and parametrisations: averaged as they are.
+    WEIGHT = "weight"  # Parameters, and float buffers outside normalization layers.
+    # Affine parameters of normalization layers, and parametrizations: averaged as they are.
     NORM = "norm"
-    STATISTIC = "statistic"  # float buffers of normalisation layers: running_mean, running_var
-    INTEGER = "integer"  # integers and bools: counters, indices, masks
+    STATISTIC = "statistic"  # Float buffers of normalization layers, such as running_mean.
+    INTEGER = "integer"  # Integers and bools: counters, indices and masks.
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +129,7 @@ class TensorSpec:
     shape: tuple[int, ...]
     dtype: torch.dtype
     role: Role
-    numel: int = field(init=False, repr=False, compare=False)  # how many elements it has
+    numel: int = field(init=False, repr=False, compare=False)
     # Bytes of its elements, without padding.
     size: int = field(init=False, repr=False, compare=False)
 
@@ -151,10 +140,11 @@ class TensorSpec:
 
 @dataclass(frozen=True, slots=True)
 class Schema:
-    """Common form of all models of a swarm: names, shapes and dtypes of their tensors, in order.
+    """The form that all models of a swarm share.
 
-    `base`: the digest of the parameters that all have and no node trains or sends, empty without
-    any (`frozen_digest`).
+    Attributes:
+        tensors: The tensors, in order.
+        base: The `frozen_digest` of the parameters that no node trains or sends, or empty.
     """
 
     tensors: tuple[TensorSpec, ...]
@@ -162,9 +152,7 @@ class Schema:
 
     @property
     def digest(self) -> bytes:
-        """Return 16 bytes of SHA-256 over names, shapes, dtypes and base; roles are local knowledge
-        and not part of it.
-        """
+        """16 bytes of SHA-256 over the names, shapes, dtypes and base, but not the roles."""
         hasher = sha256(b"p2pnode schema 1" + self.base)
         for spec in self.tensors:
             for text in (spec.name, _dtype_name(spec.dtype)):
@@ -174,7 +162,7 @@ class Schema:
 
     @property
     def outline(self) -> tuple[str, ...]:
-        """Return each tensor's name and shape for users, and a line for the base."""
+        """Each tensor's name and shape, and a line for the base, for error messages."""
         lines = [
             f"{spec.name} {'x'.join(map(str, spec.shape)) or 'scalar'}" for spec in self.tensors
         ]
@@ -182,12 +170,19 @@ class Schema:
 
 
 def schema_of(module: nn.Module, names: Collection[str] | None = None, base: bytes = b"") -> Schema:
-    """Return the schema of a model: those of its tensors that `names` has, None for all, in
-    `state_dict` order.
+    """Return the schema of a module's tensors, in `state_dict` order.
 
-    A tensor known under several names counts once, under the first. A normalisation layer is one of
-    torch's or a subclass. Raise ModelError for tensors that can't be exchanged (other dtypes,
-    sparse, meta or not yet initialised), or without any tensor.
+    A tied tensor is listed once, under its first name. Normalization layers are torch's own and
+    their subclasses.
+
+    Args:
+        module: The model.
+        names: The tensors to include, or None for all.
+        base: See `Schema.base`.
+
+    Raises:
+        ModelError: There are no tensors, or a tensor can't be exchanged because it is sparse, on
+            the meta device, uninitialized, or of an unsupported dtype.
     """
     wrappers = _wrappers(module)
     layers = {
@@ -209,12 +204,10 @@ def schema_of(module: nn.Module, names: Collection[str] | None = None, base: byt
 
 
 def state_of(module: nn.Module, names: Collection[str] | None = None) -> State:
-    """Return the live tensors of a model by schema name, detached, not copied; those in `names`,
-    None for all.
+    """Return a module's live tensors, detached but not copied. See `schema_of` for the arguments.
 
-    Errors as `schema_of`. Names are those of the model itself, whatever wraps it: `torch.compile`
-    and `DataParallel` put a word before them. A complex tensor is a real one with a last dimension
-    of 2: sums and means of the two parts are those of complex numbers.
+    Names omit the prefixes that wrappers such as `torch.compile` and `DataParallel` add. A complex
+    tensor is viewed as a real one with a last dimension of 2, which has the same sums and means.
     """
     state: State = {}
     seen: set[tuple[object, ...]] = set()
@@ -235,11 +228,10 @@ def state_of(module: nn.Module, names: Collection[str] | None = None) -> State:
 
 
 def named_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """Yield the tensors of `state_dict` by schema name, tied ones under each of their names,
-    without modules' extra state.
+    """Yield the tensors of `state_dict` by schema name, with tied tensors under every name.
 
-    Parameters are always the live ones: LoRA scripts replace `state_dict` by a method that drops or
-    copies some.
+    Extra state is omitted. Parameters are always the live ones, even if a LoRA script has replaced
+    `state_dict` with a method that drops or copies some.
     """
     wrappers = _wrappers(module)
     state = {
@@ -255,7 +247,7 @@ def named_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
 
 
 def parameters_of(module: nn.Module) -> dict[str, nn.Parameter]:
-    """Return the parameters of a model by schema name, tied ones under each of their names."""
+    """Return a module's parameters by schema name, with tied parameters under every name."""
     wrappers = _wrappers(module)
     return {
         _plain_name(name, wrappers): value
@@ -264,7 +256,7 @@ def parameters_of(module: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def is_sharded(value: Tensor) -> bool:
-    """Return True if several processes hold a part of it each (FSDP's DTensor)."""
+    """Return True if the tensor is sharded across processes, like FSDP's DTensor."""
     return hasattr(value, "full_tensor")
 
 
@@ -275,16 +267,15 @@ def whole(value: Tensor) -> Tensor:
 
 
 def frozen_digest(module: nn.Module) -> bytes:
-    """Return 16 bytes that name the parameters that don't require a gradient, in any float
-    precision; empty without any.
+    """Return a 16-byte digest of the frozen parameters, or empty bytes if there are none.
 
-    Rounding changes no sign, and hardly the sum of all sizes. Any other training changes some signs
-    of a large model. So the digest covers names, shapes, signs, and that sum to 2 %. Of quantised
-    parameters it covers the bytes.
+    The digest is the same in any float precision. Rounding changes no sign and hardly changes the
+    sum of magnitudes, whereas any training flips some signs of a large model. So it covers names,
+    shapes, signs, and that sum to within 2%. For quantized parameters, it covers the bytes.
 
-    Buffers aren't included: computed ones (the sines of positions) differ in the last bit between
-    CPUs. Nor are the originals that PEFT keeps of layers it trains again: they compute nothing, and
-    a new head is drawn at random. Where the model is sharded, all its processes must call this.
+    Buffers are excluded, because computed ones such as positional encodings differ in the last bit
+    between CPUs. So are the originals that PEFT keeps of retrained layers: they are unused, and a
+    new head is random. If the model is sharded, all of its processes must call this.
     """
     unused = _unused(module)
     frozen = {
@@ -309,9 +300,7 @@ def frozen_digest(module: nn.Module) -> bytes:
 
 
 def _unused(module: nn.Module) -> tuple[str, ...]:
-    """Return the name prefixes of the originals that PEFT keeps of layers it trains again
-    (`modules_to_save`).
-    """
+    """Return the name prefixes of the originals that PEFT keeps for `modules_to_save`."""
     wrappers = _wrappers(module)
     return tuple(
         f"{_plain_name(name, wrappers)}.original_module."
@@ -321,11 +310,12 @@ def _unused(module: nn.Module) -> tuple[str, ...]:
 
 
 def check(schema: Schema, state: Model) -> None:
-    """Raise ModelError, naming the tensor, unless `state` has the schema's names, shapes and dtypes
-    and only usable values.
+    """Check that `state` matches the schema and has only usable values.
 
-    Usable: finite, and no larger than a quarter of the dtype's maximum, so that no mean of usable
-    models can overflow.
+    A usable value is finite and at most a quarter of its dtype's maximum, so no mean can overflow.
+
+    Raises:
+        ModelError: A name, shape, dtype or value is invalid.
     """
     check_names(schema, state)
     for spec in schema.tensors:
@@ -395,10 +385,9 @@ def check_values(spec: TensorSpec, value: Tensor) -> None:
 
 
 def check_block(spec: TensorSpec, block: Tensor) -> None:
-    """Check a flat piece of a tensor, in the working dtype, as `check_values` does.
+    """Check a flat block in the working dtype, as `check_values` does.
 
-    A finite sum of squares proves all elements finite and small at the speed of memory; only if it
-    isn't are they compared.
+    A finite sum of squares proves quickly that all elements are finite and small enough.
     """
     if spec.dtype not in FLOATS or math.isfinite(float(torch.dot(block, block))):
         return
@@ -418,21 +407,17 @@ def check_block(spec: TensorSpec, block: Tensor) -> None:
 
 
 def blocks(value: Tensor) -> tuple[Tensor, ...]:
-    """Return `value` as flat pieces, small enough that several steps on one piece happen in a
-    cache.
-    """
+    """Split `value` into flat blocks that are small enough to stay in the cache."""
     flat = value.reshape(-1)
     size = BLOCK if value.device.type == "cpu" else DEVICE_BLOCK
     return (flat,) if flat.numel() <= size else torch.split(flat, size)
 
 
 def raw_bytes(value: Tensor) -> memoryview:
-    """Return the elements of `value` as they lie in memory, copied only from a device, or where
-    they aren't contiguous.
-    """
+    """Return the bytes of `value`. They are copied only if not contiguous or not on the CPU."""
     value = value.detach().cpu()
     if value.dtype is torch.bfloat16:
-        value = value.view(torch.int16)  # numpy has no such type
+        value = value.view(torch.int16)  # numpy has no bfloat16.
     data: memoryview = np.ascontiguousarray(value.numpy()).reshape(-1).view(np.uint8).data
     return data
 
@@ -443,7 +428,7 @@ def working_dtype(dtype: torch.dtype) -> torch.dtype:
 
 
 def is_norm(layer: nn.Module | None) -> bool:
-    """Return True if it is a normalisation layer, compiled to TorchScript or not."""
+    """Return True for a normalization layer, including one compiled to TorchScript."""
     return (
         isinstance(layer, NORM_LAYERS)
         or getattr(layer, "original_name", "") in SCRIPTED_NORM_LAYERS
@@ -477,11 +462,11 @@ def _role(layer: nn.Module | None, name: str, value: Tensor) -> Role:
     if value.dtype not in FLOATS:
         return Role.INTEGER
     if "parametrizations." in name:
-        # A source of a layer's weights has no scale of theirs to restore, and may hold signs.
+        # The input of a parametrization has no scale to restore, and may hold signs.
         return Role.NORM
     if not is_norm(layer):
         return Role.WEIGHT
-    assert layer is not None, "no norm without a layer"
+    assert layer is not None, "`is_norm(None)` is False"
     parameters = {leaf for leaf, _ in layer.named_parameters(recurse=False)}
     return Role.NORM if name.rpartition(".")[2] in parameters else Role.STATISTIC
 

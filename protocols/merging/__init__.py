@@ -1,8 +1,8 @@
-"""Merge rules: how a node's model and those it received become one. Pure tensor functions.
+"""Merge rules, which combine a node's model with the models that it has received.
 
-Owns the list of rules by name. A new rule is a class with the members of `base.MergeRule`, and a
-line in `RULES`, as in examples/extensions/median.py. Must never load torch here: the daemon names a
-rule, and only its training process uses it.
+To add a rule, implement `base.MergeRule` and list it in `RULES`; see
+examples/extensions/median.py. This module must not import torch: the daemon only names a rule,
+and its training process loads it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ RULES: Mapping[str, str] = {
 def rule_named(name: str) -> MergeRule:
     """Return the merge rule called `name`.
 
-    Raise ValueError that lists the known names, the nearest first.
+    Raises:
+        ValueError: There is no such rule. The message lists the known names, closest first.
     """
-    found: MergeRule = load("merge rule", RULES, name)
-    return found
+    rule: MergeRule = load("merge rule", RULES, name)
+    return rule

@@ -1,32 +1,27 @@
-"""Adaptive: a plain mean among models that agree, small steps towards those that learned apart.
+"""The default rule: average models that agree, and take small steps toward unrelated ones.
 
-The default.
-
-Agreement of two models is the correlation of their weights, layer by layer. Within a swarm it is
-close to 1, between parts of it that never met close to 0, and little lies between
+The *agreement* of two models is the correlation of their weights, averaged over layers. It is close
+to 1 within a swarm and close to 0 between partitions that have never met, with little in between
 (docs/figures/README.md, partition_heal).
 
-- Models that agree are merged by `VarianceCorrected`, as if there were no others.
-- Each other model is first matched to the own one, unit by unit (`aligned`). Models that agree with
-  each other are matched alike. If a model agrees then, its units were only in another order.
-- Models that are still far are approached by a bounded step (as `DecDiff`'s) from the mean of those
-  that agree. The variance of the latter is restored, so that no distant model sets the scale.
-- Where no two models agree, as among fresh initialisations, there is nothing to preserve:
-  `VarianceCorrected` again.
+1. Models that agree with the local model are merged by `VarianceCorrected`.
+2. Any other model's hidden units are first matched to the local model's (`aligned`). Models that
+   agree with each other share one matching. If a model agrees afterward, it was only permuted.
+3. Models that are still distant are approached by a bounded step, as in `DecDiff`, from the mean of
+   those that agree. That mean's variance is restored, so no distant model sets the scale.
+4. If no two models agree, as with fresh initializations, there is nothing to preserve, and
+   `VarianceCorrected` merges them all.
 
-A jump to the mean of unrelated models would lose what either side knows. A model that moves a
-little at a time stays good by local training. Ours is that all layers go the same fraction of the
-way, on the straight line to the other model, along which matched models are good (Git Re-Basin).
+Jumping to the mean of unrelated models would lose what both sides have learned, whereas local
+training keeps a slowly moving model good. Unlike in `DecDiff`, all layers move by the same
+fraction, along the straight line on which matched models perform well (Git Re-Basin).
 
-The variance restored is the median one, including the own model's. With the mean of the received
-ones, as in the paper, five of twenty attackers who sent their models times 3 made an honest node's
-weights grow with each merge, a thousandfold in the end.
+The restored variance is the median, including the local model's. With the paper's mean of the
+received variances, five attackers out of twenty who tripled their weights made an honest node's
+weights grow a thousandfold.
 
-A model with a constant layer, such as zeros, where the own one has learned something is left out:
-no correlation is defined for it, and it has nothing to contribute.
-
-Owns the choice. Must never be worse than `VarianceCorrected` where models agree: there it is the
-same, but for the above.
+A model with a constant layer, where the local model has learned something, is left out: its
+correlation is undefined, and it has nothing to contribute.
 """
 
 from __future__ import annotations
@@ -75,34 +70,34 @@ from p2pnode.protocols.merging.variance_corrected import (
     stretch,
 )
 
-# Correlation, mean over layers. Measured after 400 steps, MLP 784-128-64-10: 1.000 among nodes that
-# merge at each step, 0.00 to 0.02 between islands with initialisations of their own, 0.2 once
-# matched. Going over to the plain mean at 0.5 costs 10 points of accuracy when such islands meet
-# (with steps of 2), at 0.9 3 points (docs/figures/README.md, partition_heal).
+# Measured after 400 steps of an MLP (784-128-64-10): 1.000 between nodes that merge at every step,
+# 0.00 to 0.02 between independently initialized islands, and 0.2 after matching. When such islands
+# meet, a threshold of 0.5 costs 10 points of accuracy (with steps of 2), and 0.9 costs 3 points
+# (docs/figures/README.md, partition_heal).
 MIN_AGREEMENT = 0.9
 # Honest models agree, or are unrelated, as above. A correlation below this means that most weights
 # were negated.
-OPPOSED_AGREEMENT = -0.5  # unrelated ones come to -0.3 where layers are tiny
+OPPOSED_AGREEMENT = -0.5  # Unrelated models with tiny layers reach -0.3.
 # Length of the step towards distant models (L2, root mean square over weight matrices), times their
 # share. Measured where training has least time to keep up, with a merge after every step
 # (docs/figures/README.md, partition_heal).
 STEP = 1.5
 AGREEING_RULE = VarianceCorrected("median", vectors=False)
-# A node whose side, with the models that agree, has less than this share takes longer steps, since
-# it has less to lose. A newcomer, with next to no share, goes all the way at once.
+# If the local model and those that agree with it have a smaller share than this, steps are longer,
+# because there is less to lose. A newcomer with almost no share goes all the way at once.
 KEPT_SHARE = 0.25
-# Two orders of units rank alike when their ranks differ by no more than this times the square root
-# of the width. That is more than two agreeing nodes differ for one order, and a fifth of what
-# random orders differ by (`simulate swarm`, seeds 290, 998, 1938).
+# Ranks count as equal within this times the square root of the width. That is more than two
+# agreeing nodes differ for one order, and a fifth of the difference between random orders
+# (`simulate swarm`, seeds 290, 998 and 1938).
 RANK_TOLERANCE = 0.02
 
 
 @dataclass(frozen=True, slots=True)
 class Adaptive:
-    """`VarianceCorrected` for received models that agree with the own one, alignment and a bounded
-    step for those far apart.
+    """Averages models that agree, and aligns and slowly approaches the others.
 
-    `aligning`: hidden units may change places; see `merger.without_alignment`.
+    Attributes:
+        aligning: Whether hidden units may be permuted; see `merger.without_alignment`.
     """
 
     aligning: bool = True
@@ -110,7 +105,7 @@ class Adaptive:
 
     def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
         """See `MergeRule.merge`."""
-        running_shares(local_weight, [weight for weight, _ in received])  # refuses invalid weights
+        running_shares(local_weight, [weight for weight, _ in received])  # Validates the weights.
         check_forms(schema, local)
         samples = [sample(schema, local)]
         for index, (_, model) in enumerate(received):
@@ -153,10 +148,7 @@ class Adaptive:
         local_sample: Sample,
         similarity: PairwiseSimilarity,
     ) -> State:
-        """Merge sound models.
-
-        `local_tensor`: sample of the own one. `similarity`: comparison of all, the own one first.
-        """
+        """Merge the remaining models. `similarity` compares all of them, the local model first."""
         models: list[Model] = [model for _, model in received]
         # With each received model: first the local model's, then each received model's.
         agreements = [row[1:] for row in similarity.agreement.tolist()]
@@ -166,9 +158,9 @@ class Adaptive:
             if agreement < MIN_AGREEMENT
         }
         chain = find_chain(schema) if far and self.aligning else None
-        orders: list[Sequence[Order]] = []  # of the models that agree once matched
+        orders: list[Sequence[Order]] = []  # Of the models that agree after matching.
         if chain is not None:
-            # Of distant models that agree with each other: the first, and its matching.
+            # For each group of distant models that agree: its first model's matching.
             matchings: dict[int, Sequence[Order]] = {}
             for index in list(far):
                 with attribute_errors_to(index):
@@ -188,7 +180,7 @@ class Adaptive:
                 after = compare(schema, [local_sample, sample(schema, models[index])])
                 if float(after.agreement[0, 1]) < MIN_AGREEMENT:
                     far[index] = float(after.distance[0, 1])
-                else:  # also an invalid model (NaN), which the merge refuses
+                else:  # This includes a non-finite model, which the merge refuses.
                     del far[index]
                     orders.append(matchings[leader])
         received_agree = len(received) > 1 and all(
@@ -208,10 +200,9 @@ class Adaptive:
 def _approach(
     schema: Schema, local: Model, local_weight: float, received: Received, far: Mapping[int, float]
 ) -> State:
-    """Take a bounded step from the mean of the models that agree towards the mean of the distant
-    ones (`far`).
+    """Step from the mean of the agreeing models toward the mean of those in `far`.
 
-    The variance, at first that of the models that agree, moves by the same fraction of the way.
+    `far` maps indices to distances. The variance moves by the same fraction as the weights.
     """
     weights = [weight for weight, _ in received]
     near_steps = steps_to_mean(
@@ -257,13 +248,11 @@ def _approach(
 
 
 def _in_canonical_order(chain: Chain, merged: State, orders: Sequence[Sequence[Order]]) -> State:
-    """Return `merged` with its units in the order that all nodes prefer: its own, or that of a
-    matched model (`orders`).
+    """Return `merged` in the unit order that all nodes prefer: the local one, or one of `orders`.
 
-    Parts of a swarm that agree except for the order of units would otherwise match each other in
-    every merge for ever. The order first by `_rank` wins everywhere. While two rank alike, every
-    node keeps its own: else some would see the one first and some the other, and switch back and
-    forth.
+    Otherwise, partitions that differ only in unit order would rematch each other forever. The order
+    with the highest `_rank` wins everywhere. If two ranks are close, each node keeps its order,
+    because nodes might rank them differently and switch back and forth.
     """
     if not chain.widths:
         return merged
@@ -276,14 +265,13 @@ def _in_canonical_order(chain: Chain, merged: State, orders: Sequence[Sequence[O
     best = ranks.index(max(ranks))
     if ranks[best] > ranks[0] + RANK_TOLERANCE * math.sqrt(chain.widths[0]):
         return dict(reordered(chain, merged, choices[best - 1]))
-    return merged  # also where weights are so large that ranks are NaN
+    return merged  # Also if the weights are so large that the ranks are NaN.
 
 
 def _rank(chain: Chain, model: Model, order: Order) -> float:
-    """Return the weighted mean place of the first hidden layer's units in this order: nearly the
-    same on all nodes that agree.
+    """Return the norm-weighted mean position of the first hidden layer's units in this order.
 
-    Taken from the merged model, which is nearly the same on all nodes that merge with each other.
+    It is computed on the merged model, so nodes that merge with each other get nearly equal ranks.
     """
     axis = next(axis for axis in chain.axes if axis.layer == 0 and axis.dim == 0)
     norms = model[axis.name].flatten(1).float().square().sum(1).to("cpu", torch.float64)[order]

@@ -44,19 +44,19 @@ from p2pnode.protocols.merging.permutation import (
 )
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
 
-WIDTH_MAX = 1024  # wider layers aren't matched (1,024 units: 0.4 s a pass, 2,048: 2 s)
-PASSES_MAX = 4  # over all layers: the first and three sweeps (as in papers.md 13.5)
+WIDTH_MAX = 1024  # Wider layers aren't matched. A pass takes 0.4 s at 1,024 units and 2 s at 2,048.
+PASSES_MAX = 4  # The first pass and three sweeps (papers.md, section 13.5).
 
 
 @dataclass(frozen=True, slots=True)
 class Aligned:
-    """Merge by `inner`, after each received model's units were matched to the own model's."""
+    """Applies `inner` after matching each received model's units to the local model's."""
 
     inner: MergeRule = VarianceCorrected()
 
     @property
     def name(self) -> str:
-        """Return `Aligned`, followed by the inner rule's name where that isn't the default."""
+        """`Aligned`, followed by the inner rule's name unless that is the default."""
         return "Aligned" if self.inner == VarianceCorrected() else f"Aligned{self.inner.name}"
 
     def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
@@ -76,11 +76,9 @@ def aligned_decdiff() -> Aligned:
 
 
 def align(schema: Schema, local: Model, received: Sequence[Model]) -> list[Model]:
-    """Return each received model with its units in the own model's order, or unchanged where the
-    schema is no chain.
+    """Return the received models with their units in the local model's order.
 
-    Errors as `merge`. A model whose tensors lie in a file is read once for each pass of the
-    matching, besides the merge.
+    They are unchanged if the schema is not a chain. A model on disk is read once per pass.
     """
     if (chain := find_chain(schema)) is None:
         return list(received)
@@ -96,11 +94,12 @@ def align(schema: Schema, local: Model, received: Sequence[Model]) -> list[Model
 
 @torch.no_grad()
 def match(schema: Schema, chain: Chain, local: Model, model: Model) -> list[Order]:
-    """Return for each hidden layer the order of `model`'s units that brings them closest to those
-    of `local`.
+    """Return, for each hidden layer, the order that brings `model`'s units closest to `local`'s.
 
-    Takes memory for one tensor and a square of the widest layer's width. Raise ModelError when
-    `model` hasn't the schema's form.
+    Peak memory is one tensor plus a square matrix of the widest layer.
+
+    Raises:
+        ModelError: `model` doesn't match the schema.
     """
     check_forms(schema, model)
     dtypes = {
@@ -109,12 +108,10 @@ def match(schema: Schema, chain: Chain, local: Model, model: Model) -> list[Orde
         if spec.role not in LOCAL_ROLES
     }
     orders = [torch.arange(width) for width in chain.widths]
-    last_scores: dict[int, Scores] = {}  # by layer, from the last look
+    last_scores: dict[int, Scores] = {}
 
     def similarities(axis: Axis) -> Tensor:
-        """Return (units, units): inner products of the own model's units with the received model's,
-        over one tensor.
-        """
+        """Return the inner products of local and received units over one tensor."""
         local_tensor = local[axis.name].to(dtypes[axis.name])
         received_tensor = model[axis.name].to(local_tensor)
         for other in chain.of(axis.name):
@@ -124,7 +121,7 @@ def match(schema: Schema, chain: Chain, local: Model, model: Model) -> list[Orde
 
     for sweep in range(PASSES_MAX):
         before = orders.copy()
-        for layer, width in enumerate(chain.widths):  # one at a time, with the others fixed
+        for layer, width in enumerate(chain.widths):  # One layer at a time, with the others fixed.
             if width > WIDTH_MAX:
                 continue
             axes = [axis for axis in chain.axes if axis.layer == layer and axis.name in dtypes]
@@ -136,8 +133,7 @@ def match(schema: Schema, chain: Chain, local: Model, model: Model) -> list[Orde
                 .double()
                 .numpy()
             )
-            # The merge refuses an unsound model. Scores are as before if no other layer has moved
-            # since.
+            # The merge will refuse a non-finite model. Unchanged scores give an unchanged order.
             if np.isfinite(scores).all() and not np.array_equal(scores, last_scores.get(layer, ())):
                 last_scores[layer] = scores
                 orders[layer] = torch.from_numpy(assign(scores)).long()

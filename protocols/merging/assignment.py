@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 Scores = NDArray[np.float64]
 
-# Steps of all paths together, for each row. Scores of models that learned apart take 5 to 12 (64 to
-# 1,024 rows). The worst possible scores would take half as many as there are rows.
+# Total path steps per row. Separately trained models take 5 to 12 (64 to 1,024 rows). The worst
+# possible scores would take half the number of rows.
 STEPS_PER_ROW_MAX = 32
 # Bids before the search for paths; one takes half as long as a path's step. 4 save half of the time
 # of 64 rows with random scores, a quarter where no pairs fit well (measured).
@@ -21,22 +21,19 @@ BIDS_PER_ROW_MAX = 4
 
 
 def assign(scores: Scores) -> NDArray[np.intp]:
-    """Return the column of each row of a square matrix of finite scores, each column once, with the
-    largest sum of scores.
+    """Return the column of each row that maximizes the sum of a square matrix of finite scores.
 
-    Where that would take more than `STEPS_PER_ROW_MAX` steps a row, the remaining rows take the
-    remaining columns.
+    After `STEPS_PER_ROW_MAX` steps per row, the remaining rows get the remaining columns.
     """
     prices = scores.diagonal() / 2
-    # Proves the present order best, as for nearly equal models' inner products.
+    # These prices prove that the current order is optimal, as it is for nearly equal models.
     if (scores <= prices[:, None] + prices).all():
         return np.arange(len(scores))
     costs = -scores
     size = len(scores)
-    # prices that no cost undercuts; a pair's cost equals them
+    # Dual prices. No cost is below the sum of its prices, and an assigned pair's cost equals it.
     row_prices = costs.min(1)
     column_prices = np.zeros(size)
-    # row → column, column → row
     column_of_row = np.full(size, -1)
     row_of_column = np.full(size, -1)
     steps_left = STEPS_PER_ROW_MAX * size
@@ -59,7 +56,7 @@ def assign(scores: Scores) -> NDArray[np.intp]:
         row_prices[row] = second
         if holder >= 0:
             if second <= best:
-                continue  # no price settles it
+                continue  # A tie, which no price can resolve.
             column_of_row[holder] = -1
             waiting.append(holder)
         column_prices[column] -= second - best
@@ -71,7 +68,6 @@ def assign(scores: Scores) -> NDArray[np.intp]:
     for start in np.flatnonzero(column_of_row < 0).tolist():
         if steps_left <= 0:
             break
-        # of columns
         distances = np.full(size, np.inf)
         via = np.full(size, -1)
         unvisited = np.ones(size, bool)

@@ -1,12 +1,10 @@
-"""Common parts of merge rules.
+"""The interface of merge rules, and the helpers that they share.
 
-Owns the walk through models tensor by tensor, the checks of received models, and the weights. Must
-never change or hand out a tensor it was given, or load a received tensor before its turn: received
-models may be mappings that read from a disk.
+Input tensors are never modified or returned. A received model may be a mapping that reads from a
+disk, so each of its tensors is loaded only when it is needed.
 
-A rule that works on one tensor at a time is a function for `merge_tensors`; `mean.py` is the
-shortest example. A rule that needs whole models first (distances, say) has a `merge` of its own and
-calls `merge_tensors` for the rest.
+A rule that works on one tensor at a time passes a function to `merge_tensors`; `mean.py` is the
+shortest example. A rule that first compares whole models does so in its own `merge` method.
 """
 
 from __future__ import annotations
@@ -46,15 +44,17 @@ ModelReader = Callable[[], Model]  # Reads a stored model.
 # only once, and must not be written. All values are float32, or float64 if the model's are.
 Combine = Callable[[TensorSpec, Tensor, Sequence[Iterator[Tensor]]], Tensor]
 
-# Averaged running statistics fit no model when data differ between nodes. Averages of counters and
-# indices mean nothing.
+# These tensors are not merged. Averaged running statistics fit no model if the nodes' data
+# differs, and averages of counters and indices are meaningless.
 LOCAL_ROLES = frozenset({Role.STATISTIC, Role.INTEGER})
 
 
 class InvalidReceivedModel(ModelError):
-    """Refusal of a received model.
+    """A received model was refused. No model has been changed.
 
-    `index` is its place, and the text names the tensor and the reason. No model was changed.
+    Attributes:
+        index: Position of the model in the merge's inputs.
+        reason: The message of the underlying `ModelError`.
     """
 
     def __init__(
@@ -66,20 +66,28 @@ class InvalidReceivedModel(ModelError):
 
 
 class MergeRule(Protocol):
-    """Rule that merges several models into one."""
+    """Merges several models into one."""
 
     @property
     def name(self) -> str:
-        """Return the name that users configure: that of its paper."""
+        """The name that users configure, usually taken from the rule's paper."""
 
     def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
-        """Return a new model, on the own model's device, from the own one and at least one other,
-        each with a weight.
+        """Return a new model on the local model's device.
 
-        Weights: positive finite numbers of any scale, else ValueError. Raise BadInput for the first
-        received model without the schema's form or with values that can't be averaged, and
-        ModelError if that is the own one. No input is changed, and none shares memory with the
-        result. Identical models give that model, bit for bit: a swarm that agrees stays as it is.
+        The result shares no memory with the inputs. Merging identical models returns that model bit
+        for bit, so a swarm that agrees stays unchanged.
+
+        Args:
+            schema: The schema of all models.
+            local: The local model.
+            local_weight: Its weight. Weights are positive, finite, and of any scale.
+            received: At least one received model, each with its weight.
+
+        Raises:
+            InvalidReceivedModel: A received model doesn't match the schema or can't be averaged.
+            ModelError: The same is true of the local model.
+            ValueError: A weight is invalid, or no model was received.
         """
 
 
@@ -87,12 +95,11 @@ class MergeRule(Protocol):
 def merge_tensors(
     schema: Schema, local: Model, received: Sequence[Model], combine: Combine
 ) -> State:
-    """Merge every tensor of the schema by `combine`; statistics and integers stay the own model's.
+    """Merge each tensor with `combine`, except those in `LOCAL_ROLES`.
 
-    Errors as `MergeRule.merge`.
-
-    Each tensor of each model is read exactly once, also unused ones: a model is sound as a whole or
-    refused. Beyond the inputs this takes the memory of the result and of one tensor at a time.
+    Every tensor of every model is read exactly once, even if it is unused, because a model is
+    accepted or refused as a whole. Peak memory is the result plus one tensor. Raises the same
+    errors as `MergeRule.merge`.
     """
     check_names(schema, local)
     for index, model in enumerate(received):
@@ -102,19 +109,20 @@ def merge_tensors(
 
 
 def shares(weights: Sequence[float]) -> tuple[float, ...]:
-    """Scale weights to a sum of one. Raise ValueError unless all are positive and finite."""
+    """Normalize weights to a sum of 1. Raises `ValueError` unless all are positive and finite."""
     exact = _exact(weights)
     total = sum(exact)
     return tuple(float(weight / total) for weight in exact)
 
 
 def running_shares(local_weight: float, weights: Sequence[float]) -> tuple[float, ...]:
-    """Return each received model's share in the mean of all models up to it, the own one being the
-    first.
+    """Return each received model's share in the running mean that starts at the local model.
 
-    Moving from the own model towards each in turn, by its share of the way, ends at the weighted
-    mean. Unlike a weighted sum this is exact when all models are the same. Raise ValueError unless
-    there is a model and all weights are positive and finite.
+    Interpolating toward each model in turn by its share gives the weighted mean. Unlike a weighted
+    sum, this is exact if all models are equal.
+
+    Raises:
+        ValueError: There is no received model, or a weight is not positive and finite.
     """
     if not weights:
         raise ValueError("a merge needs at least one received model")
@@ -122,10 +130,7 @@ def running_shares(local_weight: float, weights: Sequence[float]) -> tuple[float
 
 
 def steps_to_mean(weights: Sequence[float]) -> tuple[float, ...]:
-    """Return each model's share in the mean of all models up to it; the first is 1.
-
-    Errors as `shares`.
-    """
+    """Return each model's share in the running mean. The first share is 1."""
     exact = _exact(weights)
     return tuple(
         float(weight / total) for weight, total in zip(exact, accumulate(exact), strict=True)
@@ -159,17 +164,14 @@ def _merge_tensor(
         assert tuple(merged.shape) == spec.shape, f"a merge rule changed the shape of {spec.name}"
     for stream in streams:
         for _ in stream:
-            pass  # pieces that the rule left over are checked, too
+            pass  # Check the blocks that the rule didn't read.
     return merged
 
 
 def _checked_blocks(
     spec: TensorSpec, index: int, model: Model, device: torch.device
 ) -> Iterator[Tensor]:
-    """Yield the pieces of one tensor of received model `index`.
-
-    The tensor is loaded with the first piece.
-    """
+    """Yield the checked blocks of one received tensor, which is loaded on first use."""
     with attribute_errors_to(index):
         value = model[spec.name]
         check_form(spec, value)
@@ -182,7 +184,7 @@ def _checked_blocks(
 
 @contextmanager
 def attribute_errors_to(index: int) -> Iterator[None]:
-    """Raise BadInput for received model `index` in place of a ModelError."""
+    """Convert a `ModelError` into an `InvalidReceivedModel` for the model at `index`."""
     try:
         yield
     except ModelError as error:

@@ -23,8 +23,8 @@ from p2pnode.protocols.merging.robust import pairwise_distances, unweighted_mode
 
 @dataclass(frozen=True, slots=True)
 class ClippedGossip:
-    """w' = w + Σ min(1, τ / ‖wⱼ - w‖) · (wⱼ - w) / (n + 1); τ: the distance of the median received
-    model, the lower of two.
+    """w' = w + Σ min(1, τ / ‖wⱼ - w‖) · (wⱼ - w) / (n + 1), where τ is the lower median
+    distance.
     """
 
     name = "ClippedGossip"

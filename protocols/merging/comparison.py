@@ -1,7 +1,6 @@
-"""Agreement and distance of whole models, estimated from a part of each weight matrix.
+"""Estimate the agreement and distance of models from a sample of each weight matrix.
 
-Owns the estimate, for comparisons before a merge. Must never read more of a model than a few pages
-a matrix.
+This reads only a few pages of each matrix.
 """
 
 from __future__ import annotations
@@ -28,17 +27,19 @@ from p2pnode.protocols.encoding.tensors import (
 # Elements read of each matrix: a correlation to within 0.011, and one or a few pages of a file.
 SAMPLE_SIZE = 1 << 13
 
-Array = NDArray[np.float64]  # for a few small numbers numpy takes a fraction of torch's time
-Sample = tuple[Array, ...]  # the first elements of each weight matrix
+Array = NDArray[np.float64]  # For small arrays, numpy is several times as fast as torch.
+Sample = tuple[Array, ...]  # The first elements of each weight matrix.
 
 
 @dataclass(frozen=True, slots=True)
 class PairwiseSimilarity:
-    """Comparison of all pairs of models, (n, n) each; NaN for an unsound model.
+    """A comparison of all pairs of n models. Entries for a non-finite model are NaN.
 
-    `agreement`: the correlation of their weights, mean over matrices: 1 for equal models, about 0
-    for unrelated ones. It is 1 without a matrix to compare; a matrix that is zero in one of the two
-    counts 0. `distance`: L2, root mean square over matrices.
+    Attributes:
+        agreement: (n, n) correlations of the weights, averaged over the matrices: 1 for equal
+            models, and about 0 for unrelated ones. A matrix that is zero in only one model counts
+            as 0. Without any matrix to compare, the agreement is 1.
+        distance: (n, n) L2 distances, as a root mean square over the matrices.
     """
 
     agreement: Array
@@ -55,7 +56,7 @@ def _matrices(schema: Schema) -> list[TensorSpec]:
 
 
 class SampledModel(LazyModel):
-    """Model whose `sample` is taken once and cached. The model mustn't change meanwhile."""
+    """A model that caches its sample, and therefore must not change."""
 
     def __init__(self, model: Model) -> None:
         super().__init__(model, model.__getitem__)
@@ -65,7 +66,8 @@ class SampledModel(LazyModel):
 def sample(schema: Schema, model: Model) -> Sample:
     """Return the part of a model that `compare` needs.
 
-    Raise ModelError when a matrix hasn't the schema's form.
+    Raises:
+        ModelError: A matrix doesn't match the schema.
     """
     sampled = model if isinstance(model, SampledModel) else SampledModel(model)
     sampled.sample = sampled.sample or tuple(
@@ -75,10 +77,7 @@ def sample(schema: Schema, model: Model) -> Sample:
 
 
 def first_elements(spec: TensorSpec, model: Model) -> Tensor:
-    """Return up to `SAMPLE_SIZE` elements of a tensor, flat, as float64 in host memory.
-
-    Raise ModelError when it hasn't that form.
-    """
+    """Return up to `SAMPLE_SIZE` elements of a tensor, flattened, as float64 on the CPU."""
     value = model[spec.name]
     check_form(spec, value)
     if spec.numel > SAMPLE_SIZE:
@@ -94,7 +93,7 @@ def compare(schema: Schema, samples: Sequence[Sample]) -> PairwiseSimilarity:
     if not sizes:
         zeros = np.zeros((len(samples), len(samples)))
         return PairwiseSimilarity(zeros + 1, zeros)
-    with np.errstate(all="ignore"):  # unsound models give NaN
+    with np.errstate(all="ignore"):  # Non-finite models give NaN.
         parts = [np.stack(part) for part in zip(*samples, strict=True)]
         products = np.stack([part @ part.T for part in parts])  # (matrices, n, n)
         squares = products.diagonal(axis1=1, axis2=2)
@@ -104,8 +103,7 @@ def compare(schema: Schema, samples: Sequence[Sample]) -> PairwiseSimilarity:
         agreement = np.where(
             counted == 0, 1.0, np.where(scales == 0, 0.0, products / scales).sum(0) / counted
         )
-        # rounding leaves a millionth of the models' length between equal ones, as much as float32
-        # has anyhow
+        # Between equal models, rounding leaves a millionth of their norm, as float32 does anyway.
         scale_factors = np.array(
             [size / part.shape[1] for size, part in zip(sizes, parts, strict=True)]
         )
@@ -116,9 +114,7 @@ def compare(schema: Schema, samples: Sequence[Sample]) -> PairwiseSimilarity:
 
 
 def distances(schema: Schema, local: Sample, samples: Sequence[Sample]) -> list[float]:
-    """Return the distance of each sample from `local`: a row of `PairwiseSimilarity.distance`,
-    which is enough for most merges.
-    """
+    """Return each sample's distance from `local`. This is cheaper than a full `compare`."""
     sizes = [spec.numel for spec in _matrices(schema)]
     results = []
     with np.errstate(all="ignore"):
@@ -132,9 +128,8 @@ def distances(schema: Schema, local: Sample, samples: Sequence[Sample]) -> list[
 
 
 def is_blank(schema: Schema, local: Model, model: Model, received: Sample) -> bool:
-    """Return True if `model` has a constant matrix where `local` has learned something.
-
-    `received`: the sample of `model`.
+    """Return True if `model`, sampled in `received`, has a constant matrix where `local`
+    doesn't.
     """
     return any(
         bool((elements == elements[0]).all())
@@ -145,6 +140,6 @@ def is_blank(schema: Schema, local: Model, model: Model, received: Sample) -> bo
 
 
 def _is_flat(value: Tensor) -> bool:
-    """Return True if all elements are equal. Mostly the first piece decides."""
+    """Return True if all elements are equal."""
     first = value[(0,) * value.dim()]
     return all(bool(block.eq(first).all()) for block in blocks(value))

@@ -29,22 +29,20 @@ from p2pnode.protocols.merging.mean import move_to_mean
 
 @dataclass(frozen=True, slots=True)
 class DecDiff:
-    """Step towards the mean of the received models, by d / (d + 1) of a tensor's distance d: at
-    most by 1.
-    """
+    """Moves each tensor toward the received mean by d / (d + 1), where d is their distance."""
 
     name = "DecDiff"
 
     def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
         """See `MergeRule.merge`."""
         weights = [weight for weight, _ in received]
-        running_shares(local_weight, weights)  # refuses invalid weights
+        running_shares(local_weight, weights)  # Validates the weights.
         steps = steps_to_mean(weights)
 
         def combine(_: TensorSpec, tensor: Tensor, streams: Sequence[Iterator[Tensor]]) -> Tensor:
             difference = move_to_mean(torch.zeros_like(tensor), steps, streams).sub_(tensor)
             distance = float(torch.linalg.vector_norm(difference, dtype=torch.float64))
-            # Nearly all the way if that is short, by 1 if it is long.
+            # A short distance is covered almost entirely; a long one by 1.
             return tensor.add_(difference, alpha=1 / (distance + 1))
 
         return merge_tensors(schema, local, [model for _, model in received], combine)

@@ -28,14 +28,15 @@ from p2pnode.protocols.merging.base import (
 from p2pnode.protocols.merging.mean import move_toward
 from p2pnode.protocols.merging.robust import sample_points, unweighted_models
 
-IRLS_ITERATIONS = 10  # of least squares; the weights hardly change after five
-EPSILON = 1e-7  # of a squared sine: bounds the weight of a direction
+IRLS_ITERATIONS = 10  # The weights hardly change after five.
+EPSILON = 1e-7  # Added to a squared sine, to bound a direction's weight.
 
 
 @dataclass(frozen=True, slots=True)
 class FlagAggregator:
-    """w' = w + Σ P (wⱼ - w) · τ / ‖wⱼ - w‖ / (n + 1); P projects on the subspace, τ is the median
-    distance, the lower of two.
+    """w' = w + Σ P (wⱼ - w) · τ / ‖wⱼ - w‖ / (n + 1).
+
+    P projects onto the subspace, and τ is the lower median distance.
     """
 
     name = "FlagAggregator"
@@ -57,9 +58,7 @@ class FlagAggregator:
 
 
 def direction_weights(directions: Tensor) -> Tensor:
-    """Return the part of each direction (n, elements), from the own model to a received one, in the
-    merged step.
-    """
+    """Return the coefficient of each of the directions (n, elements) in the merged step."""
     lengths = torch.linalg.vector_norm(directions, dim=1)
     models = len(directions) + 1
     unit = torch.where(lengths > 0, 1 / lengths, 0)
@@ -67,7 +66,7 @@ def direction_weights(directions: Tensor) -> Tensor:
     weights = torch.ones_like(lengths)
     for _ in range(IRLS_ITERATIONS):
         projection = _projection(cosines, weights, dimensions=models // 2)
-        # Squared: of the angle between each direction and the subspace.
+        # Squared sines of the angles between the directions and the subspace.
         sines = 1 - (cosines @ projection).mul(cosines).sum(1)
         weights = (sines.clamp(min=0) + EPSILON) ** -0.25
     fractions: Tensor = projection @ cosines.sum(1) * unit * lengths.median() / models
@@ -75,10 +74,11 @@ def direction_weights(directions: Tensor) -> Tensor:
 
 
 def _projection(cosines: Tensor, weights: Tensor, dimensions: int) -> Tensor:
-    """Return H, so that G H Gᵀ projects on the first left singular vectors of G · diag(weights);
+    """Return H such that G H Gᵀ projects onto the top left singular vectors of G · diag(weights).
+
     `cosines` is Gᵀ G.
     """
-    values, vectors = torch.linalg.eigh(weights[:, None] * cosines * weights)  # ascending
+    values, vectors = torch.linalg.eigh(weights[:, None] * cosines * weights)  # In ascending order.
     values = values[-dimensions:]
     vectors = vectors[:, -dimensions:]
     inverse = torch.where(values > 1e-9 * values[-1].clamp(min=1e-300), 1 / values, 0)

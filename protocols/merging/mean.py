@@ -20,7 +20,7 @@ from p2pnode.protocols.merging.base import (
 
 @dataclass(frozen=True, slots=True)
 class FedAvg:
-    """(a·own + Σ wⱼ·receivedⱼ) / (a + Σ wⱼ)."""
+    """(a·local + Σ wⱼ·receivedⱼ) / (a + Σ wⱼ)."""
 
     name = "FedAvg"
 
@@ -36,7 +36,7 @@ class FedAvg:
 def move_toward(
     tensor: Tensor, fractions: Sequence[float], streams: Sequence[Iterator[Tensor]]
 ) -> Tensor:
-    """Return `tensor` + Σ partⱼ · (theirsⱼ - `tensor`), written over `tensor`."""
+    """Add Σ fractionⱼ · (streamⱼ - `tensor`) to `tensor` in place, and return it."""
     for local_block, *received_blocks in zip(blocks(tensor), *streams, strict=True):
         before = local_block.clone()
         for fraction, value in zip(fractions, received_blocks, strict=True):
@@ -47,9 +47,7 @@ def move_toward(
 def move_to_mean(
     tensor: Tensor, steps: Sequence[float], streams: Iterable[Iterator[Tensor]]
 ) -> Tensor:
-    """Return the weighted mean of `tensor` and `streams`, written over `tensor`; `steps` come from
-    `running_shares`.
-    """
+    """Replace `tensor` with the weighted mean, and return it. See `running_shares` for `steps`."""
     for step, stream in zip(steps, streams, strict=True):
         for received_block, local_block in zip(stream, blocks(tensor), strict=True):
             local_block.lerp_(received_block, step)

@@ -37,9 +37,7 @@ from p2pnode.protocols.merging.robust import (
 
 @dataclass(frozen=True, slots=True)
 class NearestNeighbors:
-    """Plain mean without the farthest models: as many as may be by attackers, and at least one if
-    two or more were received.
-    """
+    """The unweighted mean of the local model and the `num_kept` received models nearest to it."""
 
     name = "NearestNeighbors"
 
@@ -54,9 +52,7 @@ class NearestNeighbors:
 
 @dataclass(frozen=True, slots=True)
 class MultiKrum:
-    """Plain mean without the models whose nearest neighbors are farthest: as many as may be by
-    attackers.
-    """
+    """The unweighted mean, without the `max_attackers` models whose neighbors are farthest."""
 
     name = "MultiKrum"
 
@@ -72,7 +68,7 @@ class MultiKrum:
 
 @dataclass(frozen=True, slots=True)
 class WithoutFarthest:
-    """Merge by `inner` without the farthest received model, where there are three or more."""
+    """Applies `inner` without the farthest received model, if there are at least three."""
 
     inner: MergeRule = field(default_factory=Adaptive)
     name = "WithoutFarthest"

@@ -27,24 +27,28 @@ from p2pnode.protocols.encoding.tensors import (
     TensorSpec,
 )
 
-Order = Tensor  # int64 (units,): the unit of the other model that takes each place
-# In layer names: signs of a branch.
+Order = Tensor  # For each position, the unit that moves there; int64 of shape (units,).
+# Layer names that suggest a branch.
 BRANCH_KEYWORDS = ("attn", "attention", "shortcut", "downsample", "residual", "skip")
-# Outputs of a model and of its reordered copy, over their norm: float32 sums in another order leave
-# about 1e-6.
+# Tolerated relative change of the outputs. Reordering float32 sums causes about 1e-6.
 OUTPUT_TOLERANCE = 1e-3
-# Orders tried: one of two groups of two units keeps the groups together in a third of the cases.
+# With two groups of two units, a third of all permutations keep the groups intact.
 NUM_PERMUTATION_CHECKS = 4
 
 
 class NotAChain(ValueError):
-    """Schema that isn't a plain chain of layers; the text names the layer and the reason."""
+    """The schema is not a plain chain of layers. The message names the layer and the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Axis:
-    """Dimension `dim` of tensor `name` that runs over the units of hidden layer `layer`, `spread`
-    neighbors a unit.
+    """A tensor dimension that runs over the units of a hidden layer.
+
+    Attributes:
+        name: The tensor.
+        dim: The dimension.
+        layer: Index of the hidden layer.
+        spread: Consecutive indices per unit; more than 1 after a flattened convolution.
     """
 
     name: str
@@ -55,9 +59,7 @@ class Axis:
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """Hidden layers by number from the input on: their widths, and the axes that run over each of
-    them.
-    """
+    """The widths of the hidden layers from the input on, and the axes that run over them."""
 
     widths: tuple[int, ...]
     axes: tuple[Axis, ...]
@@ -69,7 +71,7 @@ class Chain:
 
 @lru_cache(maxsize=8)
 def chain_of(schema: Schema) -> Chain:
-    """Return the chain of a schema. Raise NotAChain."""
+    """Return the chain of a schema, or raise `NotAChain`."""
     layers = [(_matrix(name, specs), specs) for name, specs in _grouped(schema).items()]
     links = [matrix for matrix, _ in layers if matrix is not None]
     if not links:
@@ -77,7 +79,7 @@ def chain_of(schema: Schema) -> Chain:
     widths = [link.shape[0] for link in links]
     spreads = [_spread(link, following) for link, following in pairwise(links)]
     axes: list[Axis] = []
-    layer = -1  # the hidden layer whose units come out of the last link
+    layer = -1  # The hidden layer that the last link produces.
     for matrix, specs in layers:
         if matrix is not None:
             if layer >= 0:
@@ -89,17 +91,14 @@ def chain_of(schema: Schema) -> Chain:
 
 
 def find_chain(schema: Schema) -> Chain | None:
-    """Return the chain of a schema; None where its layers are no chain."""
+    """Return the chain of a schema, or None if its layers are not a chain."""
     with suppress(NotAChain):
         return chain_of(schema)
     return None
 
 
 def reordered(chain: Chain, model: Model, orders: Sequence[Order]) -> Model:
-    """Return `model` with the units of each hidden layer in another order: it computes the same.
-
-    Tensors are made on access.
-    """
+    """Return a lazy, equivalent model with the units of each hidden layer in the given order."""
     moved = {layer for layer, order in enumerate(orders) if moves(order)}
 
     def make(name: str) -> Tensor:
@@ -115,12 +114,15 @@ def reordered(chain: Chain, model: Model, orders: Sequence[Order]) -> Model:
 def is_permutation_invariant(
     schema: Schema, model: Model, outputs: Callable[[Model], object]
 ) -> bool:
-    """Return True if `model` computes the same with its hidden units in other orders.
+    """Return True if permuting the hidden units of `model` leaves its outputs unchanged.
 
-    `outputs`: its results for fixed inputs.
+    This detects what the schema can't show: skip connections, groups and tied weights. The result
+    is False if the layers are not a chain, or if the outputs are not a tensor.
 
-    Finds what the schema can't show: skip connections, groups, ties. True where no unit can move.
-    False where the layers are no chain, or outputs aren't a tensor and can't be compared.
+    Args:
+        schema: The model's schema.
+        model: The model.
+        outputs: Returns a model's outputs for fixed inputs.
     """
     if (chain := find_chain(schema)) is None:
         return False
@@ -130,7 +132,7 @@ def is_permutation_invariant(
 
     def change(other: Model) -> float:
         found = outputs(other)
-        assert isinstance(found, Tensor), "as before"
+        assert isinstance(found, Tensor)
         return float((found.double() - expected.double()).norm())
 
     rng = torch.Generator().manual_seed(0)
@@ -138,7 +140,8 @@ def is_permutation_invariant(
         name: value.flatten()[torch.randperm(value.numel(), generator=rng)].view_as(value)
         for name, value in model.items()
     }
-    bound = OUTPUT_TOLERANCE * change(others)  # of the change that unrelated weights cause
+    # Relative to the change that unrelated weights cause.
+    bound = OUTPUT_TOLERANCE * change(others)
     for seed in range(NUM_PERMUTATION_CHECKS):
         rng.manual_seed(seed)
         orders = [torch.randperm(width, generator=rng) for width in chain.widths]
@@ -148,7 +151,7 @@ def is_permutation_invariant(
 
 
 def take(value: Tensor, axis: Axis, order: Order) -> Tensor:
-    """Return `value` with the units along one of its axes in this order, as a copy."""
+    """Return a copy of `value` with the units along `axis` in this order."""
     order = order.to(value.device)
     if axis.spread > 1:
         order = (
@@ -163,9 +166,7 @@ def moves(order: Order) -> bool:
 
 
 def _grouped(schema: Schema) -> dict[str, list[TensorSpec]]:
-    """Return layers in the order of the schema, each with its tensors, without integers that belong
-    to no unit.
-    """
+    """Group the tensors by layer, in schema order, without integer scalars."""
     groups: dict[str, list[TensorSpec]] = {}
     for spec in schema.tensors:
         if spec.role is not Role.INTEGER or spec.numel > 1:
@@ -174,48 +175,38 @@ def _grouped(schema: Schema) -> dict[str, list[TensorSpec]]:
 
 
 def _matrix(name: str, specs: Sequence[TensorSpec]) -> TensorSpec | None:
-    """Return the weight matrix of a linear layer or convolution; None for a layer of vectors.
-
-    Raise NotAChain for any other.
-    """
+    """Return the weight of a linear layer or convolution, or None for a layer of vectors."""
     leaves = {spec.name.rpartition(".")[2] for spec in specs}
     matrices = [spec for spec in specs if len(spec.shape) > 1]
     if any(word in name.lower() for word in BRANCH_KEYWORDS):
-        raise NotAChain(f"'{name}' goes by the name of a branch")
+        raise NotAChain(f"'{name}' is named like a branch")
     if any(spec.role is Role.INTEGER for spec in specs) or not leaves <= {
         "weight",
         "bias",
         "running_mean",
         "running_var",
     }:
-        raise NotAChain(f"'{name}' is no linear layer, convolution or normalisation")
+        raise NotAChain(f"'{name}' is not a linear layer, convolution or normalization")
     if matrices and (
         leaves - {"weight", "bias"} or matrices[0].role is not Role.WEIGHT or len(matrices) > 1
     ):
-        raise NotAChain(f"'{name}' is no linear layer or convolution")
+        raise NotAChain(f"'{name}' is not a linear layer or convolution")
     return matrices[0] if matrices else None
 
 
 def _spread(link: TensorSpec, following: TensorSpec) -> int:
-    """Return how many inputs of `following` each output of `link` feeds.
-
-    Raise NotAChain unless flattening explains it.
-    """
-    (out, _, *kernel) = link.shape
-    (_, inputs, *others) = following.shape
+    """Return how many inputs of `following` each output of `link` feeds, after flattening."""
+    out, _, *kernel = link.shape
+    _, inputs, *others = following.shape
     if not out or not inputs or inputs % out or (inputs != out and (not kernel or others)):
-        raise NotAChain(f"'{following.name}' doesn't take what '{link.name}' puts out")
+        raise NotAChain(f"'{following.name}' doesn't take the outputs of '{link.name}'")
     return inputs // out
 
 
 def _outputs(
     specs: Sequence[TensorSpec], matrix: TensorSpec | None, layer: int, width: int, spread: int
 ) -> Iterator[Axis]:
-    """Yield the axes of a layer's tensors that run over its outputs, the units of hidden layer
-    `layer`.
-
-    Raise NotAChain.
-    """
+    """Yield the axes of a layer's tensors that run over the units of hidden layer `layer`."""
     for spec in specs:
         if len(spec.shape) > 1 or spec.numel == width:
             yield Axis(spec.name, 0, layer)

@@ -31,23 +31,20 @@ from p2pnode.protocols.merging.mean import move_to_mean
 
 
 def pairwise_distances(schema: Schema, local: Model, received: Sequence[Model]) -> Tensor:
-    """Return the L2 distances between all models (n + 1, n + 1), float64; the own one is the first.
+    """Return the L2 distances between all models, as a float64 matrix with the local model first.
 
-    NaN for an unsound one.
+    Weights and biases count; normalization layers and statistics don't. A non-finite model has NaN
+    distances.
 
-    Weights and biases count, normalisation layers and statistics don't. Raise BadInput for a model
-    without the schema's form.
+    Raises:
+        InvalidReceivedModel: A received model doesn't match the schema.
     """
     points = sample_points(schema, local, received)
     return torch.stack([torch.linalg.vector_norm(points - row, dim=1) for row in points])
 
 
 def sample_points(schema: Schema, local: Model, received: Sequence[Model]) -> Tensor:
-    """Return a point for each model (n + 1, elements), float64, as far from each other as the
-    models are.
-
-    See `pairwise_distances`.
-    """
+    """Return one row per model, such that distances between rows estimate those between models."""
     check_forms(schema, local)
     rows = [_sample(schema, local)]
     for index, model in enumerate(received):
@@ -58,7 +55,7 @@ def sample_points(schema: Schema, local: Model, received: Sequence[Model]) -> Te
 
 
 def _sample(schema: Schema, model: Model) -> Tensor:
-    """Return some elements of each tensor, each times the root of the number it stands for."""
+    """Return the first elements of each tensor, scaled to represent the whole tensor."""
     fractions = [torch.zeros(1, dtype=torch.float64)]
     for spec in schema.tensors:
         if spec.role is Role.WEIGHT and spec.numel:
@@ -68,20 +65,18 @@ def _sample(schema: Schema, model: Model) -> Tensor:
 
 
 def unweighted_models(local_weight: float, received: Received) -> list[Model]:
-    """Return the received models. Weights aren't used, but invalid ones are refused."""
+    """Validate the weights, and return the received models without them."""
     running_shares(local_weight, [weight for weight, _ in received])
     return [model for _, model in received]
 
 
 def max_attackers(models: int) -> int:
-    """Return how many of `models` may be by attackers: less than a third, the most that any rule
-    can tolerate.
-    """
+    """Return the largest number below a third of `models`, which no rule can improve on."""
     return (models - 1) // 3
 
 
 def smallest_indices(values: Sequence[float], count: int, first: int = 0) -> list[int]:
-    """Return the indices (from `first` on) of the smallest values, in their own order."""
+    """Return the sorted indices of the `count` smallest values, numbered from `first`."""
     ranked = sorted(
         (math.inf if math.isnan(value) else value, index)
         for index, value in enumerate(values, first)
@@ -90,17 +85,14 @@ def smallest_indices(values: Sequence[float], count: int, first: int = 0) -> lis
 
 
 def num_kept(received: int) -> int:
-    """Return how many received models to keep: all but as many as may be by attackers.
-
-    Of two or more at least one is left out.
-    """
+    """Return how many received models to keep. Of two or more, at least one is dropped."""
     return max(1, received - max(1, max_attackers(received + 1)))
 
 
 def mean_of_chosen(
     schema: Schema, local: Model, received: Sequence[Model], chosen: Sequence[int]
 ) -> State:
-    """Return the plain mean of the `chosen` models, one at least; 0 is the own one."""
+    """Return the unweighted mean of the `chosen` models, where 0 is the local model."""
     others = [index - 1 for index in chosen if index]
     first = 2 if 0 in chosen else 1
     steps = [1 / (first + index) for index in range(len(others))]

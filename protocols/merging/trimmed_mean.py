@@ -27,10 +27,9 @@ from p2pnode.protocols.merging.robust import max_attackers, unweighted_models
 
 @dataclass(frozen=True, slots=True)
 class TrimmedMean:
-    """Mean of each coordinate, without as many of the largest and of the smallest values as there
-    may be attackers.
+    """Drops as many values from each end as there may be attackers, and averages the rest.
 
-    Of three models that leaves out one on either side: the median.
+    For three models, this is the median.
     """
 
     name = "TrimmedMean"
@@ -48,9 +47,7 @@ class TrimmedMean:
                     .values[trimmed : models - trimmed]
                 )
                 low = ranked[0]
-                local_block.copy_(
-                    low + (ranked - low).mean(0)
-                )  # so that equal values give that value
+                local_block.copy_(low + (ranked - low).mean(0))  # Exact if all values are equal.
             return tensor
 
         return merge_tensors(schema, local, unweighted_models(local_weight, received), combine)

@@ -37,9 +37,9 @@ Target = Literal["received", "median"]
 # stretching it would make a random model.
 NOISE = 4.0
 HALF_NOISE = 1.0
-ROUNDING = 1e-9  # of a share
-# A float32 sum of squares outside these bounds, or of a spread this small beside the mean, has lost
-# digits: measured again.
+ROUNDING = 1e-9  # Tolerance for sums of shares.
+# A float32 sum of squares has lost precision if it is outside these bounds, or if the spread is
+# this small relative to the mean. It is then recomputed in float64.
 SQUARES_MIN = 1e-30
 SQUARES_MAX = 1e30
 SPREAD_MIN = 1e-4
@@ -47,20 +47,19 @@ SPREAD_MIN = 1e-4
 
 @dataclass(frozen=True, slots=True)
 class VarianceCorrected:
-    """FedAvg, then w' = μ + (w̃ - μ)·√(t / Var w̃) for each weight tensor; t: the weighted mean
-    variance of the `target` models.
+    """FedAvg, followed by w' = μ + (w̃ - μ)·√(t / Var w̃) for each weight tensor.
 
-    "median" is the weighted median of all, the lower one of two, so a peer that sends larger and
-    larger weights sets no node's scale. A mean follows them, and no gate notices, since a model
-    that is many times too large may still be right about its own data.
+    Normalization layers and scalars are only averaged. So are tensors without a scale to restore:
+    those whose target variance t is zero, and those whose mean has canceled to rounding noise.
 
-    Normalisation layers and tensors of one element are averaged only. So is a tensor whose target
-    variance is zero (fresh biases) or whose mean has cancelled to rounding noise: there is no scale
-    to restore.
-
-    Without `vectors` only weight matrices are stretched. Output biases learned from skewed data
-    rightly cancel, and with so few values one model can set the variance alone: an attacker's bias
-    stretched an honest node's 14 times.
+    Attributes:
+        target: How t is chosen. "received" is the weighted mean variance of the received models.
+            "median" is the lower weighted median of all models, so that a peer who sends ever
+            larger weights can't set the scale. Validation would not notice that, because a
+            scaled-up model can still have a low loss.
+        vectors: Whether to stretch vectors as well as matrices. Output biases that were learned on
+            skewed data should cancel, and with so few values, one model can dominate the variance:
+            an attacker's bias once stretched an honest node's by a factor of 14.
     """
 
     name = "VarianceCorrected"
@@ -71,9 +70,11 @@ class VarianceCorrected:
         """See `MergeRule.merge`."""
         weights = [weight for weight, _ in received]
         steps = running_shares(local_weight, weights)
-        local_share, *received_shares = (
-            shares([local_weight, *weights]) if self.target == "median" else (0.0, *shares(weights))
-        )
+        if self.target == "median":
+            local_share, *received_shares = shares([local_weight, *weights])
+        else:
+            local_share = 0.0
+            received_shares = list(shares(weights))
 
         def combine(
             spec: TensorSpec, tensor: Tensor, streams: Sequence[Iterator[Tensor]]
@@ -97,12 +98,12 @@ class VarianceCorrected:
 
 @dataclass(slots=True)
 class WeightedVariances:
-    """Variances of one tensor in several models, each with that model's share: `actual`."""
+    """The variances of one tensor in several models, each paired with that model's share."""
 
     variances: list[tuple[float, float]]
 
     def measuring(self, share: float, stream: Iterator[Tensor]) -> Iterator[Tensor]:
-        """Yield the pieces of one tensor unchanged, and then add its variance with this share."""
+        """Pass the blocks of a tensor through, and then record its variance with this share."""
         total = Moments(0, 0.0, 0.0)
         for block in stream:
             if share:
@@ -113,14 +114,12 @@ class WeightedVariances:
 
     @property
     def mean(self) -> float:
-        """Return the mean by shares, which add up to one."""
+        """The weighted mean. The shares must add up to 1."""
         return sum(variance * share for variance, share in self.variances)
 
     @property
     def median(self) -> float:
-        """Return the least variance that models with at least half of all shares don't exceed; zero
-        without any.
-        """
+        """The lower weighted median, or 0 if there are no variances."""
         left = (0.5 - ROUNDING) * sum(share for _, share in self.variances)
         for variance, share in sorted(self.variances):
             left -= share
@@ -131,7 +130,7 @@ class WeightedVariances:
 
 @dataclass(frozen=True, slots=True)
 class Moments:
-    """Number of elements, their mean, and the sum of their squared deviations from it."""
+    """A count, a mean, and the sum of squared deviations from that mean."""
 
     count: int
     mean: float
@@ -139,13 +138,11 @@ class Moments:
 
     @property
     def variance(self) -> float:
-        """Return the population variance (the paper's C++; its PyTorch code has n - 1, which leaves
-        the ratio as it is).
-        """
+        """The population variance. The authors' PyTorch code uses n - 1, with the same ratios."""
         return self.squares / self.count
 
     def __add__(self, other: Moments) -> Moments:
-        """Return the moments of both sets together: Chan, Golub, LeVeque 1979, eq. 2.1."""
+        """Combine the moments of two sets (Chan, Golub and LeVeque 1979, equation 2.1)."""
         count = self.count + other.count
         difference = other.mean - self.mean
         mean = self.mean + difference * (other.count / count)
@@ -164,15 +161,12 @@ def moments(value: Tensor) -> Moments:
 
 
 def stretch(mean: Tensor, target: float, dtype: torch.dtype) -> Tensor:
-    """Give `mean` the variance `target`, in place, unless there is nothing to stretch.
-
-    `dtype`: the model's own.
-    """
+    """Scale `mean` in place to the variance `target`, if possible in the model's `dtype`."""
     actual = moments(mean)
     noise = max(NOISE * torch.finfo(mean.dtype).eps, HALF_NOISE * torch.finfo(dtype).eps)
     max_magnitude = abs(actual.mean) + math.sqrt(
         actual.count * target
-    )  # no element can end further out
+    )  # An upper bound on any result.
     if not (
         target > 0
         and actual.variance > noise * noise * target
@@ -187,7 +181,7 @@ def stretch(mean: Tensor, target: float, dtype: torch.dtype) -> Tensor:
 
 
 def _moments(block: Tensor) -> Moments:
-    """Return the moments of a piece in two passes: the second finds the data in the cache."""
+    """Return the moments of a block. The second pass finds the data in the cache."""
     count = block.numel()
     mean = float(block.sum()) / count
     difference = block - mean
@@ -195,8 +189,7 @@ def _moments(block: Tensor) -> Moments:
     spread_min = SPREAD_MIN * mean
     if max(SQUARES_MIN, count * spread_min * spread_min) < squares < SQUARES_MAX:
         return Moments(count, mean, squares)
-    # Again in float64, about the first element, so that a constant block has a spread of exactly
-    # zero.
+    # Repeat in float64, relative to the first element, so that a constant block gives exactly 0.
     first = float(block[0])
     difference = block.double() - first
     total = float(difference.sum())

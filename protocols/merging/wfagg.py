@@ -32,9 +32,7 @@ from p2pnode.protocols.merging.robust import (
 
 @dataclass(frozen=True, slots=True)
 class WFAgg:
-    """Mean of the own model and those among both the nearest to the median and the most similar to
-    it in direction.
-    """
+    """Averages the local model with those close to the median in both distance and angle."""
 
     name = "WFAgg"
 

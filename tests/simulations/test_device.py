@@ -72,7 +72,7 @@ def test_real_device_learns_like_the_cpu(changes: dict[str, object]) -> None:
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
 def test_rejects_missing_device() -> None:
-    with raises(ErrorCode.NO_GPU):
+    with raises(ErrorCode.DEVICE_UNAVAILABLE):
         run(build({"device": "cuda"}))
 
 

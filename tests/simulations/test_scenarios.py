@@ -120,7 +120,7 @@ def test_rejects_invalid_scenario(changes: list[str], code: ErrorCode, subject: 
     ("changes", "code", "subject"),
     [
         ({"merge": "FedAvrg"}, ErrorCode.UNKNOWN_NAME, "merge"),
-        ({"task": "digitz"}, ErrorCode.UNKNOWN_NAME, None),
+        ({"task": "digitz"}, ErrorCode.TASK_NOT_FOUND, None),
         (
             {"topology": "k_regular", "degree": 7, "nodes": 5},
             ErrorCode.IMPOSSIBLE_TOPOLOGY,

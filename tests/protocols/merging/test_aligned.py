@@ -94,8 +94,8 @@ def test_chain_is_recognized_from_names_and_shapes() -> None:
 @pytest.mark.parametrize(
     ("module", "why"),
     [
-        (nn.MultiheadAttention(4, 2), "no linear layer"),
-        (nn.LSTM(4, 4), "no linear layer"),
+        (nn.MultiheadAttention(4, 2), "not a linear layer"),
+        (nn.LSTM(4, 4), "not a linear layer"),
         (nn.TransformerEncoderLayer(4, 2, 4), "branch"),
         (nn.Sequential(nn.Conv2d(1, 4, 3), nn.Conv2d(4, 4, 3, groups=4)), "doesn't take"),
         (nn.Sequential(nn.Linear(4, 6), nn.Linear(3, 2)), "doesn't take"),
@@ -108,7 +108,7 @@ def test_chain_is_recognized_from_names_and_shapes() -> None:
         ),
         (nn.ModuleDict({"a": nn.Linear(4, 4), "downsample": nn.Linear(4, 4)}), "branch"),
         (nn.BatchNorm1d(4), "no layer with a weight matrix"),
-        (nn.ParameterDict({"w": torch.ones(3)}), "no linear layer"),
+        (nn.ParameterDict({"w": torch.ones(3)}), "not a linear layer"),
     ],
 )
 def test_non_chain_is_merged_by_the_inner_rule(module: nn.Module, why: str) -> None:
