@@ -444,7 +444,7 @@ def test_lost_cluster_process_exits_with_status_1(
         ),
         (
             ("quickstart", "--show-split", "--set", "split=owners"),
-            ErrorCode.INVALID_VALUE,
+            ErrorCode.CANNOT_SPLIT_DATA,
             "owners=",
         ),
         (("swarm", "--set", "heal_s=0"), ErrorCode.CONFLICTING_SETTINGS, "heal_s"),

@@ -222,7 +222,7 @@ def test_variance_is_measured_at_any_scale(offset: float, scale: float, dtype: t
 
 
 @pytest.mark.parametrize(
-    ("own", "received"),
+    ("local", "received"),
     [
         ([0.0, 0, 0], [[0.0, 0, 0]]),  # fresh biases everywhere
         ([0.1, -0.4, 0.2], [[0.0, 0, 0], [0.0, 0, 0]]),  # fresh biases received: no scale to follow
