@@ -238,7 +238,7 @@ async def test_early_cancellation_leaves_no_port_open(namespace: None) -> None:
 async def test_blocked_multicast_is_reported(
     namespace: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mdns, "OURSELVES_S_MAX", 3.0)
+    monkeypatch.setattr(mdns, "OWN_ANNOUNCEMENT_S_MAX", 3.0)
     rules = (
         "add table ip t; add chain ip t in { type filter hook input priority 0; }; add rule ip t "
         "in udp dport 5353 drop"
