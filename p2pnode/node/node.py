@@ -27,15 +27,14 @@ from p2pnode.node import dial_diagnosis
 from p2pnode.node.assembly import Overrides, build_node
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
-from p2pnode.node.status import (
+from p2pnode.node.reports import (
     NodeReport,
     ReportStream,
-    collect_status,
-    figures_of,
+    collect_report,
+    history_figures,
     measurements,
-    report_of,
-    roster_rows,
 )
+from p2pnode.node.status import collect_status, roster_rows
 from p2pnode.node.transport_setup import TransportFactory
 from p2pnode.protocols.api.events import Leave, ModelEvaluated, Pause, PauseModels
 from p2pnode.protocols.ledger.status import LedgerStatus
@@ -156,7 +155,7 @@ class Node:
             self._save_contacts_forever(parts),
             self._log_alerts_forever(),
             parts.metrics.run(lambda: measurements(parts, self.report(), driver.errors)),
-            parts.history.run(lambda: figures_of(parts, self.report())),
+            parts.history.run(lambda: history_figures(parts, self.report())),
             driver.reconnect_after_sleep(parts.transport),
         ):
             driver.spawn(work)
@@ -295,7 +294,7 @@ class Node:
         report = self.report()
         self._reports.publish(report)
         parts.metrics.model_tested()
-        figures = figures_of(parts, report)
+        figures = history_figures(parts, report)
         best = parts.jobs.best
         score = best.score_of(report.test_metric, report.test_loss)
         parts.history.record_evaluation(figures, parts.jobs.progress.spent_s, score, best.score)
@@ -407,7 +406,7 @@ class Node:
 
     def report(self) -> NodeReport:
         """Return the current report. Raises `RuntimeError` unless the node is running."""
-        return report_of(self._running, time.monotonic() - self._created_at)
+        return collect_report(self._running, time.monotonic() - self._created_at)
 
     def status(self) -> NodeStatus:
         """Return the node's status; after it has stopped, its final status."""

@@ -1,4 +1,4 @@
-"""Collect a node's status, reports and metrics from its components.
+"""Collect a node's status from its components.
 
 This module only reads state. The status records are defined in `p2pnode.monitoring.status`, and
 alerts are derived from them in `p2pnode.monitoring.alert_rules`.
@@ -6,12 +6,10 @@ alerts are derived from them in `p2pnode.monitoring.alert_rules`.
 
 from __future__ import annotations
 
-import asyncio
 import math
 import os
 import time
-from collections.abc import AsyncIterator
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -49,6 +47,7 @@ from p2pnode.network.traffic import Traffic
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.privacy_log import describe_privacy_spent
+from p2pnode.node.reports import collect_report
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Ignored, compact_history, count_steps
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
@@ -59,139 +58,7 @@ from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.storage.directory import BUDGET_TRANSFER_FILE
 from p2pnode.training.attached import CUSTOM_LOOP
 
-READER_REPORTS_MAX = 16  # waiting for one reader; the oldest are dropped
 MAX_TRUSTED_AUTHORS = 5  # A larger swarm should be created with `byzantine_max`. Not tuned.
-
-
-@dataclass(frozen=True, slots=True)
-class NodeReport:
-    """State of a node after a test of its model. Losses in the task's unit, sizes in bytes.
-
-    `age`: local updates the model has seen, about so many with sparse updates; `steps`: those of
-    this node; `peers`: active ones. `test_metric`: the task's metric on the test data;
-    `alone_metric`: that of a copy that never merges. `test_accuracy`, `alone_accuracy`: the same
-    where the metric is an accuracy, from 0 to 1; else None. `ledger_entries`: gradients of all
-    authors in the model, in learning by a ledger; else None.
-    """
-
-    age: int
-    steps: int
-    merges: int
-    peers: int
-    train_loss: float | None
-    test_loss: float | None
-    test_accuracy: float | None
-    alone_accuracy: float | None
-    samples_per_second: float | None
-    bytes_sent: int
-    bytes_received: int
-    uptime_s: float
-    ledger_entries: int | None = None
-    test_metric: float | None = None
-    alone_metric: float | None = None
-
-
-class ReportStream:
-    """Readers of reports. A slow reader delays nothing: it misses the oldest reports."""
-
-    def __init__(self) -> None:
-        self._queues: set[asyncio.Queue[NodeReport | None]] = set()
-
-    def publish(self, report: NodeReport | None) -> None:
-        """Send `report` to every reader; None ends them."""
-        for queue in self._queues:
-            if queue.full():
-                queue.get_nowait()
-            queue.put_nowait(report)
-
-    async def listen(self) -> AsyncIterator[NodeReport]:
-        """Yield reports from now on."""
-        queue: asyncio.Queue[NodeReport | None] = asyncio.Queue(READER_REPORTS_MAX)
-        self._queues.add(queue)
-        try:
-            while (report := await queue.get()) is not None:
-                yield report
-        finally:
-            self._queues.discard(queue)
-
-
-def report_of(parts: Components, uptime_s: float) -> NodeReport:
-    """Return the report of this moment."""
-    seen = parts.core.status(time.monotonic())
-    total = parts.transport.total
-    figures = parts.jobs.progress.metrics
-    gossip = seen.of(GossipStatus) or GossipStatus()
-    ledger = seen.of(LedgerStatus)
-    entries = parts.jobs.ledger_jobs
-    age = seen.age
-    steps = seen.steps
-    merges = gossip.merges
-    # The work of others comes as entries, and the number of steps behind these is an estimate.
-    if ledger is not None:
-        age = entries.last_round.steps + ledger.updates
-        steps = entries.last_round.steps
-        merges = entries.merges
-    accuracies = (
-        (figures.test_metric, figures.alone_metric) if parts.ready.is_share else (None, None)
-    )
-    return NodeReport(
-        age,
-        steps,
-        merges,
-        seen.active_count,
-        figures.train_loss,
-        figures.test_loss,
-        *accuracies,
-        figures.samples_per_second,
-        total.bytes_sent,
-        total.bytes_received,
-        round(uptime_s, 3),
-        None if ledger is None else ledger.entries,
-        figures.test_metric,
-        figures.alone_metric,
-    )
-
-
-def measurements(parts: Components, report: NodeReport, errors: int) -> dict[str, float]:
-    """Return the numbers for metric sinks: those of a report that are known, and counts of faults
-    that need attention.
-    """
-    known = {name: value for name, value in asdict(report).items() if value is not None}
-    gossip = parts.core.status(time.monotonic()).of(GossipStatus) or GossipStatus()
-    return {
-        **known,
-        "merges_refused": gossip.merges_refused,
-        "errors": errors,
-        "trainer_restarts": parts.trainer.restarts,
-    }
-
-
-def figures_of(parts: Components, report: NodeReport) -> dict[str, Any]:
-    """Return the figures for a row of the node's history (docs/watching.md). None: not known."""
-    seen = parts.core.status(time.monotonic())
-    name = parts.ready.metric
-    gossip = seen.of(GossipStatus) or GossipStatus()
-    ledger = seen.of(LedgerStatus)
-    return {
-        "age": _age(report),
-        "steps": report.steps or (ledger.own_steps if ledger else 0),
-        "train_loss": report.train_loss,
-        "test_loss": report.test_loss,
-        "metrics": {name: report.test_metric},
-        "alone": {name: report.alone_metric},
-        "merges": report.merges,
-        "merges_refused": gossip.merges_refused,
-        "bytes_sent": report.bytes_sent,
-        "bytes_received": report.bytes_received,
-        "peers": report.peers,
-    }
-
-
-def _age(report: NodeReport) -> int:
-    """Return the local updates that the model has seen, or, where these aren't known, its
-    entries.
-    """
-    return report.age or report.ledger_entries or 0
 
 
 def collect_status(
@@ -221,7 +88,7 @@ def collect_status(
 
     now = time.monotonic()
     core = parts.core.status(now)
-    report = report_of(parts, uptime_s)
+    report = collect_report(parts, uptime_s)
     status = replace(status, **asdict(report))
     status = _with_training(status, parts, driver, core, now)
     status = _with_ledger(status, parts, core.of(LedgerStatus))

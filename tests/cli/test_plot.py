@@ -59,7 +59,7 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_curves_go_on_after_a_restart_against_whatever_they_are_drawn(directory: Path) -> None:
+def test_curves_continue_after_a_restart_on_every_axis(directory: Path) -> None:
     found = with_history([directory])
     assert found == [directory / "a", directory / "b"]
     metric, (alice, bob) = curves(found, None, "steps")
@@ -72,7 +72,7 @@ def test_curves_go_on_after_a_restart_against_whatever_they_are_drawn(directory:
     assert curves(found, "test_loss", "bytes")[1][0].x == [1, 2, 3, 4, 5, 6, 7, 8]
 
 
-def test_what_cannot_be_drawn_is_said_in_a_sentence(directory: Path, tmp_path: Path) -> None:
+def test_rejects_unknown_metrics_and_missing_histories(directory: Path, tmp_path: Path) -> None:
     with raises(ErrorCode.UNKNOWN_NAME, "--metric"):
         curves([directory / "a"], "acuracy", "steps")
     with raises(ErrorCode.NO_NODE_DATA, str(tmp_path / "nowhere")):
@@ -108,7 +108,7 @@ def test_a_terminal_shows_every_curve_with_its_name_and_last_value(width: int) -
     assert shown[-1].strip() == "local steps"
 
 
-def test_no_share_is_above_all() -> None:
+def test_percent_axis_ends_at_100() -> None:
     """Round numbers around 0.5 and 0.97 would end at 1.2."""
     console = Console(file=io.StringIO(), width=80, color_system=None)
     console.print(
@@ -118,13 +118,13 @@ def test_no_share_is_above_all() -> None:
 
 
 @pytest.mark.parametrize("values", [[0.0, 0.0], [5.0, 5.0], [-3.0, 1e9], [1e-12, 2e-12]])
-def test_any_values_have_a_place(values: list[float]) -> None:
+def test_plots_extreme_values(values: list[float]) -> None:
     in_terminal(
         [Curve("a", [0, 1], values), Curve("b", [0], values[:1])], "x", "y", 80, share=False
     )
 
 
-def test_a_picture_is_written(directory: Path) -> None:
+def test_writes_an_image_file(directory: Path) -> None:
     pytest.importorskip("matplotlib")
     learned(directory / "a", r"$5 \frac $6")  # no formula
     learned(directory / "b", "_bob")  # matplotlib's own mark for what has no place in a legend
@@ -136,16 +136,14 @@ def test_a_picture_is_written(directory: Path) -> None:
     )
 
 
-def test_a_picture_that_cannot_be_written_is_told_in_a_sentence(
-    directory: Path, tmp_path: Path
-) -> None:
+def test_reports_an_unwritable_image_file(directory: Path, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     bad_input(
         command("plot", directory, "-o", tmp_path / "nowhere" / "a.png"), "a.png can't be written"
     )
 
 
-def test_the_command_tells_programs_and_people(directory: Path) -> None:
+def test_plot_prints_curves_as_json(directory: Path) -> None:
     document: dict[str, Any] = json.loads(
         command("plot", directory, "--against", "time", "--json").stdout
     )

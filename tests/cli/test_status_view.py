@@ -147,7 +147,7 @@ def test_status_stays_within_a_screen(peers: int) -> None:
     assert re.search(rf"checkpoint +{re.escape(expected)}", text), text
 
 
-def test_a_node_that_starts_expected_only_what_it_knows() -> None:
+def test_starting_node_shows_only_process_and_task() -> None:
     """Its settings still have the name of another swarm: it hasn't read its keys yet."""
     early = {
         "name": "",
@@ -161,7 +161,7 @@ def test_a_node_that_starts_expected_only_what_it_knows() -> None:
     assert shown(early) == ["node  process 4711, starting for 5 s", "task  digits"]
 
 
-def test_a_metered_line_expected_what_it_is_held_to_and_when_it_goes_on() -> None:
+def test_shows_rate_limits_and_data_cap() -> None:
     data_cap = {
         "used": 9_600_000,
         "limit": 10_000_000,
@@ -180,8 +180,8 @@ def test_a_metered_line_expected_what_it_is_held_to_and_when_it_goes_on() -> Non
     assert "rate limit" not in text
 
 
-def test_a_node_outside_of_its_hours_has_no_part_in_a_round() -> None:
-    """Its core isn't told, and still waits for the training process."""
+def test_round_activity_is_idle_outside_active_hours() -> None:
+    """The core does not know the schedule, so it still reports training."""
     part = {"activity": "training", "round": 47, "trained": 38, "aggregated": 1}
     for idle, word in ((True, "idle"), (False, "training")):
         text = "\n".join(
@@ -190,7 +190,7 @@ def test_a_node_outside_of_its_hours_has_no_part_in_a_round() -> None:
         assert re.search(rf"round +47: {word};", text), text
 
 
-def test_hours_come_with_what_the_node_does_now() -> None:
+def test_shows_active_hours_and_next_change() -> None:
     active = {"hours": "08:00-18:00", "idle": True, "until": "08:00"}
     assert re.search(
         r"active +08:00-18:00; idle until 08:00\n", "\n".join(shown(document(active=active)))
@@ -200,7 +200,7 @@ def test_hours_come_with_what_the_node_does_now() -> None:
     )
 
 
-def test_each_peer_expected_how_it_is_reached_and_when_models_went_over_the_link() -> None:
+def test_peer_table_shows_route_and_last_exchange() -> None:
     relayed = peer(7, via="relayed", last_exchange_s=None, round_trip_s=None)
     text = "\n".join(shown(document(2, peer_list=[peer(1), relayed])))
     first, second = (line.split() for line in text.splitlines() if line.startswith("  …"))
@@ -239,7 +239,7 @@ def test_a_peer_fits_an_ordinary_terminal_and_its_id_can_be_copied() -> None:
     assert "None" not in "".join(status_view.peer_lines(LinkStatus(peer_id="12D3KooWbob")))
 
 
-def test_each_source_expected_its_last_success_last_error_and_next_try() -> None:
+def test_shows_last_success_error_and_retry_of_each_discovery_source() -> None:
     lines = {line.split("  ")[0]: line for line in shown(document())}
     assert (
         "found 0, 1 min 30 s ago; failed 4 s ago: OSError: gone; next try in 7 s"
@@ -254,19 +254,19 @@ def test_each_source_expected_its_last_success_last_error_and_next_try() -> None
     assert "waits until peers are missing" in "\n".join(lines)
 
 
-def test_an_open_swarm_is_loud_and_faults_are_told() -> None:
+def test_highlights_open_swarm_and_peer_faults() -> None:
     text = "\n".join(shown(document(access=AccessState.OPEN, faults={"forged offer": 3})))
     assert "ANY NODE may join" in text
     assert re.search(r"3×.*forged offer", text)
 
 
-def test_a_document_of_another_version_is_shown_as_far_as_it_goes() -> None:
+def test_tolerates_missing_fields() -> None:
     text = "\n".join(shown({"state": "running", "peer_list": [{"peer_id": "12D3KooWbob"}]}))
     assert "…3KooWbob" in text
     assert "None" not in text
 
 
-def test_gradients_and_the_bits_they_come_to() -> None:
+def test_shows_ledger_counts_digests_and_alerts() -> None:
     scalars = {
         "authors": 4,
         "own_steps": 500,
@@ -305,7 +305,7 @@ def test_gradients_and_the_bits_they_come_to() -> None:
         assert f"[{code}]" in text
 
 
-def test_sparse_updates_are_learned_not_measured() -> None:
+def test_sparse_mode_counts_updates() -> None:
     scalars = {"authors": 3, "own_steps": 37, "settled": False, "paused": False}
     text = "\n".join(shown(document(2, mode="sparse", ledger=scalars, ledger_entries=113)))
     assert re.search(r"updates +113 of 3 nodes, 37 made here", text)
@@ -317,7 +317,7 @@ def test_sparse_updates_are_learned_not_measured() -> None:
     )
 
 
-def test_a_node_that_no_relay_has_dialed_does_not_say_that_nobody_has() -> None:
+def test_reachability_is_unknown_without_a_relay() -> None:
     (line,) = [
         line
         for line in shown(document(2, nat={"reachability": "unknown"}))
@@ -348,13 +348,11 @@ def test_a_node_that_no_relay_has_dialed_does_not_say_that_nobody_has() -> None:
         ),
     ],
 )
-def test_a_metric_is_told_in_its_unit_and_bad_data_by_name(
-    known: dict[str, Any], expected: str
-) -> None:
+def test_formats_metric_and_data_problem(known: dict[str, Any], expected: str) -> None:
     assert re.search(expected, "\n".join(shown(document(**known))))
 
 
-def test_each_member_is_told_with_who_invited_it() -> None:
+def test_roster_shows_inviters() -> None:
     came = {
         "peer_id": "12D3KooWbob",
         "name": "bob",
@@ -374,7 +372,7 @@ def test_each_member_is_told_with_who_invited_it() -> None:
     assert re.fullmatch(r"bob  invited by alice, joined 2027-01-1\d \d\d:\d\d", second)
 
 
-def test_status_names_whom_to_shut_out_and_how() -> None:
+def test_suggests_ban_command_for_harmful_peer() -> None:
     (line,) = [
         line
         for line in shown(document(3, harmful=["12D3KooWeve"]))
@@ -383,7 +381,7 @@ def test_status_names_whom_to_shut_out_and_how() -> None:
     assert "`p2pnode peers ban 12D3KooWeve --data-dir alice`" in line
 
 
-def test_the_swarm_is_a_row_for_each_member() -> None:
+def test_member_table_has_a_row_per_member() -> None:
     members = [
         {
             "id": "12D3KooWthis0001",

@@ -1,8 +1,4 @@
-"""A real browser for tests: chromium without a window, told what to do over its DevTools protocol.
-
-Owns the browser's process and its directory; both are gone at the end. A page keeps what its
-console said went wrong, so that a test can hold that nothing did.
-"""
+"""Drive headless Chromium over the DevTools protocol, and collect the errors of its console."""
 
 from __future__ import annotations
 
@@ -48,10 +44,10 @@ class Page:
     async def listen(self) -> None:
         """Take answers and events until the browser ends."""
         async for message in self._socket:
-            said = message.json()
-            if (waiting := self._answers.pop(said.get("id"), None)) is not None:
-                waiting.set_result(said)
-            match said:
+            reply = message.json()
+            if (waiting := self._answers.pop(reply.get("id"), None)) is not None:
+                waiting.set_result(reply)
+            match reply:
                 case {"method": "Runtime.exceptionThrown", "params": {"exceptionDetails": details}}:
                     self.errors.append(
                         str(details.get("exception", {}).get("description", details["text"]))
@@ -61,7 +57,7 @@ class Page:
                     "params": {"type": "error" | "warning", "args": args},
                 }:
                     self.errors.append(
-                        " ".join(str(one.get("value", one.get("description"))) for one in args)
+                        " ".join(str(arg.get("value", arg.get("description"))) for arg in args)
                     )
                 case {
                     "method": "Log.entryAdded",
@@ -77,9 +73,9 @@ class Page:
             {"id": number, "sessionId": self._session, "method": method, "params": params}
         )
         async with asyncio.timeout(COME_S):
-            said = await answer
-        assert "result" in said, f"{method}: {said}"
-        return said["result"]
+            reply = await answer
+        assert "result" in reply, f"{method}: {reply}"
+        return reply["result"]
 
     async def look(self, width: int, height: int, *, dark: bool) -> None:
         """Have a screen of this size, and this color scheme."""
@@ -99,11 +95,11 @@ class Page:
 
     async def run(self, script: str) -> Any:
         """The value of a JavaScript expression, awaited. Fails when it throws."""
-        said = await self.do(
+        reply = await self.do(
             "Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True
         )
-        assert "exceptionDetails" not in said, said["exceptionDetails"]
-        return said["result"].get("value")
+        assert "exceptionDetails" not in reply, reply["exceptionDetails"]
+        return reply["result"].get("value")
 
     async def until(self, script: str) -> None:
         """Wait until the expression is true."""
@@ -157,7 +153,7 @@ async def browser() -> AsyncIterator[Page]:
 
 
 async def _answer(socket: aiohttp.ClientWebSocketResponse, number: int) -> dict[str, Any]:
-    while (said := await socket.receive_json()).get("id") != number:
+    while (reply := await socket.receive_json()).get("id") != number:
         pass
-    result: dict[str, Any] = said["result"]
+    result: dict[str, Any] = reply["result"]
     return result

@@ -18,10 +18,10 @@ def row(number: int, event: str = "test", **more: Any) -> dict[str, Any]:
 
 
 def steps(rows: list[dict[str, Any]]) -> list[int]:
-    return [one["steps"] for one in rows]
+    return [row["steps"] for row in rows]
 
 
-def test_it_is_bounded_and_still_begins_with_the_first_days(
+def test_history_is_bounded_and_keeps_early_rows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history, "FILE_BYTES_MAX", 2000)
@@ -35,7 +35,7 @@ def test_it_is_bounded_and_still_begins_with_the_first_days(
     assert steps(read(tmp_path, since=1390.0)) == list(range(391, 400))
 
 
-def test_a_kill_between_two_files_repeats_nothing(
+def test_interrupted_rotation_duplicates_no_rows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history, "FILE_BYTES_MAX", 500)
@@ -53,7 +53,7 @@ def test_a_kill_between_two_files_repeats_nothing(
     assert kept[-1] == 20
 
 
-def test_a_line_that_a_kill_has_cut_is_skipped_and_then_removed(tmp_path: Path) -> None:
+def test_truncated_line_is_skipped_then_removed(tmp_path: Path) -> None:
     history.append(tmp_path, [row(1)])
     with (tmp_path / "metrics.jsonl").open("a") as file:
         file.write('{"time": 3, "ev')
@@ -64,7 +64,7 @@ def test_a_line_that_a_kill_has_cut_is_skipped_and_then_removed(tmp_path: Path) 
     ] == [1, 2]
 
 
-def test_a_reader_gets_each_row_once_while_files_change_their_names(
+def test_reader_gets_each_row_once_across_rotations(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history, "FILE_BYTES_MAX", 1000)
@@ -79,7 +79,7 @@ def test_a_reader_gets_each_row_once_while_files_change_their_names(
     assert reader.read_new() == []
 
 
-def test_what_is_unknown_is_left_out_and_what_is_no_row_is_skipped(tmp_path: Path) -> None:
+def test_omits_unknown_values_and_skips_invalid_lines(tmp_path: Path) -> None:
     figures = row(
         1, train_loss=math.nan, test_loss=None, metrics={"accuracy": None}, alone={"accuracy": 0.5}
     )
@@ -89,5 +89,5 @@ def test_what_is_unknown_is_left_out_and_what_is_no_row_is_skipped(tmp_path: Pat
     assert read(tmp_path) == [row(1, alone={"accuracy": 0.5})]
 
 
-def test_where_no_node_was_there_is_no_history(tmp_path: Path) -> None:
+def test_empty_directory_has_no_history(tmp_path: Path) -> None:
     assert read(tmp_path / "nowhere") == []

@@ -22,7 +22,7 @@ from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.history import HistoryReader
 from p2pnode.monitoring.status import StoragePart, TrainerState
 from p2pnode.node import history_writer
-from p2pnode.node.status import NodeReport
+from p2pnode.node.reports import NodeReport
 from p2pnode.protocols.api.events import PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.limits import EDGE

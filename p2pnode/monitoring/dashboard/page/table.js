@@ -30,7 +30,7 @@ function state(node) {
   return node.own ? "running" : UNKNOWN;
 }
 
-// What links a node with `chosen`, or with everybody where none is.
+// A node's link to `chosen`, or all of its links if no node is chosen.
 function linksOf(node, frame, chosen) {
   const other = chosen && chosen !== node.id ? chosen : null;
   const links = frame.links.filter(({ ends }) => ends.includes(node.id) && (!other || ends.includes(other)));

@@ -1,20 +1,22 @@
-"""The page in a real browser: nodes that learn, a simulation with a partition, narrow and wide,
-light and dark.
-"""
+"""The dashboard in a real browser, at narrow and wide sizes and in both color schemes."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.dashboard.address import DashboardAddress
+from p2pnode.monitoring.dashboard.frames import build_frame
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
 from p2pnode.monitoring.dashboard.replay import SimulationReplay
 from p2pnode.monitoring.dashboard.server import DashboardServer
+from p2pnode.monitoring.status import NodeState, NodeStatus, StoragePart
 from p2pnode.simulations.recording import describe_run, frame
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
@@ -29,10 +31,14 @@ pytestmark = [
 ]
 
 SCREENS = [(390, 844, False), (390, 844, True), (1400, 900, False), (1400, 900, True)]
-UNNAMED = """[...document.querySelectorAll("button, select, input, textarea, [role=button], svg[role]")].filter(one =>
-    !one.closest("[hidden], dialog") &&
-    !(one.getAttribute("aria-label") || one.getAttribute("aria-labelledby") || one.closest("label") || one.textContent.trim()))
-    .map(one => one.outerHTML.slice(0, 200))"""
+UNNAMED = """
+[...document.querySelectorAll("button, select, input, textarea, [role=button], svg[role]")]
+    .filter(element => !element.closest("[hidden], dialog"))
+    .filter(element => !element.getAttribute("aria-label"))
+    .filter(element => !element.getAttribute("aria-labelledby"))
+    .filter(element => !element.closest("label") && !element.textContent.trim())
+    .map(element => element.outerHTML.slice(0, 200))
+"""
 
 
 @pytest.fixture
@@ -62,7 +68,7 @@ def brightness(color: str) -> int:
     return sum(int(part) for part in color.strip("rgb()").split(","))
 
 
-async def test_a_demo_is_watched_and_paused(page: Page, tmp_path: Path) -> None:
+async def test_shows_and_controls_a_running_demo(page: Page, tmp_path: Path) -> None:
     # Else the demo itself pauses them, sooner or later.
     endless = ("--seconds", "600", "--target-accuracy", "1")
     flags = ("--nodes", "2", *endless, "--dashboard", "127.0.0.1:0", "--keep", tmp_path)
@@ -78,8 +84,8 @@ async def test_a_demo_is_watched_and_paused(page: Page, tmp_path: Path) -> None:
         await page.until("document.querySelectorAll('#curves .lines path[d*=L]').length === 2")
         await page.until("document.querySelectorAll('#graph .links line').length === 1")
         assert await page.run(
-            "[...document.querySelectorAll('#graph .nodes g text')].map(one => "
-            "one.textContent).join(' ')"
+            "[...document.querySelectorAll('#graph .nodes g text')].map(label => "
+            "label.textContent).join(' ')"
         )
         await read_everywhere(page)
 
@@ -117,7 +123,7 @@ async def test_a_demo_is_watched_and_paused(page: Page, tmp_path: Path) -> None:
         await asyncio.to_thread(demo.wait, 60)
 
 
-async def test_a_partition_is_seen_when_time_goes_there(page: Page) -> None:
+async def test_timeline_shows_a_partition(page: Page) -> None:
     keys: dict[str, Any] = {
         "name": "halves",
         "nodes": 8,
@@ -149,3 +155,22 @@ async def test_a_partition_is_seen_when_time_goes_there(page: Page) -> None:
         await page.until("document.getElementById('clock').textContent.startsWith('10')")
         await page.until("document.querySelectorAll('#graph .rift path').length === 1")
         await read_everywhere(page)
+
+
+async def test_shows_an_alert_with_its_remedy_and_code(page: Page, tmp_path: Path) -> None:
+    status = NodeStatus(
+        state=NodeState.RUNNING,
+        peer_id="12D3KooWalice",
+        name="alice",
+        storage_failures={StoragePart.MODEL: "No space left on device"},
+    )
+    status = replace(status, alerts=derive_alerts(status))
+    replay = SimulationReplay({"kind": "nodes"})
+    replay.buffer.add_frame({"time": 0.0, **build_frame({tmp_path: status})})
+    async with DashboardServer(replay, DashboardAddress("127.0.0.1", 0)) as dashboard:
+        await page.open(dashboard.url)
+        await page.until("document.getElementById('condition')?.dataset.severity === 'error'")
+        shown = await page.run("document.getElementById('condition-text').textContent")
+        assert shown == str(status.alerts[0])
+        await read_everywhere(page)
+        (tmp_path / "alert.png").write_bytes(await page.screenshot())

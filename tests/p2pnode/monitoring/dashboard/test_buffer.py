@@ -1,4 +1,4 @@
-"""What pages are told: all once, then the news, in bounded memory however slowly somebody reads."""
+"""The dashboard's bounded buffer of frames and history rows."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def read(buffer: StreamBuffer, cursor: int) -> tuple[int, dict[str, Any]]:
     return cursor, json.loads(text) if text else {}
 
 
-def test_a_reader_gets_all_then_what_is_new() -> None:
+def test_client_gets_everything_then_only_new_items() -> None:
     buffer = StreamBuffer({"kind": "nodes"})
     buffer.add_rows([{"n": 1}])
     buffer.add_frame({"at": 1})
@@ -26,13 +26,13 @@ def test_a_reader_gets_all_then_what_is_new() -> None:
     assert read(buffer, cursor)[1] == {"frames": [], "rows": [{"n": 2}]}
 
 
-def test_a_new_reader_of_an_empty_feed_hears_what_it_is_about_once() -> None:
+def test_metadata_is_sent_once() -> None:
     cursor, first = read(StreamBuffer({"kind": "nodes"}), 0)
     assert first["about"]
     assert read(StreamBuffer({"kind": "nodes"}), cursor)[1].get("about") is None
 
 
-def test_who_reads_slowly_misses_pictures() -> None:
+def test_slow_client_skips_frames() -> None:
     buffer = StreamBuffer({})
     replay = StreamBuffer({}, max_frames=3)
     cursor = read(buffer, 0)[0]
@@ -43,7 +43,7 @@ def test_who_reads_slowly_misses_pictures() -> None:
     assert read(replay, 0)[1]["frames"] == [{"at": 97}, {"at": 98}, {"at": 99}]
 
 
-def test_history_is_thinned_from_its_old_end() -> None:
+def test_downsamples_the_oldest_rows() -> None:
     buffer = StreamBuffer({})
     buffer.add_rows({"n": number} for number in range(10 * MAX_ROWS))
     kept = [row["n"] for row in read(buffer, 0)[1]["rows"]]

@@ -1,6 +1,4 @@
-"""Running nodes as one frame: what each says of itself, what it has heard of others, and what a
-person may ask of them.
-"""
+"""Frames built from local nodes' statuses and histories, and actions forwarded to nodes."""
 
 from __future__ import annotations
 
@@ -72,8 +70,8 @@ def member(peer: str, name: str, *links: str, **more: Any) -> dict[str, Any]:
     }
 
 
-def test_a_node_draws_the_whole_swarm() -> None:
-    """Alice runs here and knows Bob, who told her of himself and of his link with Carol."""
+def test_frame_includes_reported_members() -> None:
+    """Only Alice runs locally. Bob has reported his status and his link to Carol."""
     members = [
         member(ALICE, "an old name"),
         member(BOB, "bob", ALICE, CAROL),
@@ -94,7 +92,7 @@ def test_a_node_draws_the_whole_swarm() -> None:
     assert drawn["alerts"] == []
 
 
-def test_the_latest_word_about_a_member_counts() -> None:
+def test_newest_report_of_a_member_wins() -> None:
     members = [
         [member(CAROL, "carol", seconds_ago=ago, value=value)]
         for ago, value in ((9, 0.1), (2, 0.5), (4, 0.3))
@@ -110,7 +108,7 @@ def test_the_latest_word_about_a_member_counts() -> None:
     ]
 
 
-def test_the_worst_finding_comes_first_with_the_way_to_fix_it() -> None:
+def test_lists_errors_before_warnings() -> None:
     cap = {"used": 10, "limit": 10, "state": "spent", "until": "00:00 UTC"}
     capped = status(BOB, "bob", data_cap=cap)
     failing = status(
@@ -136,7 +134,7 @@ def directories(tmp_path: Path) -> list[Path]:
     return made
 
 
-async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(
+async def test_polls_sockets_reads_histories_and_forwards_actions(
     directories: list[Path],
 ) -> None:
     asked: list[dict[str, Any]] = []

@@ -1,6 +1,4 @@
-"""Who may see the page and act by it: addresses, tokens, and browsers that a foreign page has
-sent.
-"""
+"""Dashboard addresses, tokens and cross-origin requests."""
 
 from __future__ import annotations
 
@@ -29,25 +27,25 @@ KEY = {"Authorization": f"Bearer {TOKEN}"}
         ("pi.local:8642", "pi.local", 8642, False),
     ],
 )
-def test_addresses(text: str, host: str, port: int | None, local: bool) -> None:
+def test_parses_addresses(text: str, host: str, port: int | None, local: bool) -> None:
     address = DashboardAddress.parse(text)
     assert (address.host, address.port, is_loopback(address.host)) == (host, port, local)
 
 
 @pytest.mark.parametrize("text", ["", ":8642", "127.0.0.1:http", "127.0.0.1:99999"])
-def test_what_is_no_address(text: str) -> None:
+def test_rejects_invalid_addresses(text: str) -> None:
     with raises(ErrorCode.INVALID_VALUE, "dashboard"):
         DashboardAddress.parse(text)
 
 
-def test_on_this_machine_everybody_may_look_and_only_who_has_the_token_may_act() -> None:
+def test_loopback_needs_the_token_only_for_actions() -> None:
     assert not check_request("/stream", MINE, DEFAULT_HOST, TOKEN)
     assert check_request("/do", MINE, DEFAULT_HOST, TOKEN)
     assert check_request("/do", MINE | {"Authorization": "Bearer é"}, DEFAULT_HOST, TOKEN)
     assert not check_request("/do", MINE | KEY, DEFAULT_HOST, TOKEN)
 
 
-def test_from_other_machines_it_takes_the_token_to_look() -> None:
+def test_remote_clients_need_the_token_to_read() -> None:
     asked = {"Host": "192.0.2.7:8642"}
     assert check_request("/stream", asked, "0.0.0.0", TOKEN)
     assert not check_request("/stream", asked | KEY, "0.0.0.0", TOKEN)
@@ -65,11 +63,11 @@ def test_from_other_machines_it_takes_the_token_to_look() -> None:
         MINE | {"Sec-Fetch-Site": "same-site"},
     ],
 )
-def test_foreign_pages_get_nothing(headers: dict[str, str]) -> None:
+def test_refuses_cross_origin_requests(headers: dict[str, str]) -> None:
     assert check_request("/stream", headers | KEY, DEFAULT_HOST, TOKEN)
 
 
-def test_the_page_itself_and_a_forwarded_port_get_all() -> None:
+def test_accepts_same_origin_and_forwarded_ports() -> None:
     for host in ("localhost:9000", "127.0.0.1:8642", "[::1]:8642"):
         assert not check_request(
             "/stream",

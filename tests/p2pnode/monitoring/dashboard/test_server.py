@@ -1,4 +1,4 @@
-"""The page's server, asked by real clients: its headers, its bounds, and what is refused."""
+"""The dashboard server's headers, limits and errors, tested with real clients."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Page:
         return self.answers[-1].content
 
 
-async def next_news(stream: aiohttp.StreamReader) -> Any:
+async def next_event(stream: aiohttp.StreamReader) -> Any:
     async with asyncio.timeout(COME_S):
         while not (line := await stream.readline()).startswith(b"data: "):
             assert line, "the stream has ended"
@@ -71,7 +71,7 @@ async def page(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Page]:
             answer.close()
 
 
-async def test_every_answer_forbids_foreign_pages_and_foreign_content(page: Page) -> None:
+async def test_every_response_has_security_headers(page: Page) -> None:
     for path, status in (
         ("/", 200),
         ("/main.js", 200),
@@ -108,25 +108,25 @@ async def test_files_are_compressed_only_for_clients_that_accept_it(
         assert await answer.read() == static_files()["/main.js"][1]
 
 
-def test_the_page_needs_nothing_from_elsewhere() -> None:
+def test_page_loads_no_external_resources() -> None:
     for path, (_, data) in static_files().items():
         text = data.decode()
         assert not re.findall(r"https?://(?!www\.w3\.org/2000/svg)[^\s\"']+", text), path
 
 
-async def test_news_come_as_they_happen(page: Page) -> None:
+async def test_streams_new_frames(page: Page) -> None:
     page.replay.buffer.add_frame({"at": 1})
     stream = await page.read()
-    assert await next_news(stream) == {
+    assert await next_event(stream) == {
         "about": {"title": "a run"},
         "frames": [{"at": 1}],
         "rows": [],
     }
     page.replay.buffer.add_frame({"at": 2})
-    assert (await next_news(stream))["frames"] == [{"at": 2}]
+    assert (await next_event(stream))["frames"] == [{"at": 2}]
 
 
-async def test_who_asks_wrongly_is_told_why(page: Page) -> None:
+async def test_invalid_requests_get_an_error_response(page: Page) -> None:
     async def do(body: Any, **headers: str) -> tuple[int, str]:
         async with page.client.post(f"{page.root}/do", data=body, headers=headers) as answer:
             return answer.status, (await answer.json())["error"]
@@ -142,17 +142,17 @@ async def test_who_asks_wrongly_is_told_why(page: Page) -> None:
         assert answer.status == 403
 
 
-async def test_a_slow_reader_loses_pictures_and_holds_nobody_up(page: Page) -> None:
+async def test_slow_client_does_not_delay_others(page: Page) -> None:
     """It takes nothing while 30 MB of frames pass, of which less than 1 MB waits for it."""
     reader, writer = await asyncio.open_connection(page.host, page.port, limit=1 << 10)
     writer.write(f"GET /stream HTTP/1.1\r\nHost: {page.host}\r\n\r\n".encode())
     await reader.readline()
     stream = await page.read()
-    await next_news(stream)
+    await next_event(stream)
     for at in range(300):
         page.replay.buffer.add_frame({"at": at, "text": "x" * 100_000})
         if at % 30 == 0:
-            while (await next_news(stream))["frames"][-1]["at"] < at:
+            while (await next_event(stream))["frames"][-1]["at"] < at:
                 pass
     waiting = [
         connection.transport.get_write_buffer_size() for connection in page.dashboard._readers
@@ -162,7 +162,7 @@ async def test_a_slow_reader_loses_pictures_and_holds_nobody_up(page: Page) -> N
     writer.close()
 
 
-async def test_pages_and_connections_have_bounds(page: Page) -> None:
+async def test_limits_clients_and_connections(page: Page) -> None:
     streams = [await page.read() for _ in range(MAX_CLIENTS)]
     async with page.client.get(f"{page.root}/stream") as answer:
         assert answer.status == 503
@@ -170,12 +170,12 @@ async def test_pages_and_connections_have_bounds(page: Page) -> None:
     async with asyncio.timeout(COME_S):
         assert await others[-1][0].read() == b"", "one too many is closed at once"
     page.replay.buffer.add_frame({"at": 1})
-    assert await next_news(streams[0])
+    assert await next_event(streams[0])
     for _, writer in others:
         writer.close()
 
 
-async def test_who_says_nothing_is_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_closes_idle_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web, "REQUEST_S_MAX", 0.05)
     async with DashboardServer(SimulationReplay({}), DashboardAddress("127.0.0.1", 0)) as dashboard:
         reader, writer = await asyncio.open_connection("127.0.0.1", urlsplit(dashboard.url).port)
@@ -185,7 +185,7 @@ async def test_who_says_nothing_is_let_go(monkeypatch: pytest.MonkeyPatch) -> No
         writer.close()
 
 
-async def test_nobody_is_asked_while_nobody_watches(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_does_not_poll_without_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "REFRESH_INTERVAL_S", 0.01)
     looks = 0
 
@@ -202,7 +202,7 @@ async def test_nobody_is_asked_while_nobody_watches(monkeypatch: pytest.MonkeyPa
         async with client.get(root) as answer:
             assert answer.status == 200
         assert not looks
-        async with client.get(f"{root}news"):
+        async with client.get(f"{root}stream"):
             await until(lambda: looks > 2, "looks for a reader")
         await until(lambda: not dashboard._readers, "the end of the reader")
         await asyncio.sleep(0.05)
@@ -211,7 +211,7 @@ async def test_nobody_is_asked_while_nobody_watches(monkeypatch: pytest.MonkeyPa
         assert looks == before
 
 
-def test_a_page_beside_a_busy_program_and_an_address_in_use() -> None:
+def test_serves_in_a_thread_and_reports_a_used_port() -> None:
     def beside(address: DashboardAddress) -> AbstractContextManager[DashboardServer]:
         return web.in_thread(DashboardServer(SimulationReplay({}), address), "dashboard")
 

@@ -101,7 +101,7 @@ def boxed_finding(boxed: Boxed, id: str, about: str = "") -> dict[str, str]:
         ("reach", "", "warn", FindingCode.LOOPBACK_ONLY),
     ],
 )
-def test_a_machine_without_a_network(
+def test_reports_missing_network_and_disk_space(
     boxed: Boxed, id: str, about: str, level: str, code: str
 ) -> None:
     finding = boxed_finding(boxed, id, about)
@@ -110,7 +110,7 @@ def test_a_machine_without_a_network(
 
 
 @pytest.mark.long
-def test_a_firewall_that_drops(boxed: Boxed) -> None:
+def test_reports_a_dropping_firewall(boxed: Boxed) -> None:
     if not boxed[1]:
         pytest.skip("no packet filter (nft) can be set up here")
     finding = boxed_finding(boxed, "peer", "127.0.0.1")
@@ -158,7 +158,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, str]]
 
 
 @pytest.mark.long
-def test_a_healthy_node_is_left_in_peace(pair: tuple[Path, str]) -> None:
+def test_healthy_node_passes_and_keeps_its_link(pair: tuple[Path, str]) -> None:
     bob, text = pair
     done = command("doctor", text, "--data-dir", bob, "--json", P2PNODE_MDNS="false")
     document = json.loads(done.stdout)
@@ -181,7 +181,7 @@ def test_a_healthy_node_is_left_in_peace(pair: tuple[Path, str]) -> None:
 
 
 @pytest.mark.long
-def test_a_newcomer_with_an_invitation_would_come_in(
+def test_valid_invitation_passes_without_creating_files(
     pair: tuple[Path, str], tmp_path: Path
 ) -> None:
     done = command("doctor", pair[1], "--data-dir", tmp_path / "new", P2PNODE_MDNS="false")
@@ -193,7 +193,7 @@ def test_a_newcomer_with_an_invitation_would_come_in(
 
 
 @pytest.mark.long
-def test_a_running_daemon_walks_to_whom_it_was_codes(pair: tuple[Path, str]) -> None:
+def test_running_daemon_dials_its_known_addresses(pair: tuple[Path, str]) -> None:
     bob, _ = pair
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{NOBODY}"
     ask(bob, {"do": "join", "address": address})
@@ -209,7 +209,9 @@ def test_a_running_daemon_walks_to_whom_it_was_codes(pair: tuple[Path, str]) -> 
 
 
 @pytest.mark.long
-async def test_a_daemon_that_hangs(pair: tuple[Path, str], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reports_a_hung_daemon(
+    pair: tuple[Path, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     bob, _ = pair
     monkeypatch.setattr(examination, "STATUS_TIMEOUT_S", 1.0)
     pid = int((bob / "lock").read_text())
@@ -222,7 +224,7 @@ async def test_a_daemon_that_hangs(pair: tuple[Path, str], monkeypatch: pytest.M
 
 
 @pytest.mark.long
-def test_another_swarm_is_named_on_both_sides(tmp_path: Path) -> None:
+def test_both_sides_report_a_swarm_mismatch(tmp_path: Path) -> None:
     meadow = tmp_path / "meadow"
     with daemon(meadow, "--set", "open=true", "--swarm", "meadow"):
         address = ask(meadow, {"do": "status"})["addresses"][0]
@@ -230,12 +232,12 @@ def test_another_swarm_is_named_on_both_sides(tmp_path: Path) -> None:
         done = command("doctor", address, "--data-dir", tmp_path / "garden", **settings)
         assert done.returncode == 1
         assert f"[{DialFault.OTHER_SWARM}]" in done.stdout
-        said = f"[{AlertCode.LINK_REFUSED}]"
-        wait_for(lambda: said in meadow.with_suffix(".log").read_text(), "a line in its log")
+        marker = f"[{AlertCode.LINK_REFUSED}]"
+        wait_for(lambda: marker in meadow.with_suffix(".log").read_text(), "a line in its log")
 
 
 @pytest.mark.long
-def test_a_trainer_that_was_killed(pair: tuple[Path, str]) -> None:
+def test_reports_a_restarted_trainer(pair: tuple[Path, str]) -> None:
     bob, _ = pair
     os.kill(ask(bob, {"do": "status"})["trainer"]["pid"], signal.SIGKILL)
     wait_for(

@@ -39,7 +39,7 @@ from tests.support.namespaces import shell
 # --- this machine ---------------------------------------------------------------------------------
 
 
-def test_a_disk_that_can_only_be_read_is_not_a_matter_of_rights(
+def test_read_only_disk_is_not_a_permission_problem(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = directory_of(tmp_path)
@@ -52,7 +52,7 @@ def test_a_disk_that_can_only_be_read_is_not_a_matter_of_rights(
     assert "chmod" not in finding.next
 
 
-async def test_a_directory_that_others_can_read(tmp_path: Path) -> None:
+async def test_reports_a_readable_directory(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     directory.chmod(0o750)
     finding = named(await examine(directory, config_of(directory)), "directory")
@@ -61,7 +61,7 @@ async def test_a_directory_that_others_can_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("user", "level"), [(0, Level.OK), (4711, Level.FAIL)])
-def test_a_directory_of_another_user_is_wrong_unless_root_looks_at_that_of_a_service(
+def test_reports_another_owner_except_to_root(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, user: int, level: Level
 ) -> None:
     directory = directory_of(tmp_path)
@@ -72,7 +72,7 @@ def test_a_directory_of_another_user_is_wrong_unless_root_looks_at_that_of_a_ser
     assert next(check_directory(directory)).level is level
 
 
-async def test_a_key_that_others_can_read(tmp_path: Path) -> None:
+async def test_reports_a_readable_key(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     (directory / "identity.key").chmod(0o644)
     assert_finding(
@@ -83,7 +83,7 @@ async def test_a_key_that_others_can_read(tmp_path: Path) -> None:
     )
 
 
-async def test_a_key_that_is_cut_off(tmp_path: Path) -> None:
+async def test_reports_a_truncated_key(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     (directory / "identity.key").write_bytes(SEED[:20])
     assert_finding(
@@ -94,7 +94,7 @@ async def test_a_key_that_is_cut_off(tmp_path: Path) -> None:
     )
 
 
-async def test_a_directory_that_is_a_file(tmp_path: Path) -> None:
+async def test_reports_a_file_in_place_of_the_directory(tmp_path: Path) -> None:
     (tmp_path / "node").write_text("in the way")
     assert_finding(
         named(await examine(tmp_path / "node", config_of(tmp_path / "node")), "directory"),
@@ -103,7 +103,7 @@ async def test_a_directory_that_is_a_file(tmp_path: Path) -> None:
     )
 
 
-async def test_nothing_is_made_or_changed(tmp_path: Path) -> None:
+async def test_does_not_create_the_directory(tmp_path: Path) -> None:
     directory = tmp_path / "node"
     findings = await examine(
         directory, config_of(directory), [f"/ip4/127.0.0.1/tcp/1/p2p/{NOBODY}"]
@@ -112,7 +112,7 @@ async def test_nothing_is_made_or_changed(tmp_path: Path) -> None:
     assert_finding(named(findings, "directory"), Level.OK, None, "p2pnode run")
 
 
-async def test_a_clock_that_went_back(tmp_path: Path) -> None:
+async def test_reports_a_clock_that_was_set_back(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     later = time.time() + 86_400
     os.utime(directory / "identity.key", (later, later))
@@ -126,7 +126,7 @@ async def test_a_clock_that_went_back(tmp_path: Path) -> None:
     )
 
 
-async def test_a_daemon_that_is_starting_is_no_defect(
+async def test_starting_daemon_is_not_a_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def ask(directory: Path, request: dict[str, object], timeout: float) -> dict[str, object]:
@@ -147,7 +147,7 @@ async def test_a_daemon_that_is_starting_is_no_defect(
     )
 
 
-def test_a_config_that_cannot_be_read(tmp_path: Path) -> None:
+def test_reports_an_invalid_config(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     (directory / "config.toml").write_text('swrm = "garden"\nmdns = false\n')
     done = command("doctor", "--data-dir", directory, "--json", P2PNODE_MDNS="false")
@@ -161,7 +161,7 @@ def test_a_config_that_cannot_be_read(tmp_path: Path) -> None:
     assert "swarm" in finding["text"], "the nearest key is named"
 
 
-def test_too_few_open_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_a_low_open_file_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (100, 100))
     done = command("doctor", "--data-dir", directory_of(tmp_path), "--json", P2PNODE_MDNS="false")
     finding = next(
@@ -177,7 +177,7 @@ def test_too_few_open_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 # --- listening ------------------------------------------------------------------------------------
 
 
-async def test_a_port_that_another_program_has(tmp_path: Path) -> None:
+async def test_reports_a_port_in_use(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0)
     async with server:
@@ -187,7 +187,7 @@ async def test_a_port_that_another_program_has(tmp_path: Path) -> None:
     assert_finding(named(findings, "listen"), Level.FAIL, FindingCode.PORT_IN_USE, f"port {port}")
 
 
-async def test_a_port_that_another_node_has(tmp_path: Path) -> None:
+async def test_reports_a_port_used_by_libp2p(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     async with member(hello()) as address:
         findings = await examine(
@@ -196,7 +196,7 @@ async def test_a_port_that_another_node_has(tmp_path: Path) -> None:
     assert_finding(named(findings, "listen"), Level.FAIL, FindingCode.PORT_USED_BY_LIBP2P)
 
 
-async def test_an_address_that_is_not_ours(tmp_path: Path) -> None:
+async def test_reports_a_nonlocal_listen_address(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     findings = await examine(directory, config_of(directory, listen=("/ip4/192.0.2.1/tcp/0",)))
     assert_finding(
@@ -208,14 +208,14 @@ async def test_an_address_that_is_not_ours(tmp_path: Path) -> None:
     "address",
     ["/ip4/999.1.1.1/tcp/1", "/ip4/::1/tcp/1", "/ip4/127.0.0.1/tcp/65536", "/dns4/localhost/tcp/1"],
 )
-async def test_a_listen_address_that_is_none(tmp_path: Path, address: str) -> None:
+async def test_reports_an_invalid_listen_address(tmp_path: Path, address: str) -> None:
     directory = directory_of(tmp_path)
     findings = await examine(directory, config_of(directory, listen=(address,)))
     assert_finding(named(findings, "listen"), Level.FAIL, ErrorCode.INVALID_ADDRESS, address)
     assert not [found for found in findings if "this check failed" in found.text]
 
 
-async def test_multicast_dns_is_heard_or_why_not(namespace: None, tmp_path: Path) -> None:
+async def test_checks_multicast_dns(namespace: None, tmp_path: Path) -> None:
     (alone,) = await check_mdns(config_of(tmp_path, mdns=True))
     assert_finding(alone, Level.WARN, FindingCode.NO_LOCAL_NETWORK)
     here = config_of(tmp_path, mdns=True, listen=("/ip4/192.168.77.5/tcp/0",))
@@ -226,7 +226,7 @@ async def test_multicast_dns_is_heard_or_why_not(namespace: None, tmp_path: Path
     assert_finding(works, Level.OK, None, "192.168.77.5")
 
 
-def test_listening_on_loopback_while_the_others_are_far_away(tmp_path: Path) -> None:
+def test_compares_listen_scope_with_peer_addresses(tmp_path: Path) -> None:
     config = config_of(tmp_path)
     far = f"/ip4/192.0.2.1/tcp/4001/p2p/{NOBODY}"
     near = f"/ip4/127.0.0.1/tcp/4001/p2p/{NOBODY}"
@@ -253,7 +253,7 @@ def test_listening_on_loopback_while_the_others_are_far_away(tmp_path: Path) -> 
     )
 
 
-async def test_a_daemon_that_others_reach_elsewhere_or_not_at_all(tmp_path: Path) -> None:
+async def test_checks_only_the_local_addresses_of_a_daemon(tmp_path: Path) -> None:
     config = config_of(tmp_path)
     router = f"/ip4/192.0.2.1/tcp/4001/p2p/{NOBODY}"
     closed = closed_port()
@@ -274,7 +274,7 @@ async def test_a_daemon_that_others_reach_elsewhere_or_not_at_all(tmp_path: Path
     assert_finding(finding, Level.FAIL, FindingCode.NOT_LISTENING, closed)
 
 
-def test_marks_on_a_terminal_and_elsewhere() -> None:
+def test_formats_findings_with_and_without_unicode() -> None:
     findings = [
         ok("key", "closed"),
         warn("nat", FindingCode.LOOPBACK_ONLY, "behind a router", "forward a port"),

@@ -130,7 +130,7 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Finding], dict[
         ("no peer", Level.FAIL, DialFault.NO_ADDRESS, ["/p2p/"]),
     ],
 )
-def test_whoever_answers_is_named(
+def test_identifies_each_kind_of_peer_or_server(
     seen: tuple[list[Finding], dict[str, str], float],
     who: str,
     level: Level,
@@ -141,11 +141,11 @@ def test_whoever_answers_is_named(
     assert_finding(named(findings, "peer", where[who]), level, code, *values)
 
 
-def test_nobody_keeps_the_doctor_waiting(seen: tuple[list[Finding], dict[str, str], float]) -> None:
+def test_dials_concurrently(seen: tuple[list[Finding], dict[str, str], float]) -> None:
     assert seen[2] < 20.0, "steps have 5 s each, and all walks go at once"
 
 
-async def test_the_other_side_hears_of_the_mismatch_too(tmp_path: Path) -> None:
+async def test_sends_its_hello_despite_a_mismatch(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     heard = list[bytes]()
     async with member(hello("meadow"), heard=heard) as address:
@@ -171,7 +171,7 @@ class Careless(OpenAdmission):
         self.tag = tag
 
 
-async def test_whoever_does_not_let_us_in_is_named(tmp_path: Path) -> None:
+async def test_distinguishes_admission_failures(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     ring = keyring.create_keyring(OTHER, SWARM)
     key_file.save(directory, ring)
@@ -195,7 +195,7 @@ async def test_whoever_does_not_let_us_in_is_named(tmp_path: Path) -> None:
     assert_finding(named(findings, "peer", in_the_open), Level.FAIL, DialFault.OPEN_SWARM)
 
 
-async def test_a_peer_whose_clock_is_ahead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reports_clock_skew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = directory_of(tmp_path)
     async with member(hello()) as address:
         assert_finding(
@@ -214,7 +214,7 @@ async def test_a_peer_whose_clock_is_ahead(tmp_path: Path, monkeypatch: pytest.M
     assert_finding(named(findings, "peer", address), Level.OK, None, "same swarm")
 
 
-async def test_relays_and_whom_they_lead_to(tmp_path: Path) -> None:
+async def test_checks_relays_and_circuits(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     async with contextlib.AsyncExitStack() as stack:
         relay = await stack.enter_async_context(member(hello("meadow"), relay=True))
@@ -255,7 +255,7 @@ def invitation_to(swarm: str, expires_in_s: float = 3600.0) -> str:
     )
 
 
-async def test_an_invitation_that_has_expired(tmp_path: Path) -> None:
+async def test_reports_an_expired_invitation(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     finding = named(
         await examine(directory, config_of(directory), [invitation_to(SWARM, -3600)]), "invitation"
@@ -264,7 +264,7 @@ async def test_an_invitation_that_has_expired(tmp_path: Path) -> None:
     assert "p2pnode invite" in finding.next
 
 
-async def test_an_invitation_that_is_damaged(tmp_path: Path) -> None:
+async def test_reports_a_damaged_invitation_without_quoting_it(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     text = invitation_to(SWARM)
     damaged = text[:40] + ("2" if text[40] != "2" else "3") + text[41:]
@@ -275,7 +275,7 @@ async def test_an_invitation_that_is_damaged(tmp_path: Path) -> None:
         assert text[20:40] not in shown, "nothing of it is shown"
 
 
-async def test_an_invitation_to_another_swarm_than_the_directories(tmp_path: Path) -> None:
+async def test_reports_an_invitation_to_another_swarm(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     key_file.save(directory, replace(keyring.create_keyring(OTHER, SWARM), created=b""))
     finding = named(
@@ -286,7 +286,7 @@ async def test_an_invitation_to_another_swarm_than_the_directories(tmp_path: Pat
     )
 
 
-async def test_a_good_invitation_leads_to_its_maker(tmp_path: Path) -> None:
+async def test_dials_the_inviter_of_a_valid_invitation(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     seed = os.urandom(32)
     ring = keyring.create_keyring(Identity(seed), "meadow")

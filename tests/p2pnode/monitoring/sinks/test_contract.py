@@ -42,7 +42,7 @@ def opened(tmp_path: Path) -> Callable[[str], MetricSink]:
 
 
 @each_sink
-def test_it_takes_whatever_is_known_and_can_be_opened_again(
+def test_sink_accepts_partial_measurements_and_reopens(
     opened: Callable[[str], MetricSink], name: str
 ) -> None:
     for _ in range(2):
@@ -54,7 +54,7 @@ def test_it_takes_whatever_is_known_and_can_be_opened_again(
 
 
 @each_sink
-async def test_a_node_records_with_it(
+async def test_node_records_to_the_sink(
     make: Callable[..., Node], opened: Callable[[str], MetricSink], name: str
 ) -> None:
     opened(name).close()
@@ -65,7 +65,7 @@ async def test_a_node_records_with_it(
 
 
 @each_sink
-def test_it_is_imported_only_when_it_is_asked_for(name: str) -> None:
+def test_sink_is_imported_lazily(name: str) -> None:
     """Its file may need a package that p2pnode doesn't."""
     module, _, made = SINKS[name].partition(":")
     assert importlib.util.find_spec(module), f"{module} doesn't exist"

@@ -27,7 +27,7 @@ Serve = Callable[[str], int]
 
 @pytest.fixture
 def serve(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Serve]:
-    caplog.set_level(logging.INFO, "p2pnode.integrations")
+    caplog.set_level(logging.INFO, "p2pnode")
     with ExitStack() as stack:
 
         def at(host: str) -> int:
@@ -51,7 +51,7 @@ def ask(port: int, name: str = "127.0.0.1", accept: str = "*/*") -> tuple[int, s
     return answer.status, text
 
 
-def test_idle_and_slow_clients_cost_no_thread_and_are_let_go(
+def test_slow_clients_use_no_thread_and_are_disconnected(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(web, "REQUEST_S_MAX", 0.3)
@@ -73,7 +73,7 @@ def test_idle_and_slow_clients_cost_no_thread_and_are_let_go(
     assert "\np2pnode_steps_total 3.0\n" in text
 
 
-def test_a_foreign_page_reads_nothing_on_loopback(serve: Serve) -> None:
+def test_refuses_unknown_host_names_on_loopback(serve: Serve) -> None:
     port = serve("127.0.0.1")
     assert [ask(port, name)[0] for name in ("evil.example", f"evil.example:{port}", "")] == [
         403,

@@ -23,7 +23,7 @@ from p2pnode.monitoring.sinks.base import Measurements, NodeInfo
 from p2pnode.monitoring.sinks.prometheus import COUNTERS, GAUGES, Prometheus
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder
 from p2pnode.monitoring.status import SinkStatus
-from p2pnode.node.status import NodeReport
+from p2pnode.node.reports import NodeReport
 from tests.project.house_rules import ROOT
 from tests.support.errors import raises
 from tests.support.nodes import make as make
@@ -37,7 +37,7 @@ def info(tmp_path: Path) -> NodeInfo:
 
 
 def served(text: str) -> str:
-    """What Prometheus is told at the address that the log names."""
+    """Fetch the metrics page from the address in the log."""
     (address,) = re.findall(r"http://\S+/metrics", text)
     with urllib.request.urlopen(address, timeout=COME_S) as answer:
         return answer.read().decode()
@@ -46,7 +46,7 @@ def served(text: str) -> str:
 async def test_a_node_serves_its_newest_numbers(
     make: Callable[..., Node], caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, "p2pnode.integrations")
+    caplog.set_level(logging.INFO, "p2pnode")
     async with make("alice", metrics=["prometheus:127.0.0.1:0"]) as node:
         await until(lambda: node.status().metrics[0].recorded > 2)
         page = await asyncio.to_thread(served, caplog.text)
@@ -83,7 +83,7 @@ def test_every_measurement_has_a_name_for_prometheus_and_grafana_asks_for_no_oth
         ("lacking", ErrorCode.MISSING_PACKAGE, "pip install nobody_has_this"),
     ],
 )
-async def test_a_setting_that_can_never_work_ends_the_start(
+async def test_invalid_sink_setting_fails_the_start(
     make: Callable[..., Node],
     monkeypatch: pytest.MonkeyPatch,
     setting: str,
@@ -133,7 +133,7 @@ def moody(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[Measurements],
     return lambda mood: monkeypatch.setattr(Moody, "mood", staticmethod(mood), raising=False)
 
 
-async def test_a_sink_that_fails_is_told_of_once_and_used_again(
+async def test_failing_sink_is_reported_and_retried(
     info: NodeInfo,
     moody: Callable[[Callable[[Measurements], None]], None],
 ) -> None:
@@ -159,7 +159,7 @@ async def test_a_sink_that_fails_is_told_of_once_and_used_again(
     assert len(Kept.taken) == 4, "the other goes on"
 
 
-async def test_a_sink_that_hangs_holds_up_nobody(
+async def test_hung_sink_does_not_block_others(
     info: NodeInfo,
     moody: Callable[[Callable[[Measurements], None]], None],
     monkeypatch: pytest.MonkeyPatch,
@@ -180,10 +180,10 @@ async def test_a_sink_that_hangs_holds_up_nobody(
     let_go.set()
 
 
-def test_a_taken_port_is_told_and_tried_again(
+def test_port_in_use_is_reported_and_retried(
     info: NodeInfo, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, "p2pnode.integrations")
+    caplog.set_level(logging.INFO, "p2pnode")
     first = Prometheus(info, "127.0.0.1:0")
     port = re.findall(r":(\d+)/metrics", caplog.text)[0]
     second = sinks.SinkThread(f"prometheus:127.0.0.1:{port}", info)

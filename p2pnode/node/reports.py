@@ -1,0 +1,137 @@
+"""A node's figures after each evaluation, for `Node.reports`, metric sinks and the history."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from p2pnode.node.components import Components
+from p2pnode.protocols.gossip.mode import GossipStatus
+from p2pnode.protocols.ledger.status import LedgerStatus
+
+MAX_QUEUED_REPORTS = 16  # Per subscriber. The oldest are dropped first.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeReport:
+    """A node's main figures. A value is None if it is unknown or does not apply.
+
+    Attributes:
+        age: Local steps of all nodes that the model reflects. In `sparse` mode it is an estimate.
+        steps: Local steps of this node.
+        peers: Number of active peers.
+        ledger_entries: Entries of all authors, in `sparse` and `scalars` mode.
+        test_metric: The task's metric on its test data.
+        alone_metric: The same metric for a copy of the model that never merges.
+        test_accuracy: `test_metric`, if that is an accuracy between 0 and 1.
+        alone_accuracy: `alone_metric`, if that is an accuracy.
+    """
+
+    age: int
+    steps: int
+    merges: int
+    peers: int
+    train_loss: float | None
+    test_loss: float | None
+    test_accuracy: float | None
+    alone_accuracy: float | None
+    samples_per_second: float | None
+    bytes_sent: int
+    bytes_received: int
+    uptime_s: float
+    ledger_entries: int | None = None
+    test_metric: float | None = None
+    alone_metric: float | None = None
+
+
+class ReportStream:
+    """Broadcasts reports. A slow subscriber delays nothing; it misses the oldest reports."""
+
+    def __init__(self) -> None:
+        self._queues: set[asyncio.Queue[NodeReport | None]] = set()
+
+    def publish(self, report: NodeReport | None) -> None:
+        """Send `report` to every subscriber. None ends their iterations."""
+        for queue in self._queues:
+            if queue.full():
+                queue.get_nowait()
+            queue.put_nowait(report)
+
+    async def listen(self) -> AsyncIterator[NodeReport]:
+        """Yield the reports that are published from now on."""
+        queue: asyncio.Queue[NodeReport | None] = asyncio.Queue(MAX_QUEUED_REPORTS)
+        self._queues.add(queue)
+        try:
+            while (report := await queue.get()) is not None:
+                yield report
+        finally:
+            self._queues.discard(queue)
+
+
+def collect_report(parts: Components, uptime_s: float) -> NodeReport:
+    """Return a node's current figures."""
+    core = parts.core.status(time.monotonic())
+    ledger = core.of(LedgerStatus)
+    if ledger is None:
+        age = core.age
+        steps = core.steps
+        merges = (core.of(GossipStatus) or GossipStatus()).merges
+    else:
+        steps = parts.jobs.ledger_jobs.last_round.steps
+        age = steps + ledger.updates
+        merges = parts.jobs.ledger_jobs.merges
+    metrics = parts.jobs.progress.metrics
+    is_accuracy = parts.ready.is_share
+    traffic = parts.transport.total
+    return NodeReport(
+        age=age,
+        steps=steps,
+        merges=merges,
+        peers=core.active_count,
+        train_loss=metrics.train_loss,
+        test_loss=metrics.test_loss,
+        test_metric=metrics.test_metric,
+        alone_metric=metrics.alone_metric,
+        test_accuracy=metrics.test_metric if is_accuracy else None,
+        alone_accuracy=metrics.alone_metric if is_accuracy else None,
+        samples_per_second=metrics.samples_per_second,
+        bytes_sent=traffic.bytes_sent,
+        bytes_received=traffic.bytes_received,
+        uptime_s=round(uptime_s, 3),
+        ledger_entries=None if ledger is None else ledger.entries,
+    )
+
+
+def measurements(parts: Components, report: NodeReport, errors: int) -> dict[str, float]:
+    """Return the values for metric sinks: the known figures of `report`, and failure counts."""
+    known = {name: value for name, value in asdict(report).items() if value is not None}
+    gossip = parts.core.status(time.monotonic()).of(GossipStatus) or GossipStatus()
+    return {
+        **known,
+        "merges_refused": gossip.merges_refused,
+        "errors": errors,
+        "trainer_restarts": parts.trainer.restarts,
+    }
+
+
+def history_figures(parts: Components, report: NodeReport) -> dict[str, Any]:
+    """Return the values for a row of the node's history (docs/watching.md)."""
+    core = parts.core.status(time.monotonic())
+    gossip = core.of(GossipStatus) or GossipStatus()
+    ledger = core.of(LedgerStatus)
+    return {
+        "age": report.age or report.ledger_entries or 0,  # `scalars` mode counts only entries.
+        "steps": report.steps or (ledger.own_steps if ledger else 0),
+        "train_loss": report.train_loss,
+        "test_loss": report.test_loss,
+        "metrics": {parts.ready.metric: report.test_metric},
+        "alone": {parts.ready.metric: report.alone_metric},
+        "merges": report.merges,
+        "merges_refused": gossip.merges_refused,
+        "bytes_sent": report.bytes_sent,
+        "bytes_received": report.bytes_received,
+        "peers": report.peers,
+    }
