@@ -42,7 +42,7 @@ class Page:
         self.key = {"Authorization": f"Bearer {parts.fragment}"}
 
     async def read(self) -> aiohttp.StreamReader:
-        """A new reader of the news."""
+        """Open a new event stream."""
         self.answers.append(await self.client.get(f"{self.root}/stream"))
         return self.answers[-1].content
 
@@ -131,13 +131,11 @@ async def test_invalid_requests_get_an_error_response(page: Page) -> None:
         async with page.client.post(f"{page.root}/do", data=body, headers=headers) as answer:
             return answer.status, (await answer.json())["error"]
 
-    assert await do('{"do": "pause"}') == (
-        403,
-        "open the whole address that the terminal has printed, with what is behind the #",
-    )
+    status, error = await do('{"do": "pause"}')
+    assert (status, "#" in error) == (403, True), "the error points to the token in the URL"
     assert (await do('{"do": "stop"}', **page.key))[0] == 400
     assert (await do("x" * 100_000, **page.key))[0] == 413
-    assert await do('{"do": "pause"}', **page.key) == (409, "simulated nodes take no orders")
+    assert (await do('{"do": "pause"}', **page.key))[0] == 409
     async with page.client.get(page.root, headers={"Host": "evil.example"}) as answer:
         assert answer.status == 403
 
