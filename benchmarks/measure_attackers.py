@@ -1,7 +1,8 @@
 """What lying members do to learning by scalars, and what `byzantine_max` leaves of it: real entries
 and ledgers, no network.
 
-    python benchmarks/measure_attackers.py digits --lies flipped largest constant --attackers 1 2 --byzantine_max 0 2 --seeds 3
+    python benchmarks/measure_attackers.py digits --lies flipped largest constant \\
+        --attackers 1 2 --byzantine_max 0 2 --seeds 3
 
 Sixteen members know unequal shares of a task's classes. In each round an honest one publishes
 `--probes` gradients, measured where the shared model was when the round began, and an attacker ten

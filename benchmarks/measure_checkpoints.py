@@ -2,9 +2,9 @@
 
 `python benchmarks/measure_checkpoints.py [WIDTH]`.
 
-Owns one process a line: a model of three linear layers of WIDTH (default 5,000: 200 MB), two steps,
-three checkpoints, and one learner resumed. Memory is what the process took beyond what it had
-before, by the kernel's count of its own pages.
+Each row is one process. It builds three linear layers of WIDTH (default 5,000: 200 MB), takes two
+steps, writes three checkpoints and resumes one learner. Memory is the growth of the process's
+private pages, as counted by the kernel.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Which code learns best in ledger mode: nodes in one process, the real arithmetic, no network.
 
-    python benchmarks/measure_codes.py digits --codes log linear sign float32 --rates 0.5 1 2 --seeds 3
+    python benchmarks/measure_codes.py digits --codes log linear sign float32 \\
+        --rates 0.5 1 2 --seeds 3
 
 Every node has its own model, sum and shard, probes `--probes` times in a row and adds its own
 entries at once; what the others found in a round reaches it after the next one, so entries are late

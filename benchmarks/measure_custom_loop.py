@@ -1,9 +1,9 @@
 """What `p2pnode.join` costs a training loop: time in `swarm.step`, and accuracy for merges that
 come late.
 
-    python benchmarks/measure_custom_loop.py times       # of a step, with nothing to do and with models of 0.1 and 25 million parameters
-    python benchmarks/measure_custom_loop.py staleness   # accuracy when a merge is added so many steps after the model was copied
-    python benchmarks/measure_custom_loop.py merges      # accuracy with and without matching of hidden units and momentum of merges
+    python benchmarks/measure_custom_loop.py times      # step time at 0.1 M and 25 M parameters
+    python benchmarks/measure_custom_loop.py staleness  # accuracy when merges arrive late
+    python benchmarks/measure_custom_loop.py merges     # effect of unit alignment and momentum
 
 The second plays eight loops that know unequal shares of the digits (Dirichlet 0.3) and merge in
 pairs every 20 steps, five seeds. No merge is later than a round: `LoopTrainer` makes the next copy

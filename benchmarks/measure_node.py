@@ -1,6 +1,8 @@
 """Time and memory of a node beside a plain training loop with the same steps, in one run.
 
-    P2PNODE_DATA=DIRECTORY python benchmarks/measure_node.py small        # digits, small (0.1 million parameters) or large (25 million)
+    P2PNODE_DATA=DIRECTORY python benchmarks/measure_node.py small
+
+The argument is digits, small (0.1 million parameters) or large (25 million).
 
 Two daemons with default settings and one thread each learn together. After a warm-up, the CPU time
 of one training process is divided by its steps, and compared with that of a plain loop. Memory is
@@ -48,7 +50,7 @@ QUIET = (
 
 def large(shard: Shard) -> Task:
     """Make Fashion-MNIST with a perceptron of 25 million parameters, SGD with momentum, and 2,000
-    test pictures.
+    test images.
     """
     import torch
     from torch import nn

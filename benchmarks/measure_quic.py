@@ -1,8 +1,8 @@
 """QUIC against TCP + Noise + Yamux, both stock libp2p 0.8.1: one stream between two processes over
 loopback.
 
-Owns nothing of p2pnode: it measures the package. `python benchmarks/measure_quic.py` prints MB/s
-and connection set-up, five of each.
+This measures py-libp2p, not p2pnode. `python benchmarks/measure_quic.py` prints throughput in MB/s
+and connection setup time, five times each.
 """
 
 from __future__ import annotations

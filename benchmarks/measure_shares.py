@@ -29,7 +29,8 @@ from p2pnode import Task
 def make_task(shard):
     images = torch.randn(4096, 784, generator=torch.Generator().manual_seed(shard.index))
     labels = (images @ torch.randn(784, 10, generator=torch.Generator().manual_seed(99))).argmax(1)
-    layers = (nn.Linear(784, {width}), nn.ReLU(), nn.Linear({width}, {width}), nn.ReLU(), nn.Linear({width}, 10))
+    hidden = (nn.Linear(784, {width}), nn.ReLU(), nn.Linear({width}, {width}), nn.ReLU())
+    layers = (*hidden, nn.Linear({width}, 10))
     return Task(
         model=nn.Sequential(*layers),
         train_data=(images, labels),

@@ -7,9 +7,9 @@ counted in `benchmarks/reliability.json` and renders the page from that file. Ro
 weren't run stay as they were, each with its own commit and date. `--short` runs what fits into a
 quarter of an hour on two cores. Exit status: 1 when anything failed or a command didn't end well.
 
-Must never write a figure that no command counted, nor the name or a path of a machine. A promise
-that was never tried says so. Source of the bound, the rule of three: with no failure in N
-independent tries, the true rate is, with 95 % confidence, below 1 - 0.05^(1/N), about 3/N.
+The page contains only figures that a command counted, and marks promises that were never tested.
+Bounds follow the rule of three: with no failure in N independent trials, the true rate is below 1 -
+0.05^(1/N), about 3/N, with 95 % confidence.
 """
 
 from __future__ import annotations
@@ -224,35 +224,42 @@ def _minutes(seconds: int) -> str:
 INTRODUCTION = """\
 # Reliability
 
-**{failures:,} failures** in the last run of each test below. Daemons were killed, disks filled up and links cut; power cuts and
-partitions were simulated. The table says how often each was tried, and what counts as a failure.
+**{failures:,} failures** in the last run of each test below. Daemons were killed, disks filled up
+and links cut; power cuts and partitions were simulated. The table says how often each was tried,
+and what counts as a failure.
 
-"At most" is the highest failure rate that the tries leave possible, with 95 % confidence. With no failure in N independent tries
-it is 1 - 0.05^(1/N), about 3/N. [What isn't covered](#what-isnt-covered) stands at the end.
+"At most" is the highest failure rate that the tries leave possible, with 95 % confidence. With no
+failure in N independent tries it is 1 - 0.05^(1/N), about 3/N. [What isn't
+covered](#what-isnt-covered) stands at the end.
 
-`python benchmarks/reliability.py` runs the commands below, counts, and writes this page; don't edit it.
+`python benchmarks/reliability.py` runs the commands below, counts, and writes this page; don't edit
+it.
 """
 
 NOT_COVERED = """\
 ## What isn't covered
 
-- **A disk that lies.** After fsync has answered, the data counts as safe. A drive that keeps it in a volatile cache breaks that
-  promise for every program. Power cuts are simulated over the order of our own writes, fsyncs and renames; SQLite's are trusted.
-  No machine was unplugged.
-- **Two faults at once**, beyond what the simulated swarms draw. If both checkpoints of a node are damaged it starts from scratch,
-  and says so.
-- **Damage within a row of `state.db`.** SQLite notices damage to its own structure, not to values, and silently drops what
-  follows damage in its log. An address or a ban of the last minutes may be altered or forgotten. Keys and checkpoints are not:
-  they have files and checksums of their own.
-- **Damage in memory.** A bit that flips in RAM before its checksum is made is saved, and sent, as it is.
-- **Many machines.** Real processes share one machine and its loopback here, four to eight at a time. A thousand nodes exist in
-  the simulator only, which runs the same core but not the transport.
+- **A disk that lies.** After fsync has answered, the data counts as safe. A drive that keeps it in
+  a volatile cache breaks that promise for every program. Power cuts are simulated over the order of
+  our own writes, fsyncs and renames; SQLite's are trusted. No machine was unplugged.
+- **Two faults at once**, beyond what the simulated swarms draw. If both checkpoints of a node are
+  damaged it starts from scratch, and says so.
+- **Damage within a row of `state.db`.** SQLite notices damage to its own structure, not to values,
+  and silently drops what follows damage in its log. An address or a ban of the last minutes may be
+  altered or forgotten. Keys and checkpoints are not: they have files and checksums of their own.
+- **Damage in memory.** A bit that flips in RAM before its checksum is made is saved, and sent, as
+  it is.
+- **Many machines.** Real processes share one machine and its loopback here, four to eight at a
+  time. A thousand nodes exist in the simulator only, which runs the same core but not the
+  transport.
 - **Long runs.** Minutes to hours, not weeks. A leak of a few bytes an hour would not be seen.
-- **GPUs.** A training process is killed, stopped and made to fail; a CUDA error was only ever an exception of the same kind.
+- **GPUs.** A training process is killed, stopped and made to fail; a CUDA error was only ever an
+  exception of the same kind.
 - **Systems other than Linux**, file systems without atomic renames, network file systems.
-- **Clocks.** If the wall clock jumps while a node is down, models that it carries look younger or older than they are, within
-  bounds.
-- **Independence.** The bound assumes tries that have nothing to do with each other; those of one process or one seed do.
+- **Clocks.** If the wall clock jumps while a node is down, its saved offers look younger or older
+  than they are, within bounds.
+- **Independence.** The bound assumes tries that have nothing to do with each other; those of one
+  process or one seed do.
 """
 
 

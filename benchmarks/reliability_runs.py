@@ -1,7 +1,7 @@
 """What `reliability.py` runs: each command, and the promises whose counts it yields.
 
-Owns the list only. A key is a test's word (`tests.project.tally`); a test holds that every word
-that is tallied has a row here.
+Each key is the name under which a test reports its counts (`tests.project.tally`). A test checks
+that every such name has a row here.
 """
 
 from __future__ import annotations

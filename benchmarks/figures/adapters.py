@@ -6,9 +6,9 @@ repository's root:
 
     python benchmarks/figures/adapters.py 0:1000 1:200 2:200
 
-An argument is seed:steps, or seed:steps:way,way for some of WAYS. Results are added to
-adapters.json, and the table is printed. Owns the runs only: entries and the length of rounds are
-the product's. There is no network, and all members are equally fast.
+Each argument is seed:steps, or seed:steps:way,way to select from WAYS. Results are added to
+adapters.json and printed as a table. Updates and round lengths come from the product's code. There
+is no network, and all members are equally fast.
 """
 
 from __future__ import annotations

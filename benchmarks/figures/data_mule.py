@@ -4,9 +4,9 @@ Run from the repository's root (a minute or two on a quiet core):
 
     python benchmarks/figures/data_mule.py
 
-Writes data_mule.json and data_mule.png beside itself, and prints the table of README.md. Owns
-nothing but the list of runs and the drawing: every curve is a `p2pnode simulate` with the changes
-named here. `--traces` writes the scenarios' contact traces again, `--draw` draws what is there.
+Writes data_mule.json beside this file and docs/figures/data_mule.png. Each curve is one run of
+`p2pnode simulate` with the overrides listed here. `--traces` regenerates the contact traces.
+`--draw` plots the saved results again.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def visits() -> list[str]:
 
 
 def pairs() -> list[str]:
-    """Everybody meets one other at a time, drawn again in each slot."""
+    """Nodes meet in pairs, drawn again in each slot."""
     draw = random.Random(1)
     lines = []
     for start in range(0, SECONDS, SLOT_S):

@@ -6,9 +6,8 @@ minute of one core for each of 48 runs; what is there already isn't run again):
 
     python benchmarks/figures/disaster.py [--seeds 3] [--jobs 1]
 
-Writes disaster.json and disaster.png beside itself and prints the table. Owns nothing but the list
-of runs and the drawing: each is a `p2pnode simulate disaster --json` with the changes named here.
-`--draw` draws what is there.
+Writes disaster.json beside this file and docs/figures/disaster.png. Each curve is one run of
+`p2pnode simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
 from __future__ import annotations

@@ -6,9 +6,8 @@ a quarter of an hour on one core):
 
     python benchmarks/figures/just_one_byte.py
 
-Writes just_one_byte.json and just_one_byte.png beside itself. Owns nothing but the list of runs and
-the drawing: every curve is a `p2pnode simulate just_one_byte --json` with the changes named here.
-`--draw` draws what is there.
+Writes just_one_byte.json beside this file and docs/figures/just_one_byte.png. Each curve is one run
+of `p2pnode simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ P2PNODE_DATA or an internet connection (20 s of one core a run, 48 runs):
 
     python benchmarks/figures/lockstep.py [--seeds 0 1 2]
 
-Writes lockstep.json beside itself and prints the table. Owns the lockstep and the list of rules;
-models, data and tasks are the simulator's. Runs that are in the file already aren't made again.
+Writes lockstep.json beside this file and prints the table. Models, data and tasks come from the
+simulator. Runs that are already in the file are skipped.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ APART = 400
 TOGETHER = 160
 LOOKS = (*range(1, 61), 80, TOGETHER)  # steps after which accuracy is measured
 CASES = {"all classes": "false", "five classes each": "true"}
-RULES = (  # and the own model's share in a merge
+RULES = (  # and the local model's share in a merge
     ("FedAvg", 0.5),
     ("FedAvg", 0.1),
     ("VarianceCorrected", 0.5),
@@ -59,7 +59,7 @@ class Lockstep:
             [other for other in self._nodes if scenario.island(other) == scenario.island(member)]
             for member in self._nodes
         ]
-        self.everybody = [list(self._nodes) for _ in self._nodes]
+        self.all_peers = [list(self._nodes) for _ in self._nodes]
 
     def step(self, rule: MergeRule | None, share: float, groups: Sequence[Sequence[int]]) -> None:
         """Train all, then merge in each node the models of its group; its own counts for
@@ -102,7 +102,7 @@ def curve(case: str, rule: str, share: float, seed: int) -> list[float]:
         swarm.step(rule_named("FedAvg"), 1 / 5, swarm.islands)
     found = [swarm.accuracy()]
     for step in range(1, TOGETHER + 1):
-        swarm.step(None if rule == "none" else rule_named(rule), share, swarm.everybody)
+        swarm.step(None if rule == "none" else rule_named(rule), share, swarm.all_peers)
         if step in LOOKS:
             found.append(swarm.accuracy())
     return found

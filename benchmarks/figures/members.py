@@ -4,8 +4,8 @@ cheaper than `sparse`.
 Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about ten minutes
 on one core):
 
-    python benchmarks/figures/members.py                      # run what members.json lacks, and print the tables
-    python benchmarks/figures/members.py cores adding         # first run again all whose names begin so
+    python benchmarks/figures/members.py               # run what members.json lacks
+    python benchmarks/figures/members.py cores adding  # also repeat the runs with these prefixes
 
 Writes members.json beside itself. The name of a run is a function of this file and its arguments.
 Times are CPU time.
@@ -451,11 +451,8 @@ def main(again: Sequence[str]) -> None:
         sep="\n",
     )
     for members in SIZES:
-        print(
-            f"| {members} | "
-            f"{' | '.join(to_good(runs, mode, members) for mode in ('sparse', 'modest', 'models'))} "
-            "|"
-        )
+        cells = [to_good(runs, mode, members) for mode in ("sparse", "modest", "models")]
+        print(f"| {members} | {' | '.join(cells)} |")
     print(
         "",
         *(

@@ -5,8 +5,8 @@ Run from the repository's root (a minute or two of one core a run):
 
     python benchmarks/figures/night.py [--seeds 3]
 
-Writes night.json and night.png beside itself. Owns nothing but the list of runs and the drawing:
-each is a `p2pnode simulate night --json` with the changes named here. `--draw` draws what is there.
+Writes night.json beside this file and docs/figures/night.png. Each curve is one run of `p2pnode
+simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
 from __future__ import annotations

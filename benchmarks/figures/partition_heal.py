@@ -6,9 +6,8 @@ a minute a run, 12 runs; for more rules, and no network between them, see lockst
 
     python benchmarks/figures/partition_heal.py [--seeds 0 1 2]
 
-Writes partition_heal.json and partition_heal.png beside itself, and prints the table. Owns nothing
-but the list of runs and the drawing: every curve is a `p2pnode simulate partition_heal --json` with
-the changes named here. `--draw` draws what is there.
+Writes partition_heal.json beside this file and docs/figures/partition_heal.png. Each curve is one
+run of `p2pnode simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
 from __future__ import annotations

@@ -4,10 +4,10 @@ Run from the repository's root:
 
     python benchmarks/figures/privacy.py members=1,4 epsilon=0,8 seed=0,1,2
 
-An argument gives values for a field of `Run`, and all combinations are run. Results are added to
-privacy.jsonl, and the means of these runs are printed. Fashion-MNIST needs P2PNODE_DATA. Owns the
-runs only: steps, entries and the length of rounds are the product's. There is no network, and all
-members are equally fast. Seeds choose split and initial weights, never samples or noise.
+Each argument gives values for a field of `Run`, and all combinations are run. Results are added to
+privacy.jsonl, and their means are printed. Fashion-MNIST needs P2PNODE_DATA. Steps, updates and
+round lengths come from the product's code. There is no network, and all members are equally fast.
+Seeds determine the split and the initial weights, but never the sampling or the noise.
 """
 
 from __future__ import annotations

@@ -2,11 +2,11 @@
 
 Run from the repository's root:
 
-    python benchmarks/figures/privacy_attacks.py attack=classes,pictures,canaries epsilon=0,8
+    python benchmarks/figures/privacy_attacks.py attack=classes,images,canaries epsilon=0,8
 
 Arguments are as for privacy.py, with the fields of `Attack`. Results are added to
-privacy_attacks.jsonl. For classes and pictures the attacker has what each member has: all entries,
-the shared model, and pictures of its own (the test set).
+privacy_attacks.jsonl. For classes and images the attacker has what each member has: all entries,
+the shared model, and images of its own (the test set).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from p2pnode.tasks.task import Task
 # a member lacks a class with a smaller share than RARE
 DELTA = 1e-5
 RARE = 0.02
-# of the model of digits; pictures have HIDDEN pixels too
+# of the model of digits; images have HIDDEN pixels too
 HIDDEN = 64
 CLASSES = 10
 THRESHOLDS = np.arange(1.0, 6.5, 0.5)  # of the audit, in standard deviations of the noise
@@ -42,7 +42,7 @@ THRESHOLDS = np.arange(1.0, 6.5, 0.5)  # of the audit, in standard deviations of
 
 @dataclass(frozen=True)
 class Attack(Run):
-    """Settings of an attack, a key of `ATTACKS`. `pictures`: of the victim.
+    """Settings of an attack, a key of `ATTACKS`. `images`: of the victim.
 
     Classes: `loss` is balanced or plain, `sampling` plain or balanced. With `rounds`, whole updates
     are averaged so many times. With `node_epsilon` each is clipped to `clip` and gets noise.
@@ -52,7 +52,7 @@ class Attack(Run):
 
     attack: str = "classes"
     members: int = 6
-    pictures: int = 1
+    images: int = 1
     loss: str = "balanced"
     sampling: str = "plain"
     rounds: int = 0
@@ -196,26 +196,26 @@ def classes(run: Attack) -> dict[str, float]:
     return {"accuracy": float((model(inputs).argmax(1) == labels).float().mean()), **found}
 
 
-def pictures(run: Attack) -> dict[str, float]:
-    """Return the correlation of a rebuilt picture with the nearest of the victim's, after five
+def images(run: Attack) -> dict[str, float]:
+    """Return the correlation of a rebuilt image with the nearest of the victim's, after five
     entries and after all.
 
-    The picture is the first singular vector of the summed changes of the first layer. `others`: for
-    as many test pictures. `membership`: the AUC of the fall of the loss, for the victim's pictures
-    against test pictures of the same class.
+    The image is the first singular vector of the summed changes of the first layer. `others`: for
+    as many test images. `membership`: the AUC of the fall of the loss, for the victim's images
+    against test images of the same class.
     """
     tasks = run.tasks()
     rng = np.random.default_rng(run.seed)
     found = {}
     total = torch.zeros(HIDDEN * HIDDEN)
-    chosen = rng.choice(len(tasks[0].train_data[1]), run.pictures, replace=False)
+    chosen = rng.choice(len(tasks[0].train_data[1]), run.images, replace=False)
     own, labels = (part[chosen] for part in tasks[0].train_data)
     tasks[0] = replace(tasks[0], train_data=(own, labels), loss=BalancedCrossEntropy(labels))
     model = copy.deepcopy(tasks[0].model)
     inputs, targets = map(torch.cat, zip(tasks[0].train_data, tasks[0].test_data, strict=True))
     common = flat(model)
     gain = torch.zeros(len(targets))
-    count = run.pictures
+    count = run.images
     for entries, (after, changes) in enumerate(by_entries(run, tasks), 1):
         gain += (
             (
@@ -287,7 +287,7 @@ def canaries(run: Attack) -> dict[str, float]:
     }
 
 
-ATTACKS = {"classes": classes, "pictures": pictures, "canaries": canaries}
+ATTACKS = {"classes": classes, "images": images, "canaries": canaries}
 
 if __name__ == "__main__":
     main(Attack(), lambda run: ATTACKS[run.attack](run), Path(__file__).with_suffix(".jsonl"))

@@ -6,9 +6,8 @@ on one core):
 
     python benchmarks/figures/sparse.py
 
-Writes sparse.json and sparse.png beside itself, and prints the table. Owns the list of runs, the
-drawing and the means alone: every curve is a `p2pnode simulate sparse --json` with the changes
-named here. `--draw` draws what is there.
+Writes sparse.json beside this file and docs/figures/sparse.png. Each curve is one run of `p2pnode
+simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Starts the child processes of a measurement, sends them commands one at a time, and stops them.
 
-Owns both ends of the protocol: one JSON list a line, commands on the child's stdin, answers on its
-stdout. A child ends when its stdin closes, so that no child outlives a parent that was killed. A
-child that doesn't end is killed by its own process id. Also has what all measurements share: their
-error, their progress, and the figures of their rounds.
+Parent and child exchange one JSON list per line: commands on the child's stdin, answers on its
+stdout. A child exits when its stdin closes, so it never outlives a killed parent. This module also
+holds the error type, progress output and statistics that all measurements share.
 """
 
 from __future__ import annotations

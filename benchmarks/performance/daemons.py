@@ -1,8 +1,7 @@
 """`python -m benchmarks.performance daemons`: measures the cost of many idle daemons, each with its
 training process.
 
-Owns the order of the measurement and its document. It starts, watches and stops the daemons as the
-demo does. Never ends a process that it did not start.
+Daemons are started, watched and stopped by the demo's code.
 """
 
 from __future__ import annotations

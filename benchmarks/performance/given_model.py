@@ -1,7 +1,7 @@
 """Replaces the training process in measurements: its models are random bytes of a given size.
 
-Owns the answers and the blob files of a training process, so that everything else of the node is
-real. It needs no torch, and learns nothing.
+It answers requests and writes blobs like a training process, so the rest of the node is real. It
+needs no torch and learns nothing.
 """
 
 from __future__ import annotations

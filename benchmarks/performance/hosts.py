@@ -1,9 +1,8 @@
 """Runs many real nodes in one process, to measure the cost of each and the time until all know each
 other.
 
-Owns the nodes. Each is complete (core, driver, SQLite, blob store, libp2p host in a thread of its
-own), except that its models are random bytes that nobody trains. All join through the first node of
-the swarm.
+Each node is complete (core, driver, SQLite, blob store and libp2p host), except that its model is
+random bytes. All nodes join through the first one.
 """
 
 from __future__ import annotations

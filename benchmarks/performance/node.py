@@ -1,9 +1,9 @@
 """Runs a real node for `python -m benchmarks.performance transfer`, in which only training is
 replaced; or a bare transport for dials.
 
-Owns the measurement of one transfer, from the offer's arrival to the last chunk verified and
-written, and of round trips through both cores. It adds to the node's work two comparisons for each
-frame, and one look at the blob directory during a transfer.
+A transfer is timed from the offer's arrival until the last chunk is verified and written. Round
+trips pass through both cores. The measurement adds two comparisons per frame, and one listing of
+the blob directory per transfer.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """`python -m benchmarks.performance scalars`: measures how fast entries of the ledger mode are
 added to a model, on one core.
 
-Owns the order of the measurement. In every round each method adds some entries once, one after the
-other, so that a slow moment of the machine affects all alike. The first round isn't counted, since
-it compiles code and fills caches. Ratios are medians of the rounds' ratios. Speeds are in
-parameters times entries per second of CPU time; each method uses one core.
+In each round, all methods run in turn, so that a busy machine affects them alike. The first round
+compiles code and fills caches, and is not counted. Ratios are medians of the per-round ratios.
+Speeds are in parameters times entries per second of CPU time, on one core.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """`python -m benchmarks.performance simulate`: measures the speed and memory of simulations with
 many nodes, beside gossipy where it is installed.
 
-Owns the order of the measurements and their document. Each measurement runs in a process of its
-own, one after the other (`benchmarks/performance/simulator_run.py`). Ours and gossipy's follow each
-other, so that a busy machine slows both.
+Each measurement runs in its own process (`simulator_run.py`). p2pnode and gossipy alternate, so
+that a busy machine slows both.
 """
 
 from __future__ import annotations

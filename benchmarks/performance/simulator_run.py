@@ -1,10 +1,9 @@
 """One measurement of the simulator, or of gossipy at the same work: a process that prints one JSON
 document.
 
-Owns the work: samples, models, nodes, rounds. `python -m benchmarks.performance simulate` starts
-these processes one after the other, so that each has its own peak of memory. Speeds are by the
-clock, with as many threads as torch takes by itself, since users wait by the clock. Must never
-download anything.
+`python -m benchmarks.performance simulate` starts these processes one at a time, so that each has
+its own peak memory. Speeds use wall-clock time and torch's default number of threads. Nothing is
+downloaded.
 
 Both sides: SGD, an epoch in each update, one received model merged before it, all merges kept;
 tests of models aren't counted. Gossipy (`gossipy-dfl`, Polato 2022) hands models over in memory,

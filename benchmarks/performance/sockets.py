@@ -1,9 +1,8 @@
 """Moves bytes over a plain asyncio connection, TCP or TLS 1.3, for comparison.
 
-Owns both ends, each a process of its own, and the check that the bytes arrive as they were sent.
-The reader requests them with one byte, and receives them into a buffer of its own
-(`BufferedProtocol`), which is asyncio's fastest way. Buffers are allocated before the clock starts
-and checked after it has stopped, so that only the transfer is measured.
+Sender and receiver are separate processes. The receiver requests the data with one byte, and reads
+it through a `BufferedProtocol`, asyncio's fastest interface. Buffers are allocated before the clock
+starts and verified after it stops.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """`python -m benchmarks.performance transfer`: measures moving a model between two nodes, and the
 same bytes by simpler methods.
 
-Owns the order of the measurement. Each method has two processes of its own for each size. In every
-round each method moves the same amount once, one after the other, so that a slow moment of the
-machine affects all alike. Ratios are medians of the rounds' ratios. The first round of each size
-isn't counted, since windows and buffers grow in it.
+Each method gets two processes for each size. In each round, all methods move the same amount in
+turn, so that a busy machine affects them alike. Ratios are medians of the per-round ratios. Windows
+and buffers grow during the first round, which is not counted.
 """
 
 from __future__ import annotations

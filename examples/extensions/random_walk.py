@@ -7,12 +7,16 @@ with its author's signature. Source: Ormándi, Hegedűs and Jelasity 2013.
 1. Copy this file to `protocols/gossip/random_walk.py`.
 2. Add it to `MODES` in `protocols/modes.py`:
 
-    "random-walk": Mode(f"{_HERE}.gossip.random_walk:RandomWalk", f"{_HERE}.gossip.random_walk:RandomWalkSettings", "models",
-                        _MERGES),
+    "random-walk": Mode(
+        f"{_HERE}.gossip.random_walk:RandomWalk",
+        f"{_HERE}.gossip.random_walk:RandomWalkSettings",
+        "models",
+        _MERGES,
+    ),
 
 3. Run its contract test: `python -m pytest tests/protocols/test_learning_modes.py -k random-walk`
-4. Compare it: `p2pnode simulate quickstart --compare mode=models,random-walk --set seconds=20 --set
-   target_accuracy=0`
+4. Compare it:
+   `p2pnode simulate quickstart --compare mode=models,random-walk --set target_accuracy=0`
 5. Use it: `p2pnode run --mode random-walk`
 
 A mode of several files is a package beside `protocols/gossip/`. A mode may also need:

@@ -1,5 +1,4 @@
 """Bugs planted on purpose, one at a time, to see whether the suite notices (test catalogue T4).
 
-Owns the list (`bugs.toml`), how one is put into a copy of the tree (`bugs.py`) and the command
-(`python -m tests.planted`). Must never touch the tree it runs from.
+`bugs.toml` lists the bugs, and `python -m tests.planted` plants each in a copy of the tree.
 """

@@ -1,9 +1,9 @@
 """`python -m tests.planted [NAME …] [--json] [--jobs N]`: plant each bug in a copy of the tree, and
 see which test notices.
 
-Owns the running of tests in copies and the report. What fails with a bug is run again on a copy
-without: a test that fails there too proves nothing, and doesn't count. Exit status: 0 all caught, 1
-one escaped, 2 one can't be planted or its tests can't run.
+A test that fails with a bug is run again without the bug, and counts only if it then passes. The
+exit status is 0 if all bugs were caught, 1 if one escaped, and 2 if one could not be planted or
+tested.
 """
 
 from __future__ import annotations

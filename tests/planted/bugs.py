@@ -1,7 +1,7 @@
 """A planted bug: what to replace where, why that is a bug, and which tests should notice.
 
-Owns the reading of `bugs.toml` and the replacing, in a copy of the tree. An exact text must occur
-exactly once: when the code has moved on, the bug is to be planted again, not silently skipped.
+A bug's text must occur exactly once, so that a bug whose code has changed is reported instead of
+skipped.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """What the pages for people say about the code, held against the code: the list of packages, and
 names in backquotes.
 
-Owns the list of packages in ARCHITECTURE.md, made from the first sentence or two of each package's
-`__init__.py`; renew it by `python -m tests.project.pages`. Must never import what it describes:
-everything is read from the sources.
+`python -m tests.project.pages` regenerates the package list in ARCHITECTURE.md from the first
+paragraph of each package's docstring. Sources are parsed, not imported.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """What tests counted, for docs/reliability.md: "0 failed of N".
 
-Owns the form of one line, and where it goes: the file that `P2PNODE_TALLY` names, one JSON object a
-line. Without that variable nothing is written. A test says what it counted after it has counted it,
-and before it judges, so that failures are on record too.
+Counts are appended as JSON lines to the file that `P2PNODE_TALLY` names, if it is set. A test
+reports its counts before it asserts, so that failures are recorded too.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The examples in examples/extensions work: each is added to a copy of the tree as its docstring
 says, and tested there.
 
-Owns the form of these docstrings. Three numbered steps say what a reader does:
+Each example's docstring has three numbered steps:
 
 1. "Copy this file to `PATH`."
 2. "Add it to `LIST` in `FILE`:", and the entry as an indented block. The test writes it below the

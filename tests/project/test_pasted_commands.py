@@ -1,15 +1,15 @@
 """What the documents offer for pasting works: the marked commands of each page, in their order, in
 one empty directory.
 
-Owns the marks. A comment in the line above a fenced block `sh` makes this test run it:
+A comment on the line above an `sh` block makes this test run the block:
 
 - `<!-- runs -->`: its commands end, with status 0. `<!-- runs, long -->`: the same, but it takes
   long.
 - `<!-- keeps running -->`: its last command goes on while the next blocks run, as in a terminal of
   its own.
 
-A block `python` whose first line is `# NAME.py` is a file of that name. A block without a language
-below a marked one is what that one prints. Must never need the internet.
+A `python` block whose first line is `# NAME.py` is written to that file. A block without a
+language, directly below a marked block, is its expected output. No block may need the internet.
 """
 
 from __future__ import annotations

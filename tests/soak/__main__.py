@@ -1,8 +1,7 @@
 """`python -m tests.soak [NAME …] [--kills N] [--terms N] [--minutes M] [--json]`: the long form,
 and its report.
 
-Owns the command line and nothing else. Exit status 1 when anything failed, 2 for a name that isn't
-there.
+The exit status is 1 if anything failed, and 2 for an unknown name.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Four daemons in four network namespaces that are cut into halves and joined again: one swarm by
 itself, models merged across.
 
-Owns the village: a namespace for each daemon, and one with two bridges and the trunk between them,
-which is what breaks. All of it lives as long as processes that hold it, as in
-`tests.support.nat_lab`, whose rights it needs. A trunk that is down says nothing to anybody: no
-reset, no unreachable, as when a radio link fails. Idea: catalogue M (partitions), Jepsen.
+Each daemon has a network namespace. Another namespace holds two bridges and the trunk between them.
+Namespaces live as long as the processes that hold them, and need the same privileges as
+`tests.support.nat_lab`. A trunk that is down drops packets silently, like a failed radio link. The
+idea is from Jepsen.
 """
 
 from __future__ import annotations

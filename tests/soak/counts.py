@@ -1,7 +1,6 @@
 """Counting tries: how many of how many failed, and the first reasons.
 
-Owns the words of a result, for people, for programs and for `tests.project.tally`. Several threads
-may count at once.
+Results are rendered as text, as JSON and for `tests.project.tally`. Counting is thread-safe.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """A daemon as a person starts it, which can be ended in every way and started again in its
 directory.
 
-Owns the process it started, by its id, and reads of it what anybody may: the control socket, the
-log, /proc. Never waits without a deadline, and says at the end of one what it has waited for, with
-the end of the log.
+The daemon is observed only through its control socket, its log and /proc. Every wait has a
+deadline, and a timeout reports what was awaited and the end of the log.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """What lies in the data directory of a daemon that doesn't run: the newest checkpoint, and whether
 it is whole.
 
-Owns reading from outside, by the directory's documented form and not by the daemon's code. Changes
-nothing there.
+The directory is read by its documented format, without the daemon's code, and is never changed.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Daemons behind proxies that cut, reset, delay, stall, throttle and refuse: afterwards all is as
 before.
 
-Owns the plan's course. Each daemon is announced at its proxy's address, so every link goes through
-the proxy of the one that was dialed. Idea: catalogue D8 (a churning proxy), M (faults of links).
+Each daemon announces its proxy's address, so every connection passes through the proxy of the
+daemon that was dialed.
 """
 
 from __future__ import annotations

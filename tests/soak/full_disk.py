@@ -1,9 +1,8 @@
 """A data directory on a small tmpfs that fills up: the daemon stays, says so, keeps what it has,
 and goes on when there is room.
 
-Owns a mount namespace, which ends with the process that holds it, and the tmpfs in it; nothing of
-it touches the machine's own mounts. Needs the rights to make one: `why_not` says what is missing.
-Idea: catalogue D3.
+The tmpfs lives in a mount namespace that ends with its process, so the machine's mounts are
+untouched. `why_not` reports missing privileges.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """SIGKILL at random instants, half of them aimed at what is being written: nothing durable is lost,
 and every start learns on.
 
-Owns the aim. A watched directory tells when a checkpoint or the database is written, so the blow
-falls in the middle; some blows hit the training process first, some the daemon, some both, some a
-daemon that is just starting. Idea: catalogue D1.
+A directory watch shows when a checkpoint or the database is being written, so that the kill lands
+in the middle. Kills hit the training process, the daemon, both, or a daemon that is still starting.
 """
 
 from __future__ import annotations

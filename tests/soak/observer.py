@@ -1,9 +1,8 @@
 """A daemon like the others that writes down what it hears and merges:
 `python -m tests.soak.observer JOURNAL run …`.
 
-Owns the wire tap, on the way into the core and out of it, and the journal: a JSON line for each
-offer that came in and for each merge. Changes nothing of what it looks at. `LedgerWriter` is the
-reader's side.
+It observes the core's events and effects without changing them, and writes a journal with one JSON
+line per received offer and per merge.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """SIGSTOP of a daemon, and of its training process: the others don't wait, it rejoins, and nothing
 stale is said or merged.
 
-Owns the length of the pauses. The observer is paused like the others, and its journal tells what it
-merged. A training process that is stopped counts as hung: the daemon must replace it. Idea:
-catalogue D7, D5 (hang).
+The observer is paused like the others, and its journal shows what it merged. A stopped training
+process counts as hung, and the daemon must replace it.
 """
 
 from __future__ import annotations
@@ -27,9 +26,9 @@ HANG_S_MAX = 120.0  # for the daemon to notice, and for training to go on
 def pauses(swarm: Swarm, lengths: list[float], outcome: Outcome) -> Outcome:
     """One pause for each of `lengths` (seconds), of the daemons in turn, the observer first."""
     back: list[float] = []
-    everybody = [swarm.observer, *swarm.victims]
+    members = [swarm.observer, *swarm.victims]
     for number, seconds in enumerate(lengths):
-        member = everybody[number % len(everybody)]
+        member = members[number % len(members)]
         try:
             back.append(_pause(swarm, member, seconds))
             stale = swarm.journal.read().wrong_merges(LAPTOP.offer_age_s_max)

@@ -1,9 +1,8 @@
 """What a shared model costs real daemons, while some are killed and the line between the halves of
 the swarm breaks.
 
-Owns the order of these events, and the count: all bytes that cross a home's network device, headers
-of TCP and IP included, by whichever process of a daemon that was killed. The daemons are those of
-`tests.soak.apart`, and learn by sparse updates.
+Traffic is counted at each daemon's network device, including TCP and IP headers and processes that
+were killed. The daemons are those of `tests.soak.apart`, in `sparse` mode.
 """
 
 from __future__ import annotations

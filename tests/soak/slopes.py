@@ -1,8 +1,7 @@
 """A soak of some minutes: whether memory, descriptors, threads or tasks of daemons and training
 processes grow.
 
-Owns the sampling and the fitted line. What the first third of the time shows is warming up and
-isn't judged. Idea: catalogue D8.
+A line is fitted to the samples. The first third of the run is warm-up and is ignored.
 """
 
 from __future__ import annotations

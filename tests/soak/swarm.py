@@ -1,8 +1,7 @@
 """A swarm of real daemons on loopback: one creates it, the others come in by its invitation, and
 one takes notes.
 
-Owns every process of it, from the start to the end of the block. Who takes notes is called
-`observer`, and is never killed.
+All processes end with the block. The daemon named `observer` keeps a journal and is never killed.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ SETTINGS: dict[str, Any] = {
     "listen": LOOPBACK,
     "local_steps": 5,
     "cycle_s": 0.1,  # two CPUs for five of them
-    "fan_out": 8,  # everybody hears of every model, the observer too
+    "fan_out": 8,  # Every node is offered every model, the observer too.
     CHECKPOINT_EVERY: 0.5,
     "evaluate_every_s": 5,
     "shard_count": 16,

@@ -1,9 +1,9 @@
 """SIGTERM at any instant, also during start, join, transfer and checkpoint: exit 0 within 5 s, and
 nothing is left.
 
-Owns the instants: files that appear in the data directory tell what the daemon is doing. Before its
-first file a process has nothing to end cleanly and no handler yet, so a signal may simply kill it;
-that is counted apart. Idea: catalogue D6.
+Files that appear in the data directory show which phase the daemon is in. Before its first file, a
+process has no signal handler and nothing to clean up, so a signal may simply kill it. That case is
+counted separately.
 """
 
 from __future__ import annotations

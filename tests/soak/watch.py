@@ -1,7 +1,6 @@
 """Being told at once when a file of a directory changes: Linux's inotify.
 
-Owns one descriptor for each `Watch`. Linux only, as everything in this directory. Source:
-inotify(7).
+Each `Watch` holds one inotify(7) descriptor, so this works only on Linux.
 """
 
 from __future__ import annotations
