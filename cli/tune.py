@@ -1,7 +1,4 @@
-"""`p2pnode tune`: friends fine-tune a language model together, each on texts that stay at home.
-
-Owns the flags and the lines for people. The work is in `p2pnode.recipes.tuning`.
-"""
+"""`p2pnode tune`: its flags and its output. The training is in `p2pnode.recipes.tuning`."""
 
 from __future__ import annotations
 
@@ -22,22 +19,26 @@ from p2pnode.cli.node_options import Name, Sets, assignments
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Document, Screen, counted, size
 from p2pnode.config.invitation import decode, is_invitation
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.recipes.tuning.examples import read_examples
 
 if TYPE_CHECKING:
-    from p2pnode.recipes.tuning.session import Choice, Session
+    from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
+    from p2pnode.recipes.tuning.session import TuningSession
 
 EPOCHS = 3
-# between two lines of progress; between two looks whether the shared model has changed
-SAY_S = 30.0
-SAVE_S = 5.0
-USE = """\
-wrote {out}/common (what all have learned) and {out}/mine (as your own last step left it). To use one:
-  transformers  PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("{model}", dtype="{dtype}"), "{out}/common")
-  llama.cpp     in its source directory: python convert_hf_to_gguf.py DIRECTORY_OF_THE_BASE_MODEL --outfile BASE.gguf
-                python convert_lora_to_gguf.py {out}/common --outfile adapter.gguf && llama-cli -m BASE.gguf --lora adapter.gguf
-  Ollama        a Modelfile with the lines `FROM BASE.gguf`, `ADAPTER adapter.gguf`{system}; then `ollama create tuned`"""
+PROGRESS_INTERVAL_S = 30.0
+SAVE_INTERVAL_S = 5.0  # Between two checks whether the shared model has changed.
+USAGE = """\
+wrote {out}/shared (the swarm's adapter) and {out}/local (yours, after your last step). To use one:
+  transformers  base = AutoModelForCausalLM.from_pretrained("{model}", dtype="{dtype}")
+                PeftModel.from_pretrained(base, "{out}/shared")
+  llama.cpp     in its source directory:
+                python convert_hf_to_gguf.py DIRECTORY_OF_THE_BASE_MODEL --outfile BASE.gguf
+                python convert_lora_to_gguf.py {out}/shared --outfile adapter.gguf
+                llama-cli -m BASE.gguf --lora adapter.gguf
+  Ollama        a Modelfile with the lines `FROM BASE.gguf`, `ADAPTER adapter.gguf`{system};
+                then `ollama create tuned`"""
 
 
 def tune(
@@ -45,7 +46,7 @@ def tune(
         str,
         typer.Argument(
             metavar="MODEL|INVITATION",
-            help="A model's name on Hugging Face or its directory; or a friend's line.",
+            help="A model's name on Hugging Face or its directory; or an invitation.",
         ),
     ],
     data: Annotated[
@@ -65,23 +66,23 @@ def tune(
         typer.Option(min=0, help=f"Steps in all runs together. [default: {EPOCHS} passes]"),
     ] = None,
     batch_size: Annotated[int, typer.Option(min=1, help="Examples in one step.")] = 4,
-    learning_rate: Annotated[float, typer.Option(min=0.0, help="Of AdamW.")] = 5e-4,
-    max_length: Annotated[int, typer.Option(min=8, help="Tokens of an example that count.")] = 1024,
+    learning_rate: Annotated[float, typer.Option(min=0.0, help="AdamW's learning rate.")] = 5e-4,
+    max_length: Annotated[
+        int, typer.Option(min=8, help="Examples are truncated to this many tokens.")
+    ] = 1024,
     revision: Annotated[
-        str | None, typer.Option(help="The creator's: commit of the model. [default: the newest]")
+        str | None, typer.Option(help="Creator only: commit of the model. [default: the newest]")
     ] = None,
     rank: Annotated[
         int | None,
-        typer.Option(min=1, max=256, help="The creator's: rank of the adapter. [default: 8]"),
+        typer.Option(min=1, max=256, help="Creator only: rank of the adapter. [default: 8]"),
     ] = None,
     layers: Annotated[
         str | None,
-        typer.Option(
-            help="The creator's: layers to adapt, as q_proj,v_proj. [default: all linear]"
-        ),
+        typer.Option(help="Creator only: layers to adapt, as q_proj,v_proj. [default: all linear]"),
     ] = None,
     seed: Annotated[
-        int, typer.Option(min=0, help="The creator's: seed of the adapter's initial weights.")
+        int, typer.Option(min=0, help="Creator only: seed of the adapter's initial weights.")
     ] = 0,
     stay: Annotated[
         bool, typer.Option(help="Stay in the swarm after the last step, until Ctrl-C.")
@@ -90,141 +91,178 @@ def tune(
     sets: Sets = None,
     as_json: AsJson = False,
 ) -> None:
-    """Fine-tune a language model with friends, each on texts that stay at home.
+    """Fine-tune a language model together with others, without sharing your texts.
 
-    The first friend names a model, and gets a line for the others. All train one LoRA adapter. A
-    second run continues.
+    The first member names a model and gets a command to send to the others. All members train one
+    LoRA adapter. Running the command again resumes it.
     """
-    if missing := [
-        package for package in ("trl", "peft", "datasets") if find_spec(package) is None
-    ]:
-        raise ConfigError(f"tuning needs {', '.join(missing)}; run: pip install 'p2pnode[tune]'")
-    examples = read_examples(data)
+    _check_packages()
+    training, validation = read_examples(data)
     screen = Screen(as_json)
     out = (out or Path(f"{data.stem}-tuned")).expanduser()
-    invitation = (
-        read_invitations([source])[0] if is_invitation(source) or source.startswith("@") else None
-    )
-    config = {**assignments(sets), "mode": "sparse", **({"name": name} if name else {})}
-    from p2pnode.recipes.tuning.session import Friend, Session, load
+    invitation = None
+    if is_invitation(source) or source.startswith("@"):
+        invitation = read_invitations([source])[0]
+    config: dict[str, object] = {**assignments(sets), "mode": "sparse"}
+    if name:
+        config["name"] = name
+    if steps is None:
+        steps = EPOCHS * math.ceil(len(training) / batch_size)
+    flags = {"revision": revision, "rank": rank, "layers": layers and sorted(layers.split(","))}
+    creator_flags = {key: value for key, value in flags.items() if value}
 
-    given = {"revision": revision, "rank": rank, "layers": layers and sorted(layers.split(","))}
+    # These imports take seconds, so they follow the quick checks.
+    from p2pnode.recipes.tuning.base_model import load_model
+    from p2pnode.recipes.tuning.session import TuningSession, TuningSwarm
+
     directory = out.absolute() / "node"
-    title = decode(invitation).swarm if invitation else "default"
     try:
-        choice = _choice(
-            source, invitation, directory, {key: value for key, value in given.items() if value}
-        )
-        model, tokeniser = load(choice, seed)
-        swarm = Friend(
+        spec = _resolve_spec(source, invitation, directory, creator_flags)
+        model, tokenizer = load_model(spec, seed=seed)
+        swarm = TuningSwarm(
             model,
-            title,
-            samples=len(examples[0]),
+            decode(invitation).swarm if invitation else "default",
+            samples=len(training),
             invitation=invitation,
             directory=directory,
             config=config,
         )
-    except ConfigError as error:
-        raise ConfigError(
-            re.sub(r"(?<=another )(with )?--data-dir", r"\1--out", str(error))
-        ) from None
+    except ConfigError as error:  # This command has --out where the node has --data-dir.
+        message = re.sub(r"(?<=another )(with )?--data-dir", r"\1--out", str(error))
+        raise ConfigError(message, code=error.code, subject=error.subject) from None
     try:
-        line = f"p2pnode tune {swarm.invite()} {shlex.quote('theirs' + data.suffix)}"
-        (screen.message if as_json else screen.text)(f"friends join with:\n{line}")
-        sizes = {
-            "per_device_train_batch_size": batch_size,
-            "per_device_eval_batch_size": batch_size,
-            "max_length": max_length,
-        }
-        session = Session(swarm, tokeniser, examples, out, learning_rate=learning_rate, **sizes)
+        join_command = f"p2pnode tune {swarm.invite()} {shlex.quote('theirs' + data.suffix)}"
+        show = screen.message if as_json else screen.text
+        show(f"others can join with:\n{join_command}")
+        session = TuningSession(
+            swarm,
+            tokenizer,
+            training=training,
+            validation=validation,
+            out=out,
+            batch_size=batch_size,
+            learning_rate=learning_rate,
+            max_length=max_length,
+        )
         if invitation is not None or swarm.steps:
             session.catch_up()
-        document = {"model": choice.model, "common": str(out / "common"), "mine": str(out / "mine")}
-        steps = EPOCHS * math.ceil(len(examples[0]) / batch_size) if steps is None else steps
-        _train(session, steps, document, screen, stay=stay)
+        _run(session, screen, base_model=spec.model, steps=steps, stay=stay)
     finally:
         swarm.close()
 
 
-def _choice(source: str, invitation: str | None, directory: Path, given: dict[str, Any]) -> Choice:
-    """Return what this swarm tunes.
-
-    `given`: the creator's flags, which hold only when the swarm is created.
-    """
-    from p2pnode.recipes.tuning.session import Choice, choice_in, fetch_choice
-
-    if invitation is not None and given:
-        raise ConfigError(f"the creator has chosen the {next(iter(given))}; leave that flag out")
-    kept = choice_in(directory) if invitation is None else fetch_choice(invitation, directory)
-    if kept is None:
-        return Choice(source, **given)
-    if invitation is None and replace(kept, model=source, **given) != kept:
+def _check_packages() -> None:
+    missing = [package for package in ("trl", "peft", "datasets") if find_spec(package) is None]
+    if missing:
         raise ConfigError(
-            f"{directory.parent} is tuning {kept.model}; name it without the creator's flags, or "
-            "give another --out"
+            f"tuning needs {', '.join(missing)}; run: pip install 'p2pnode[tune]'",
+            code=ErrorCode.MISSING_PACKAGE,
+            subject=missing[0],
         )
-    return kept
 
 
-def _train(session: Session, steps: int, document: Document, screen: Screen, *, stay: bool) -> None:
-    """Train between two tests, stay if wanted, and print the answer."""
-    from p2pnode.recipes.tuning.session import system_prompt
+def _resolve_spec(
+    source: str, invitation: str | None, directory: Path, creator_flags: dict[str, Any]
+) -> AdapterSpec:
+    """Return what this swarm tunes. `creator_flags` take effect only when a swarm is created."""
+    from p2pnode.recipes.tuning.adapter_spec import (
+        AdapterSpec,
+        fetch_adapter_spec,
+        read_adapter_spec,
+    )
+
+    if invitation is not None:
+        if creator_flags:
+            flag = f"--{next(iter(creator_flags))}"
+            raise ConfigError(
+                f"only the swarm's creator can choose {flag}; omit it",
+                code=ErrorCode.UNUSED_SETTING,
+                subject=flag,
+            )
+        return fetch_adapter_spec(invitation, directory)
+    stored = read_adapter_spec(directory)
+    if stored is None:
+        return AdapterSpec(source, **creator_flags)
+    if replace(stored, model=source, **creator_flags) != stored:
+        raise ConfigError(
+            f"{directory.parent} is tuning {stored.model}; name that model without the creator's "
+            "flags, or use another --out",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="--out",
+        )
+    return stored
+
+
+def _run(
+    session: TuningSession, screen: Screen, *, base_model: str, steps: int, stay: bool
+) -> None:
+    """Evaluate, train, evaluate again, optionally stay in the swarm, and print the result."""
+    from p2pnode.recipes.tuning.session import LOCAL_DIRECTORY, SHARED_DIRECTORY
 
     swarm = session.swarm
-    said = time.monotonic()
+    document: Document = {
+        "model": base_model,
+        "shared": str(session.out / SHARED_DIRECTORY),
+        "local": str(session.out / LOCAL_DIRECTORY),
+    }
+    last_report = time.monotonic()
 
-    def progress() -> None:
-        nonlocal said
-        if time.monotonic() > said + SAY_S:
-            said = time.monotonic()
-            screen.message(
-                f"step {swarm.steps} of {steps}, {counted(swarm.status().peers, 'friend')} "
-                "connected"
-            )
+    def report_progress() -> None:
+        nonlocal last_report
+        if time.monotonic() > last_report + PROGRESS_INTERVAL_S:
+            last_report = time.monotonic()
+            peers = counted(swarm.status().peers, "peer")
+            screen.message(f"step {swarm.steps} of {steps}, {peers} connected")
 
-    def test(when: str) -> None:
-        screen.message("tests the base model and both adapters")
-        found = document[when] = session.results()
-        if not screen.as_json:
-            rows = (
-                f"  {one:<7}{found[one]['loss']:6.3f}  {found[one]['answer']}"
-                for one in ("base", "mine", "common")
-            )
-            screen.text(
-                "\n".join(
-                    [f"{when}: held-out loss, and the answer to {found['question'][:200]!r}", *rows]
-                )
-            )
-
-    test("before")
-    session.train(steps, progress)
+    document["before"] = _evaluate(session, screen, "before")
+    session.train(steps, report_progress)
     session.publish()
-    merges = tested = swarm.status().merges
-    session.save_common()
-    test("after")
-    system = system_prompt(session.tokeniser)
-    dtype = str(next(swarm.model.parameters()).dtype).removeprefix("torch.")
-    system = system and f", `SYSTEM {' '.join(system.split())}`"
-    screen.message(
-        USE.format(
-            out=Path(document["common"]).parent, model=document["model"], dtype=dtype, system=system
-        )
-    )
+    merges = swarm.status().merges
+    session.save_shared()
+    document["after"] = _evaluate(session, screen, "after")
+    screen.message(_usage(session, base_model))
     if stay:
-        with suppress(KeyboardInterrupt):
-            screen.message(
-                "staying for friends who train later; what they learn goes into common/. Ctrl-C "
-                "ends this"
-            )
-            while True:
-                swarm.idle(SAVE_S)
-                if merges != (merges := swarm.status().merges):
-                    session.save_common()
-        if swarm.status().merges != tested:
-            session.save_common()
-            test("at the end")
+        _stay_until_interrupted(session, screen, saved_merges=merges)
+        if swarm.status().merges != merges:
+            session.save_shared()
+            document["at the end"] = _evaluate(session, screen, "at the end")
     sent = swarm.status().bytes_sent
     screen.answer(
         document | {"steps": swarm.steps, "bytes_sent": sent},
         message=f"{swarm.steps} steps, {size(sent)} sent",
     )
+
+
+def _evaluate(session: TuningSession, screen: Screen, title: str) -> dict[str, Any]:
+    screen.message("evaluating the base model and both adapters")
+    results = session.evaluate()
+    if not screen.as_json:
+        lines = [f"{title}: held-out loss, and the answer to {results['question'][:200]!r}"]
+        for variant in ("base", "local", "shared"):
+            result = results[variant]
+            lines.append(f"  {variant:<7}{result['loss']:6.3f}  {result['answer']}")
+        screen.text("\n".join(lines))
+    return results
+
+
+def _usage(session: TuningSession, base_model: str) -> str:
+    from p2pnode.recipes.tuning.base_model import system_prompt
+
+    prompt = system_prompt(session.tokenizer)
+    system = f", `SYSTEM {' '.join(prompt.split())}`" if prompt else ""
+    dtype = str(next(session.swarm.model.parameters()).dtype).removeprefix("torch.")
+    return USAGE.format(out=session.out, model=base_model, dtype=dtype, system=system)
+
+
+def _stay_until_interrupted(session: TuningSession, screen: Screen, *, saved_merges: int) -> None:
+    with suppress(KeyboardInterrupt):
+        screen.message(
+            "staying for members who train later; their updates go into shared/. Press Ctrl-C to "
+            "stop"
+        )
+        while True:
+            session.swarm.idle(SAVE_INTERVAL_S)
+            merges = session.swarm.status().merges
+            if merges != saved_merges:
+                saved_merges = merges
+                session.save_shared()

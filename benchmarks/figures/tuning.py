@@ -130,7 +130,7 @@ def main(model: str, texts: str, *seeds: str) -> None:
             for name, document in members.items():
                 last = document.get("at the end", document["after"])
                 figures = {
-                    variant: last[variant]["loss"] for variant in ("base", "mine", "common")
+                    variant: last[variant]["loss"] for variant in ("base", "local", "shared")
                 } | {"MB": document["bytes_sent"] / 1e6}
                 print(json.dumps({"seed": seed, "run": run, "member": name, **figures}), flush=True)
                 for key, value in figures.items():

@@ -1,8 +1,7 @@
-"""Base of the callbacks for other frameworks' trainers: joining, and exchanging the own model for
-the merged one.
+"""The base class of the callbacks for other frameworks' trainers.
 
-Owns the trained model while the merged one is in its place. Each trainer's own callback decides
-when that is.
+It joins the swarm, and swaps the merged weights into the model for evaluation and saving. Each
+framework's callback decides when to do so.
 """
 
 from __future__ import annotations
@@ -19,12 +18,13 @@ from p2pnode.protocols.encoding.tensors import parameters_of
 
 
 class LoopCallback:
-    """Callback that takes part in `swarm` while a trainer trains.
+    """Keeps a model in a swarm while a framework's trainer trains it.
 
-    The arguments are those of `p2pnode.join`.
+    The arguments are those of `p2pnode.join`, except that `samples` defaults to the length of the
+    training data.
 
-    `samples`: None for the length of the training data. `swarm`: the result of `join`, None while
-    nothing is trained.
+    Attributes:
+        swarm: The swarm handle during training, and None otherwise.
     """
 
     def __init__(
@@ -39,39 +39,38 @@ class LoopCallback:
     ) -> None:
         self._samples = samples
         self._resume = resume
-        self._begin = partial(
+        self._join_swarm = partial(
             join, swarm=swarm, invitation=invitation, data_dir=data_dir, config=config
         )
         self.swarm: Swarm | None = None
-        # The trained model, while the merged one is in its place.
-        self._own: dict[str, Tensor] | None = None
-        self._shown: list[float] = []  # sums of the merged parameters, to notice changes by others
+        # A backup of the local model while the merged weights are loaded.
+        self._local_state: dict[str, Tensor] | None = None
+        self._merged_checksums: list[float] = []  # To detect changes by other callbacks.
 
     def _join(self, model: nn.Module, loader: Any, *, resume: bool) -> None:
-        """Join with `model`, trained on the data of `loader` (a DataLoader, or None).
-
-        Raises ConfigError, one sentence.
-        """
+        """Join the swarm. `loader` is the training `DataLoader`, or None."""
         data = getattr(loader, "dataset", None)
         samples = self._samples or (len(data) if isinstance(data, Sized) else None)
-        self._own = None  # it may be of a run that an exception has ended
-        self.swarm = self._begin(model, samples=samples, resume=resume and self._resume)
+        self._local_state = None  # It may be left over from a run that raised an exception.
+        self.swarm = self._join_swarm(model, samples=samples, resume=resume and self._resume)
 
-    def _show_merged(self) -> None:
-        """Put the merged model in the place of the trained one, unless it is there."""
-        if self.swarm is not None and self._own is None:
-            self._own = self.swarm._swap_in_merged()
-            self._shown = _sums(self.swarm.model, self._own)
+    def _swap_in_merged(self) -> None:
+        """Load the merged weights, unless they are already loaded."""
+        if self.swarm is not None and self._local_state is None:
+            self._local_state = self.swarm._swap_in_merged()
+            self._merged_checksums = _checksums(self.swarm.model, self._local_state)
 
-    def _show_own(self) -> None:
-        """Put the trained model back, unless another callback has changed the weights meanwhile."""
-        if self.swarm is not None and self._own is not None:
-            if _sums(self.swarm.model, self._own) == self._shown:
-                self.swarm._restore_local(self._own)
-            self._own = None
+    def _restore_local(self) -> None:
+        """Restore the local weights, unless another callback has changed the model in the
+        meantime.
+        """
+        if self.swarm is not None and self._local_state is not None:
+            if _checksums(self.swarm.model, self._local_state) == self._merged_checksums:
+                self.swarm._restore_local(self._local_state)
+            self._local_state = None
 
 
-def _sums(model: nn.Module, names: Collection[str]) -> list[float]:
+def _checksums(model: nn.Module, names: Collection[str]) -> list[float]:
     return [
         float(value.detach().real.float().sum())
         for name, value in parameters_of(model).items()

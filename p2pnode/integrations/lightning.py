@@ -1,9 +1,7 @@
-"""`SwarmCallback` makes a script with Lightning peer-to-peer: `Trainer(…,
-callbacks=[SwarmCallback("greenhouse")])`.
+"""Peer-to-peer training for Lightning.
 
-Owns when the merged model replaces the one that is trained: while it is validated or saved, and at
-the end. Training never waits for the network. In a job of several processes the first process is
-the node.
+The merged weights replace the local ones while the model is validated or saved, and at the end of
+training. Training never waits for the network. In a distributed job, rank 0 runs the node.
 """
 
 from __future__ import annotations
@@ -15,10 +13,10 @@ from p2pnode.integrations.callback import LoopCallback
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer, callbacks
-except ImportError:  # the same under its other name
+except ImportError:  # The same library under its other name.
     from pytorch_lightning import Callback, LightningModule, Trainer, callbacks
 
-AVERAGING = tuple(
+AVERAGING_CALLBACKS = tuple(
     getattr(callbacks, name)
     for name in ("StochasticWeightAveraging", "WeightAveraging")
     if hasattr(callbacks, name)
@@ -26,82 +24,82 @@ AVERAGING = tuple(
 
 
 class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
-    """Takes part in a swarm while `Trainer.fit` runs. Arguments: see `LoopCallback`."""
+    """Keeps the model in a swarm while `Trainer.fit` runs. Takes the arguments of `p2pnode.join`.
 
-    # Optimizer steps done, so that a batch with accumulated gradients doesn't count as a step.
-    _steps = 0
+    Example:
+        ::
+
+            trainer = lightning.Trainer(callbacks=[SwarmCallback("greenhouse")])
+            trainer.fit(model, loader)
+    """
+
+    _steps = 0  # The trainer's global step at the last call of `Swarm.step`.
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        """Become the first callback, so that weights which others put into the model stay, such as
-        averaged ones.
+        """Run before all other callbacks, so that the weights they load, such as averages, are
+        kept.
         """
-        trainer.callbacks = sorted(trainer.callbacks, key=lambda one: one is not self)
+        trainer.callbacks = sorted(trainer.callbacks, key=lambda callback: callback is not self)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Join the swarm.
-
-        Raises ConfigError, one sentence, when that fails. A fit with `ckpt_path` keeps that model.
-        """
+        """Join the swarm. A fit that resumes from `ckpt_path` keeps that checkpoint's weights."""
         self._steps = trainer.global_step
         self._join(pl_module, trainer.train_dataloader, resume=self._steps == 0)
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
-        """Continue with the model that is trained."""
-        self._show_own()
+        """Continue training with the local weights."""
+        self._restore_local()
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        """Exchange models when it is time. Batches with accumulated gradients are no steps."""
-        if self.swarm is not None and trainer.global_step > self._steps:
-            self._steps = trainer.global_step
-            self.swarm.step(outputs.get("loss") if isinstance(outputs, Mapping) else outputs)
-            every = (
-                getattr(one, "_every_n_train_steps", 0) for one in trainer.checkpoint_callbacks
-            )
-            if any(steps and self._steps % steps == 0 for steps in every):
-                self._show_merged()  # it is about to be saved
+        """Exchange updates, unless this batch has only accumulated gradients."""
+        if self.swarm is None or trainer.global_step <= self._steps:
+            return
+        self._steps = trainer.global_step
+        self.swarm.step(outputs.get("loss") if isinstance(outputs, Mapping) else outputs)
+        for callback in trainer.checkpoint_callbacks:
+            interval = getattr(callback, "_every_n_train_steps", 0)
+            if interval and self._steps % interval == 0:  # The model is about to be saved.
+                self._swap_in_merged()
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Validate the merged model; it stays until the next step, so that it is also the one that
-        is saved.
+        """Load the merged weights.
+
+        They stay until the next step, so they are also the ones saved.
         """
-        self._show_merged()
+        self._swap_in_merged()
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Pass the merged model's metrics to `swarm.report` and to the node's status."""
+        """Record the merged model's scalar metrics."""
         if self.swarm is not None:
-            self.swarm.log_metrics(
-                {
-                    name: float(value)
-                    for name, value in trainer.callback_metrics.items()
-                    if value.numel() == 1
-                }
-            )
+            metrics = trainer.callback_metrics
+            scalars = {name: float(value) for name, value in metrics.items() if value.numel() == 1}
+            self.swarm.log_metrics(scalars)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Show the merged model, which is then saved after the epoch."""
-        self._show_merged()
+        """Load the merged weights for the checkpoint that follows the epoch."""
+        self._swap_in_merged()
 
     def on_save_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
-        """Save the merged model, at any other time and with more than the weights."""
-        if self.swarm is not None and self._own is None:
-            self._show_merged()
+        """Put the merged weights into a checkpoint that is saved at any other time."""
+        if self.swarm is not None and self._local_state is None:
+            self._swap_in_merged()
             checkpoint["state_dict"] = {
                 name: value.detach().clone() for name, value in pl_module.state_dict().items()
             }
-            self._show_own()
+            self._restore_local()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Leave the swarm with the merged model, or with the averaged one if another callback
-        averages weights.
-        """
-        is_averaged = any(isinstance(one, AVERAGING) for one in trainer.callbacks)
-        self._show_own()
+        """Leave the swarm with the merged weights, unless another callback has averaged them."""
+        is_averaged = any(
+            isinstance(callback, AVERAGING_CALLBACKS) for callback in trainer.callbacks
+        )
+        self._restore_local()
         if self.swarm is not None:
             self.swarm.close(keep=is_averaged)
             self.swarm = None
@@ -109,10 +107,8 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
-        """Leave the swarm with the model as it is: other processes of this job may be at another
-        step.
-        """
-        self._show_own()
+        """Leave the swarm with the local weights. Other ranks may be at a different step."""
+        self._restore_local()
         if self.swarm is not None:
             self.swarm._abort()
             self.swarm = None

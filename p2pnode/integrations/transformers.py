@@ -1,9 +1,8 @@
-"""`SwarmCallback` makes a script with Hugging Face's Trainer peer-to-peer: `Trainer(…,
-callbacks=[SwarmCallback("greenhouse")])`.
+"""Peer-to-peer training for the `Trainer` of Hugging Face transformers.
 
-Owns when the merged model replaces the one that is trained: while it is evaluated or saved, and at
-the end. Training never waits for the network. In a job of several processes (`torchrun`,
-`accelerate launch`) the first process is the node.
+The merged weights replace the local ones while the model is evaluated or saved, and at the end of
+training. Training never waits for the network. In a distributed job (`torchrun`,
+`accelerate launch`), rank 0 runs the node.
 """
 
 from __future__ import annotations
@@ -19,29 +18,35 @@ from p2pnode.integrations.callback import LoopCallback
 
 
 class _LossHook:
-    """Forward hook that keeps the loss of a step. It is copied and pickled with the model."""
+    """A forward hook that keeps the last training loss. It is copied and pickled with the model.
+
+    If the `Trainer` computes the loss itself, the outputs hold none, and merges are not validated.
+    """
 
     loss: Tensor | None = None
 
     def __call__(self, model: nn.Module, inputs: Any, outputs: Any) -> None:
-        """Keep the loss.
-
-        A Trainer with its own loss has none in the outputs; then merges aren't judged by it.
-        """
-        if model.training:
-            loss = (
-                outputs.get("loss")
-                if isinstance(outputs, Mapping)
-                else getattr(outputs, "loss", None)
-            )
-            self.loss = None if loss is None else loss.detach()
+        if not model.training:
+            return
+        if isinstance(outputs, Mapping):
+            loss = outputs.get("loss")
+        else:
+            loss = getattr(outputs, "loss", None)
+        self.loss = None if loss is None else loss.detach()
 
 
 class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
-    """Takes part in a swarm while `Trainer.train` runs. Arguments: see `LoopCallback`."""
+    """Keeps the model in a swarm while `Trainer.train` runs. Takes the arguments of `p2pnode.join`.
 
-    _losses = _LossHook()
-    _hook: RemovableHandle | None = None
+    Example:
+        ::
+
+            trainer = Trainer(model, args, train_dataset=data, callbacks=[SwarmCallback("greenhouse")])
+            trainer.train()
+    """
+
+    _loss_hook = _LossHook()
+    _hook_handle: RemovableHandle | None = None
 
     def on_train_begin(
         self,
@@ -50,76 +55,68 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         control: TrainerControl,
         *,
         model: nn.Module,
-        **others: Any,
+        **kwargs: Any,
     ) -> None:
-        """Join the swarm.
-
-        Raises ConfigError, one sentence, when that fails. `resume_from_checkpoint` keeps that
-        model.
-        """
-        self._remove_hook()  # left over from a run that an exception has ended
-        self._join(model, others.get("train_dataloader"), resume=state.global_step == 0)
-        self._losses = _LossHook()
-        self._hook = model.register_forward_hook(self._losses)
+        """Join the swarm. With `resume_from_checkpoint`, that checkpoint's weights are kept."""
+        self._remove_hook()  # It may be left over from a run that raised an exception.
+        self._join(model, kwargs.get("train_dataloader"), resume=state.global_step == 0)
+        self._loss_hook = _LossHook()
+        self._hook_handle = model.register_forward_hook(self._loss_hook)
 
     def _remove_hook(self) -> None:
-        if self._hook is not None:
-            self._hook.remove()
-            self._hook = None
+        if self._hook_handle is not None:
+            self._hook_handle.remove()
+            self._hook_handle = None
 
     def on_step_end(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Exchange models when it is time; then show the merged model if the Trainer evaluates or
-        saves next.
-        """
+        """Exchange updates, and load the merged weights if the trainer evaluates or saves next."""
         if self.swarm is not None:
-            self.swarm.step(self._losses.loss)
-            self._show_merged_if_due(control)
+            self.swarm.step(self._loss_hook.loss)
+            self._swap_in_merged_if_due(control)
 
     def on_epoch_end(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Show the merged model if the Trainer evaluates or saves after the epoch."""
-        self._show_merged_if_due(control)
+        """Load the merged weights if the trainer evaluates or saves next."""
+        self._swap_in_merged_if_due(control)
 
-    def _show_merged_if_due(self, control: TrainerControl) -> None:
+    def _swap_in_merged_if_due(self, control: TrainerControl) -> None:
         if control.should_evaluate or control.should_save:
-            self._show_merged()
+            self._swap_in_merged()
 
     def on_evaluate(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Pass the merged model's metrics to `swarm.report` and to the node's status."""
-        if self.swarm is not None and self._own is not None:
-            figures = others.get("metrics") or {}
-            self.swarm.log_metrics(
-                {
-                    name: float(value)
-                    for name, value in figures.items()
-                    if isinstance(value, int | float)
-                }
-            )
+        """Record the merged model's scalar metrics."""
+        if self.swarm is None or self._local_state is None:
+            return
+        metrics = kwargs.get("metrics") or {}
+        scalars = {
+            name: float(value) for name, value in metrics.items() if isinstance(value, int | float)
+        }
+        self.swarm.log_metrics(scalars)
 
     def on_epoch_begin(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Continue with the model that is trained."""
-        self._show_own()
+        """Continue training with the local weights."""
+        self._restore_local()
 
     on_step_begin = on_epoch_begin
 
     def on_train_end(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Leave the swarm with the merged model, or with the best one if the Trainer has just
-        loaded that.
+        """Leave the swarm with the merged weights, unless the trainer has just loaded its best
+        model.
         """
         self._remove_hook()
         is_best = bool(args.load_best_model_at_end and state.best_model_checkpoint)
         if is_best:
-            self._own = None
-        self._show_own()
+            self._local_state = None
+        self._restore_local()
         if self.swarm is not None:
             self.swarm.close(keep=is_best)
             self.swarm = None

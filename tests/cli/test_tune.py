@@ -1,6 +1,4 @@
-"""`p2pnode tune` as two friends type it, at different hours, with a tiny language model in a
-directory.
-"""
+"""`p2pnode tune` with a tiny local language model."""
 
 from __future__ import annotations
 
@@ -14,8 +12,10 @@ import torch
 from safetensors.torch import load_file
 
 import p2pnode
+from p2pnode.errors import ErrorCode
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from tests.support.commands import command
+from tests.support.errors import raises
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import wait_for
 
@@ -71,28 +71,30 @@ def adapter_in(directory: Path, base: Path) -> dict[str, torch.Tensor]:
     )
 
 
-def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_path: Path) -> None:
+def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path: Path) -> None:
     tiny_model(base := tmp_path / "base")
     for name, thing, color in (("a", "sky", "blue"), ("b", "grass", "green")):
         (tmp_path / f"{name}.jsonl").write_text(
             20 * (json.dumps({"prompt": f"what is {thing}", "completion": color}) + "\n")
         )
-    said = tmp_path / "said"
+    stderr_path = tmp_path / "said"
     words = [*P2PNODE, "tune", str(base), "a.jsonl", "--rank", "4", "--seed", "7", *QUICK]
     with (
-        said.open("w") as log,
+        stderr_path.open("w") as log,
         subprocess.Popen(
             words, cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, stderr=log, text=True
         ) as first,
     ):
         try:
             wait_for(
-                lambda: "staying for friends" in said.read_text() or first.poll() is not None,
+                lambda: (
+                    "staying for members" in stderr_path.read_text() or first.poll() is not None
+                ),
                 "the end of the first's steps",
             )
             (line,) = (
                 line
-                for line in said.read_text().splitlines()
+                for line in stderr_path.read_text().splitlines()
                 if line.startswith("p2pnode tune p2pnode1")
             )
             words = [*P2PNODE, "tune", line.split()[2], "b.jsonl", "--no-stay", *QUICK]
@@ -100,37 +102,37 @@ def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_pa
                 words, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False
             )
             assert second.returncode == 0, second.stderr
-            common = load_file(tmp_path / "b-tuned/common/adapter_model.safetensors")
+            shared = load_file(tmp_path / "b-tuned/shared/adapter_model.safetensors")
 
-            def is_common() -> bool:
-                ours = tmp_path / "a-tuned/common/adapter_model.safetensors"
+            def is_shared() -> bool:
+                ours = tmp_path / "a-tuned/shared/adapter_model.safetensors"
                 return (
                     ours.read_bytes()
-                    == (tmp_path / "b-tuned/common/adapter_model.safetensors").read_bytes()
+                    == (tmp_path / "b-tuned/shared/adapter_model.safetensors").read_bytes()
                 )
 
-            wait_for(is_common, "the second friend's work in the first one's directory")
+            wait_for(is_shared, "the second friend's work in the first one's directory")
         finally:
             first.terminate()
         ours = json.loads(first.communicate()[0])
         theirs = json.loads(second.stdout)
     assert first.returncode == 0
     assert "only 18 samples" in second.stderr
-    assert ours["after"]["mine"]["answer"] == "blue"
-    assert ours["after"]["common"]["loss"] < ours["before"]["base"]["loss"] / 2
-    assert theirs["before"]["common"]["loss"] != theirs["before"]["base"]["loss"], (
+    assert ours["after"]["local"]["answer"] == "blue"
+    assert ours["after"]["shared"]["loss"] < ours["before"]["base"]["loss"] / 2
+    assert theirs["before"]["shared"]["loss"] != theirs["before"]["base"]["loss"], (
         "it begins with the first one's work"
     )
-    assert theirs["after"]["mine"]["answer"] == "green"
-    assert {value.shape[0] for name, value in common.items() if "lora_A" in name} == {4}, (
+    assert theirs["after"]["local"]["answer"] == "green"
+    assert {value.shape[0] for name, value in shared.items() if "lora_A" in name} == {4}, (
         "the creator's rank"
     )
     assert (
         command("export", tmp_path / "out", "--data-dir", tmp_path / "b-tuned/node").returncode == 0
     )
-    for directory in ("b-tuned/common", "out"):
+    for directory in ("b-tuned/shared", "out"):
         read = adapter_in(tmp_path / directory, base)
-        assert all(torch.equal(read[name], value) for name, value in common.items()), directory
+        assert all(torch.equal(read[name], value) for name, value in shared.items()), directory
     again = subprocess.run(
         [*words, "--steps", "45"],
         cwd=tmp_path,
@@ -139,7 +141,7 @@ def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_pa
         text=True,
         check=True,
     )
-    assert "continues from step 40" in again.stderr
+    assert "resuming from step 40" in again.stderr
     assert json.loads(again.stdout)["steps"] == 45
 
 
@@ -164,29 +166,30 @@ def test_peft_reads_an_export_with_whole_layers_and_embeddings(tmp_path: Path) -
     assert torch.equal(read(words).logits, model(words).logits)
 
 
-def test_an_invitation_leaves_the_directory_of_another_swarm_as_it_is(tmp_path: Path) -> None:
-    from p2pnode.recipes.tuning.session import fetch_choice
+def test_rejects_an_output_directory_of_another_swarm(tmp_path: Path) -> None:
+    from p2pnode.recipes.tuning.adapter_spec import fetch_adapter_spec
 
     config = {"listen": ["/ip4/127.0.0.1/tcp/0"]}
     p2pnode.join(torch.nn.Linear(2, 2), data_dir=tmp_path / "ours", config=config).close()
     first = (tmp_path / "ours" / INITIAL_WEIGHTS_FILE).read_bytes()
     with (
         p2pnode.join(torch.nn.Linear(2, 2), data_dir=tmp_path / "theirs", config=config) as other,
-        pytest.raises(p2pnode.ConfigError, match="another swarm"),
+        raises(ErrorCode.OTHER_SWARM, "--out"),
     ):
-        fetch_choice(other.invite(), tmp_path / "ours")
+        fetch_adapter_spec(other.invite(), tmp_path / "ours")
     assert (tmp_path / "ours" / INITIAL_WEIGHTS_FILE).read_bytes() == first
 
 
-def test_friends_get_the_creators_commit_and_ollama_the_templates_system_prompt() -> None:
-    from p2pnode.recipes.tuning.session import Choice, load, system_prompt
+def test_records_the_base_models_commit_and_finds_its_system_prompt() -> None:
+    from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
+    from p2pnode.recipes.tuning.base_model import load_model, system_prompt
 
     try:
-        model, tokeniser = load(Choice("HuggingFaceTB/SmolLM2-135M-Instruct"), 0)
+        model, tokenizer = load_model(AdapterSpec("HuggingFaceTB/SmolLM2-135M-Instruct"), seed=0)
     except p2pnode.ConfigError as error:
         pytest.skip(str(error))
     assert len(bytes.fromhex(model.peft_config["default"].revision)) == 20
     assert (
-        system_prompt(tokeniser)
+        system_prompt(tokenizer)
         == "You are a helpful AI assistant named SmolLM, trained by Hugging Face"
     )

@@ -1,3 +1,4 @@
-"""Fine-tunes one LoRA adapter of a language model with friends, for `p2pnode tune`. trl, peft and
-datasets do the training.
+"""`p2pnode tune`: fine-tune one LoRA adapter of a language model across a swarm.
+
+The training itself is done by trl, peft and datasets.
 """

@@ -1,7 +1,7 @@
-"""Examples of a person's file: texts, or chats that end with the answer to learn.
+"""Read training examples from a user's file: plain texts or chats, in trl's formats.
 
-Owns the formats, which are trl's. Must never skip a line in silence, or load a heavy library: a
-wrong file is named at once.
+An invalid line is an error; it is never skipped. This module imports no heavy library, so an
+invalid file is reported at once.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import re
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 
-EXAMPLES_MIN = 2  # one to learn from, and one to hold out
-HELD_OUT_SHARE = 10
-HELD_OUT_MAX = 50
-# Of a long text: about 500 tokens, cut between words.
+MIN_EXAMPLES = 2  # One for training and one for validation.
+HELD_OUT_DIVISOR = 10
+MAX_HELD_OUT = 50
+# A long text is split between words, into pieces of about 500 tokens.
 PIECE = re.compile(r"(?s)\S.{0,1999}(?<=\S)(?!\S)|\S{2000}")
-FORMS = (
+FORMATS = (
     '{"text": …}, {"prompt": …, "completion": …} or {"messages": [{"role": …, "content": …}, …]}'
 )
 
@@ -27,66 +27,84 @@ Example = dict[str, Any]  # {"text": str}, or {"prompt": messages, "completion":
 
 
 def read_examples(path: Path) -> tuple[list[Example], list[Example]]:
-    """Return the examples of a .txt or .jsonl file: those to learn from, and a tenth that is held
-    out.
+    """Return the training and validation examples of a .txt or .jsonl file.
 
-    Raises ConfigError.
+    A tenth of the file is held out for validation. The split is the same in every run.
+
+    Raises:
+        ConfigError: The file is unreadable or malformed, or has too few examples.
     """
     if path.suffix not in (".txt", ".jsonl"):
-        raise ConfigError(
-            f"{path} is neither .txt nor .jsonl; give plain text, or lines of {FORMS}"
+        raise _invalid(
+            path, f"{path} is neither .txt nor .jsonl; use plain text, or lines of {FORMATS}"
         )
+    text = _read_text(path)
+    # The answers of one chat form a group, so that no validation answer is part of a training
+    # prompt.
+    groups = _parse_txt(text) if path.suffix == ".txt" else _parse_jsonl(text, path)
+    if len(groups) < MIN_EXAMPLES:
+        raise _invalid(
+            path,
+            f"{path} has {len(groups)} examples; at least {MIN_EXAMPLES} are required, and a few "
+            "hundred are better",
+        )
+    random.Random(0).shuffle(groups)
+    num_held_out = min(MAX_HELD_OUT, max(1, len(groups) // HELD_OUT_DIVISOR))
+    training = [example for group in groups[num_held_out:] for example in group]
+    validation = [group[-1] for group in groups[:num_held_out]]
+    return training, validation
+
+
+def _invalid(path: Path, message: str) -> ConfigError:
+    return ConfigError(message, code=ErrorCode.INVALID_EXAMPLES, subject=str(path))
+
+
+def _read_text(path: Path) -> str:
     try:
-        text = path.read_text("utf-8-sig")
+        return path.read_text("utf-8-sig")
     except OSError as error:
-        raise ConfigError(
-            f"{path} can't be read ({error.strerror}); give the file with your texts"
-        ) from None
+        problem = f"{path} can't be read: {error.strerror}"
     except UnicodeDecodeError as error:
         number = error.object.count(b"\n", 0, error.start) + 1
-        raise ConfigError(
-            f"line {number} of {path} isn't UTF-8; save the file in that encoding"
-        ) from None
-    # The answers of one chat stay together, or the held-out ones would be learned.
-    found: list[list[Example]] = []
-    if path.suffix == ".txt":
-        paragraphs = re.split(r"\n\s*\n", text.strip())
-        found = [
-            [one]
-            for part in (paragraphs if len(paragraphs) > 1 else text.split("\n"))
-            for one in _pieces(part)
-        ]
-    else:
-        for number, line in enumerate(text.split("\n"), 1):
-            try:
-                found += [_of_line(json.loads(line))] if line.strip() else []
-            except (ValueError, RecursionError):
-                raise ConfigError(
-                    f"line {number} of {path} is no example; write {FORMS} in one line, none of "
-                    "it empty"
-                ) from None
-            if found and found[-1][0].keys() != found[0][0].keys():
-                raise ConfigError(
-                    f"line {number} of {path} mixes plain texts with questions and answers; keep "
-                    "to one kind"
-                )
-    if len(found) < EXAMPLES_MIN:
-        raise ConfigError(
-            f"{path} has {len(found)} examples; give at least {EXAMPLES_MIN}, and better some "
-            "hundreds"
-        )
-    random.Random(0).shuffle(found)
-    held = min(HELD_OUT_MAX, max(1, len(found) // HELD_OUT_SHARE))
-    return [one for group in found[held:] for one in group], [group[-1] for group in found[:held]]
+        problem = f"line {number} of {path} isn't UTF-8; save the file in that encoding"
+    raise ConfigError(problem, code=ErrorCode.UNREADABLE_FILE, subject=str(path))
 
 
-def _pieces(text: str) -> list[Example]:
+def _parse_txt(text: str) -> list[list[Example]]:
+    """Split into paragraphs, or into lines if there is only one paragraph."""
+    paragraphs = re.split(r"\n\s*\n", text.strip())
+    parts = paragraphs if len(paragraphs) > 1 else text.split("\n")
+    return [[example] for part in parts for example in _split_text(part)]
+
+
+def _parse_jsonl(text: str, path: Path) -> list[list[Example]]:
+    groups: list[list[Example]] = []
+    for number, line in enumerate(text.split("\n"), start=1):
+        if not line.strip():
+            continue
+        try:
+            groups.append(_parse_record(json.loads(line)))
+        except (ValueError, RecursionError):
+            message = f"line {number} of {path} is invalid: expected {FORMATS}, with no empty text"
+            raise _invalid(path, message) from None
+        if groups[-1][0].keys() != groups[0][0].keys():
+            raise _invalid(
+                path, f"line {number} of {path} mixes plain texts with chats; use only one kind"
+            )
+    return groups
+
+
+def _split_text(text: str) -> list[Example]:
     return [{"text": piece} for piece in PIECE.findall(text)]
 
 
-def _of_line(line: object) -> list[Example]:
-    """Return the examples of a line: one for each answer of a chat. Raises ValueError."""
-    match line:
+def _parse_record(record: object) -> list[Example]:
+    """Return one example per answer of a chat, or per piece of a text.
+
+    Raises:
+        ValueError: The record has none of the supported formats.
+    """
+    match record:
         case {"messages": list(messages)}:
             pass
         case {"prompt": str(prompt), "completion": str(completion)}:
@@ -97,17 +115,17 @@ def _of_line(line: object) -> list[Example]:
         case {"prompt": list(prompt), "completion": list(completion)}:
             messages = prompt + completion
         case {"text": str(text)} if text.strip():
-            return _pieces(text)
+            return _split_text(text)
         case _:
             raise ValueError
-    chat = [_message(one) for one in messages]
-    answers = [at for at, one in enumerate(chat) if at and one["role"] == "assistant"]
+    chat = [_parse_message(message) for message in messages]
+    answers = [turn for turn in range(1, len(chat)) if chat[turn]["role"] == "assistant"]
     if not answers:
         raise ValueError
-    return [{"prompt": chat[:at], "completion": [chat[at]]} for at in answers]
+    return [{"prompt": chat[:turn], "completion": [chat[turn]]} for turn in answers]
 
 
-def _message(message: object) -> dict[str, str]:
+def _parse_message(message: object) -> dict[str, str]:
     match message:
         case {"role": "system" | "user" | "assistant" as role, "content": str(content)} if (
             content.strip()

@@ -1,15 +1,18 @@
-"""A person's file becomes examples; a wrong line is named with its number."""
+"""Reading the examples for `p2pnode tune`."""
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ErrorCode
 from p2pnode.recipes.tuning.examples import read_examples
+from tests.support.errors import raises
 
+INVALID = ErrorCode.INVALID_EXAMPLES
 PAIR = json.dumps({"prompt": "Who?", "completion": "Us."})
 
 
@@ -25,18 +28,20 @@ def test_a_tenth_is_held_out_and_always_the_same(count: int, held: int, tmp_path
     )
     train, held_out = read_examples(path)
     assert (len(train), len(held_out)) == (count - held, held)
-    assert len({one["text"] for one in train + held_out}) == count
+    assert len({example["text"] for example in train + held_out}) == count
     assert read_examples(path) == (train, held_out)
 
 
 def test_a_long_text_is_cut_between_words_and_loses_none(tmp_path: Path) -> None:
     words = [f"word{number}" for number in range(3000)]
     train, held_out = read_examples(written(tmp_path, "a.txt", " ".join(words)))
-    assert sorted(word for one in train + held_out for word in one["text"].split()) == sorted(words)
-    assert max(len(one["text"]) for one in train) <= 2000
+    assert sorted(
+        word for example in train + held_out for word in example["text"].split()
+    ) == sorted(words)
+    assert max(len(example["text"]) for example in train) <= 2000
 
 
-def test_each_answer_of_a_chat_is_learned_and_no_answer_of_a_held_out_chat(tmp_path: Path) -> None:
+def test_each_answer_is_an_example_and_held_out_chats_stay_whole(tmp_path: Path) -> None:
     chats = [
         [
             {"role": ("user", "assistant")[turn % 2], "content": f"{chat} {turn}"}
@@ -45,35 +50,43 @@ def test_each_answer_of_a_chat_is_learned_and_no_answer_of_a_held_out_chat(tmp_p
         for chat in range(3)
     ]
     train, (held,) = read_examples(
-        written(tmp_path, "a.jsonl", "\n".join(json.dumps({"messages": one}) for one in chats))
+        written(tmp_path, "a.jsonl", "\n".join(json.dumps({"messages": chat}) for chat in chats))
     )
-    assert sorted(len(one["prompt"]) for one in train) == [1, 1, 3, 3]
-    assert held["prompt"][0] not in [one["prompt"][0] for one in train]
+    assert sorted(len(example["prompt"]) for example in train) == [1, 1, 3, 3]
+    assert held["prompt"][0] not in [example["prompt"][0] for example in train]
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "said"),
+    ("name", "text", "code", "detail"),
     [
-        ("a.jsonl", f"{PAIR}\n\n{PAIR[:-3]}", "line 3 of .* is no example"),
-        ("a.jsonl", f'{PAIR}\n{{"question": "Who?"}}', "line 2 of .* is no example"),
+        ("a.jsonl", f"{PAIR}\n\n{PAIR[:-3]}", INVALID, "line 3 .* expected"),
+        ("a.jsonl", f'{PAIR}\n{{"question": "Who?"}}', INVALID, "line 2 .* expected"),
         (
             "a.jsonl",
             f'{PAIR}\n{{"prompt": "Who?", "completion": " "}}',
-            "line 2 of .* is no example",
+            INVALID,
+            "line 2 .* expected",
         ),
         (
             "a.jsonl",
             f'{PAIR}\n{{"messages": [{{"role": "user", "content": "Who?"}}]}}',
-            "line 2 of .* is no example",
+            INVALID,
+            "line 2 .* expected",
         ),
-        ("a.jsonl", f'{PAIR}\n{{"text": "Dear all"}}', "line 2 of .* mixes"),
-        ("a.txt", "Dear all\nGrüße".encode("latin-1"), "line 2 of .* isn't UTF-8"),
-        ("a.jsonl", PAIR, "has 1 examples; give at least 2"),
-        ("a.csv", "", "neither .txt nor .jsonl"),
+        ("a.jsonl", f'{PAIR}\n{{"text": "Dear all"}}', INVALID, "line 2 .* mixes"),
+        (
+            "a.txt",
+            "Dear all\nGrüße".encode("latin-1"),
+            ErrorCode.UNREADABLE_FILE,
+            "line 2 .* UTF-8",
+        ),
+        ("a.jsonl", PAIR, INVALID, "1 examples.* 2"),
+        ("a.csv", "", INVALID, ".txt .* .jsonl"),
     ],
 )
-def test_a_wrong_file_is_named_in_one_sentence(
-    name: str, text: str | bytes, said: str, tmp_path: Path
+def test_rejects_an_invalid_file_with_its_line_number(
+    name: str, text: str | bytes, code: ErrorCode, detail: str, tmp_path: Path
 ) -> None:
-    with pytest.raises(ConfigError, match=said):
+    with raises(code, str(tmp_path / name)) as caught:
         read_examples(written(tmp_path, name, text))
+    assert re.search(detail, str(caught.value))

@@ -1,0 +1,102 @@
+"""Load a base model with a new LoRA adapter.
+
+A peer may have named the model, so its code is never run and its pickles are never read.
+"""
+
+from __future__ import annotations
+
+import warnings
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+from huggingface_hub import try_to_load_from_cache
+from peft import LoraConfig, get_peft_model
+from transformers import (
+    AutoModelForCausalLM,
+    AutoTokenizer,
+    set_seed,
+)
+from transformers.utils import logging
+
+from p2pnode.errors import ConfigError, ErrorCode, first_line
+from p2pnode.loop.notices import notify
+from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
+
+# For models that have no chat template.
+PLAIN_CHAT_TEMPLATE = (
+    "{% for m in messages %}{{ m.content }}"
+    "{{ eos_token if m.role == 'assistant' else '\n' }}{% endfor %}"
+)
+
+
+def load_model(spec: AdapterSpec, *, seed: int) -> tuple[Any, Any]:
+    """Return the PEFT model, in the best precision for this machine, and its tokenizer.
+
+    Args:
+        spec: The base model and the adapter.
+        seed: The seed of the adapter's initial weights.
+
+    Raises:
+        ConfigError: The model is unavailable, or is not a language model with safetensors weights.
+    """
+    warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects this setting itself.
+    logging.disable_progress_bar()
+    notify(f"loading {spec.model}")
+    try:
+        base = AutoModelForCausalLM.from_pretrained(
+            spec.model,
+            revision=spec.revision,
+            dtype=_best_dtype(),
+            use_safetensors=True,
+            trust_remote_code=False,
+        )
+        tokenizer = AutoTokenizer.from_pretrained(
+            spec.model, revision=spec.revision, trust_remote_code=False
+        )
+        set_seed(seed)
+        lora = LoraConfig(
+            task_type="CAUSAL_LM",
+            r=spec.rank,
+            lora_alpha=2 * spec.rank,
+            target_modules=spec.layers or "all-linear",
+        )
+        model = get_peft_model(base, lora, revision=spec.revision or _cached_commit(spec.model))
+    except (OSError, ValueError) as error:
+        raise ConfigError(
+            f"'{spec.model}' can't be tuned ({first_line(error)}); it must be a language model "
+            "with safetensors weights",
+            code=ErrorCode.UNUSABLE_BASE_MODEL,
+            subject=spec.model,
+        ) from None
+    tokenizer.chat_template = tokenizer.chat_template or PLAIN_CHAT_TEMPLATE
+    return model, tokenizer
+
+
+def system_prompt(tokenizer: Any) -> str:
+    """Return the system prompt that the chat template adds by default. Ollama needs it stated."""
+    question = {"role": "user", "content": "?"}
+    marker = {"role": "system", "content": "\0"}
+    with suppress(Exception):  # Some templates accept no system prompt.
+        default = tokenizer.apply_chat_template([question], tokenize=False)
+        marked = tokenizer.apply_chat_template([marker, question], tokenize=False)
+        prefix, suffix = marked.split("\0")
+        if default.startswith(prefix) and default.endswith(suffix):
+            return str(default[len(prefix) : -len(suffix)])
+    return ""
+
+
+def _best_dtype() -> torch.dtype:
+    if not torch.cuda.is_available():
+        return torch.float32
+    has_bfloat16 = torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.bfloat16 if has_bfloat16 else torch.float16
+
+
+def _cached_commit(model: str) -> str | None:
+    """Return the commit of a model just loaded from the hub, so later members get the same one."""
+    if Path(model).is_dir():
+        return None
+    path = try_to_load_from_cache(model, "config.json")
+    return Path(path).parent.name if isinstance(path, str) else None
