@@ -1,7 +1,7 @@
 """What real daemons learn of a task in a given time, and what it costs them in bytes: scalars,
 sparse updates, or models.
 
-    python benchmarks/measure_daemons.py sentiment --mode scalars --seconds 600
+    python benchmarks/measure_daemons.py examples/sentiment.py:make_task --mode scalars --seconds 600
 
 Four daemons on this machine over loopback, even shards, one thread each. Prints now and then how
 many steps or entries there are and the nodes' mean test loss and accuracy; at the end a JSON

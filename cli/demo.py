@@ -93,9 +93,7 @@ def demo(
     ] = None,
     task: Annotated[
         str,
-        typer.Option(
-            help="digits, fashion-mnist, mnist, sentiment, module:function or path.py:function."
-        ),
+        typer.Option(help="digits, fashion-mnist, mnist, module:function or path.py:function."),
     ] = "digits",
     alpha: Annotated[
         float,

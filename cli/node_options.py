@@ -24,9 +24,7 @@ TaskName = Annotated[
     str | None,
     typer.Option(
         "--task",
-        help=(
-            "digits, fashion-mnist, mnist, sentiment, or yours: module:function, path.py:function."
-        ),
+        help=("digits, fashion-mnist, mnist, or yours: module:function, path.py:function."),
     ),
 ]
 ModeOption = Annotated[

@@ -10,10 +10,10 @@ are refused. For another model change `BASE` and `target_modules`, for another t
 
 import torch
 from peft import LoraConfig, get_peft_model
+from sentiment import reviews
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from p2pnode import Shard, Task
-from p2pnode.tasks.sentiment import reviews
 
 BASE = "sentence-transformers/all-MiniLM-L6-v2"
 TESTS = 500

@@ -139,8 +139,7 @@ class Config:
     )
     task: str = _key(
         "digits",
-        "What to train: digits, fashion-mnist, mnist, sentiment, or yours: module:function, "
-        "path.py:function.",
+        "What to train: digits, fashion-mnist, mnist, or yours: module:function, path.py:function.",
         empty=False,
     )
     listen: tuple[str, ...] = _key(

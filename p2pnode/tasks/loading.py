@@ -29,7 +29,6 @@ BUILT_IN: Mapping[str, str] = {
     "digits": "p2pnode.tasks.digits:digits",
     "fashion-mnist": "p2pnode.tasks.images:fashion_mnist",
     "mnist": "p2pnode.tasks.images:mnist",
-    "sentiment": "p2pnode.tasks.sentiment:sentiment",
 }
 # Imported task files, each with its modification time in nanoseconds.
 _imported_files: dict[Path, tuple[int, ModuleType]] = {}

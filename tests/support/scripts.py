@@ -1,8 +1,8 @@
-"""Scripts that train with torch, each in a fork of one process that has imported what all need.
+"""Run training scripts in forks of one process that has already imported their dependencies.
 
-By itself a script spends 7 seconds of a CPU on imports, and with a framework 15. Owns that one
-process, which is multiprocessing's fork server and ends with the tests'. A script runs as it
-stands, as `__main__`, with arguments and an environment of its own.
+A script would otherwise spend 7 CPU seconds on imports, or 15 with a framework. The parent is
+multiprocessing's fork server, which ends with the test process. Each script runs unchanged, as
+`__main__`, with its own arguments and environment.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ def run_script(path: Path, *arguments: str | Path) -> None:
 
 @contextmanager
 def forked(
-    work: Callable[..., None], *arguments: Any, said: Path, count: int = 1, **environment: object
+    work: Callable[..., None], *arguments: Any, output: Path, count: int = 1, **environment: object
 ) -> Iterator[list[BaseProcess]]:
     """A process that does `work`, on this machine alone, and is killed at the end; what it prints
-    goes into the file `said`.
+    goes into the file `output`.
 
     `count`: of processes that do it together, as `torchrun` starts them. The first one's words are
     kept.
@@ -64,8 +64,8 @@ def forked(
         variables = {
             name: str(value) for name, value in {**ALONE, **environment, **job, **place}.items()
         }
-        its = (work, arguments, Path(os.devnull) if rank else said, variables)
-        processes.append(_forks.Process(target=_work, args=its, daemon=True))
+        args = (work, arguments, Path(os.devnull) if rank else output, variables)
+        processes.append(_forks.Process(target=_work, args=args, daemon=True))
     try:
         for process in processes:
             process.start()
@@ -79,16 +79,16 @@ def forked(
 def _work(
     work: Callable[..., None],
     arguments: tuple[Any, ...],
-    said: Path,
+    output: Path,
     environment: Mapping[str, str],
 ) -> None:
-    with said.open("w") as file:
+    with output.open("w") as file:
         os.dup2(file.fileno(), 1)
     os.environ.update(environment)
     work(*arguments)
 
 
 def _free_port() -> int:
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        return int(listener.getsockname()[1])

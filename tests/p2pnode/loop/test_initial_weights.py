@@ -109,7 +109,7 @@ def test_a_daemon_takes_over_a_loops_initial_weights_and_a_stranger_gets_none(
     ).read_bytes()
 
 
-def test_a_newcomer_whose_inviter_was_off_takes_the_weights_over_at_its_next_start(
+def test_newcomer_fetches_initial_weights_at_its_next_start_if_the_inviter_was_offline(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ours = adapted(1, torch.float32)

@@ -1,6 +1,4 @@
-"""Loops as people run them: folds in one script, notebook cells that are run again or interrupted,
-and `kill -9`.
-"""
+"""Training loops that are interrupted, run again or killed, and what they report on stderr."""
 
 from __future__ import annotations
 
@@ -69,7 +67,7 @@ def ctrl_c_at_call(number: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("level", [None, logging.INFO, logging.ERROR])
-def test_a_line_is_on_stderr_once_however_logging_is_set(
+def test_notice_appears_once_on_stderr_with_any_logging_setup(
     level: int | None,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -104,7 +102,7 @@ def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["models", "sparse"])
-def test_a_cell_that_is_interrupted_and_run_again(
+def test_resumes_after_ctrl_c_and_a_second_join(
     mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = {**ALONE, "mode": mode}
@@ -123,8 +121,8 @@ def test_a_cell_that_is_interrupted_and_run_again(
     with p2pnode.join(again, data_dir=tmp_path / "n", config=config) as second:
         assert second.steps == first.steps
         assert all(
-            torch.equal(one, other)
-            for one, other in zip(again.parameters(), model.parameters(), strict=True)
+            torch.equal(parameter, other)
+            for parameter, other in zip(again.parameters(), model.parameters(), strict=True)
         )
     [line] = capsys.readouterr().err.splitlines()
     assert line.startswith(f"p2pnode: resuming from step {first.steps:,} in {tmp_path / 'n'}")
@@ -145,25 +143,25 @@ def test_a_merge_that_is_rolled_back_names_the_peer(
         ) as bob,
         p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
     ):
-        said = ""
+        stderr = ""
 
-        def is_said() -> bool:
-            nonlocal said
+        def is_reported() -> bool:
+            nonlocal stderr
             trained(theirs, bob, 20)
             for _ in range(20):  # this loop dislikes every change
                 us.step(
                     0.001 + 1e3 * float((ours[0].weight - network()[0].weight).detach().abs().sum())
                 )  # type: ignore[index]
-            said += capsys.readouterr().err
+            stderr += capsys.readouterr().err
             # The name comes seconds after the first models.
-            return "p2pnode: rolled back a merge with bob" in said
+            return "p2pnode: rolled back a merge with bob" in stderr
 
-        wait_for(is_said, "the line")
+        wait_for(is_reported, "the line")
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["sparse", "models"])
-def test_a_fast_loop_gets_the_merged_model_or_is_told_that_it_doesnt(
+def test_merged_loads_a_recent_merge_and_reports_a_stale_one(
     mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A small model is many rounds ahead within milliseconds.
@@ -182,28 +180,28 @@ def test_a_fast_loop_gets_the_merged_model_or_is_told_that_it_doesnt(
             trained(ours, us, 10)
             return us._merge_counts[True] > 0
 
-        def is_own() -> bool:
-            own = nn.utils.parameters_to_vector(ours.parameters())
+        def is_local() -> bool:
+            local = nn.utils.parameters_to_vector(ours.parameters())
             with us.merged():
-                return torch.equal(nn.utils.parameters_to_vector(ours.parameters()), own)
+                return torch.equal(nn.utils.parameters_to_vector(ours.parameters()), local)
 
         wait_for(has_merged, "a merge")
         us._loop.steps += 1_000_000  # before the node could ask for a copy
         with torch.no_grad():
             next(ours.parameters()).add_(0.01)
         monkeypatch.setattr("p2pnode.loop.swarm.RECENT_MERGE_S", COME_S)
-        assert not is_own()
+        assert not is_local()
         assert "out of date" not in capsys.readouterr().err
         monkeypatch.setattr("p2pnode.loop.swarm.RECENT_MERGE_S", 0.0)
-        assert [is_own(), is_own()] == [True, True]
+        assert [is_local(), is_local()] == [True, True]
         assert capsys.readouterr().err.count("p2pnode: the merged model is out of date") == 1
         monkeypatch.setattr("p2pnode.loop.swarm.RECENT_MERGE_S", COME_S)
         us.close(keep=True)
-        assert is_own(), "after the end nothing would bring the loop's own model back"
+        assert is_local(), "after the end nothing would bring the loop's own model back"
 
 
 @pytest.mark.long
-def test_a_killed_loop_is_no_error_of_its_node(tmp_path: Path) -> None:
+def test_node_exits_cleanly_when_the_loop_is_killed(tmp_path: Path) -> None:
     assert (
         subprocess.run(
             [sys.executable, "-c", KILLED, tmp_path / "n"], env=environment(), check=False
@@ -235,7 +233,9 @@ def test_merges_reach_all_parameters_whatever_state_dict_returns(layer: nn.Modul
             nn.init.ones_(value)
 
 
-def test_a_suspended_daemon_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_fails_if_the_daemon_is_suspended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(node_process, "ask", partial(ask, timeout=0.05))
     with socket.socket(socket.AF_UNIX) as loops, socket.socket(socket.AF_UNIX) as control:
         for silent, name in ((loops, LOOP_SOCKET), (control, SOCKET_FILE)):

@@ -76,8 +76,8 @@ def changes(loop: LoopModel) -> dict[str, Tensor]:
     }
 
 
-def same(one: dict[str, Tensor], other: dict[str, Tensor]) -> bool:
-    return all(torch.equal(one[name], other[name]) for name in one)
+def same(left: dict[str, Tensor], right: dict[str, Tensor]) -> bool:
+    return all(torch.equal(left[name], right[name]) for name in left)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def same(one: dict[str, Tensor], other: dict[str, Tensor]) -> bool:
     ],
     ids=["state", "float32", "separate", "flat"],
 )
-def test_a_resumed_model_a_merge_and_its_undoing_last(
+def test_load_add_and_roll_back_survive_an_optimizer_step(
     optimizer: Callable[[nn.Module], Step], dtype: torch.dtype
 ) -> None:
     model, loop = looped(dtype)
@@ -122,7 +122,7 @@ def test_moments_and_the_optimizer_of_an_equal_model_stay_as_they_are() -> None:
     assert same(dict(twin.state_dict()), before)
 
 
-def test_copies_that_no_optimizer_holds_are_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_reports_master_weights_that_cannot_be_found(capsys: pytest.CaptureFixture[str]) -> None:
     model, loop = looped(torch.float16)
     hidden = loop.copy()
     for _ in range(MAX_UNDONE_CHANGES):

@@ -51,12 +51,18 @@ def test_loops_that_each_know_half_of_the_classes_learn_all(
     """
     if find_spec(package) is None:  # to import it takes seconds
         pytest.skip("pip install --no-deps -r .ci/requirements-frameworks.txt")
-    one = tmp_path / "a"
-    said = tmp_path / "said"
+    first_dir = tmp_path / "a"
+    output = tmp_path / "said"
     with forked(
-        run_script, EXAMPLES / f"{name}.py", "0", one, said=tmp_path / "first", **ENDLESS, **OFTEN
+        run_script,
+        EXAMPLES / f"{name}.py",
+        "0",
+        first_dir,
+        output=tmp_path / "first",
+        **ENDLESS,
+        **OFTEN,
     ) as first:
-        arguments = ("1", tmp_path / "b", invitation_of(one, first))
+        arguments = ("1", tmp_path / "b", invitation_of(first_dir, first))
         count = 2 if other == "several_gpus" else 1
         # On a slow machine the loop may end before its node has met the other.
         for times in (1, 2, 4, 8, 16):
@@ -65,7 +71,7 @@ def test_loops_that_each_know_half_of_the_classes_learn_all(
                 run_script,
                 EXAMPLES / f"{other}.py",
                 *arguments,
-                said=said,
+                output=output,
                 count=count,
                 **longer,
                 **OFTEN,
@@ -73,39 +79,45 @@ def test_loops_that_each_know_half_of_the_classes_learn_all(
                 end_well(learner)
             # Transformers' model needs 1,200 steps to learn that, and its callback does what
             # Lightning's does.
-            if ask(one, {"do": "status"})["merges"] and (
-                package == "transformers" or float(said.read_text().split()[-1]) > 0.55
+            if ask(first_dir, {"do": "status"})["merges"] and (
+                package == "transformers" or float(output.read_text().split()[-1]) > 0.55
             ):
                 break
         else:
             pytest.fail("alone it would be at most half, and it never was more")
         wait_for(
-            lambda: accuracy_at(one) is not None, "what the script measures, in the node's status"
+            lambda: accuracy_at(first_dir) is not None,
+            "what the script measures, in the node's status",
         )
 
 
 def test_loops_learn_from_each_other_by_sparse_updates(tmp_path: Path) -> None:
     """The same plain loop, each with half of the classes. Both have one model."""
     often = {key: value for key, value in OFTEN.items() if key != "P2PNODE_LOCAL_STEPS"}
-    one = tmp_path / "a"
-    two = tmp_path / "b"
+    first_dir = tmp_path / "a"
+    second_dir = tmp_path / "b"
     settings = {**ENDLESS, **often, "P2PNODE_MODE": "sparse"}
     with forked(
-        run_script, EXAMPLES / "custom_loop.py", "0", one, said=tmp_path / "first", **settings
+        run_script,
+        EXAMPLES / "custom_loop.py",
+        "0",
+        first_dir,
+        output=tmp_path / "first",
+        **settings,
     ) as first:
-        arguments = ("1", two, invitation_of(one, first))
+        arguments = ("1", second_dir, invitation_of(first_dir, first))
         with forked(
             run_script,
             EXAMPLES / "custom_loop.py",
             *arguments,
-            said=tmp_path / "second",
+            output=tmp_path / "second",
             **settings,
         ):
             wait_for(
-                lambda: min(accuracy_at(one) or 0, accuracy_at(two) or 0) > 0.8,
+                lambda: min(accuracy_at(first_dir) or 0, accuracy_at(second_dir) or 0) > 0.8,
                 "what alone would be at most half",
             )
-            assert ask(one, {"do": "status"})["ledger"]["authors"] == 2
+            assert ask(first_dir, {"do": "status"})["ledger"]["authors"] == 2
 
 
 def end_well(processes: list[BaseProcess]) -> None:
@@ -203,5 +215,5 @@ def in_a_job(kind: str, directory: Path) -> None:
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_all_processes_of_a_job_get_what_the_first_one_merged(kind: str, tmp_path: Path) -> None:
-    with forked(in_a_job, kind, tmp_path, said=tmp_path / "said", count=2) as processes:
+    with forked(in_a_job, kind, tmp_path, output=tmp_path / "said", count=2) as processes:
         end_well(processes)

@@ -1,6 +1,4 @@
-"""Sparse updates beside a training loop: what it learned goes out, what others learned comes in,
-and all share one model.
-"""
+"""`sparse` mode for a training loop: publishing, applying peers' entries, and resuming."""
 
 from __future__ import annotations
 
@@ -45,27 +43,25 @@ WEIGHTS = 400
 
 
 class Loop:
-    """A training loop that learns to have `wish` for all its weights, and what answers beside
-    it.
-    """
+    """A training loop that moves all weights toward `target`, together with its trainer."""
 
     def __init__(
         self,
         author: int,
-        wish: float,
+        target: float,
         directory: Path,
         stack: ExitStack,
         dtype: torch.dtype = torch.float32,
         *,
         weights: int = WEIGHTS,
-        begins: float = 0.0,
+        initial: float = 0.0,
         resume: bool = True,
         saved: Path | None = None,
     ) -> None:
         self.log = log_id(PeerId(bytes([author]) * 32), 0)
-        self._wish = wish
+        self._target = target
         self.model = nn.Linear(weights, 1, bias=False, dtype=dtype)
-        nn.init.constant_(self.model.weight, begins)
+        nn.init.constant_(self.model.weight, initial)
         ours, node = socket.socketpair()
         stack.enter_context(ours)
         stack.enter_context(node)
@@ -110,15 +106,15 @@ class Loop:
 
     def step(self) -> None:
         with torch.no_grad():
-            self.model.weight += 0.05 * (self._wish - self.model.weight)
-        self.loop.step(float((self._wish - self.model.weight.detach()).abs().max()))
+            self.model.weight += 0.05 * (self._target - self.model.weight)
+        self.loop.step(float((self._target - self.model.weight.detach()).abs().max()))
 
     @property
     def entry_bytes(self) -> int:
         return entry_code(self.ready.code).entry_bytes
 
     @property
-    def common(self) -> torch.Tensor:
+    def shared(self) -> torch.Tensor:
         assert isinstance(self.trainer._learner, SparseLoopLearner)
         return self.trainer._learner.shared_weights()["weight"]
 
@@ -131,42 +127,42 @@ def two(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
 
 
 def test_two_loops_publish_what_they_learn_and_share_one_model(two: tuple[Loop, Loop]) -> None:
-    one, other = two
-    assert one.ready.schema_digest == other.ready.schema_digest
+    first, second = two
+    assert first.ready.schema_digest == second.ready.schema_digest
     for step in range(40):
-        for here, there in ((one, other), (other, one)):
+        for here, there in ((first, second), (second, first)):
             codes = here.ask(TrainLocally(step, 1, authors=2)).codes
             there.ask(Apply((EntryRange(here.log, step, codes),)))
-    assert one.ask(Fingerprint()) == other.ask(Fingerprint())
-    assert torch.equal(one.common, other.common)
-    assert 2.2 < float(one.common.mean()) < 2.8, "between what the two wish for"
-    own = [float(each.model.weight.detach().mean()) for each in two]
-    assert own[0] < own[1], "each loop's own model stays its own"
+    assert first.ask(Fingerprint()) == second.ask(Fingerprint())
+    assert torch.equal(first.shared, second.shared)
+    assert 2.2 < float(first.shared.mean()) < 2.8, "between what the two wish for"
+    local = [float(each.model.weight.detach().mean()) for each in two]
+    assert local[0] < local[1], "each loop's own model stays its own"
 
 
 def test_a_loop_without_steps_publishes_the_rest_and_then_nothing(two: tuple[Loop, Loop]) -> None:
-    one, _ = two
-    one.ask(TrainLocally(0, 1, authors=2))
-    one.step = one.loop.idle
+    first, _ = two
+    first.ask(TrainLocally(0, 1, authors=2))
+    first.step = first.loop.idle
     sent = 1
-    while one.ask(TrainLocally(sent, 1, authors=2)).codes:
+    while first.ask(TrainLocally(sent, 1, authors=2)).codes:
         sent += 1
         assert sent < 200
-    assert torch.allclose(one.common, one.model.weight, rtol=0.05)
-    del one.step
-    assert one.ask(TrainLocally(sent, 1, authors=2)).codes
+    assert torch.allclose(first.shared, first.model.weight, rtol=0.05)
+    del first.step
+    assert first.ask(TrainLocally(sent, 1, authors=2)).codes
 
 
 def test_a_loop_that_diverges_gets_the_shared_model_and_publishes_nothing(
     two: tuple[Loop, Loop],
 ) -> None:
-    one, _ = two
-    assert one.ask(TrainLocally(0, 1)).codes
+    first, _ = two
+    assert first.ask(TrainLocally(0, 1)).codes
     with torch.no_grad():
-        one.model.weight.fill_(torch.nan)
-    assert one.ask(TrainLocally(1, 1)).codes == b""
-    assert one.model.weight.isfinite().all()
-    assert one.ask(TrainLocally(1, 1)).codes
+        first.model.weight.fill_(torch.nan)
+    assert first.ask(TrainLocally(1, 1)).codes == b""
+    assert first.model.weight.isfinite().all()
+    assert first.ask(TrainLocally(1, 1)).codes
 
 
 class Elements(TorchDispatchMode):
@@ -187,115 +183,116 @@ class Elements(TorchDispatchMode):
         return result
 
 
-def test_a_round_of_a_large_model_takes_a_few_looks_at_it_however_many_its_entries(
+def test_round_cost_does_not_grow_with_the_number_of_entries(
     tmp_path: Path,
 ) -> None:
     """With one for each entry T5-small, which has 231 in a round, published nothing for minutes."""
     entries = 20
     with ExitStack() as stack:
-        one = Loop(1, 1.0, tmp_path, stack, weights=entries * SLICE).restore()
+        first = Loop(1, 1.0, tmp_path, stack, weights=entries * SLICE).restore()
         done = threading.Event()
         stack.callback(done.set)
         threading.Thread(
-            target=lambda: all(one.step() is None for _ in iter(done.is_set, True)), daemon=True
+            target=lambda: all(first.step() is None for _ in iter(done.is_set, True)), daemon=True
         ).start()
         with Elements() as computed:
             assert (
-                len(one.trainer.answer(TrainLocally(0, entries)).codes) == entries * one.entry_bytes
+                len(first.trainer.answer(TrainLocally(0, entries)).codes)
+                == entries * first.entry_bytes
             )
     assert computed.count < 25 * entries * SLICE
 
 
-def test_with_adam_what_the_loss_feels_is_published(two: tuple[Loop, Loop]) -> None:
+def test_with_adam_publishes_the_weights_with_large_gradients(two: tuple[Loop, Loop]) -> None:
     """All weights move alike.
 
     Only of the first twenty-five, which have gradients to speak of, anything is said.
     """
-    one, _ = two
-    optimizer = torch.optim.Adam(one.model.parameters(), 0.01)
+    first, _ = two
+    optimizer = torch.optim.Adam(first.model.parameters(), 0.01)
     sizes = torch.full((1, WEIGHTS), 1e-6)
     sizes[:, :25] = 1.0
 
     def step() -> None:
-        one.model.weight.grad = sizes.clone()
+        first.model.weight.grad = sizes.clone()
         optimizer.step()
-        one.loop.step(1.0)
+        first.loop.step(1.0)
 
-    one.step = step  # type: ignore[method-assign]
-    one.ask(TrainLocally(0, 1))
-    assert one.common.count_nonzero() == one.common[:, :25].count_nonzero() == 25
+    first.step = step  # type: ignore[method-assign]
+    first.ask(TrainLocally(0, 1))
+    assert first.shared.count_nonzero() == first.shared[:, :25].count_nonzero() == 25
 
 
-def test_who_is_alone_keeps_what_its_loop_has_and_the_next_start_goes_on_from_it(
+def test_lone_node_saves_and_resumes_its_local_model(
     two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
-    one, _ = two
-    codes = one.ask(TrainLocally(0, 1)).codes
-    assert one.trainer.merged_weights() is None, "the shared model has a small part of it"
-    one.ask(SaveModel(tmp_path / "model.safetensors", {}))
-    one.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
+    first, _ = two
+    codes = first.ask(TrainLocally(0, 1)).codes
+    assert first.trainer.merged_weights() is None, "the shared model has a small part of it"
+    first.ask(SaveModel(tmp_path / "model.safetensors", {}))
+    first.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
     learned = tensors_in(tmp_path / "model.safetensors")["weight"]
     assert learned.min() > 0.2
     with ExitStack() as stack:  # its weights are drawn again, and there was no seed
-        again = Loop(1, 1.0, tmp_path, stack, begins=0.3, saved=tmp_path / "checkpoint").restore(
-            EntryRange(one.log, 0, codes)
+        again = Loop(1, 1.0, tmp_path, stack, initial=0.3, saved=tmp_path / "checkpoint").restore(
+            EntryRange(first.log, 0, codes)
         )
-        assert again.ready.schema_digest == one.ready.schema_digest
-        assert torch.equal(again.common, one.common)
+        assert again.ready.schema_digest == first.ready.schema_digest
+        assert torch.equal(again.shared, first.shared)
         assert torch.equal(again.model.weight, learned)
 
 
 def test_a_loop_that_ends_with_a_broken_model_leaves_the_last_good_one(
     two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
-    one, _ = two
-    one.ask(TrainLocally(0, 1))
-    one.trainer.finish({"weight": torch.full((1, WEIGHTS), torch.nan)})
-    one.ask(SaveModel(tmp_path / "model.safetensors", {}))
+    first, _ = two
+    first.ask(TrainLocally(0, 1))
+    first.trainer.finish({"weight": torch.full((1, WEIGHTS), torch.nan)})
+    first.ask(SaveModel(tmp_path / "model.safetensors", {}))
     assert tensors_in(tmp_path / "model.safetensors")["weight"].min() > 0.2
 
 
-def test_with_others_the_shared_model_is_what_is_saved_and_gone_on_from(
+def test_saves_and_resumes_the_shared_model_once_peers_contributed(
     two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
-    one, other = two
-    theirs = EntryRange(other.log, 0, other.ask(TrainLocally(0, 1)).codes)
-    mine = EntryRange(one.log, 0, one.ask(TrainLocally(0, 1)).codes)
-    one.ask(Apply((theirs,)))
-    newest = one.trainer.merged_weights()
+    first, second = two
+    theirs = EntryRange(second.log, 0, second.ask(TrainLocally(0, 1)).codes)
+    mine = EntryRange(first.log, 0, first.ask(TrainLocally(0, 1)).codes)
+    first.ask(Apply((theirs,)))
+    newest = first.trainer.merged_weights()
     assert newest is not None
-    assert torch.equal(newest["weight"], one.common)
+    assert torch.equal(newest["weight"], first.shared)
     for _ in range(200):
-        one.step()
-    assert one.trainer.merged_weights() is None, (
+        first.step()
+    assert first.trainer.merged_weights() is None, (
         "much was learned since, and perhaps the node is gone"
     )
     with ExitStack() as stack:
-        again = Loop(1, 1.0, tmp_path, stack, begins=0.3).restore(mine, theirs)
-        assert torch.equal(again.model.weight, one.common)
-        older = Loop(1, 1.0, tmp_path, stack, begins=0.3, resume=False).restore(mine, theirs)
-        assert torch.equal(older.model.weight, one.common), (
+        again = Loop(1, 1.0, tmp_path, stack, initial=0.3).restore(mine, theirs)
+        assert torch.equal(again.model.weight, first.shared)
+        older = Loop(1, 1.0, tmp_path, stack, initial=0.3, resume=False).restore(mine, theirs)
+        assert torch.equal(older.model.weight, first.shared), (
             "an older checkpoint would undo what others have learned since"
         )
 
 
-def test_a_checkpoint_of_ones_own_is_gone_on_from_while_nobody_else_is_in_it(
+def test_resume_false_keeps_the_loops_weights_while_alone(
     two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
-    one, _ = two
-    mine = EntryRange(one.log, 0, one.ask(TrainLocally(0, 1)).codes)
+    first, _ = two
+    mine = EntryRange(first.log, 0, first.ask(TrainLocally(0, 1)).codes)
     with ExitStack() as stack:
-        again = Loop(1, 1.0, tmp_path, stack, begins=0.3, resume=False).restore(mine)
+        again = Loop(1, 1.0, tmp_path, stack, initial=0.3, resume=False).restore(mine)
         assert float(again.model.weight.detach().max()) == pytest.approx(0.3)
         assert again.ask(TrainLocally(1, 1)).codes
 
 
-def test_an_infinite_loss_costs_a_healthy_loop_nothing(two: tuple[Loop, Loop]) -> None:
+def test_infinite_loss_does_not_discard_a_round(two: tuple[Loop, Loop]) -> None:
     """As of a step that a GradScaler leaves out."""
-    one, _ = two
-    one.loop.step(float("inf"))
-    assert one.ask(TrainLocally(0, 1)).codes
-    assert float(one.model.weight.detach().min()) > 0.2
+    first, _ = two
+    first.loop.step(float("inf"))
+    assert first.ask(TrainLocally(0, 1)).codes
+    assert float(first.model.weight.detach().min()) > 0.2
 
 
 def tensors_in(path: Path) -> dict[str, torch.Tensor]:
@@ -305,7 +302,7 @@ def tensors_in(path: Path) -> dict[str, torch.Tensor]:
     return found
 
 
-def test_what_cannot_be_is_said_in_a_sentence(tmp_path: Path) -> None:
+def test_rejects_a_half_precision_model(tmp_path: Path) -> None:
     with ExitStack() as stack, raises(ErrorCode.UNSUITABLE_MODE, "mode") as caught:
         Loop(1, 1.0, tmp_path, stack, torch.bfloat16)
     assert "'weight' is torch.bfloat16" in str(caught.value)

@@ -1,4 +1,4 @@
-"""Two lines in a loop of one's own: it gives and takes, never waits, and goes on where it was."""
+"""`join` and `Swarm`: arguments, startup errors, resuming, and attaching to a daemon."""
 
 from __future__ import annotations
 
@@ -94,7 +94,9 @@ def after_one_run(
 
 
 @pytest.mark.long
-def test_the_next_start_goes_on(after_one_run: tuple[Path, dict[str, torch.Tensor]]) -> None:
+def test_resumes_from_the_data_directory(
+    after_one_run: tuple[Path, dict[str, torch.Tensor]],
+) -> None:
     directory, before = after_one_run
     model = network()
     with p2pnode.join(model, data_dir=directory, config=ALONE) as swarm:
@@ -104,7 +106,7 @@ def test_the_next_start_goes_on(after_one_run: tuple[Path, dict[str, torch.Tenso
 
 
 @pytest.mark.long
-def test_another_model_is_refused_in_one_sentence(
+def test_rejects_a_data_directory_with_another_model(
     after_one_run: tuple[Path, dict[str, torch.Tensor]],
 ) -> None:
     with raises(ErrorCode.CHECKPOINT_MISMATCH):
@@ -137,7 +139,7 @@ def test_reports_the_error_of_a_node_that_cannot_start(
     assert str(caught.value) == message
 
 
-def test_a_program_without_standard_streams_has_a_node(
+def test_starts_a_node_without_standard_streams(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The socket to the node mustn't get the number of one: in the node's process that is a
@@ -176,7 +178,7 @@ def test_join_rejects_arguments_of_the_wrong_type(
         p2pnode.join(*args, **kwargs)
 
 
-def test_nobody_elses_swarm_names_a_directory_elsewhere() -> None:
+def test_rejects_an_invitation_whose_swarm_name_is_a_path() -> None:
     """Who invites chooses the swarm's name, which is the directory's where there is no data_dir."""
     invitation = encode(
         Invitation(
@@ -208,7 +210,7 @@ async def until_alone(directory: Path) -> None:
         await asyncio.sleep(0.02)
 
 
-async def test_a_daemon_that_runs_by_itself_takes_one_loop_after_the_other(
+async def test_daemon_serves_one_loop_after_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`p2pnode run --task custom-loop`: the node stays when a loop leaves, and tells the next one
@@ -255,7 +257,7 @@ async def test_a_daemon_that_runs_by_itself_takes_one_loop_after_the_other(
         with raises(ErrorCode.OTHER_SWARM, "swarm"):
             await asyncio.to_thread(p2pnode.join, again, "field", data_dir=tmp_path)
         left = {*threading.enumerate()} - others
-        assert not [one for one in left if one.name == "p2pnode-merges"], (
+        assert not [thread for thread in left if thread.name == "p2pnode-merges"], (
             "nobody else writes to that directory"
         )
         second = await asyncio.to_thread(p2pnode.join, again, "greenhouse", data_dir=tmp_path)

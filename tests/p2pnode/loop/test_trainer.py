@@ -1,6 +1,4 @@
-"""What comes into a loop's model, and what goes out: differences between two steps, in one process
-or in a job of several.
-"""
+"""`LoopTrainer` in `models` mode, and `LoopModel`."""
 
 from __future__ import annotations
 
@@ -50,13 +48,16 @@ def loop(tmp_path: Path) -> Iterator[tuple[LoopModel, LoopTrainer, nn.Linear]]:
     model = nn.Linear(2, 1, bias=False)
     nn.init.ones_(model.weight)
     ours, node = socket.socketpair()
-    one = LoopModel(model, frozenset({"weight"}))
+    loop_model = LoopModel(model, frozenset({"weight"}))
     trainer = LoopTrainer(
-        Connection(ours, lambda: None), one, schema=tensors.schema_of(model), initial=one.copy()
+        Connection(ours, lambda: None),
+        loop_model,
+        schema=tensors.schema_of(model),
+        initial=loop_model.copy(),
     )
     trainer.answer(Start(TrainerSettings("custom-loop", merge="FedAvg"), tmp_path))
     with ours, node:
-        yield one, trainer, model
+        yield loop_model, trainer, model
 
 
 def answered(loop: LoopModel, work: Callable[[], Any], step: Callable[[], float]) -> Any:
@@ -75,15 +76,15 @@ def merge_of(directory: Path, model: nn.Module, weight: float) -> Merge:
     return Merge(1.0, (MergeInput(digest, 1.0),))
 
 
-def test_what_was_learned_meanwhile_stays(
+def test_merge_preserves_steps_taken_in_the_meantime(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
 ) -> None:
-    one, trainer, model = loop
-    answered(one, lambda: trainer.answer(Train(10)), lambda: 2.0)
+    loop_model, trainer, model = loop
+    answered(loop_model, lambda: trainer.answer(Train(10)), lambda: 2.0)
     with torch.no_grad():
         model.weight += torch.tensor([0.5, 0.0])  # learned since peers got it
     result: Merged = answered(
-        one, lambda: trainer.answer(merge_of(tmp_path, model, 3.0)), lambda: 2.0
+        loop_model, lambda: trainer.answer(merge_of(tmp_path, model, 3.0)), lambda: 2.0
     )
     assert (result.kept, len(result.used)) == (True, 1)
     assert model.weight.tolist() == [[2.5, 2.0]]
@@ -93,18 +94,20 @@ def test_what_was_learned_meanwhile_stays(
 def test_a_merge_that_makes_the_loss_much_worse_is_rolled_back(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
 ) -> None:
-    one, trainer, model = loop
+    loop_model, trainer, model = loop
 
     def loss() -> float:
         return float((model.weight.detach() - 1).abs().max())
 
-    answered(one, lambda: trainer.answer(Train(200)), lambda: 0.1 + loss())
+    answered(loop_model, lambda: trainer.answer(Train(200)), lambda: 0.1 + loss())
     for weight, judged in (
         (3.0, 1.1),
         (99.0, None),
     ):  # the second isn't even tried: that would spoil an optimizer
         result = answered(
-            one, partial(trainer.answer, merge_of(tmp_path, model, weight)), lambda: 0.1 + loss()
+            loop_model,
+            partial(trainer.answer, merge_of(tmp_path, model, weight)),
+            lambda: 0.1 + loss(),
         )
         assert not result.kept
         assert math.isnan(result.loss) if judged is None else result.loss == pytest.approx(judged)
@@ -112,7 +115,7 @@ def test_a_merge_that_makes_the_loss_much_worse_is_rolled_back(
         assert trainer.latest.weights["weight"].tolist() == [[1.0, 1.0]]
 
 
-def test_a_model_that_diverged_is_not_what_the_next_start_goes_on_from(
+def test_checkpoint_skips_a_diverged_final_model(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
 ) -> None:
     _, trainer, _ = loop
@@ -121,12 +124,14 @@ def test_a_model_that_diverged_is_not_what_the_next_start_goes_on_from(
     assert CheckpointFile(tmp_path / "checkpoint").tensor("model.weight").tolist() == [[1.0, 1.0]]
 
 
-def test_what_is_unfrozen_later_is_told(loop: tuple[LoopModel, LoopTrainer, nn.Linear]) -> None:
+def test_warns_about_parameters_unfrozen_after_join(
+    loop: tuple[LoopModel, LoopTrainer, nn.Linear],
+) -> None:
     """As by Lightning's `BackboneFinetuning`: peers never get it."""
-    one, trainer, model = loop
+    loop_model, trainer, model = loop
     model.register_parameter("bias", nn.Parameter(torch.zeros(1)))
     with pytest.warns(UserWarning, match="'bias' was frozen"):
-        answered(one, lambda: trainer.answer(Train(10)), lambda: 2.0)
+        answered(loop_model, lambda: trainer.answer(Train(10)), lambda: 2.0)
 
 
 @pytest.mark.parametrize(
@@ -144,7 +149,7 @@ def test_what_is_unfrozen_later_is_told(loop: tuple[LoopModel, LoopTrainer, nn.L
         ({"train_loss": 0.1}, math.nan, math.nan),
     ],
 )
-def test_a_loops_own_test_is_what_the_node_shows(
+def test_evaluation_reports_the_loops_validation_metrics(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear],
     measured: dict[str, float],
     loss: float,
@@ -159,38 +164,38 @@ def test_a_loops_own_test_is_what_the_node_shows(
     )
 
 
-def test_losses_of_batches_that_the_loop_leaves_out_do_not_count(
+def test_mean_loss_skips_non_finite_losses(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear],
 ) -> None:
-    one = loop[0]
-    one._losses.extend([1.0, float("inf"), torch.tensor(3.0), float("nan")])
-    assert one.mean_loss() == 2.0
-    one.clear_losses()
-    one._losses.append(float("inf"))
-    assert one.mean_loss() == float("inf"), "training has diverged"
+    loop_model = loop[0]
+    loop_model._losses.extend([1.0, float("inf"), torch.tensor(3.0), float("nan")])
+    assert loop_model.mean_loss() == 2.0
+    loop_model.clear_losses()
+    loop_model._losses.append(float("inf"))
+    assert loop_model.mean_loss() == float("inf"), "training has diverged"
 
 
 def test_a_merge_between_two_backward_passes_leaves_the_graph_whole() -> None:
     """As in a GAN, whose loop steps after each of its optimizers."""
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
-    one = LoopModel(model, frozenset(name for name, _ in model.named_parameters()))
+    loop_model = LoopModel(model, frozenset(name for name, _ in model.named_parameters()))
     loss = model(torch.ones(1, 2)).sum()
-    one.add({name: torch.ones_like(value) for name, value in model.named_parameters()})
-    one.roll_back()
+    loop_model.add({name: torch.ones_like(value) for name, value in model.named_parameters()})
+    loop_model.roll_back()
     loss.backward()
 
 
-def test_layers_that_are_replaced_are_named_once_and_nothing_is_written_to_them() -> None:
+def test_warns_once_and_loads_nothing_after_layers_are_replaced() -> None:
     model = nn.Sequential(nn.Linear(2, 3))
-    one = LoopModel(model, frozenset({"0.weight", "0.bias"}))
-    state = one.copy()
+    loop_model = LoopModel(model, frozenset({"0.weight", "0.bias"}))
+    state = loop_model.copy()
     model[0] = nn.Linear(2, 5)
     with pytest.warns(UserWarning, match="layers have changed"):
-        assert not one.load(state)
-    assert one.end() == {}
+        assert not loop_model.load(state)
+    assert loop_model.end() == {}
 
 
-def test_a_process_of_a_job_is_told_to_make_its_group_first(
+def test_distributed_job_requires_a_process_group(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert Ranks.detect(nn.Linear(1, 1)) is None

@@ -1,4 +1,4 @@
-"""The task files of examples: each is accepted as it stands, sends what it should, and learns."""
+"""The task files in examples/: each is valid, shares the right tensors, and learns."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import pytest
 import torch
 
 from p2pnode.errors import ConfigError
-from p2pnode.tasks import minilm, sentiment
 from p2pnode.tasks.loading import load_task
 from p2pnode.tasks.task import Shard
 from p2pnode.training.inspection import Findings, inspect_task
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.session import TrainingSession
+from tests.support.sentiment import minilm, sentiment
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -23,7 +23,7 @@ def spec(name: str) -> str:
     return f"{EXAMPLES}/{name}.py:make_task"
 
 
-def found(name: str) -> Findings:
+def inspect_example(name: str) -> Findings:
     return inspect_task(spec(name), Shard(0, 2), "plain", "cpu")
 
 
@@ -45,11 +45,12 @@ def write(directory: Path, numbers: range) -> None:
         (directory / f"{number:04}.txt").write_text(f"{line} {int(values[:3].argmax())}\n")
 
 
-def test_every_example_is_tried_here() -> None:
+def test_every_example_has_a_test() -> None:
     tasks = {"resnet", "forecaster", "gpt", "growing_directory", "lora", "shakespeare"}
     # See tests/p2pnode/loop/test_scripts.py.
     programs = {"custom_loop", "several_gpus", "hf_trainer", "lightning_module"}
-    assert {path.stem for path in EXAMPLES.glob("*.py")} == tasks | programs
+    sentiment_files = {"sentiment", "minilm"}  # See test_sentiment.py.
+    assert {path.stem for path in EXAMPLES.glob("*.py")} == tasks | programs | sentiment_files
 
 
 @pytest.mark.parametrize(
@@ -61,7 +62,7 @@ def test_every_example_is_tried_here() -> None:
         ("growing_directory", 60, 0.8),
     ],
 )
-def test_it_learns(name: str, steps: int, share: float, tmp_path: Path) -> None:
+def test_example_learns(name: str, steps: int, share: float, tmp_path: Path) -> None:
     node = TrainingSession(
         TrainerSettings(spec(name), shard_index=0, shard_count=2, init_seed=7), tmp_path
     )
@@ -70,22 +71,22 @@ def test_it_learns(name: str, steps: int, share: float, tmp_path: Path) -> None:
     assert node.evaluate().test_loss < share * before
 
 
-def test_a_resnet_keeps_its_statistics_at_home() -> None:
-    assert not [line for line in found("resnet").travels if "running" in line]
+def test_resnet_does_not_share_running_statistics() -> None:
+    assert not [line for line in inspect_example("resnet").travels if "running" in line]
 
 
-def test_errors_are_told_in_their_unit() -> None:
-    assert (found("forecaster").metric_name, found("gpt").metric_name) == (
+def test_examples_name_their_metrics() -> None:
+    assert (inspect_example("forecaster").metric_name, inspect_example("gpt").metric_name) == (
         "mean error in degrees",
         "perplexity",
     )
-    assert found("gpt").metric == pytest.approx(128, rel=0.3), (
+    assert inspect_example("gpt").metric == pytest.approx(128, rel=0.3), (
         "an untrained model takes each character for as likely"
     )
 
 
 @pytest.mark.long
-def test_of_lora_the_adapters_travel_and_learn(
+def test_lora_shares_only_the_adapters_and_learns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A real model from the hub; the sentences are few, and made here."""
@@ -109,7 +110,7 @@ def test_of_lora_the_adapters_travel_and_learn(
         "reviews",
         lambda: ([text for text, _ in sentences], torch.tensor([side for _, side in sentences])),
     )
-    seen = found("lora")
+    seen = inspect_example("lora")
     assert seen.size < 200_000
     assert seen.frozen > 20_000_000
     node = TrainingSession(
@@ -119,7 +120,7 @@ def test_of_lora_the_adapters_travel_and_learn(
     assert (node.evaluate().test_metric or 0) > 0.9
 
 
-def test_a_speaker_is_on_one_node_and_all_are_tested(
+def test_shakespeare_splits_by_speaker_and_tests_on_all(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Four speakers, each with a word of their own. A fifth says too little."""
@@ -131,8 +132,8 @@ def test_a_speaker_is_on_one_node_and_all_are_tested(
     monkeypatch.setenv("TEXT", str(tmp_path / "play.txt"))
 
     tasks = [load_task(spec("shakespeare"))(Shard(index, 4, by="owners")) for index in range(4)]
-    said = {"".join(sorted(map(chr, task.train_data[0].unique()))).strip() for task in tasks}
-    assert said == {*words.values()}
+    letters = {"".join(sorted(map(chr, task.train_data[0].unique()))).strip() for task in tasks}
+    assert letters == {*words.values()}
     assert len({bytes(task.test_data[0].byte().numpy()) for task in tasks}) == 1
     assert {*"".join(words.values())} <= {*map(chr, tasks[0].test_data[1])}
 

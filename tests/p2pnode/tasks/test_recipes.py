@@ -13,15 +13,15 @@ from types import ModuleType
 import pytest
 
 from p2pnode.protocols.spsa.recipe import Recipe
-from p2pnode.tasks import digits, images, sentiment
+from p2pnode.tasks import digits, images
 from p2pnode.tasks.loading import BUILT_IN, make
 from p2pnode.tasks.task import Shard
+from tests.support.sentiment import sentiment
 
 RECIPES = {
     "digits": digits.SCALARS,
     "fashion-mnist": images.SCALARS,
     "mnist": images.SCALARS,
-    "sentiment": sentiment.SCALARS,
 }
 
 
@@ -39,10 +39,10 @@ def measure() -> ModuleType:
     return module
 
 
-def test_tasks_bring_them() -> None:
+def test_tasks_have_constant_log_recipes() -> None:
     assert RECIPES.keys() <= BUILT_IN.keys()
     assert make("digits", Shard(), 0).scalars is RECIPES["digits"]
-    for recipe in RECIPES.values():
+    for recipe in (*RECIPES.values(), sentiment.SCALARS):
         assert recipe.code == "log"
         assert recipe.schedule == "constant"  # nobody knows how long a swarm will learn
 
@@ -61,7 +61,7 @@ def test_four_nodes_learn_digits_from_each_others_bytes(measure: ModuleType, see
 
 
 @pytest.mark.long
-def test_a_step_size_that_is_far_too_large_throws_the_model_out(measure: ModuleType) -> None:
+def test_too_large_a_step_size_diverges(measure: ModuleType) -> None:
     """So the test above can fail: the recipe's numbers matter."""
     recipe: Recipe = replace(digits.SCALARS, lr=0.02)
     points, _ = measure.learn("digits", recipe, steps=200)

@@ -1,6 +1,4 @@
-"""The sentiment task: what is missing is said in a sentence, the language model computes what BERT
-does, the top learns.
-"""
+"""examples/sentiment.py: its errors, its agreement with BERT, and that it learns."""
 
 from __future__ import annotations
 
@@ -14,16 +12,15 @@ import pytest
 import torch
 from torch.nn.functional import normalize
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
-from p2pnode.tasks import minilm, sentiment
 from p2pnode.tasks.loading import make
-from p2pnode.tasks.minilm import PADDING, TOKENS_MAX, mean, pretrained, tokenise
 from p2pnode.tasks.samples import Samples
-from p2pnode.tasks.sentiment import Sentences, Top
 from p2pnode.tasks.task import Shard, Task
+from tests.support.errors import raises
+from tests.support.sentiment import minilm, sentiment
 
 PRAISE = "an utterly charming film , warm and wise ."
 BLAME = "a tedious mess that bores from its first minute on ."
@@ -33,7 +30,7 @@ BLAME = "a tedious mess that bores from its first minute on ."
 def hub() -> None:
     """Skip unless the language model is here, or can be downloaded."""
     try:
-        pretrained()
+        minilm.pretrained()
     except ConfigError as error:
         pytest.skip(str(error))
 
@@ -57,13 +54,14 @@ def fresh() -> None:
 
 
 @pytest.mark.parametrize(
-    ("missing", "act"), [("huggingface_hub", Top), ("tokenizers", lambda: tokenise(["a"]))]
+    ("missing", "act"),
+    [("huggingface_hub", sentiment.Top), ("tokenizers", lambda: minilm.tokenize(["a"]))],
 )
-def test_what_to_install_is_said_in_a_sentence(
+def test_reports_a_missing_package(
     missing: str, act: Callable[[], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, missing, None)  # as if it weren't installed
-    with pytest.raises(ConfigError, match=r"run: pip install huggingface_hub 'tokenizers<1'$"):
+    with raises(ErrorCode.MISSING_PACKAGE, missing):
         act()
 
 
@@ -72,9 +70,11 @@ def test_tokens_are_those_of_bert() -> None:
     """Ids as in the vocabulary that BERT was published with; what is too long is cut, its end mark
     kept.
     """
-    tokens = tokenise(["A great movie .", "word " * 100])
-    assert tokens.shape == (2, TOKENS_MAX)
-    assert tokens[0].tolist() == [101, 1037, 2307, 3185, 1012, 102] + [PADDING] * (TOKENS_MAX - 6)
+    tokens = minilm.tokenize(["A great movie .", "word " * 100])
+    assert tokens.shape == (2, minilm.TOKENS_MAX)
+    assert tokens[0].tolist() == [101, 1037, 2307, 3185, 1012, 102] + [minilm.PADDING] * (
+        minilm.TOKENS_MAX - 6
+    )
     assert tokens[1, -2:].tolist() == [2773, 102]
 
 
@@ -88,11 +88,13 @@ def test_the_model_computes_what_bert_does() -> None:
         .BertModel.from_pretrained(minilm.REPOSITORY, revision=minilm.REVISION)
         .eval()
     )
-    tokens = tokenise([PRAISE, BLAME, "mixed .", PRAISE + " " + BLAME])
+    tokens = minilm.tokenize([PRAISE, BLAME, "mixed .", PRAISE + " " + BLAME])
     with torch.no_grad():
-        for row, found in zip(tokens, mean(pretrained()(tokens)), strict=True):
+        for row, found in zip(tokens, minilm.mean_pool(minilm.pretrained()(tokens)), strict=True):
             assert torch.allclose(
-                found, bert(row[row != PADDING][None]).last_hidden_state[0].mean(0), atol=2e-5
+                found,
+                bert(row[row != minilm.PADDING][None]).last_hidden_state[0].mean(0),
+                atol=2e-5,
             )
         texts = [
             "That is a happy person",
@@ -100,7 +102,7 @@ def test_the_model_computes_what_bert_does() -> None:
             "That is a very happy person",
             "Today is a sunny day",
         ]
-        vectors = normalize(mean(pretrained()(tokenise(texts))))
+        vectors = normalize(minilm.mean_pool(minilm.pretrained()(minilm.tokenize(texts))))
     assert (vectors[1:] @ vectors[0]).tolist() == pytest.approx([0.695, 0.943, 0.257], abs=1e-3)
 
 
@@ -117,46 +119,47 @@ def test_a_damaged_file_is_downloaded_again(
     assert minilm._file("tokenizer.json").stat().st_size > 100_000
 
 
-def test_without_a_network_one_sentence_says_what_to_do(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reports_a_failed_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("huggingface_hub")
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
-    with pytest.raises(
-        ConfigError,
-        match=r"can't be downloaded .*; connect to the internet once, or copy the directory",
-    ):
-        pretrained()
+    with raises(ErrorCode.DOWNLOAD_FAILED, "model.safetensors"):
+        minilm.pretrained()
 
 
-def made_head() -> torch.Tensor:
+def compute_head() -> torch.Tensor:
     """The first head, as in `sentiment.safetensors`: the difference between praise and blame,
     (384,) int8 of HEAD_UNIT.
     """
     scale = 4.0  # of its logits, where the untrained loss is lowest; measured at 2, 4, 6, 10
     with torch.no_grad():
         praise, blame = torch.nn.functional.normalize(
-            mean(pretrained()(tokenise(["a great movie .", "a terrible movie ."])))
+            minilm.mean_pool(
+                minilm.pretrained()(minilm.tokenize(["a great movie .", "a terrible movie ."]))
+            )
         )
     return torch.round((praise - blame) * (scale / 2 / sentiment.HEAD_UNIT)).to(torch.int8)
 
 
 @with_model
-def test_the_head_is_what_its_maker_makes() -> None:
+def test_stored_head_matches_the_computed_head() -> None:
     """To a unit: machines differ in the last bits of a float, so what all start from is a file."""
-    stored = Top().head.weight[1] * sentiment.HEAD_GAIN / sentiment.HEAD_UNIT
-    assert (stored - made_head()).abs().max() <= 1
+    stored = sentiment.Top().head.weight[1] * sentiment.HEAD_GAIN / sentiment.HEAD_UNIT
+    assert (stored - compute_head()).abs().max() <= 1
     assert stored.abs().max() > 20
 
 
 @with_model
 def test_the_top_on_the_frozen_blocks_is_the_whole_model() -> None:
-    data = Sentences([PRAISE, BLAME], torch.tensor([1, 0]))
-    whole = pretrained()
+    data = sentiment.Sentences([PRAISE, BLAME], torch.tensor([1, 0]))
+    whole = minilm.pretrained()
     with torch.no_grad():
-        scores = Top().eval()(Samples(data, torch.device("cpu")).take([0, 1])[0])
-        praise = mean(whole(tokenise([PRAISE, BLAME]))) @ Top().head.weight[1] * sentiment.HEAD_GAIN
+        scores = sentiment.Top().eval()(Samples(data, torch.device("cpu")).take([0, 1])[0])
+        praise = (
+            minilm.mean_pool(whole(minilm.tokenize([PRAISE, BLAME])))
+            @ sentiment.Top().head.weight[1]
+            * sentiment.HEAD_GAIN
+        )
     # What the frozen blocks make is kept in half precision.
     assert torch.allclose(scores[:, 1], praise, atol=5e-3)
     assert torch.equal(scores[:, 0], -scores[:, 1])
@@ -168,13 +171,13 @@ def the_task(monkeypatch: pytest.MonkeyPatch, shard: Shard) -> Task:
     needs_sentences()
     monkeypatch.setattr(sentiment, "TEST_SAMPLES", 32)
     sentiment._test_data.cache_clear()
-    task = make("sentiment", shard, 0)
+    task = make(sentiment.make_task, shard, 0)
     sentiment._test_data.cache_clear()
     return task
 
 
 @with_model
-def test_shards_of_sentences_are_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shards_cover_all_sentences(monkeypatch: pytest.MonkeyPatch) -> None:
     tasks = [the_task(monkeypatch, Shard(index, 4, 0, 0.3)) for index in range(4)]
     assert sum(len(task.train_data) for task in tasks) == 2 * 5331 - 32
     assert len(tasks[0].test_data) == 32
@@ -186,7 +189,7 @@ def test_shards_of_sentences_are_whole(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @with_model
-def test_it_learns_by_gradients_and_by_scalars(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_learns_by_gradients_and_by_scalars(monkeypatch: pytest.MonkeyPatch) -> None:
     """First-order on a batch of its shard, where one knows it must; then entries, of which two
     nodes make the same bits.
     """
