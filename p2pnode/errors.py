@@ -108,7 +108,6 @@ class ErrorCode(StrEnum):
     UNSUPPORTED_MODEL = "unsupported-model"  # Its parameters cannot be shared with peers.
     NODE_START_FAILED = "node-start-failed"
     NODE_IN_USE = "node-in-use"  # Another training loop is attached to the daemon.
-    OTHER_SWARM = "other-swarm"  # The data directory belongs to a different swarm.
     LOOP_REQUEST_FAILED = "loop-request-failed"
     NO_PROCESS_GROUP = "no-process-group"
     RANK_ZERO_ONLY = "rank-zero-only"

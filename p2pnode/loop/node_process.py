@@ -157,7 +157,7 @@ class NodeProcess:
         if swarm not in ("default", daemon_swarm):
             raise ConfigError(
                 f"the daemon in {self._directory} belongs to swarm '{daemon_swarm}', not '{swarm}'",
-                code=ErrorCode.OTHER_SWARM,
+                code=ErrorCode.WRONG_SWARM,
                 subject="swarm",
             )
 

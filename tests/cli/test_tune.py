@@ -174,7 +174,7 @@ def test_rejects_an_output_directory_of_another_swarm(tmp_path: Path) -> None:
     first = (tmp_path / "ours" / INITIAL_WEIGHTS_FILE).read_bytes()
     with (
         p2pnode.join(torch.nn.Linear(2, 2), data_dir=tmp_path / "theirs", config=config) as other,
-        raises(ErrorCode.OTHER_SWARM, "--out"),
+        raises(ErrorCode.WRONG_SWARM, "--out"),
     ):
         fetch_adapter_spec(other.invite(), tmp_path / "ours")
     assert (tmp_path / "ours" / INITIAL_WEIGHTS_FILE).read_bytes() == first

@@ -17,7 +17,8 @@ from p2pnode.config.config import Config
 from p2pnode.config.invitation import decode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.notices import notify
-from p2pnode.monitoring.doctor.examination import credentials, read_targets
+from p2pnode.monitoring.doctor.invitations import read_targets
+from p2pnode.monitoring.doctor.stopped import credentials
 from p2pnode.network.access import key_file
 from p2pnode.storage.directory import (
     INITIAL_WEIGHTS_FILE,
@@ -92,8 +93,8 @@ def fetch_adapter_spec(invitation: str, directory: Path) -> AdapterSpec:
     keyring = key_file.load(directory)
     if keyring and keyring.swarm_id != swarm_id:
         raise ConfigError(
-            f"{directory.parent} belongs to another swarm; give another --out",
-            code=ErrorCode.OTHER_SWARM,
+            f"{directory.parent} belongs to another swarm; use another --out",
+            code=ErrorCode.WRONG_SWARM,
             subject="--out",
         )
     if keyring and (stored := read_adapter_spec(directory)):

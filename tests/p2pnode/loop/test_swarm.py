@@ -254,7 +254,7 @@ async def test_daemon_serves_one_loop_after_another(
         again = network()
         with raises(ErrorCode.CHECKPOINT_MISMATCH):
             await asyncio.to_thread(p2pnode.join, network(3), data_dir=tmp_path)
-        with raises(ErrorCode.OTHER_SWARM, "swarm"):
+        with raises(ErrorCode.WRONG_SWARM, "swarm"):
             await asyncio.to_thread(p2pnode.join, again, "field", data_dir=tmp_path)
         left = {*threading.enumerate()} - others
         assert not [thread for thread in left if thread.name == "p2pnode-merges"], (
