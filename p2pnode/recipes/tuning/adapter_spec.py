@@ -102,11 +102,8 @@ def fetch_adapter_spec(invitation: str, directory: Path) -> AdapterSpec:
     targets, findings = read_targets([invitation], None)
     for finding in findings:
         if finding.level == "fail":
-            raise ConfigError(
-                f"{finding.text}; {finding.next}",
-                code=ErrorCode.INVALID_VALUE,
-                subject="invitation",
-            )
+            code = finding.code if isinstance(finding.code, ErrorCode) else ErrorCode.INVALID_VALUE
+            raise ConfigError(f"{finding.text}; {finding.next}", code=code, subject="invitation")
     prepare_directory(directory)
     load_seed(directory)
     seed, admission, _ = credentials(directory, Config(data_dir=directory), None, targets)
