@@ -153,7 +153,7 @@ async def test_slow_client_does_not_delay_others(page: Page) -> None:
             while (await next_event(stream))["frames"][-1]["at"] < at:
                 pass
     waiting = [
-        connection.transport.get_write_buffer_size() for connection in page.dashboard._readers
+        connection.transport.get_write_buffer_size() for connection in page.dashboard._clients
     ]
     assert len(waiting) == 2
     assert sum(waiting) < 1_000_000
@@ -185,12 +185,12 @@ async def test_closes_idle_connections(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_does_not_poll_without_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "REFRESH_INTERVAL_S", 0.01)
-    looks = 0
+    refreshes = 0
 
     class Counting(SimulationReplay):
         async def refresh(self) -> None:
-            nonlocal looks
-            looks += 1
+            nonlocal refreshes
+            refreshes += 1
 
     async with (
         DashboardServer(Counting({}), DashboardAddress("127.0.0.1", 0)) as dashboard,
@@ -199,14 +199,14 @@ async def test_does_not_poll_without_clients(monkeypatch: pytest.MonkeyPatch) ->
         root = dashboard.url.partition("#")[0]
         async with client.get(root) as answer:
             assert answer.status == 200
-        assert not looks
+        assert not refreshes
         async with client.get(f"{root}stream"):
-            await until(lambda: looks > 2, "looks for a reader")
-        await until(lambda: not dashboard._readers, "the end of the reader")
+            await until(lambda: refreshes > 2, "looks for a reader")
+        await until(lambda: not dashboard._clients, "the end of the reader")
         await asyncio.sleep(0.05)
-        before = looks
+        before = refreshes
         await asyncio.sleep(0.05)
-        assert looks == before
+        assert refreshes == before
 
 
 def test_serves_in_a_thread_and_reports_a_used_port() -> None:
