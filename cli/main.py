@@ -27,6 +27,7 @@ from p2pnode.errors import (
     ErrorCode,
     NotRunning,
     P2PNodeError,
+    TransportError,
     redact,
 )
 
@@ -119,7 +120,7 @@ def _end_threads(status: str | int | None) -> None:
 def explain(error: BaseException) -> tuple[ExitStatus, str]:
     """Return the exit status and the message for a command that raised `error`."""
     match error:
-        case ConfigError() | DiskError():
+        case ConfigError() | DiskError() | TransportError():
             return ExitStatus.BAD_INPUT, str(error)
         case NotRunning():
             return ExitStatus.NOT_RUNNING, str(error)

@@ -17,7 +17,7 @@ from dataclasses import replace
 from p2pnode.config.config import Config
 from p2pnode.config.multiaddr import EVERY_IPV6, network_ips, with_ipv6
 from p2pnode.config.rates import Rates
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, TransportError
 from p2pnode.network.admission import AdmissionCheck
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.transport import OnEvent, Transport
@@ -57,7 +57,7 @@ async def start_transport(
     preferred = tuple(_ANY_PORT.sub(rf"/\1/{port}", address) for address in listen)
     try:
         transport = await _start_libp2p(config, store, preferred, admission, on_event)
-    except ConfigError as error:
+    except (ConfigError, TransportError) as error:
         if preferred == listen:
             raise
         # If this fails too, the port wasn't the cause.

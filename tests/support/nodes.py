@@ -26,7 +26,7 @@ QUICK: dict[str, Any] = {
     "mdns": False,
     "upnp": False,
     "mode": "models",
-    "open": True,  # who may come in: see test_joining.py and test_gate_on_transports.py
+    "open": True,  # who may come in: see test_joining.py and test_non_members.py
 }
 
 
