@@ -1,9 +1,9 @@
 """A small internet on one machine: a public place and homes behind routers, each a network
 namespace of its own.
 
-This manages the namespaces, which live as long as a process that holds them open, and the routers: network
-address translation in user space between two TUN devices, so that no packet filter needs to be
-installed and the kind of translation can be chosen. Nothing of it touches the machine's own
+This manages the namespaces, which live as long as a process that holds them open, and the routers:
+network address translation in user space between two TUN devices, so that no packet filter needs to
+be installed and the kind of translation can be chosen. Nothing of it touches the machine's own
 network. Needs the rights to make namespaces and TUN devices: `why_not` says what is missing.
 
 Words of RFC 4787: *mapping* is endpoint-independent when an inner address and port has one outer
