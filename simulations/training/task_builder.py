@@ -44,6 +44,7 @@ from p2pnode.tasks.task import Shard, Task
 
 if TYPE_CHECKING:
     from p2pnode.tasks.task import Data
+
 # Used if the task sets none. The fleet bounds the memory itself.
 EVALUATION_BATCH = 1000
 
