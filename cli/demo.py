@@ -45,7 +45,7 @@ EVALUATE_EVERY_S = 1.0  # The demo ends as soon as an evaluation reaches the tar
 INTERRUPTED = "interrupted"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
     """The options of a demo."""
 
@@ -166,9 +166,9 @@ def _target(mode: str, task: str, merge: str, target: float | None) -> DemoTarge
             code=ErrorCode.UNKNOWN_NAME,
             subject="--merge",
         )
-    return AccuracyTarget(
-        task, merge, TARGETS.get(task, TARGET_ACCURACY) if target is None else target, mode
-    )
+    if target is None:
+        target = TARGETS.get(task, TARGET_ACCURACY)
+    return AccuracyTarget(task, merge, target, mode)
 
 
 async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | None) -> ExitStatus:

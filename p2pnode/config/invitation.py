@@ -276,6 +276,9 @@ def _parse_body(body: bytes) -> Invitation:
             raise ValueError("too short")
         return part
 
+    def take_prefixed() -> bytes:
+        return take(take(1)[0])
+
     _, flags, swarm_mode, expires, swarm_id = _HEAD.unpack(take(_HEAD.size))
     seed = b""
     secret = b""
@@ -283,9 +286,10 @@ def _parse_body(body: bytes) -> Invitation:
     signature = b""
     if flags & _HAS_SECRET:
         seed, secret, uses, signature = _SECRET_PART.unpack(take(_SECRET_PART.size))
-    swarm = take(take(1)[0]).decode()
+    swarm = take_prefixed().decode()
     peer = PeerId(take(KEY_BYTES))
-    addresses = tuple(unpacked(take(take(1)[0])) for _ in range(take(1)[0]))
+    num_addresses = take(1)[0]
+    addresses = tuple(unpacked(take_prefixed()) for _ in range(num_addresses))
     if (
         rest.read()
         or not swarm.isprintable()

@@ -86,10 +86,8 @@ def load(
     except ConfigError as error:
         # The subject may be an entry of a table, such as "private.epsilon".
         subject = f"{error.subject}."
-        if not any(
-            subject.startswith(f"{config_key(name)}.")
-            for name in from_file.keys() - overrides.keys()
-        ):
+        names = from_file.keys() - overrides.keys()
+        if not any(subject.startswith(f"{config_key(name)}.") for name in names):
             raise
         raise ConfigError(f"{path}: {error}", code=error.code, subject=error.subject) from None
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 
 from p2pnode.config.config import Config
 from p2pnode.node.ledger_jobs import LedgerJob, LedgerJobs, describe_failed_rounds
-from p2pnode.node.privacy_log import describe_privacy_spent
+from p2pnode.node.privacy_summary import describe_privacy_spent
 from p2pnode.node.progress import FailureKind, TrainingProgress, finite_or_none
 from p2pnode.node.round_length import RoundLength
 from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN

@@ -46,7 +46,7 @@ from p2pnode.network.status import AccessState, DiscoveryStatus
 from p2pnode.network.traffic import Traffic
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
-from p2pnode.node.privacy_log import describe_privacy_spent
+from p2pnode.node.privacy_summary import describe_privacy_spent
 from p2pnode.node.reports import collect_report
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Ignored, compact_history, count_steps
 from p2pnode.protocols.core.status import CoreStatus

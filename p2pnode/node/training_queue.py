@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pnode.config.config import Config
+from p2pnode.errors import ErrorCode
 from p2pnode.node.best_model_saver import BestModelSaver
 from p2pnode.node.checkpoint_scheduler import CheckpointScheduler
 from p2pnode.node.checkpointing import CheckpointWriter
@@ -172,7 +173,9 @@ class TrainingQueue:
         finally:
             for done in self._pending_saves:
                 if not done.done():
-                    done.set_exception(TrainerError("the node has stopped"))
+                    done.set_exception(
+                        TrainerError("the node has stopped", code=ErrorCode.TRAINER_STOPPED)
+                    )
 
     async def finish(self) -> bool:
         """Start no more jobs, and interrupt the current one.

@@ -30,19 +30,20 @@ class Writer(nn.Module):
 
 def make_task(shard):
     text = torch.arange(90) % 9
-    return Task(Writer(), (text, text), (text, text), cross_entropy, lambda parameters: torch.optim.SGD(parameters, 0.1))
+    optimizer = lambda parameters: torch.optim.SGD(parameters, 0.1)
+    return Task(Writer(), (text, text), (text, text), cross_entropy, optimizer)
 """
 
 
 def test_task_output_stays_out_of_result(tmp_path: Path) -> None:
     (tmp_path / "task.py").write_text(TIED)
-    said = command("check", f"{tmp_path}/task.py:make_task", "--json")
-    assert said.returncode == 0, said.stderr
-    found = json.loads(said.stdout)
+    done = command("check", f"{tmp_path}/task.py:make_task", "--json")
+    assert done.returncode == 0, done.stderr
+    found = json.loads(done.stdout)
     assert (found["travels"], found["local_tensors"]) == (["words.weight 9x4"], []), (
         "the output layer is the embedding"
     )
-    assert "loading my data" in said.stderr
+    assert "loading my data" in done.stderr
 
 
 @pytest.mark.long
@@ -51,7 +52,7 @@ def test_leftover_task_thread_does_not_block_exit(tmp_path: Path) -> None:
         "import threading\nthreading.Thread(target=threading.Event().wait, name='reader').start()\n"
     )
     (tmp_path / "task.py").write_text(waits + TIED)
-    said = p2pnode("check", f"{tmp_path}/task.py:make_task")
-    assert said.returncode == 0, said.stderr
-    assert "a node can train it" in said.stdout
-    assert "threads of the task were at work: reader" in said.stderr
+    done = p2pnode("check", f"{tmp_path}/task.py:make_task")
+    assert done.returncode == 0, done.stderr
+    assert "a node can train it" in done.stdout
+    assert "threads of the task were at work: reader" in done.stderr

@@ -1,7 +1,7 @@
 """The demo keeps its target with real daemons, says so when it can't, and leaves no process behind
 however it ends.
 
-That nodes learn from each other's models is seen by `.ci/run`, which runs the demo as everybody
+That nodes learn from each other's models is seen by `.ci/run`, which runs the demo as a user
 does.
 """
 
@@ -23,13 +23,16 @@ from typing import Any
 import pytest
 
 from p2pnode.cli import demo_nodes
+from p2pnode.cli.demo_display import cells
 from p2pnode.cli.demo_nodes import DemoNode
-from p2pnode.cli.demo_targets import SharedModelTarget
+from p2pnode.cli.demo_targets import COLUMNS, SPARSE_COLUMNS, SharedModelTarget
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.config import Config
+from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.serialization import from_json
 from p2pnode.monitoring.status import NodeStatus
 from tests.support.commands import command
+from tests.support.errors import printed_code
 from tests.support.processes import (
     ROOT,
     alive,
@@ -273,48 +276,55 @@ def test_fails_if_a_daemon_dies(played: Played, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "word"),
+    ("flags", "code", "word"),
     [
-        (["--task", "digit"], "digits"),
-        (["--merge", "Mean"], "FedAvg"),
-        (["--mode", "bytes"], "choose from models, sparse, scalars, modest"),
-        (["--mode", "scalars", "--target-accuracy", "0.9"], "leave out --target-accuracy"),
-        (["--keep", "LICENSE/demo"], "LICENSE/demo"),
+        (["--task", "digit"], ErrorCode.UNKNOWN_NAME, "digits"),
+        (["--merge", "Mean"], ErrorCode.UNKNOWN_NAME, "FedAvg"),
+        (["--mode", "bytes"], ErrorCode.UNKNOWN_NAME, "models, sparse, scalars, modest"),
+        (
+            ["--mode", "scalars", "--target-accuracy", "0.9"],
+            ErrorCode.UNUSED_SETTING,
+            "--target-accuracy",
+        ),
+        (["--keep", "LICENSE/demo"], ErrorCode.UNWRITABLE_FILE, "LICENSE/demo"),
     ],
 )
-def test_rejects_invalid_options(flags: list[str], word: str, tmp_path: Path) -> None:
+def test_rejects_invalid_options(
+    flags: list[str], code: ErrorCode, word: str, tmp_path: Path
+) -> None:
     done = command("demo", "--nodes", "2", "--keep", tmp_path / "nodes", *flags, "--json")
     assert not (tmp_path / "nodes").exists(), "it is told before a daemon is started"
     assert done.returncode == ExitStatus.BAD_INPUT, done.stderr
     assert done.stdout == ""
-    sentences = [line for line in done.stderr.splitlines() if line.startswith("p2pnode: ")]
-    assert len(sentences) == 1
-    assert word in sentences[0]
+    errors = [line for line in done.stderr.splitlines() if line.startswith("p2pnode: ")]
+    assert len(errors) == 1
+    assert printed_code(done.stderr) is code
+    assert word in errors[0]
     assert "Traceback" not in done.stderr
 
 
 @pytest.mark.long
 def test_live_table_honors_no_color(actor: str) -> None:
-    ours, theirs = pty.openpty()
+    controller, terminal = pty.openpty()
     words = [*WITH_ACTORS, "demo", "--nodes", "2", "--seconds", "60", "--target-accuracy", "1"]
     env = environment(
         TERM="xterm-256color", COLUMNS="120", NO_COLOR="1", ACTOR=actor, STOP_S=str(END_S)
     )
     with subprocess.Popen(
-        words, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=theirs, stderr=subprocess.PIPE
+        words, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=terminal, stderr=subprocess.PIPE
     ) as process:
-        os.close(theirs)
+        os.close(terminal)
         seen = b""
         enough = False
-        for data in _read_to_the_end(ours):
+        for data in _read_to_the_end(controller):
             seen += data
             if not enough and b"running" in seen and len(REDRAWN.findall(seen)) > 2:
                 enough = True
                 process.send_signal(signal.SIGINT)
         screen = seen.decode()
         process.communicate(timeout=END_S)
-    os.close(ours)
-    for column in demo_nodes.SPARSE_COLUMNS:
+    os.close(controller)
+    for column in SPARSE_COLUMNS:
         assert column.split()[0] in screen
     assert "node1" in screen
     assert REDRAWN.search(seen), "the table is redrawn in its place"
@@ -341,7 +351,7 @@ def test_cells_show_placeholder_for_unknown_values() -> None:
         "bytes_sent": 1_500_000,
     }
     node = DemoNode(Config(name="n"), status=from_json(NodeStatus, status))
-    row = dict(zip(demo_nodes.COLUMNS, demo_nodes.cells(demo_nodes.COLUMNS, node), strict=True))
+    row = dict(zip(COLUMNS, cells(COLUMNS, node), strict=True))
     assert (row["age"], row["sent"], row["test loss"], row["test accuracy"]) == (
         "1,200",
         "1.5 MB",

@@ -21,12 +21,14 @@ import pytest
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode
 from p2pnode.config.swarm_mode import MODELS_MODE
+from p2pnode.monitoring.serialization import to_json
 from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.node.control import Handler, control_server
 from p2pnode.storage.checkpoints import Checkpoint
 from p2pnode.storage.directory import Lock, peer_id
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
 from p2pnode.storage.store import Store
+from tests.p2pnode.monitoring.test_alerts import status_with
 from tests.support.commands import command
 from tests.support.processes import P2PNODE, ROOT, SOMEBODY, bad_input, environment
 
@@ -108,6 +110,7 @@ def test_commands_reach_running_node_despite_invalid_config(alice: Path, text: s
     async def answer(request: dict[str, Any]) -> dict[str, Any]:
         asked.append(request["do"])
         return {
+            "status": to_json(status_with()),
             "peers": {"peers": [], "roster": [], "banned": []},
             "came_with": {"came_with": []},
             "ban": {"banned": [SOMEBODY]},

@@ -12,6 +12,7 @@ import pytest
 from p2pnode.cli import renew
 from p2pnode.config.config import Config
 from p2pnode.config.loading import CONFIG_FILE
+from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.status import LedgerSummary, NodeState, NodeStatus
 from p2pnode.network.access import key_file
@@ -75,11 +76,16 @@ def test_members_continue_from_best_model_without_banned_member(tmp_path: Path) 
 def test_creates_nothing_without_model_or_in_used_directory(tmp_path: Path) -> None:
     (tmp_path / "old").mkdir()
     bad_input(
-        p2pnode("renew", tmp_path / "new", "--data-dir", tmp_path / "old"), "no model was saved"
+        p2pnode("renew", tmp_path / "new", "--data-dir", tmp_path / "old"),
+        f"[{ErrorCode.CANNOT_RENEW}]",
+        str(tmp_path / "old"),
     )
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "letter.txt").write_text("mine")
-    bad_input(p2pnode("renew", tmp_path / "full", "--data-dir", tmp_path / "old"), "isn't empty")
+    bad_input(
+        p2pnode("renew", tmp_path / "full", "--data-dir", tmp_path / "old"),
+        f"[{ErrorCode.ALREADY_EXISTS}]",
+    )
     assert not (tmp_path / "new" / "swarm.key").exists()
 
 

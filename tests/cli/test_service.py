@@ -7,9 +7,10 @@ it is installed, and a program in the place of `systemctl` records its arguments
 After a change in deploy/, try both by hand. On Debian this boots systemd in a directory:
 
     apt-get install debootstrap systemd-container buildah
-    debootstrap --variant=minbase --include=systemd-sysv,dbus,python3-venv,python3-pip stable /tmp/box
+    packages=systemd-sysv,dbus,python3-venv,python3-pip
+    debootstrap --variant=minbase --include=$packages stable /tmp/box
     systemd-nspawn -D /tmp/box passwd -d root
-    systemd-nspawn -D /tmp/box --boot --register=no --keep-unit       # log in as root; `poweroff` ends it
+    systemd-nspawn -D /tmp/box --boot --register=no --keep-unit  # Log in as root; end with poweroff.
 
 Run the commands of docs/in-production.md in there. `buildah bud --isolation chroot -f
 deploy/Containerfile .` builds the image without a daemon, and `buildah run --isolation chroot` runs
@@ -31,7 +32,9 @@ import typer
 
 from p2pnode.cli import commands, service
 from p2pnode.cli.render import ExitStatus
+from p2pnode.errors import ErrorCode
 from tests.support.commands import command
+from tests.support.errors import printed_code
 from tests.support.processes import ROOT
 
 
@@ -86,7 +89,8 @@ def test_a_service_is_installed_started_and_removed(home: Path, systemctl: Path)
     ]
     assert systemctl.read_text().splitlines() == [f"--user {call}" for call in words]
     again = command("service", "remove", "--user", HOME=str(home))
-    assert (again.returncode, "look without --user" in again.stderr) == (ExitStatus.BAD_INPUT, True)
+    assert again.returncode == ExitStatus.BAD_INPUT
+    assert printed_code(again.stderr) is ErrorCode.SERVICE_NOT_INSTALLED
 
 
 def test_fails_if_service_does_not_start(home: Path, systemctl: Path) -> None:
@@ -107,7 +111,8 @@ def test_system_service_requires_world_readable_python(
     monkeypatch.setattr(sys, "prefix", str(tmp_path / "closed" / "venv"))
     done = command("service", "install")
     assert done.returncode == ExitStatus.BAD_INPUT
-    assert "may not look into" in done.stderr
+    assert printed_code(done.stderr) is ErrorCode.UNREADABLE_FILE
+    assert str(tmp_path / "closed") in done.stderr
     assert not (tmp_path / service.UNIT).exists()
     assert command("service", "install", "--data-dir", tmp_path).returncode == ExitStatus.BAD_INPUT
 

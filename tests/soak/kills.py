@@ -32,7 +32,7 @@ RANDOM_S_MAX = 1.0  # a blow without aim falls within so long of the first new s
 AIM_S_MAX = 20.0  # until something is written; every half second, when all is well
 ORPHAN_S_MAX = 10.0
 TOGETHER_S_MAX = 150.0  # back offs reach a minute, and the machine may be loaded
-UNREADABLE = ("unreadable", "put aside", "is lost")  # in the log of a start that lost something
+UNREADABLE = ("unreadable", "quarantined", "is lost")  # in the log of a start that lost something
 
 
 @dataclass(frozen=True, slots=True)

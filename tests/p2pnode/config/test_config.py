@@ -123,19 +123,19 @@ def test_reads_invitation_from_file_environment_or_wrapped_text(
     )
     (tmp_path / "mail.txt").write_text(f"Here it is: {text}")
     (file := tmp_path / "p2pnode.toml").touch()
-    for said in (
+    for messages in (
         '"@mail.txt"',
         f'["{ADDRESS}", "@mail.txt"]',
         f"['''\n{text[:60]}\n{text[60:]}\n''']",
     ):
-        file.write_text(f"join = {said}")
+        file.write_text(f"join = {messages}")
         assert load(environ=home, file=file).join[-1] == text
-    for said in (
+    for messages in (
         f"@{tmp_path}/mail.txt",
         f"“{text}”",
         f"Hi, here it is, {text[:60]}\n{text[60:]}, until then",
     ):
-        assert load(environ={**home, "P2PNODE_JOIN": said}).join == (text,)
+        assert load(environ={**home, "P2PNODE_JOIN": messages}).join == (text,)
     assert load(environ={**home, "P2PNODE_JOIN": f"{text},{ADDRESS}"}).join == (text, ADDRESS)
     file.write_text('join = "@no.txt"')
     with raises(ErrorCode.UNREADABLE_FILE, "join") as caught:
@@ -324,12 +324,12 @@ def test_arbitrary_file_content_raises_only_config_error(
 ) -> None:
     path = tmp_path_factory.mktemp("c") / "any.toml"
     path.write_bytes(data)
-    said = ""
+    messages = ""
     try:
         load(environ={"XDG_DATA_HOME": "/nonexistent"}, file=path)
     except ConfigError as error:
-        said = str(error)
-    assert not said or str(path) in said
+        messages = str(error)
+    assert not messages or str(path) in messages
 
 
 def test_importing_the_package_loads_neither_torch_nor_libp2p() -> None:

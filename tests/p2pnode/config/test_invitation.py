@@ -37,7 +37,8 @@ from tests.support import letters
 from tests.support.errors import raises
 
 PEER = Identity(b"p" * 32).peer
-RELAY = "/ip4/198.51.100.9/tcp/4001/p2p/12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X/p2p-circuit"
+RELAY_ID = "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X"
+RELAY = f"/ip4/198.51.100.9/tcp/4001/p2p/{RELAY_ID}/p2p-circuit"
 ADDRESSES = [
     "/ip4/192.0.2.7/tcp/4001",
     "/ip6/2001:db8::1/tcp/4001",

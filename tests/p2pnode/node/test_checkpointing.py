@@ -19,7 +19,7 @@ async def test_failed_write_keeps_previous_checkpoint(
     before = desk.records.store.checkpoints.newest
     index = desk.records.store.checkpoints
     with monkeypatch.context() as patch:
-        patch.setattr(index, "_note", lambda number: Path("/proc/nowhere"))
+        patch.setattr(index, "_note_path", lambda number: Path("/proc/nowhere"))
         with pytest.raises(OSError, match="proc"):
             await desk.checkpoint(b"second")
     assert index.newest == before

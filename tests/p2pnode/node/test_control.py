@@ -1,4 +1,4 @@
-"""The control socket: whole answers for whoever may ask, bounds for everybody else."""
+"""The control socket: responses, error codes, and limits on clients."""
 
 from __future__ import annotations
 

@@ -15,11 +15,13 @@ from typing import Any
 import pytest
 
 from p2pnode.config.invitation import decode
-from p2pnode.errors import ControlError, NotRunning
+from p2pnode.errors import ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.directory import SOCKET_FILE
 from tests.support.daemons import AUDIT, CODE_FROM_DATA, START_S, STOP_S, Daemon, close_all
+from tests.support.errors import raises
+from tests.support.waiting import wait_for
 
 
 @pytest.fixture
@@ -27,7 +29,7 @@ def daemon(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
     started: list[Daemon] = []
 
     def start(name: str, trainer: str = "plain", **settings: Any) -> Daemon:
-        # One that learns nothing is in no hurry.
+        # A node whose loss doesn't fall keeps the configured pace.
         calm = {"cycle_s": 0.1} if trainer == "plain" else {}
         started.append(Daemon(tmp_path / name, trainer=trainer, **{**calm, **settings}))
         return started[-1]
@@ -44,10 +46,10 @@ def gone(pid: int) -> bool:
     return Path(f"/proc/{pid}/stat").read_text().split(")")[1].split()[0] == "Z"
 
 
-def status_of(process: Daemon) -> dict[str, Any] | None:
+def status_of(node: Daemon) -> dict[str, Any] | None:
     """None while it doesn't answer yet."""
     try:
-        return process.status()
+        return node.status()
     except NotRunning:
         return None
 
@@ -135,12 +137,12 @@ def test_sigkill_leaves_no_trainer_and_reuses_no_sequence_number(
 ) -> None:
     said = 0
     for _ in range(2):
-        process = daemon("a")
-        process.wait_ready()
-        begun = process.status()["sequence"]
+        node = daemon("a")
+        node.wait_ready()
+        begun = node.status()["sequence"]
         assert begun > said
-        status = process.until(lambda s, begun=begun: s["sequence"] > begun + 3)
-        process.end(signal.SIGKILL)
+        status = node.until(lambda s, begun=begun: s["sequence"] > begun + 3)
+        node.end(signal.SIGKILL)
         said = status["sequence"]
         end = time.monotonic() + 5
         while not gone(status["trainer"]["pid"]):
@@ -154,14 +156,14 @@ def test_two_daemons_learn_together(daemon: Callable[..., Daemon]) -> None:
     a = daemon("a", "torch", shard_index=0, local_steps=5)
     b = daemon("b", "torch", shard_index=1, local_steps=5, join=[a.wait_ready()])
     b.wait_ready()
-    for process, other in ((a, b), (b, a)):
-        status = process.until(lambda s: s["merges"] > 2 and (s["test_accuracy"] or 0) > 0.75)
+    for node, other in ((a, b), (b, a)):
+        status = node.until(lambda s: s["merges"] > 2 and (s["test_accuracy"] or 0) > 0.75)
         assert status["faults"] == {}
         assert status["errors"] == 0
         assert [row["peer_id"] for row in status["peer_list"]] == [other.status()["peer_id"]]
         assert status["peer_list"][0]["bytes_received"] > 0
         assert status["bytes_written"] is not None, "the kernel tells of both processes"
-        roster = ask(process.directory, {"do": "peers"})["roster"]
+        roster = ask(node.directory, {"do": "peers"})["roster"]
         creator = a.status()["peer_id"]
         assert [(row["peer_id"], row["invited_by"]) for row in roster] == [
             (creator, None),
@@ -181,13 +183,13 @@ def test_three_daemons_continue_without_bootstrap_node(
     a = daemon("a")
     address = a.wait_ready()
     b, c = (daemon(name, join=[address]) for name in "bc")
-    for process in (b, c):
-        process.wait_ready()
-    for process in (a, b, c):
-        status = process.until(lambda s: s["peers"] == 2 and s["merges"] > 2)
+    for node in (b, c):
+        node.wait_ready()
+    for node in (a, b, c):
+        status = node.until(lambda s: s["peers"] == 2 and s["merges"] > 2)
         assert (status["faults"], status["errors"]) == ({}, 0)
         assert {row["peer_id"] for row in status["peer_list"]} == {
-            o.status()["peer_id"] for o in (a, b, c) if o is not process
+            o.status()["peer_id"] for o in (a, b, c) if o is not node
         }
     a.end(signal.SIGKILL)
     b.until(lambda s: s["peers"] == 1)
@@ -212,10 +214,10 @@ def test_incompatible_daemons_refuse_each_other_and_keep_running(
     b = daemon("b", swarm="other", join=[address], open=True)
     c = daemon("c", task=str(tmp_path / "wide.py"), join=[address], open=True)
     ids = {}
-    for process in (a, b, c):
-        if process is not a:
-            process.wait_ready()
-        ids[process.directory.name] = process.status()["peer_id"]
+    for node in (a, b, c):
+        if node is not a:
+            node.wait_ready()
+        ids[node.directory.name] = node.status()["peer_id"]
     end = time.monotonic() + 30
     for here, there, why in (
         ("a", "b", "another swarm"),
@@ -230,9 +232,9 @@ def test_incompatible_daemons_refuse_each_other_and_keep_running(
         ):
             assert time.monotonic() < end, f"{here} said nothing of {there}: {log.read_text()}"
             time.sleep(0.05)
-    for process in (a, b, c):
-        age = process.status()["age"]
-        status = process.until(lambda s, age=age: s["age"] > age)
+    for node in (a, b, c):
+        age = node.status()["age"]
+        status = node.until(lambda s, age=age: s["age"] > age)
         assert status["peers"] == 0
         assert status["faults"] == {}
 
@@ -253,9 +255,9 @@ def test_invalid_input_prints_one_line_error(
     daemon: Callable[..., Daemon], tmp_path: Path, settings: dict[str, Any], sentence: str
 ) -> None:
     (tmp_path / "file").write_text("")
-    process = daemon("a", **json.loads(json.dumps(settings).replace("{tmp}", str(tmp_path))))
-    assert process.process.wait(START_S) == 1
-    last = process.log.read_text().splitlines()[-1]
+    node = daemon("a", **json.loads(json.dumps(settings).replace("{tmp}", str(tmp_path))))
+    assert node.process.wait(START_S) == 1
+    last = node.log.read_text().splitlines()[-1]
     assert last.startswith("p2pnode: ")
     assert sentence in last
 
@@ -267,67 +269,63 @@ def test_control_api_handles_and_validates_requests(
     """Of a daemon in a directory where one was stopped while it was starting; and a third is
     refused there.
     """
-    process = daemon("a")
-    while not (process.directory / "blobs").exists():
-        time.sleep(0.01)
-    assert process.end() < STOP_S
-    assert process.process.returncode == 0, "nothing is left of it"
-    process = daemon("a")
-    while not status_of(process):
-        time.sleep(0.01)
-    assert ask(process.directory, {"do": "invite", "seconds": 60})["swarm"] == "test", (
+    node = daemon("a")
+    wait_for((node.directory / "blobs").exists, "the blob directory")
+    assert node.end() < STOP_S
+    assert node.process.returncode == 0, "nothing is left of it"
+    node = daemon("a")
+    wait_for(lambda: status_of(node), "the control socket")
+    assert ask(node.directory, {"do": "invite", "seconds": 60})["swarm"] == "test", (
         "a script needn't wait for the start"
     )
-    invitation = process.wait_ready()
+    invitation = node.wait_ready()
     third = daemon("a")
     assert third.process.wait(START_S) == 1
-    assert f"in use by process {process.process.pid}" in third.log.read_text()
-    address = process.address
-    told = ask(process.directory, {"do": "peers"})
-    assert [row["peer_id"] for row in told.pop("roster")] == [process.status()["peer_id"]]
+    assert f"in use by process {node.process.pid}" in third.log.read_text()
+    address = node.address
+    told = ask(node.directory, {"do": "peers"})
+    assert [row["peer_id"] for row in told.pop("roster")] == [node.status()["peer_id"]]
     assert told == {"peers": [], "allowed": [], "banned": []}
     out = tmp_path / "out.safetensors"
-    assert ask(process.directory, {"do": "export", "path": str(out)}) == {
+    assert ask(node.directory, {"do": "export", "path": str(out)}) == {
         "path": str(out),
         "bytes": out.stat().st_size,
     }
-    assert ask(process.directory, {"do": "join", "address": address}) == {"joining": address}
-    assert ask(process.directory, {"do": "join", "address": invitation}) == {"joining": "p2pnode1…"}
-    made = ask(process.directory, {"do": "invite", "seconds": 60})
+    assert ask(node.directory, {"do": "join", "address": address}) == {"joining": address}
+    assert ask(node.directory, {"do": "join", "address": invitation}) == {"joining": "p2pnode1…"}
+    made = ask(node.directory, {"do": "invite", "seconds": 60})
     assert made["swarm"] == "test"
     assert 0 < made["expires"] - time.time() <= 60
     assert decode(made["invitation"]).join == (address,)
     peer = peer_text(Identity(b"s" * 32).peer)
-    where = decode(ask(process.directory, {"do": "allow", "peer": peer})["join"])
+    where = decode(ask(node.directory, {"do": "allow", "peer": peer})["join"])
     assert (where.join, where.secret) == ((address,), b"")
-    assert ask(process.directory, {"do": "ban", "peer": peer}) == {"banned": [peer]}
-    status = process.status()
+    assert ask(node.directory, {"do": "ban", "peer": peer}) == {"banned": [peer]}
+    status = node.status()
     assert (status["access"], status["allowed"]) == ("invited", [])
     assert status["banned"] == [{"peer_id": peer, "by": status["peer_id"]}]
-    for request, sentence in (
-        ({"do": "invite", "seconds": 0}, "lasts from a second to 366 days"),
-        ({"do": "invite", "uses": 0}, "admits from 1 to 1,000 nodes"),
-        ({"do": "allow"}, "'allow' lacks its peer"),
-        ({"do": "ban", "peer": "somebody"}, "no peer id"),
-        ({"do": "ban", "peer": status["peer_id"]}, "that is this node itself"),
-        ({"do": "export", "path": "here"}, "give the absolute path"),
-        ({"do": "export"}, "lacks its path"),
-        ({"do": "join", "address": "/ip4/1.2.3.4/tcp/1"}, "names no peer"),
-        (
-            {"do": "dance"},
-            "one of status, peers, stop, export, checkpoint, join, pause, resume, diagnose, "
-            "invite, allow, ban",
-        ),
+    for request, code, detail in (
+        ({"do": "invite", "seconds": 0}, ErrorCode.INVALID_VALUE, "366 days"),
+        ({"do": "invite", "uses": 0}, ErrorCode.INVALID_VALUE, "1 to 1,000"),
+        ({"do": "allow"}, ErrorCode.INVALID_REQUEST, "'allow'"),
+        ({"do": "ban", "peer": "somebody"}, ErrorCode.UNKNOWN_PEER, "'somebody'"),
+        ({"do": "ban", "peer": status["peer_id"]}, ErrorCode.INVALID_VALUE, "itself"),
+        ({"do": "export", "path": "here"}, ErrorCode.INVALID_REQUEST, "'here'"),
+        ({"do": "export"}, ErrorCode.INVALID_REQUEST, "path"),
+        ({"do": "join", "address": "/ip4/1.2.3.4/tcp/1"}, ErrorCode.INVALID_ADDRESS, "1.2.3.4"),
+        ({"do": "dance"}, ErrorCode.INVALID_REQUEST, "status, peers, stop, export, checkpoint"),
     ):
-        with pytest.raises(ControlError, match=sentence):
-            ask(process.directory, request)
+        with raises(code) as caught:
+            ask(node.directory, request)
+        assert isinstance(caught.value, ControlError)
+        assert detail in str(caught.value)
     for verb, paused in (("pause", True), ("resume", False)):
-        assert ask(process.directory, {"do": verb}) == {"paused": paused}
-        assert (process.status()["paused"], process.status()["errors"]) == (paused, 0)
-    assert ask(process.directory, {"do": "stop"}) == {
+        assert ask(node.directory, {"do": verb}) == {"paused": paused}
+        assert (node.status()["paused"], node.status()["errors"]) == (paused, 0)
+    assert ask(node.directory, {"do": "stop"}) == {
         "stopping": True,
-        "pid": process.process.pid,
+        "pid": node.process.pid,
         "saves": True,
         "within_s": 5.0,
     }
-    assert process.process.wait(STOP_S) == 0
+    assert node.process.wait(STOP_S) == 0

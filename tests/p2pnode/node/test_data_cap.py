@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pnode.config.config import DATA_CAP_MIN, Config
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ErrorCode
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.network.transport import Transport
@@ -27,7 +27,7 @@ from p2pnode.node.trainer_setup import _warn_if_slow
 from p2pnode.protocols.api.events import BulkAllowed, DialFailed, Frame, PeerDown, PeerUp
 from tests.support.errors import raises
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
-from tests.support.waiting import COME_S
+from tests.support.waiting import COME_S, until
 
 NOON = 20_000 * DAY_S + DAY_S / 2
 CHUNK = bytes(256 * 1024)
@@ -45,19 +45,19 @@ class Clock:
 
 def test_count_resets_at_midnight_utc() -> None:
     meter = DailyCount.resume(1000, None, NOON)
-    assert meter.used(crossed=0) == 0
+    assert meter.used(wire_bytes=0) == 0
     assert meter.until == 20_001 * DAY_S
     assert not meter.roll_over(500, 20_001 * DAY_S - 0.001)
-    assert meter.used(crossed=500) == 500
+    assert meter.used(wire_bytes=500) == 500
     assert meter.roll_over(500, 20_001 * DAY_S)
-    assert meter.used(crossed=500) == 0
-    assert meter.used(crossed=620) == 120
+    assert meter.used(wire_bytes=500) == 0
+    assert meter.used(wire_bytes=620) == 120
 
 
 def test_count_survives_restart_on_same_day_only() -> None:
-    note = DailyCount.resume(1000, None, NOON).note(crossed=700)
-    assert DailyCount.resume(1000, note, NOON + 60).used(crossed=50) == 750
-    assert DailyCount.resume(1000, note, NOON + DAY_S).used(crossed=50) == 50
+    note = DailyCount.resume(1000, None, NOON).note(wire_bytes=700)
+    assert DailyCount.resume(1000, note, NOON + 60).used(wire_bytes=50) == 750
+    assert DailyCount.resume(1000, note, NOON + DAY_S).used(wire_bytes=50) == 50
 
 
 def test_clock_set_back_past_midnight_does_not_reset_count() -> None:
@@ -137,7 +137,7 @@ def test_config_parses_rates_and_data_cap() -> None:
 
 
 def test_rejects_transport_without_byte_counts() -> None:
-    with pytest.raises(ConfigError, match="leave data_cap out"):
+    with raises(ErrorCode.UNUSED_SETTING, "data_cap"):
         Transport.set_data_cap(None, DataCap(1, 1), lambda flow: None)  # type: ignore[arg-type]
 
 
@@ -161,27 +161,27 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
     await made.close()
 
 
-def used_of(metering: DailyDataCap) -> int:
-    status = metering.status()
+def used_of(daily_cap: DailyDataCap) -> int:
+    status = daily_cap.status()
     assert status is not None
     used = status.used
     assert isinstance(used, int)
     return used
 
 
-def state_of(metering: DailyDataCap) -> str:
-    return str(metering.status().state)
+def state_of(daily_cap: DailyDataCap) -> str:
+    return str(daily_cap.status().state)
 
 
-def flood(sender: Node, two: Node) -> None:
-    for a, b in ((sender, two), (two, sender)):
+def flood(sender: Node, peer_node: Node) -> None:
+    for a, b in ((sender, peer_node), (peer_node, sender)):
         for _ in range(8):
             a.transport.send(b.peer, CHUNK, bulk=True)
 
 
-async def until_state(metering: DailyDataCap, wanted: str, work: object = None) -> None:
+async def until_state(daily_cap: DailyDataCap, wanted: str, work: object = None) -> None:
     async with asyncio.timeout(COME_S):
-        while state_of(metering) != wanted:
+        while state_of(daily_cap) != wanted:
             if callable(work):
                 work()
             await asyncio.sleep(0.01)
@@ -193,55 +193,55 @@ async def test_traffic_stops_at_data_cap_and_resumes_next_day(world: World, tmp_
     fed = asyncio.Queue[BulkAllowed]()
     records = await DiskWriter.open(tmp_path / "node")
     sender = await world.node(1)
-    two = await world.node(2)
-    metering = DailyDataCap(data_cap, records, sender.transport, fed.put_nowait, clock)
-    await world.link(sender, two)
-    running = asyncio.create_task(metering.run())
-    await until_state(metering, "no models", lambda: flood(sender, two))
+    peer_node = await world.node(2)
+    daily_cap = DailyDataCap(data_cap, records, sender.transport, fed.put_nowait, clock)
+    await world.link(sender, peer_node)
+    running = asyncio.create_task(daily_cap.run())
+    await until_state(daily_cap, "no models", lambda: flood(sender, peer_node))
     assert await fed.get() == BulkAllowed(False)
     await sender.next(PeerDown)
     assert "nearly used up" in sender.all(PeerDown)[0].reason
     await asyncio.sleep(0.3)
-    assert BULK_SHARE * data_cap <= used_of(metering) <= 1.05 * data_cap
+    assert BULK_SHARE * data_cap <= used_of(daily_cap) <= 1.05 * data_cap
 
-    await world.link(two, sender)  # talk goes on, models don't
-    before = used_of(metering)
-    two.transport.send(sender.peer, b"talk")
-    sender.transport.send(two.peer, CHUNK, bulk=True)
-    await sender.until(lambda: Frame(two.peer, b"talk") in sender.events)
+    await world.link(peer_node, sender)  # talk goes on, models don't
+    before = used_of(daily_cap)
+    peer_node.transport.send(sender.peer, b"talk")
+    sender.transport.send(peer_node.peer, CHUNK, bulk=True)
+    await sender.until(lambda: Frame(peer_node.peer, b"talk") in sender.events)
     await asyncio.sleep(0.3)
-    assert used_of(metering) - before < len(CHUNK) / 4
+    assert used_of(daily_cap) - before < len(CHUNK) / 4
 
     frame = bytes(12 * 1024)
 
     def chatter() -> None:
         for _ in range(20):
-            two.transport.send(sender.peer, frame)
+            peer_node.transport.send(sender.peer, frame)
 
-    await until_state(metering, "spent", chatter)
+    await until_state(daily_cap, "spent", chatter)
     await sender.next(PeerDown, 2)
     assert sender.all(PeerDown)[1].reason == LinkFailure.DATA_CAP_REACHED
-    sender.transport.dial(two.peer, two.transport.addresses)
+    sender.transport.dial(peer_node.peer, peer_node.transport.addresses)
     assert (await sender.next(DialFailed)).reason == LinkFailure.DATA_CAP_REACHED
-    await two.next(PeerDown, 2)
-    two.transport.dial(sender.peer, sender.transport.addresses)
-    await two.next(DialFailed)
+    await peer_node.next(PeerDown, 2)
+    peer_node.transport.dial(sender.peer, sender.transport.addresses)
+    await peer_node.next(DialFailed)
     await asyncio.sleep(0.2)
-    assert used_of(metering) <= 1.05 * data_cap
-    status = metering.status()
+    assert used_of(daily_cap) <= 1.05 * data_cap
+    status = daily_cap.status()
     assert status is not None
     assert (status.limit, status.until) == (data_cap, "2024-10-05T00:00:00Z")
 
     running.cancel()
     clock.now = 20_001 * DAY_S - 0.3
-    again = asyncio.create_task(metering.run())
+    again = asyncio.create_task(daily_cap.run())
     await asyncio.sleep(0)
     clock.now = 20_001 * DAY_S
-    await until_state(metering, "free")
-    assert used_of(metering) < 0.05 * data_cap
-    await world.link(sender, two)
-    sender.transport.send(two.peer, CHUNK, bulk=True)
-    await two.until(lambda: Frame(sender.peer, CHUNK) in two.events)
+    await until_state(daily_cap, "free")
+    assert used_of(daily_cap) < 0.05 * data_cap
+    await world.link(sender, peer_node)
+    sender.transport.send(peer_node.peer, CHUNK, bulk=True)
+    await peer_node.until(lambda: Frame(sender.peer, CHUNK) in peer_node.events)
     again.cancel()
     while fed.qsize() > 1:
         fed.get_nowait()
@@ -252,7 +252,7 @@ async def test_traffic_stops_at_data_cap_and_resumes_next_day(world: World, tmp_
 async def test_in_flight_chunks_fit_into_reserve(world: World, tmp_path: Path) -> None:
     records = await DiskWriter.open(tmp_path / "node")
     sender = await world.node(1)
-    metering = DailyDataCap(DATA_CAP_MIN, records, sender.transport, lambda event: None, Clock())
+    daily_cap = DailyDataCap(DATA_CAP_MIN, records, sender.transport, lambda event: None, Clock())
     others = [await world.node(number) for number in (2, 3, 4, 5)]
     for other in others:
         await world.link(sender, other)
@@ -261,10 +261,10 @@ async def test_in_flight_chunks_fit_into_reserve(world: World, tmp_path: Path) -
         for other in others:
             flood(sender, other)
 
-    await until_state(metering, "no models", crowd)
+    await until_state(daily_cap, "no models", crowd)
     await asyncio.sleep(0.5)
-    assert state_of(metering) == "no models"
-    assert BULK_SHARE * DATA_CAP_MIN <= used_of(metering) < DATA_CAP_MIN
+    assert state_of(daily_cap) == "no models"
+    assert BULK_SHARE * DATA_CAP_MIN <= used_of(daily_cap) < DATA_CAP_MIN
     await records.close()
 
 
@@ -272,16 +272,15 @@ async def test_exhausted_data_cap_survives_restart(world: World, tmp_path: Path)
     records = await DiskWriter.open(tmp_path / "node")
     records.store.put_note(NOTE, json.dumps({"day": 20_000, "used": 2 * DATA_CAP_MIN}))
     sender = await world.node(1)
-    two = await world.node(2)
+    peer_node = await world.node(2)
     fed: asyncio.Queue[BulkAllowed] = asyncio.Queue()
-    metering = DailyDataCap(DATA_CAP_MIN, records, sender.transport, fed.put_nowait, Clock())
-    await until_state(metering, "spent")
-    two.transport.dial(sender.peer, sender.transport.addresses)
-    await two.next(DialFailed)
+    daily_cap = DailyDataCap(DATA_CAP_MIN, records, sender.transport, fed.put_nowait, Clock())
+    await until_state(daily_cap, "spent")
+    peer_node.transport.dial(sender.peer, sender.transport.addresses)
+    await peer_node.next(DialFailed)
     assert sender.all(PeerUp) == []
-    running = asyncio.create_task(metering.run())
-    await asyncio.sleep(0.05)
-    assert fed.qsize() >= 1
+    running = asyncio.create_task(daily_cap.run())
+    await until(lambda: fed.qsize() >= 1)
     running.cancel()
     await records.close()
 
@@ -291,14 +290,14 @@ async def test_saves_count_within_seconds(
 ) -> None:
     monkeypatch.setattr(metering_module, "SAVE_S", 0.05)
     records = await DiskWriter.open(tmp_path / "node")
-    sender, two = await world.pair()
-    metering = DailyDataCap(
+    sender, peer_node = await world.pair()
+    daily_cap = DailyDataCap(
         10 * DATA_CAP_MIN, records, sender.transport, lambda event: None, Clock()
     )
-    running = asyncio.create_task(metering.run())
+    running = asyncio.create_task(daily_cap.run())
     for _ in range(4):
-        sender.transport.send(two.peer, CHUNK, bulk=True)
-    await two.next(Frame, 4)
+        sender.transport.send(peer_node.peer, CHUNK, bulk=True)
+    await peer_node.next(Frame, 4)
     kept = {"used": 0}
     async with asyncio.timeout(COME_S):
         while kept["used"] < 4 * len(CHUNK):

@@ -20,6 +20,7 @@ import pytest
 
 import p2pnode.node.training_queue
 from p2pnode import Config, ConfigError, Node
+from p2pnode.errors import ErrorCode
 from p2pnode.network.transport import Transport
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.control import control_server
@@ -33,6 +34,7 @@ from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import Request, SaveModel, TrainerSettings
 from p2pnode.training.supervisor import TrainingProcess
 from tests.support.daemons import STOP_S
+from tests.support.errors import raises
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
@@ -132,7 +134,7 @@ async def test_saves_model_although_every_round_fails(
     )
     running = asyncio.create_task(jobs.run())
     jobs.put(Train(1, 0))
-    await asyncio.sleep(0.05)
+    await until(lambda: jobs.failure)
     try:
         async with asyncio.timeout(COME_S):
             await jobs.save(tmp_path / "out.safetensors")
@@ -163,15 +165,15 @@ async def test_survives_removal_of_working_and_temporary_directories(
 async def test_task_subprocesses_die_with_training_process(tmp_path: Path) -> None:
     """As data loaders do."""
     task = tmp_path / "task.py"
-    helper = tmp_path / "helper"
+    pid_file = tmp_path / "helper"
     task.write_text(f"""
 import pathlib, subprocess
 def begin():
-    pathlib.Path({str(helper)!r}).write_text(str(subprocess.Popen(["sleep", "600"]).pid))
+    pathlib.Path({str(pid_file)!r}).write_text(str(subprocess.Popen(["sleep", "600"]).pid))
 """)
     trainer = TrainingProcess(TrainerSettings(str(task)), tmp_path / "blobs", PLAIN)
     await trainer.start()
-    first = int(helper.read_text())
+    first = int(pid_file.read_text())
     killed = trainer.pid
     assert alive(first)
     assert killed is not None
@@ -180,7 +182,7 @@ def begin():
     assert trainer.restarts == 1
     await until(lambda: not alive(first))
     await trainer.stop()
-    await until(lambda: not alive(int(helper.read_text())))
+    await until(lambda: not alive(int(pid_file.read_text())))
 
 
 @pytest.mark.long
@@ -215,7 +217,7 @@ async def test_repeated_cancellation_during_start_releases_directory(
 ) -> None:
     """By a deadline, say, and then by Ctrl-C, while it is still cleaning up."""
     starting = asyncio.create_task(make("a", process=True).start())
-    await asyncio.sleep(0.3)  # the training process is being born
+    await asyncio.sleep(0.3)  # During startup, which takes seconds.
     for _ in range(2):
         starting.cancel()
         await asyncio.sleep(0)
@@ -241,7 +243,7 @@ async def test_stops_transport_that_cannot_enforce_data_cap(tmp_path: Path) -> N
 
     transport = Uncounted(MemoryNetwork(), bytes(32))
     config = Config(data_dir=tmp_path / "a", open=True, mdns=False, data_cap="1GB")
-    with pytest.raises(ConfigError, match="leave data_cap out"):
+    with raises(ErrorCode.UNUSED_SETTING, "data_cap"):
         await Node(config, make_task, lambda seed, admission: transport).start()
     assert not transport.listening
 
@@ -250,13 +252,13 @@ async def test_daemon_ignores_sighup_under_nohup() -> None:
     """As `nohup p2pnode run &` has it."""
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        async with _stop_on_signal() as told:
+        async with _stop_on_signal() as stop_requested:
             os.kill(os.getpid(), signal.SIGHUP)
             await asyncio.sleep(0.05)
-            assert not told.is_set()
+            assert not stop_requested.is_set()
             os.kill(os.getpid(), signal.SIGTERM)
             async with asyncio.timeout(COME_S):
-                await told.wait()
+                await stop_requested.wait()
         assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     finally:
         signal.signal(signal.SIGHUP, before)
@@ -347,6 +349,6 @@ async def main():
 asyncio.run(main())
 """
     done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=30
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=COME_S
     )
     assert "TimeoutError" in done.stderr

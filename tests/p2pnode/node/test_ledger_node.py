@@ -83,10 +83,10 @@ async def together(*nodes: Node) -> AsyncIterator[None]:
 
 def same(nodes: Sequence[Node]) -> bool:
     """Whether all are at rest with the same gradients and the same bits."""
-    said = [node.status() for node in nodes]
-    quiet = all(report.ledger.settled and report.ledger.evaluated for report in said)
+    statuses = [node.status() for node in nodes]
+    quiet = all(report.ledger.settled and report.ledger.evaluated for report in statuses)
     return quiet and all(
-        len({getattr(report, key) for report in said}) == 1
+        len({getattr(report, key) for report in statuses}) == 1
         for key in ("state_digest", "ledger_digest", "test_loss")
     )
 
@@ -233,13 +233,13 @@ async def test_ledger_checkpoint_serves_newcomers_restarts_and_new_trainers(
                     lambda: late.status().ledger.compacted and late.status().ledger.own_steps
                 )
                 await settle((a, b, late))
-                said = [node.status() for node in (a, b, late)]
-                assert {report.ledger.authors for report in said} == {3}
-                entries = sum(report.ledger.own_steps for report in said)
-                assert {report.ledger_entries for report in said} == {entries}, (
+                statuses = [node.status() for node in (a, b, late)]
+                assert {report.ledger.authors for report in statuses} == {3}
+                entries = sum(report.ledger.own_steps for report in statuses)
+                assert {report.ledger_entries for report in statuses} == {entries}, (
                     "nothing that anybody measured is lost"
                 )
-                assert all(report.bytes_per_gradient is not None for report in said)
+                assert all(report.bytes_per_gradient is not None for report in statuses)
             rows = a.status().ledger
         async with make("a", **quick) as a:
             a.pause(True)
@@ -335,7 +335,7 @@ async def test_nodes_with_different_recipe_or_mode_refuse_each_other(
         assert c.status().ledger is None
 
 
-def task_with_a_layer_at_home(shard: Shard) -> Task:
+def task_with_a_local_layer(shard: Shard) -> Task:
     """Which a shared model of all can't have."""
     task = make_task(shard)
     task.share = ("0.weight", "0.bias")
@@ -353,7 +353,7 @@ def task_with_batch_norm(shard: Shard) -> Task:
 
 TASKS = [
     (make_task, "sparse"),
-    (task_with_a_layer_at_home, "models"),
+    (task_with_a_local_layer, "models"),
     (task_with_batch_norm, "models"),
 ]
 

@@ -170,7 +170,8 @@ async def test_logs_and_disconnects_peer_that_sends_garbage(
         await until(lambda: any(isinstance(event, PeerDown) for event in events))
         lines = [record.getMessage() for record in caplog.records if record.name == "p2pnode.peers"]
         assert re.fullmatch(
-            rf'PEER_FAULT peer={peer_text(attacker.peer)} addr=/memory/0 reason="Hello that is no msgpack array .*" penalty=40',
+            rf"PEER_FAULT peer={peer_text(attacker.peer)} addr=/memory/0 "
+            r'reason="Hello that is no msgpack array .*" penalty=40',
             lines[0],
         )
         assert len(lines) == 3
@@ -307,15 +308,18 @@ async def test_records_evaluations_and_merges_in_history_and_log(
         await until(lambda: rows.extend(reader.read_new()) or "alone" in rows[-1])
     assert {(row["id"], row["name"]) for row in rows} == {(ids[0], "a")}
     assert next(row["from"] for row in rows if row["event"] == "merge") == [ids[1]]
-    said = [
+    messages = [
         record.message for record in caplog.records if record.name == "p2pnode.node.learning_log"
     ]
-    assert f"first merge since the start: the model now has what was learned by {ids[1]}" in said
-    assert re.fullmatch(
-        r"learning: accuracy \S+ % on test data \(the best so far\); train loss \S+ after \S+ steps here; \d+ merges, \d peers",
-        next(line for line in said if line.startswith("learning")),
+    assert (
+        f"first merge since the start: the model now has what was learned by {ids[1]}" in messages
     )
-    assert len(said) < 6, "a line a minute, not one for each test"
+    assert re.fullmatch(
+        r"learning: accuracy \S+ % on test data \(the best so far\); "
+        r"train loss \S+ after \S+ steps here; \d+ merges, \d peers",
+        next(line for line in messages if line.startswith("learning")),
+    )
+    assert len(messages) < 6, "a line a minute, not one for each test"
     tested = rows[-1]
     assert tested["event"] == "test"
     assert 0 < tested["learning"] <= 1

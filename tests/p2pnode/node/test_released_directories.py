@@ -42,7 +42,7 @@ async def test_resumes_from_directory_of_earlier_release(
             before = node.status()
             assert (before.peer_id, before.swarm) == (facts["peer_id"], facts["swarm"])
             for key in ("age", "sequence", "ledger_entries"):
-                assert (before[key] or 0) >= (facts[key] or 0), f"{key} was lost"
+                assert (getattr(before, key) or 0) >= (facts[key] or 0), f"{key} was lost"
             learned = _learned(node)
             await until(lambda: _learned(node) > learned)
             assert node.status().errors == 0

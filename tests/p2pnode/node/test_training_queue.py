@@ -27,6 +27,7 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import Request, Trained, TrainedLocally, TrainerSettings
 from p2pnode.training.privacy.disclosure import disclosure_for
+from tests.support.waiting import COME_S
 
 LOG = log_id(PeerId(bytes(32)), 0)
 # as measured with 25 million parameters on two busy cores
@@ -107,7 +108,7 @@ async def test_saves_model_promptly_while_training_fails(
     jobs, _ = await queue_of(FailingTrainer(TrainerSettings("digits"), tmp_path, 8), tmp_path)
     running = asyncio.create_task(jobs.run())
     jobs.put(Train(2, 0))
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(COME_S):
         for _ in range(2):  # the first may come before the pause
             await jobs.save(tmp_path / "model.safetensors")
         assert await jobs.finish(), "nor does the end of the node wait for it"
@@ -115,7 +116,7 @@ async def test_saves_model_promptly_while_training_fails(
 
 
 class SlowToEnd(RandomModelTrainer):
-    """Needs a moment to hand over its model, once it is told to."""
+    """Takes a moment to publish its model after an interrupt."""
 
     async def ask(self, request: Request[Any]) -> Any:
         result = await super().ask(request)

@@ -109,8 +109,10 @@ def test_recovers_last_good_state_after_any_power_cut(
     told = Told()
     done = 0
     for step, seed in points(len(steps)):
-        for one in steps[done:step]:
-            told.take(one.path, one.told) if one.kind == "ack" else disk.take(one)
+        for operation in steps[done:step]:
+            told.take(operation.path, operation.told) if operation.kind == "ack" else disk.take(
+                operation
+            )
         done = step
         found += [
             f"step {step}, seed {seed}: {fault}"

@@ -46,11 +46,10 @@ def test_membership_survives_damage_to_other_tables(tmp_path: Path) -> None:
     path.write_bytes(data)
     warnings: list[str] = []
     open_state(path.parent, warnings).close()
-    [said] = warnings
-    assert said.startswith(f"{STATE_FILE} was damaged (")
-    assert said.endswith(
-        f"put aside as {STATE_FILE}.unreadable-1; the ledger and addresses come back from peers"
-    )
+    [warning] = warnings
+    assert warning.startswith(f"{STATE_FILE} was damaged (")
+    assert f"{STATE_FILE}.unreadable-1" in warning
+    assert "lost" not in warning
     assert content(path.parent) == before | {"peers": [], "runs": []}
     assert (path.parent / f"{STATE_FILE}.unreadable-1").read_bytes() == data
 
@@ -60,9 +59,7 @@ def test_warning_names_unreadable_tables(tmp_path: Path) -> None:
     path.write_bytes(b"x" * PAGE_BYTES + path.read_bytes()[PAGE_BYTES:])
     warnings: list[str] = []
     open_state(path.parent, warnings).close()
-    assert warnings[0].endswith(
-        "lost in part: records, allowed, notes (bans still hold, and members tell them again)"
-    )
+    assert "records, allowed, notes" in warnings[0]
     assert not any(content(path.parent).values())
 
 

@@ -40,7 +40,7 @@ from tests.support.errors import raises
 from tests.support.ledger_nodes import AUTHORS, LEDGER, ME, TAIL, VECTOR, full, learner, of
 from tests.support.ledger_store import SCOPE, reopened, wrote
 from tests.support.ledgers import batch, ledger_of, other
-from tests.support.waiting import COME_S
+from tests.support.waiting import COME_S, until
 
 ONE = Digest(b"1" * 32)
 
@@ -108,13 +108,13 @@ async def test_failed_commit_leaves_no_file(
 async def test_success_does_not_hide_another_failing_write(tmp_path: Path) -> None:
     opened = await DiskWriter.open(tmp_path / "node")
     stuck = asyncio.create_task(opened.retry_until_written(full_disk))
-    await asyncio.sleep(0.1)
+    await until(lambda: opened.failure)
     await opened.retry_until_written(lambda: None)
-    state = opened.state
+    failure = opened.failure
     stuck.cancel()
     await asyncio.gather(stuck, return_exceptions=True)
     await opened.close()
-    assert state.startswith("failing")
+    assert failure is not None
 
 
 async def test_last_ban_survives_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,9 +127,9 @@ async def test_last_ban_survives_restart(tmp_path: Path, monkeypatch: pytest.Mon
     with monkeypatch.context() as patch:
         patch.setattr(Store, "keep", full_disk)
         access.allow(stranger)
-        await asyncio.sleep(0.16)  # tried after 0, 0.05 and 0.15 s; next after 0.35
+        await until(lambda: opened.failure)
         access.disallow(stranger)
-        await asyncio.sleep(0.02)
+        await until(lambda: len(tasks) == 2)
     await asyncio.gather(*tasks)
     allowed = opened.store.allowed()
     await opened.close()
@@ -268,9 +268,10 @@ async def test_failed_evaluation_does_not_stop_training() -> None:
         best=unused,
     )
     running = asyncio.create_task(jobs.run())
-    for _ in range(2):
-        jobs.put(fx.Train(1, 0))
-        await asyncio.sleep(0.05)
+    jobs.put(fx.Train(1, 0))
+    await until(lambda: len(fed) == 1)
+    jobs.put(fx.Train(1, 0))
+    await until(lambda: len(fed) == 2)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     assert len(fed) == 2

@@ -94,29 +94,29 @@ def test_two_nodes_never_share_a_directory(directory: Path) -> None:
 
 def test_remembered_peers_are_bounded_and_most_recent_first(directory: Path) -> None:
     store = Store(directory)
-    everybody = [
+    contacts = [
         Contact(PeerId(n.to_bytes(32, "big")), (f"/ip4/192.0.2.1/tcp/{n}",))
         for n in range(1, PEERS_MAX + 50)
     ]
-    for contact in everybody:
+    for contact in contacts:
         store.remember([contact])
     store.remember([Contact(PeerId(bytes(32)), ())])  # nowhere to be found
     store.close()
     store = Store(directory)
-    assert store.peers() == tuple(everybody[: -PEERS_MAX - 1 : -1])
+    assert store.peers() == tuple(contacts[: -PEERS_MAX - 1 : -1])
     store.close()
 
 
 def test_remembers_last_link_of_disconnected_peer(directory: Path) -> None:
     near, far, never = (PeerId(bytes([n]) * 32) for n in (1, 2, 3))
-    everybody = [
+    contacts = [
         Contact(peer, (f"/ip4/192.0.2.{n}/tcp/1",)) for n, peer in enumerate((never, near, far))
     ]
     relay = "/ip4/192.0.2.9/tcp/1/p2p/12D3KooWx/p2p-circuit"
     store = Store(directory)
-    store.remember(everybody, {near: "/ip4/192.0.2.1/tcp/1"})
-    store.remember(everybody, {far: relay})
-    store.remember(everybody)
+    store.remember(contacts, {near: "/ip4/192.0.2.1/tcp/1"})
+    store.remember(contacts, {far: relay})
+    store.remember(contacts)
     store.close()
     store = Store(directory)
     assert store._db.execute(
