@@ -21,7 +21,6 @@ import hypothesis
 import pytest
 
 from p2pnode.network import fault_log
-from p2pnode.tasks.compiler_import import postpone_compiler
 from tests.support import socket_leaks
 
 HERE = Path(__file__).resolve().parent
@@ -171,17 +170,8 @@ def pytest_collection() -> Generator[None, Any, Any]:
 
 
 def pytest_collection_finish() -> None:
-    """Optimizers come without torch's compiler, as in a training process: its import takes 2 s in
-    each worker.
-
-    And tensors are compared without its distributed ones, which import sympy: another second.
-    """
+    """Keep `torch.testing` from importing DTensor and sympy, which takes a second per worker."""
     if torch := sys.modules.get("torch"):
-        if isinstance(getattr(sys.modules.get("torch._dynamo"), "__file__", None), str):
-            raise pytest.UsageError(
-                "a test file makes an optimizer while it is imported; make it in the test"
-            )
-        postpone_compiler()
         torch.testing._comparison._HAS_DTENSOR = False
 
 

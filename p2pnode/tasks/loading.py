@@ -161,10 +161,7 @@ def make(
     """
     import torch
 
-    from p2pnode.tasks.compiler_import import postpone_compiler
     from p2pnode.tasks.validation import validate
-
-    postpone_compiler()
 
     function = load_task(spec)
     name = spec if isinstance(spec, str) else getattr(spec, "__qualname__", repr(spec))

@@ -15,7 +15,6 @@ from torch.nn.functional import cross_entropy
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.encoding import tensors
-from p2pnode.tasks.compiler_import import postpone_compiler
 from p2pnode.training.messages import EvaluateModel, Evaluation, Request
 from p2pnode.training.service import Connection
 
@@ -36,7 +35,6 @@ class EvaluatingTrainer(LoopTrainer):
 
 
 def main() -> None:
-    postpone_compiler()  # which the optimizer would import
     torch.manual_seed(7)
     model = nn.Sequential(nn.Linear(2, 8), nn.ReLU(), nn.Linear(8, 2))
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
