@@ -41,7 +41,8 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
     Example:
         ::
 
-            trainer = Trainer(model, args, train_dataset=data, callbacks=[SwarmCallback("greenhouse")])
+            callback = SwarmCallback("greenhouse")
+            trainer = Trainer(model, args, train_dataset=data, callbacks=[callback])
             trainer.train()
     """
 

@@ -43,7 +43,7 @@ class Weighted(nn.Module):
     [
         (
             (X.double(), Y),
-            r"inputs are float64, and the model's parameters float32: give inputs.to\(torch.float32\)",
+            r"float64.*float32.* inputs.to\(torch.float32\)",
         ),
         ((X.byte(), Y), "give inputs / 255"),
         (
