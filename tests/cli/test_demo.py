@@ -278,7 +278,7 @@ def test_fails_if_a_daemon_dies(played: Played, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("flags", "code", "word"),
     [
-        (["--task", "digit"], ErrorCode.UNKNOWN_NAME, "digits"),
+        (["--task", "digit"], ErrorCode.TASK_NOT_FOUND, "digits"),
         (["--merge", "Mean"], ErrorCode.UNKNOWN_NAME, "FedAvg"),
         (["--mode", "bytes"], ErrorCode.UNKNOWN_NAME, "models, sparse, scalars, modest"),
         (

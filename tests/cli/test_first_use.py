@@ -21,6 +21,7 @@ import pytest
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode
 from p2pnode.config.swarm_mode import MODELS_MODE
+from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.serialization import to_json
 from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.node.control import Handler, control_server
@@ -85,8 +86,7 @@ def test_export_overwrites_only_earlier_exports(alice: Path, tmp_path: Path) -> 
     bad_input(
         command("export", "--data-dir", alice, thesis),
         str(thesis),
-        "is no earlier export",
-        "another path",
+        f"[{ErrorCode.ALREADY_EXISTS}]",
     )
     assert thesis.read_text() == "years of work\n" * 100
     out.touch()  # as `mktemp` leaves it
@@ -143,14 +143,16 @@ def test_stopped_creator_can_invite_and_ban(alice: Path) -> None:
     create_swarm_ahead(alice, "greenhouse", MODELS_MODE)
     bad_input(
         command("invite", "--data-dir", alice, "--uses", "0"),
-        "admits from 1 to 1,000 nodes",
+        f"[{ErrorCode.INVALID_VALUE}]",
+        "1 to 1,000",
         "--uses",
     )
     made = command("invite", "--data-dir", alice, "--uses", "3", "--expires", "2h")
     assert "within 2 h, for 3 nodes; keep it secret" in made.stderr
     assert decode(made.stdout).uses == 3
     done = command("peers", "ban", SOMEBODY, "--data-dir", alice)
-    assert f"banned: {SOMEBODY}; members hear of it when the daemon runs" in done.stderr, done
+    assert f"banned: {SOMEBODY}" in done.stderr, done
+    assert "when the daemon runs" in done.stderr
     bad_input(
         command("peers", "ban", peer_id(alice), "--data-dir", alice), "that is this node itself"
     )
@@ -159,7 +161,8 @@ def test_stopped_creator_can_invite_and_ban(alice: Path) -> None:
 def test_rejects_invalid_peer_id(alice: Path) -> None:
     bad_input(
         command("peers", "ban", "abc", "--data-dir", alice),
-        "'abc' is no member's name and no peer id",
+        f"[{ErrorCode.UNKNOWN_PEER}]",
+        "'abc'",
         f"`p2pnode peers --data-dir {alice}`",
     )
 
