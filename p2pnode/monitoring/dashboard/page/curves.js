@@ -119,8 +119,8 @@ export class Curves {
     }
     keep(names, placed, (item) => item.id, () => element("text"), (text, item) => {
       change(text, { x: box.right + 8, y: item.at + 4, class: `c${item.color ?? "x"}` });
-      const describe = `${share ? percent(item.value) : number(item.value)}${wide ? ` ${item.name}` : ""}`;
-      write(text, describe);
+      const label = `${share ? percent(item.value) : number(item.value)}${wide ? ` ${item.name}` : ""}`;
+      write(text, label);
     });
   }
 

@@ -4,7 +4,7 @@ const SVG = "http://www.w3.org/2000/svg";
 
 export function element(name, attributes = {}, text = null) {
   const created = document.createElementNS(SVG, name);
-  change(made, attributes);
+  change(created, attributes);
   if (text != null) created.textContent = text;
   return created;
 }

@@ -54,7 +54,7 @@ const isShare = (frame) => !frame.nodes.some((node) => node.share === false);
 const text = (id, content) => write($(id), content);
 
 function drawHead(frame) {
-  const { about } = frame;
+  const { about } = store;
   const localNodes = own(frame).filter((node) => !node.down);
   const swarms = [...new Set(localNodes.map((node) => node.swarm).filter(Boolean))];
   const title = about.title ?? (swarms.join(", ") || "p2pnode");
