@@ -33,7 +33,7 @@ from torch import Tensor, nn
 
 from p2pnode.protocols.ledger.messages import BATCH_OVERHEAD_BYTES
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.pace import steps_of
+from p2pnode.protocols.sparse.pace import steps_for_entries
 from p2pnode.protocols.wire.identity import PeerId, log_id
 
 # layers without an adapter
@@ -160,11 +160,13 @@ def by_entries(members: list[Member], marks: list[int], way: str) -> Iterator[tu
     sent = 0
     for mark in marks:
         while made < mark:
-            steps = min(mark - made, steps_of(code, MEMBERS, first, code.slices))
+            steps = min(mark - made, steps_for_entries(code, MEMBERS, first, code.slices))
             entries = []
             for member, own in zip(members, sums, strict=True):
                 member.learn(steps)
-                with patch("p2pnode.protocols.sparse.model.share_of", return_value=WAYS[way]):
+                with patch(
+                    "p2pnode.protocols.sparse.model.published_share", return_value=WAYS[way]
+                ):
                     entries += [
                         own.publish(first + at, MEMBERS, member.optimizer.state)
                         for at in range(code.slices)

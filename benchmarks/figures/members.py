@@ -37,7 +37,7 @@ from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.pace import steps_of
+from p2pnode.protocols.sparse.pace import steps_for_entries
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import Identity, LogId, log_id, verify
@@ -149,7 +149,7 @@ class Untrained:
         self.sum = SimpleNamespace(log=None, digest=bytes(16))
 
     def steps(self, effect: TrainLocally) -> int:
-        return steps_of(self.code, effect.authors, effect.first, effect.count)
+        return steps_for_entries(self.code, effect.authors, effect.first, effect.count)
 
     def train(self, effect: TrainLocally) -> tuple[bytes, float]:
         self.counts[effect.log] += effect.count
@@ -236,7 +236,7 @@ def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -
     code = SparseCode(parameters)
     handle = Core.handle
     spent = [0.0]
-    steps = steps_of(code, members, 1 << 20, code.slices)
+    steps = steps_for_entries(code, members, 1 << 20, code.slices)
 
     def timed(core: Core, *arguments: Any) -> Any:
         began = time.process_time()
@@ -394,7 +394,7 @@ def cost_row(runs: dict[str, Run], parameters: int, members: int) -> str:
     """Return a line of the table of costs; † marks extrapolated figures."""
     code = SparseCode(parameters)
     added = runs[f"adding {parameters} {members}"]
-    steps = steps_of(code, members, 1 << 20, code.slices)
+    steps = steps_for_entries(code, members, 1 << 20, code.slices)
     mark = "" if (parameters, members) in CORES else "†"
     sent, held, core_ms = (cost * code.slices for cost in per_entry(runs, parameters, members))
     ms = core_ms + (added["add_ms"] + added["verify_ms"]) * code.slices

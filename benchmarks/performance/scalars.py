@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from benchmarks.performance.children import BenchError, Document, machine, progress, ratio, spread
 from p2pnode.protocols.spsa import add_numpy
 from p2pnode.protocols.spsa.directions import Directions, direction_key
-from p2pnode.protocols.spsa.sums import GROUP, Sums, compiled_way
+from p2pnode.protocols.spsa.sums import GROUP, Sums, load_compiled
 from p2pnode.protocols.wire.identity import LogId
 
 # Times as fast as the reference: the least that our fastest method must reach (issue).
@@ -155,7 +155,7 @@ def _ways(params: int) -> dict[str, Way]:
         REFERENCE: reference,
         LIBRARY: library,
     }
-    if (fast := compiled_way()) is None:
+    if (fast := load_compiled()) is None:
         return ways
     from p2pnode.protocols.spsa.add_numba import keystreams
 
@@ -169,7 +169,7 @@ def _add(way: Way, keys: list[bytes], weights: NDArray[np.int64]) -> None:
 
 def _compare(params: int, keys: list[bytes], weights: NDArray[np.int64]) -> None:
     """Raise BenchError unless our methods give the same bits."""
-    if fast := compiled_way():
+    if fast := load_compiled():
         compiled = np.zeros(params, np.int32)
         other = np.zeros(params, np.int32)
         _add(partial(fast, compiled), keys, weights)

@@ -7,7 +7,7 @@ from collections.abc import Collection
 import torch
 from torch import nn
 
-from p2pnode.protocols.spsa.model import trainable
+from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.tasks.running_statistics import measured_layers
 
 

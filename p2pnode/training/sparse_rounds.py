@@ -17,7 +17,7 @@ from torch import Tensor
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
-from p2pnode.protocols.sparse.pace import steps_of, swarm_age
+from p2pnode.protocols.sparse.pace import steps_for_entries, swarm_age
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.tasks.running_statistics import remember
 from p2pnode.training.steps import Steps
@@ -73,7 +73,9 @@ class SparseRounds:
         available = self._steps_per_interval
         if available is None:
             available = int(self._interval_s / self._step_s)
-        return steps_of(self.model.code, self._num_authors(job), job.first, job.count, available)
+        return steps_for_entries(
+            self.model.code, self._num_authors(job), job.first, job.count, available
+        )
 
     def train(self, job: TrainLocally, interrupt: Event) -> TrainedLocally:
         """Make local steps, then the requested entries. Each entry is added to the sum at once.

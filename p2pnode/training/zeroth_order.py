@@ -16,7 +16,8 @@ import numpy as np
 from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.protocols.spsa.model import REACH_MAX, SpsaModel, trainable
+from p2pnode.protocols.spsa.model import REACH_MAX, SpsaModel
+from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, log_id
 from p2pnode.tasks.samples import Indices, Samples, Shuffled, call_model

@@ -1,5 +1,4 @@
-"""Sparse first-order learning as arithmetic: what a node learned beyond the shared model,
-compressed into entries of a ledger.
+"""The arithmetic of `sparse` mode: compress a node's local progress into ledger entries.
 
-Owns how an update becomes bytes and integers. Importing the package loads no torch.
+Importing the package does not load torch.
 """

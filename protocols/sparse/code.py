@@ -1,14 +1,13 @@
 """Encoding of sparse updates: the largest values of a slice of the model, two bits and a place
 each.
 
-Owns the meaning of an entry's bytes, as integers that are added to a sum of unit 2^-24, and the
-checks of a stranger's payload. Must never compute a float: an entry has the same value on every
-machine.
+An entry decodes to integers in units of 2^-24, without any floating-point operation, so it has the
+same value on every machine.
 
 Entry n of an author covers slice n mod `slices` of the parameters, in schema order. All slices are
 equally long, so all entries have one length; the last may begin within the one before it. A slice
-is cut into blocks of at most 4,096 parameters, the last one shorter. In each block `kept` values
-are sent; each is ±LEVELS[low] or ±LEVELS[high].
+is divided into blocks of at most 4,096 parameters, the last one shorter. In each block `kept`
+values are sent; each is ±LEVELS[low] or ±LEVELS[high].
 
 **The largest change by one entry** follows from the number of parameters *P* alone, so all nodes
 agree on it: no value is above about 6 / ∛*P*. An author keeps the rest for its next entries. Honest
@@ -62,15 +61,18 @@ MOVED_MIN = 0.0003  # mean change of a parameter that an author may always make:
 
 
 class SparseCode:
-    """Code of entries for a model of `parameters` trained parameters.
+    """The layout of sparse entries for one model.
 
-    `byzantine_max`: the largest number of lying authors (`ledger.byzantine_bound`). `adapter`:
-    entries are dense, except with `byzantine_max`, whose bounds were measured with sparse entries.
+    Args:
+        parameters: Number of trainable parameters.
+        byzantine_max: Number of attackers to tolerate; see `ledger.byzantine_bound`.
+        adapter: Use dense entries. This has no effect with `byzantine_max`, whose bounds were
+            measured with sparse entries.
     """
 
     # Entries between two links of a log's chain: an author needs minutes for so many.
     log_block = 16
-    size_max = 0  # authors make theirs as large as the gate allows
+    size_max = 0  # Authors scale their entries to fit the Byzantine bound.
 
     def __init__(self, parameters: int, byzantine_max: int = 0, *, adapter: bool = False) -> None:
         self.parameters = parameters
@@ -81,13 +83,9 @@ class SparseCode:
         self.length = -(-parameters // self.slices)
         self.blocks = -(-self.length // BLOCK)
         self.block = -(-self.length // self.blocks)
-        self.kept = max(
-            1,
-            round(
-                self.block
-                / (density if dense else DENSITY if parameters >= SMALL else DENSITY_SMALL)
-            ),
-        )
+        if not dense:
+            density = DENSITY if parameters >= SMALL else DENSITY_SMALL
+        self.kept = max(1, round(self.block / density))
         self.values = self.blocks * self.kept
         # Number of levels that entries may use: up to 6 / cbrt(P).
         self.levels = len(LEVELS) - 8 * parameters.bit_length() // 3
@@ -96,9 +94,11 @@ class SparseCode:
         self.value_max = int(LEVELS[self.levels - 1])  # of an entry, in units of 2^-24
         self.entry_bytes = self.blocks * (2 + 2 * self.kept)
         self.rice = max(0, int(math.log2(max(1.0, math.log(2) * self.block / self.kept))))
-        self.name = f"{PREFIX}{parameters}" + (
-            f"-{byzantine_max}" if byzantine_max else f"-1in{density}" if dense else ""
-        )
+        self.name = f"{PREFIX}{parameters}"
+        if byzantine_max:
+            self.name += f"-{byzantine_max}"
+        elif dense:
+            self.name += f"-1in{density}"
         self.count_min = ROUNDS_MIN * self.slices
         self.size_min = math.ceil(MOVED_MIN * (1 << 24) * self.length)
         self._starts = self.block * np.arange(self.blocks)
@@ -114,21 +114,19 @@ class SparseCode:
         return code
 
     def slice_of(self, step: int) -> tuple[int, int]:
-        """Return the range of parameters that an author's entry `step` covers: the first, and the
-        end.
-        """
+        """Return the first parameter that entry `step` covers, and the end of its range."""
         first = min(step % self.slices * self.length, self.parameters - self.length)
         return first, first + self.length
 
     @property
     def payload_bytes_max(self) -> int:
-        """Largest size of an entry on the wire, in bytes: when all places lie at the ends of their
+        """The size of an entry on the wire in the worst case: all values at the ends of their
         blocks.
         """
         quotients = self.values + self.blocks * (self.block >> self.rice)
         return 2 * self.blocks + -(-(quotients + self.values * (self.rice + 2)) // 8)
 
-    # --- numbers ----------------------------------------------------------------------------------
+    # Numbers
 
     def entry(
         self,
@@ -148,8 +146,8 @@ class SparseCode:
         return rows.tobytes()
 
     def integers(self, codes: bytes, first: int = 0) -> tuple[Integers, NDArray[np.int32]]:
-        """Return the parameters that the entries from step `first` on change, and the changes in
-        units of 2^-24.
+        """Return the indices and changes, in units of 2^-24, of the entries from step `first`
+        on.
         """
         rows = np.frombuffer(codes, "<u2").reshape(-1, 1 + self.kept)  # a block each, of any entry
         entries = len(rows) // self.blocks
@@ -160,16 +158,16 @@ class SparseCode:
         signed = np.concatenate([values, -values], 1)
         starts = np.array([self.slice_of(first + index)[0] for index in range(entries)], np.int64)
         begins = (starts[:, None] + self._starts).reshape(-1, 1)
-        return ((words & PLACE) + begins).reshape(-1), signed.take(
-            (words >> 12) + 4 * np.arange(len(rows))[:, None]
-        ).reshape(-1)
+        indices = (words & PLACE) + begins
+        changes = signed.take((words >> 12) + 4 * np.arange(len(rows))[:, None])
+        return indices.reshape(-1), changes.reshape(-1)
 
     def sizes(self, codes: bytes) -> list[int]:
         """Return the sum of the absolute values of each entry."""
         values = np.abs(self.integers(codes)[1].astype(np.int64))
         return [int(size) for size in values.reshape(-1, self.values).sum(1)]
 
-    # --- the wire ---------------------------------------------------------------------------------
+    # The wire
 
     def pack(self, codes: bytes) -> bytes:
         """Encode one entry for the wire."""
@@ -185,9 +183,10 @@ class SparseCode:
         return rows[:, 0].tobytes() + np.packbits(bits).tobytes()
 
     def unpack(self, payload: bytes, count: int) -> bytes:
-        """Return the entry in a stranger's payload.
+        """Decode one entry from an untrusted payload.
 
-        Raises ValueError unless the payload equals what `pack` makes of it.
+        Raises:
+            ValueError: The payload is not exactly what `pack` would produce.
         """
         if count != 1 or len(payload) > self.payload_bytes_max:
             raise ValueError(f"{len(payload)} bytes aren't {count} entries of '{self.name}'")

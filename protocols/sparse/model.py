@@ -1,16 +1,18 @@
-"""A torch model that trains on its own beside the shared model, and publishes the difference as
-sparse entries.
+"""A torch model that trains locally, and publishes its difference from the shared model.
 
-    common = float32(base) + float32(sum) * 2^-24
+::
 
-Owns both. The shared model is a function of the set of entries, the same bits on all nodes: it is
-the model to test and to keep. The local model is private; its optimizer never notices that entries
-come and go. Must never let a float decide what is added to the sum: an author's floats only decide
-the content of its entries.
+    shared = float32(base) + float32(sum) * 2^-24
 
-A published change belongs to the shared model from then on: only the rest remains a difference. So
-nothing is learned twice, and late answers don't add up. Source: the sparse ledger of this project,
-ALGORITHM.md; SparseLoCo, Sarfi et al. 2025, arXiv 2508.15706.
+The shared model is a function of the set of entries, and has the same bits on all nodes. It is the
+model to evaluate and to save. The local model is private to the node, and its optimizer is unaware
+of arriving entries. Floats determine only the contents of an author's entries, never how they are
+summed.
+
+A published change becomes part of the shared model, and only the rest remains local progress. So
+nothing is learned twice, and late updates don't pile up.
+
+Sources: ALGORITHM.md; Sarfi et al. 2025 (SparseLoCo), arXiv 2508.15706.
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ from torch import Tensor, nn
 from p2pnode.protocols.encoding.tensors import blocks
 from p2pnode.protocols.sparse.code import PLACE, SLICE, SparseCode
 from p2pnode.protocols.spsa.codes import Integers
-from p2pnode.protocols.spsa.model import STATE_BYTES, EntrySum, trainable
+from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
+from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.spsa.sums import Sums
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
@@ -43,8 +46,8 @@ SHARE_MAX = 0.5
 # Scores that `_largest` first judges by their maximum: the square root of the usual density.
 GROUP = 8
 # of the bound: above the first an entry is shrunk, to the second; a level may be 9 % more
-NEAR = 0.99
-SHRUNK = 0.9
+SHRINK_THRESHOLD = 0.99
+SHRINK_TARGET = 0.9
 # Names of the second moments in Adam and its variants, RMSprop and Adagrad.
 SECOND_MOMENTS = ("exp_avg_sq", "square_avg", "sum")
 
@@ -52,19 +55,22 @@ OptimizerState = Mapping[Any, Any]  # by parameter, as torch's optimizers have i
 
 
 class SparseModel(EntrySum):
-    """Working model, sum and base of one node.
+    """The local model, the sum of entries and the initial weights of one node. Not thread-safe.
 
-    The base is `model` as it is now. Not safe for two threads.
+    Args:
+        model: Its current weights become the base. Its trainable parameters become views of
+            `local`.
+        log: The log to which this node's entries belong.
+        byzantine_max: See `SparseCode`.
+        adapter: True if `model` is only the trainable part of an adapter.
 
-    `log`: of the entries that are made here; `byzantine_max`: as of `SparseCode`. `adapter`:
-    `model` is the trained part of an adapter, without the frozen part. The trained parameters of
-    `model` become parts of one tensor, `local`.
+    Raises:
+        ValueError: The model has no trainable parameters, or they are not float32.
     """
 
     def __init__(
         self, model: nn.Module, log: LogId, byzantine_max: int = 0, *, adapter: bool = False
     ) -> None:
-        """Raise ValueError when nothing can be trained, or not in float32."""
         self.live = trainable(model)
         if not self.live:
             raise ValueError("the model has no parameters to train")
@@ -90,22 +96,22 @@ class SparseModel(EntrySum):
         self.ignored: dict[PeerId, dict[LogId, int]] = {}
         self.ignored_sum: Tensor | None = None  # the sum of the other entries of ignored members
         self.on_update: Callable[[EntryRange, Tensor, Tensor], None] = (
-            lambda entries, places, changes: None
+            lambda entries, indices, changes: None
         )
         self._share_memory(model)
 
     def _share_memory(self, model: nn.Module) -> None:
-        """Make each parameter a part of `local`, under all its names."""
-        first = 0
-        places = dict[int, Tensor]()
+        """Make each parameter, including tied ones, a view of `local`."""
+        offset = 0
+        views: dict[int, Tensor] = {}
         for name, value in self.live.items():
-            places[value.data_ptr()] = self.live[name] = self.local[
-                first : first + value.numel()
-            ].view(value.shape)
-            first += value.numel()
+            view = self.local[offset : offset + value.numel()].view(value.shape)
+            views[value.data_ptr()] = view
+            self.live[name] = view
+            offset += value.numel()
         for parameter in model.parameters():
             if parameter.requires_grad and parameter.numel():
-                parameter.data = places[parameter.data_ptr()]
+                parameter.data = views[parameter.data_ptr()]
 
     @property
     def digest(self) -> bytes:
@@ -113,28 +119,20 @@ class SparseModel(EntrySum):
         return sha256(b"p2pnode/1 sparse" + self.sums.digest()).digest()[:STATE_BYTES]
 
     def shared_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
-        """Return the shared model's parameters from `first` to before `last`, without updates of
-        ignored members.
-        """
-        found = self.unfiltered_parameters(first, last)
-        return found if self.ignored_sum is None else found.sub_(self.ignored_sum[first:last])
+        """Return a range of the flat shared model, without the updates of ignored members."""
+        result = self.unfiltered_parameters(first, last)
+        return result if self.ignored_sum is None else result.sub_(self.ignored_sum[first:last])
 
     def unfiltered_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
-        """Return the parameters from `first` to before `last` of base and sum: the same bits on all
-        nodes.
-        """
+        """Return a range of the flat shared model with all updates. It is the same on all nodes."""
         return self.sums.values[first:last].to(torch.float32).mul_(UNIT).add_(self.base[first:last])
 
-    def local_progress(self, places: Tensor) -> Tensor:
-        """Return how far the local model is from the common one at these places."""
-        shared_parameters = self.base[places] + self.sums.values[places].to(torch.float32).mul_(
-            UNIT
-        )
-        return self.local[places] - (
-            shared_parameters
-            if self.ignored_sum is None
-            else shared_parameters.sub_(self.ignored_sum[places])
-        )
+    def local_progress(self, indices: Tensor) -> Tensor:
+        """Return the local model minus the shared model at these indices."""
+        shared = self.base[indices] + self.sums.values[indices].to(torch.float32).mul_(UNIT)
+        if self.ignored_sum is not None:
+            shared.sub_(self.ignored_sum[indices])
+        return self.local[indices] - shared
 
     def ignore(self, members: Iterable[PeerId]) -> None:
         """Keep further updates of `members` out of the local model and of `shared_parameters`.
@@ -151,15 +149,16 @@ class SparseModel(EntrySum):
         )
 
     def clear_ignored(self) -> None:
-        """Take over the updates of ignored members; the difference to the shared model stays."""
+        """Apply the updates of all ignored members, and keep the local progress."""
         if self.ignored_sum is not None:
             self.local.add_(self.ignored_sum)
         self.ignored = {}
         self.ignored_sum = None
 
     def isolate(self) -> None:
-        """Make the local model what `shared_parameters` returns, while all other members are
-        ignored.
+        """Make `shared_parameters` equal the local model.
+
+        Use this while all members are ignored.
         """
         self.ignored_sum = self.unfiltered_parameters().sub_(self.local)
 
@@ -169,15 +168,14 @@ class SparseModel(EntrySum):
         return bool(torch.stack(self.local.aminmax()).isfinite().all())
 
     def materialize(self) -> None:
-        """Set the local model to the common one; the difference is lost."""
+        """Reset the local model to the shared model, discarding local progress."""
         for first in range(0, len(self.local), SLICE):
             self.local[first : first + SLICE] = self.shared_parameters(first, first + SLICE)
 
     @contextmanager
     def shown(self, values: Tensor | None = None) -> Iterator[None]:
-        """Set the parameters to the shared model's, or to `values`, inside the `with` block.
-
-        Borrows `values` meanwhile.
+        """Temporarily load the shared model, or `values`, which then hold the local model
+        meanwhile.
         """
         other = self.shared_parameters() if values is None else values
         self._swap(other)
@@ -188,47 +186,45 @@ class SparseModel(EntrySum):
 
     def _swap(self, other: Tensor) -> None:
         """Exchange the values of the local model and `other`, without a third copy."""
-        for ours, theirs in zip(blocks(self.local), blocks(other), strict=True):
-            before = ours.clone()
-            ours.copy_(theirs)
-            theirs.copy_(before)
+        for local_block, other_block in zip(blocks(self.local), blocks(other), strict=True):
+            before = local_block.clone()
+            local_block.copy_(other_block)
+            other_block.copy_(before)
 
     @contextmanager
     def replacing_sum(self) -> Iterator[None]:
-        """Keep the difference while the sum is replaced inside the `with` block; with ignored
-        members, the local model.
+        """Preserve local progress while the sum is replaced; with ignored members, the local
+        model.
         """
         local = self.local.clone()
-        learned = self.local - self.shared_parameters()
+        progress = self.local - self.shared_parameters()
         yield
         if self.ignored:
             self.ignore([*self.ignored])
             self.local.copy_(local)
             self.isolate()
         else:
-            self.local.copy_(self.shared_parameters().add_(learned))
+            self.local.copy_(self.shared_parameters().add_(progress))
 
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         for span in spans:
-            places, values = (
-                torch.from_numpy(each).to(self.device)
-                for each in self.code.integers(span.codes, span.first)
+            indices, values = (
+                torch.from_numpy(array).to(self.device)
+                for array in self.code.integers(span.codes, span.first)
             )
             changes = values * (sign * UNIT)
             if sign > 0:
-                self.on_update(span, places, changes)
+                self.on_update(span, indices, changes)
             self.sums.reserve(len(span.codes) // self.width * self.code.value_max)
-            self.sums.values.index_add_(0, places, (values * sign).to(self.sums.values.dtype))
-            counted = self._counted(span) * self.code.values
-            self.local.index_add_(0, places[:counted], changes[:counted])
+            self.sums.values.index_add_(0, indices, (values * sign).to(self.sums.values.dtype))
+            unignored = self._num_unignored(span) * self.code.values
+            self.local.index_add_(0, indices[:unignored], changes[:unignored])
             if self.ignored_sum is not None:
-                self.ignored_sum.index_add_(0, places[counted:], changes[counted:])
+                self.ignored_sum.index_add_(0, indices[unignored:], changes[unignored:])
             self.beat()
 
-    def _counted(self, span: EntryRange) -> int:
-        """Return how many of these entries, the first ones, this node's own models contain: all,
-        except for ignored members.
-        """
+    def _num_unignored(self, span: EntryRange) -> int:
+        """Return how many leading entries of a range apply to the local model."""
         entries = len(span.codes) // self.width
         logs = self.ignored.get(author_of(span.log))
         return entries if logs is None else min(entries, max(0, logs.get(span.log, 0) - span.first))
@@ -236,86 +232,84 @@ class SparseModel(EntrySum):
     def publish(
         self, step: int, authors: int, state: OptimizerState | None = None, size_max: int = 0
     ) -> EntryRange:
-        """Publish the largest part of the difference in the slice of `step`, and add it to the sum.
+        """Encode the largest local changes in one slice as an entry, and add it to the sum.
 
-        Returns the entry.
-
-        `authors`: the number of authors, ourselves included. `state`: the optimizer's. With Adam,
-        which moves all parameters about equally, the largest changes alone would be of parameters
-        with little effect on the loss; its second moments tell which have more. `size_max`: a
-        larger entry wouldn't count yet, so it is shrunk (0: no limit).
+        Args:
+            step: The entry's step, which selects the slice.
+            authors: Number of authors, including this node.
+            state: The optimizer's state. Adam moves all parameters about equally, so changes are
+                ranked with its second moments, which indicate their effect on the loss.
+            size_max: The entry is scaled down to this size. 0 means no limit.
         """
         code = self.code
-        share = share_of(authors)
+        share = published_share(authors)
         first, last = code.slice_of(step)
-        learned = self.shared_parameters(first, last)
+        progress = self.shared_parameters(first, last)
         sensitivity = self._sensitivity(first, last, state or {})
-        torch.sub(self.local[first:last], learned, out=learned)
-        places = torch.from_numpy(
+        torch.sub(self.local[first:last], progress, out=progress)
+        indices = torch.from_numpy(
             _largest(
-                learned.abs() if sensitivity is None else sensitivity.mul_(learned).abs_(), code
+                progress.abs() if sensitivity is None else sensitivity.mul_(progress).abs_(), code
             )
         ).to(self.device)
         starts = torch.arange(0, code.length, code.block, device=self.device)
-        values = learned[places + starts[:, None]] * (share / UNIT)
-        most = code.value_max
+        values = progress[indices + starts[:, None]] * (share / UNIT)
+        value_max = code.value_max
         self.excess = float(values.abs().max()) / SparseCode(code.parameters).value_max
-        values = values.clamp(-most, most)
-        codes = self._encode(places, values)
+        values = values.clamp(-value_max, value_max)
+        codes = self._encode(indices, values)
         size = code.sizes(codes)[0] if size_max else 0
-        if size > NEAR * size_max:
-            codes = self._encode(places, values * (SHRUNK * size_max / size))
+        if size > SHRINK_THRESHOLD * size_max:
+            codes = self._encode(indices, values * (SHRINK_TARGET * size_max / size))
         entry = EntryRange(self.log, step, codes)
         self.add(entry)
-        at, published = (
-            torch.from_numpy(each).to(self.device) for each in code.integers(entry.codes, step)
+        changed, published = (
+            torch.from_numpy(array).to(self.device) for array in code.integers(entry.codes, step)
         )
-        self.local.index_add_(0, at, published * (-UNIT / share))  # the rest remains a difference
+        # The rest remains a difference.
+        self.local.index_add_(0, changed, published * (-UNIT / share))
         return entry
 
-    def _encode(self, places: Tensor, values: Tensor) -> bytes:
-        """Encode an entry that changes the parameters at `places` of each block by about `values`,
-        in units of 2^-24.
+    def _encode(self, indices: Tensor, values: Tensor) -> bytes:
+        """Encode an entry that approximates `values`, in units of 2^-24, at each block's
+        `indices`.
         """
         sizes = values.abs()
         is_high = sizes > sizes.mean(1, keepdim=True)
         low, high = (_level(sizes, chosen) for chosen in (~is_high, is_high))
         arrays = (
-            each.cpu().numpy().astype(np.int64)
-            for each in (places, low, torch.maximum(low, high), is_high, values < 0)
+            array.cpu().numpy().astype(np.int64)
+            for array in (indices, low, torch.maximum(low, high), is_high, values < 0)
         )
         return self.code.entry(*arrays)
 
     def _sensitivity(self, first: int, last: int, state: OptimizerState) -> Tensor | None:
-        """Return the loss's sensitivity to parameters `first` to before `last`, from their second
-        moments; None if unknown.
+        """Estimate the loss's sensitivity to a range of parameters, or return None without
+        moments.
         """
-        found = []
-        at = 0
+        result = []
+        offset = 0
         moments = {key.data_ptr(): kept for key, kept in state.items() if isinstance(key, Tensor)}
         for value in self.live.values():
-            if at < last and at + value.numel() > first:
+            if offset < last and offset + value.numel() > first:
                 kept = moments.get(value.data_ptr(), {})
                 moment = next((kept[name] for name in SECOND_MOMENTS if name in kept), None)
                 if moment is None or moment.shape != value.shape:
                     return None
-                found.append(moment.reshape(-1)[max(0, first - at) : last - at])
-            at += value.numel()
-        return torch.cat(found).float().sqrt_()
+                result.append(moment.reshape(-1)[max(0, first - offset) : last - offset])
+            offset += value.numel()
+        return torch.cat(result).float().sqrt_()
 
 
 def is_adapter(model: nn.Module) -> bool:
-    """Return True if the frozen parameters of `model` outnumber the trained ones."""
-    return (
-        sum(
-            -value.numel() if value.requires_grad else value.numel() for value in model.parameters()
-        )
-        > 0
-    )
+    """Return True if the frozen parameters of `model` outnumber the trainable ones."""
+    frozen = sum(value.numel() for value in model.parameters() if not value.requires_grad)
+    trained = sum(value.numel() for value in model.parameters() if value.requires_grad)
+    return frozen > trained
 
 
-def share_of(authors: int) -> float:
-    """Return the share of its difference that each of so many authors publishes."""
+def published_share(authors: int) -> float:
+    """Return the fraction of its local progress that each author publishes."""
     return 1.0 if authors == 1 else min(SHARE_MAX, max(AUTHORS_SHARE / authors, authors**-0.5 / 2))
 
 

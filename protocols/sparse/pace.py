@@ -1,9 +1,7 @@
-"""Number of local steps for each entry: few while the model of a small swarm is young, more with
-many authors.
+"""Choose the number of local steps per entry, which determines how many bytes training costs.
 
-Owns that number, which decides the bytes that learning costs. Nodes needn't agree on it: an entry
-doesn't say how it was made. Of the settings only `cycle_s` changes it: longer rounds have more
-steps. `local_steps` has no effect here.
+Rounds are short while the model of a small swarm is young, and longer with many authors. Nodes need
+not agree on the number. `cycle_s` allows more steps per round; `local_steps` has no effect here.
 """
 
 from __future__ import annotations
@@ -27,43 +25,46 @@ RECEIVED_MAX = 1200
 FIRST_STEPS = 5
 
 
-def steps_of(code: SparseCode, authors: int, first: int, count: int = 1, fitting: int = 0) -> int:
-    """Return the local steps before an author's entries `first` and on: a round has one entry for
-    each slice of the model.
+def steps_for_entries(
+    code: SparseCode, authors: int, first: int, count: int = 1, fitting: int = 0
+) -> int:
+    """Return the number of local steps to take before producing entries.
 
-    A young model changes everywhere at once, and an entry contains a part of that: a few authors
-    begin with short rounds. `fitting`: the number of steps there is time for until the next round
-    may begin.
+    A young model changes everywhere at once, while an entry holds only part of that change. A small
+    swarm therefore starts with short rounds.
+
+    Args:
+        code: The layout of entries. A round has one entry per slice.
+        authors: Number of authors, including this node.
+        first: The step of the first entry.
+        count: The number of entries.
+        fitting: How many steps fit in the time until the next round may start.
     """
     shortest, usual = _bounds(code, authors)
-    paced = min(usual, shortest + first // (2 * code.slices))
-    return -(-max(paced, min(fitting, _most(authors))) * max(1, count) // code.slices)
+    scheduled = min(usual, shortest + first // (2 * code.slices))
+    per_round = max(scheduled, min(fitting, _max_steps(authors)))
+    return -(-per_round * max(1, count) // code.slices)
 
 
 def steps_behind(code: SparseCode, authors: int, entries: int) -> int:
-    """Return the number of local steps that an author has made for so many entries, if it never had
-    time for more.
-    """
+    """Return the minimum number of local steps that an author took for `entries` entries."""
     first, usual = _bounds(code, authors)
     rounds = entries // code.slices
     short = min(rounds, 2 * (usual - first))
     return short * first + (short - 1) ** 2 // 4 + (rounds - short) * usual
 
 
-def swarm_age(code: SparseCode, counts: Mapping[LogId, int], own: int) -> int:
-    """Return the median number of steps of all members, or `own`, our own number, if that is more:
-    for learning-rate schedules.
+def swarm_age(code: SparseCode, counts: Mapping[LogId, int], local_steps: int) -> int:
+    """Return the step count for learning-rate schedules, given the entry count of each log.
 
-    `counts`: entries in each log. The median withstands attackers.
+    This is the median over all authors, which resists attackers, but at least `local_steps`.
     """
     entries = Counter[PeerId]()
     for log, count in counts.items():
         entries[author_of(log)] += count
-    return (
-        max(own, steps_behind(code, len(entries), int(median(entries.values()))))
-        if entries
-        else own
-    )
+    if not entries:
+        return local_steps
+    return max(local_steps, steps_behind(code, len(entries), int(median(entries.values()))))
 
 
 def _bounds(code: SparseCode, authors: int) -> tuple[int, int]:
@@ -74,9 +75,9 @@ def _bounds(code: SparseCode, authors: int) -> tuple[int, int]:
     doesn't know it yet.
     """
     received = authors * code.slices * code.entry_bytes
-    usual = min(_most(authors), max(STEPS_MIN, received // RECEIVED_MAX))
+    usual = min(_max_steps(authors), max(STEPS_MIN, received // RECEIVED_MAX))
     return usual if code.byzantine_max else min(usual, max(FIRST_STEPS, 2 * authors)), usual
 
 
-def _most(authors: int) -> int:
+def _max_steps(authors: int) -> int:
     return max(STEPS, 2 * authors)

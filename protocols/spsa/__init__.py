@@ -1,6 +1,5 @@
-"""Shared-seed zeroth-order learning as arithmetic: random directions, projected gradients as codes,
-and the integer sum of all.
+"""The arithmetic of `scalars` mode: random directions, gradient codes, and their integer sum.
 
-Owns the arithmetic that gives nodes with the same entries the same parameters, bit for bit.
-Importing the package loads no torch.
+Nodes with the same entries compute the same parameters, bit for bit. Importing the package does not
+load torch.
 """

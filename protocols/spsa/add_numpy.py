@@ -1,15 +1,13 @@
-"""Addition of many weighted directions at once, 64 parameters a word: bit-slices and carry-save
-adders, in numpy.
+"""Add many weighted directions at once in numpy, with bit slices and carry-save adders.
 
-Owns the arithmetic of bit-planes. A weight is split into signed binary digits (its non-adjacent
-form, two thirds of whose digits are 0). A digit s·2^j times a direction is 2^j(2b - 1), where b are
-the direction's bits, or their complement if s is -1. So weight times direction is twice a sum of
-bit-planes, less a constant. A full adder, five operations on words, adds two bit-planes to column
-j. Carries go to column j + 1. After the last entry, the 31 columns are spread to int32. Must never
-lose a carry: all is exact modulo 2^32.
+Each weight is split into signed binary digits (its non-adjacent form, in which two thirds of the
+digits are 0). A digit s * 2^j times a direction is 2^j * (2b - 1), where b are the direction's
+bits, or their complement if s is -1. So a weighted direction is twice a sum of bit planes, minus a
+constant. A full adder, five operations on 64-bit words, adds two planes to column j and carries
+into column j + 1. At the end, the 31 columns are expanded to int32. The result is exact modulo
+2^32.
 
-Sources: carry-save counters, Harley and Seal in Warren, Hacker's Delight, 2nd ed. 2012, ch. 5;
-non-adjacent form, Reitwiesner 1960.
+Sources: Warren 2012, Hacker's Delight, chapter 5 (Harley-Seal counters); Reitwiesner 1960.
 """
 
 from __future__ import annotations
@@ -24,12 +22,10 @@ from p2pnode.protocols.spsa.directions import Directions, rows_of_bits, signed
 
 COLUMNS = 31  # column 31 would count 2 · 2^31, which is 0
 GROUP = 16  # entries read together
-# Bytes of a row. Measured at 4 KiB to 128 KiB, 16 entries a group: 2.2, 3.5, 4.4, 5.6, 6.4, 5.7
-# parameters·entries a nanosecond; above, rows leave the cache, below, calling numpy costs more than
-# its work.
+# Bytes per row. From 4 KiB to 128 KiB, the throughput is 2.2, 3.5, 4.4, 5.6, 6.4 and 5.7 parameters
+# times entries per nanosecond. Longer rows leave the cache; shorter ones add call overhead.
 BLOCK_BYTES = 1 << 16
-# Parameters spread together: room for them comes back from the allocator without a page fault.
-SPREAD = 1 << 16
+SPREAD = 1 << 16  # Parameters expanded at a time. Buffers of this size cause no page faults.
 
 Words = NDArray[np.uint64]
 
@@ -46,8 +42,8 @@ def add(
     block = min(BLOCK_BYTES, -(-len(values) // 64) * 8)
     parts = [slice(at, at + group) for at in range(0, len(keys), group)]
     groups = [(Directions(keys[part]), _columns(plus[part], minus[part], group)) for part in parts]
-    room, views = rows_of_bits(2 * group, block)
-    rows = room.view(np.uint64)
+    buffer, views = rows_of_bits(2 * group, block)
+    rows = buffer.view(np.uint64)
     planes = np.empty((COLUMNS, block // 8), np.uint64)
     spare: list[Words] = []
     zeros = bytes(block)
@@ -61,10 +57,11 @@ def add(
 
 
 def digits(weights: Integers) -> tuple[Integers, Integers, int]:
-    """Split weights into signed binary digits. Returns two words for each weight, of the places
-    that are 1 and of those that are -1.
+    """Split weights into signed binary digits.
 
-    The third result is the sum of 2^place over all of them, to be subtracted at the end.
+    Returns:
+        For each weight, a mask of its +1 digits and a mask of its -1 digits; and the sum of all
+        masks, which is the constant to subtract.
     """
     sizes = np.abs(weights)
     half = sizes >> 1
@@ -83,8 +80,8 @@ def _columns(plus: Integers, minus: Integers, group: int) -> list[list[int]]:
     """Return the rows to add to each column: `entry` for its direction, `group + entry` for the
     complement.
     """
-    places = [*enumerate(plus.tolist()), *enumerate(minus.tolist(), group)]
-    return [[row for row, word in places if word >> column & 1] for column in range(COLUMNS)]
+    masks = [*enumerate(plus.tolist()), *enumerate(minus.tolist(), group)]
+    return [[row for row, word in masks if word >> column & 1] for column in range(COLUMNS)]
 
 
 def _fold(planes: Words, rows: Words, columns: Sequence[Sequence[int]], spare: list[Words]) -> None:
@@ -100,25 +97,23 @@ def _fold(planes: Words, rows: Words, columns: Sequence[Sequence[int]], spare: l
         carried = []
         while inputs:
             carry = spare.pop() if spare else np.empty_like(plane)
-            one = inputs.pop()
+            left = inputs.pop()
             carried.append(carry)
             if inputs:  # a full adder
-                other = inputs.pop()
-                np.bitwise_xor(one, other, out=either)
-                np.bitwise_and(one, other, out=carry)
+                right = inputs.pop()
+                np.bitwise_xor(left, right, out=either)
+                np.bitwise_and(left, right, out=carry)
                 carry |= np.bitwise_and(plane, either, out=both)
                 plane ^= either
             else:
-                np.bitwise_and(plane, one, out=carry)
-                plane ^= one
+                np.bitwise_and(plane, left, out=carry)
+                plane ^= left
         spare += emptied
     spare += carried
 
 
 def _spread(planes: Words, values: NDArray[np.int32], constant: int) -> None:
-    """Add twice the planes' sum, column j's bits counting 2^j, less the constant, to one value for
-    each bit.
-    """
+    """Add twice the planes' sum, minus `constant`, to `values`. Plane j has the weight 2^j."""
     for first in range(0, len(values), SPREAD):
         piece = values[first : first + SPREAD]
         part = planes[:, first // 64 : (first + SPREAD) // 64]
@@ -126,9 +121,9 @@ def _spread(planes: Words, values: NDArray[np.int32], constant: int) -> None:
         for byte in range(-(-len(part) // 8)):
             # Of eight parameters each: few shifts, within bytes.
             eight = np.zeros(8 * part.shape[1], np.uint64)
-            for place, plane in enumerate(part[8 * byte : 8 * byte + 8]):
+            for bit, plane in enumerate(part[8 * byte : 8 * byte + 8]):
                 eight |= np.unpackbits(plane.view(np.uint8), bitorder="little").view(
                     np.uint64
-                ) << np.uint64(place)
+                ) << np.uint64(bit)
             sums[:, byte] = eight.view(np.uint8)
         piece += (sums.view("<i4")[: len(piece), 0] << 1) - np.int32(constant)

@@ -1,11 +1,9 @@
-"""Addition of weighted directions with torch alone, on any device: bits unpacked, weights in limbs
-of eight bits, one matrix product.
+"""Add weighted directions on any torch device, as one matrix product of 8-bit limbs and bits.
 
-Owns the method for GPUs, which get packed bits from the host, one bit a parameter, and for small
-models, where bit-slices would be mostly overhead. Products are in float32 and yet exact: bits are 0
-or 1, limbs at most 255, and no sum reaches 2^24. So nothing is ever rounded, whatever the order in
-which a device sums, even with multipliers of bfloat16's eight bits. Must never take so many entries
-that a sum could reach 2^24.
+This method serves GPUs, which receive one packed bit per parameter, and small models, for which bit
+slices are mostly overhead. The product is in float32 but exact: bits are 0 or 1, limbs are at most
+255, and no sum reaches 2^24. So nothing is rounded, whatever the order of summation, even with
+bfloat16 multipliers.
 """
 
 from __future__ import annotations
@@ -27,11 +25,7 @@ UNPACKED_DEVICE = 1 << 26  # the same on a GPU, where few large steps cost least
 
 
 def add(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> None:
-    """Add weight times direction of all entries to `values` (int32, any device), in place, modulo
-    2^32.
-
-    At most ENTRIES_MAX.
-    """
+    """Add up to `ENTRIES_MAX` weighted directions to int32 `values`, in place and modulo 2^32."""
     assert len(keys) <= ENTRIES_MAX
     shifted = torch.from_numpy(weights)[None] >> torch.arange(0, 32, 8)[:, None]
     limbs = (shifted & 255).float().to(values.device)
@@ -45,7 +39,7 @@ def add(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> No
     for first in range(0, count, 8 * block):
         directions.read(zeros, views)
         piece = values[first : first + 8 * block]
-        low, second, third, high = (limbs @ ones(bits, piece.numel(), values.device).float()).to(
-            torch.int32
-        )
-        piece.add_((((high << 8) + third << 8) + second << 8) + low, alpha=2).sub_(total)
+        products = limbs @ ones(bits, piece.numel(), values.device).float()
+        byte0, byte1, byte2, byte3 = products.to(torch.int32)
+        weighted = (byte3 << 24) + (byte2 << 16) + (byte1 << 8) + byte0
+        piece.add_(weighted, alpha=2).sub_(total)

@@ -1,20 +1,19 @@
-"""Codes that write a projected gradient as an entry of a few bits, each known by its name.
+"""Codes that quantize a projected gradient to a ledger entry of a few bits.
 
-Owns the meaning of an entry's bytes, as an integer of which `UNIT` stands for the recipe's scale
-(the |gradient| of the largest code), the packing of entries for the wire, and the checks of a
-stranger's payload. Must never use a float for an entry's value: it has to be the same number on
-every machine, or models drift apart. Every value has one representation, and all others are
-refused.
+An entry's value is an integer, in which `UNIT` stands for the recipe's scale. Floats would let
+models drift apart between machines. Each value has exactly one representation, and any other is
+rejected.
 
-Where members may lie, a code's name ends with the number of attackers that it withstands, such as
-`log-3`: `ledger.log_table`. An entry's size is then its |gradient|, so an attacker gains nothing by
-many entries or large ones.
+* `log`: a sign and a 7-bit exponent in eighths of an octave, for a range of 2^15.9 and an error of
+  at most 4.4%. It learns as well as floats (MNIST, 8 nodes, 64,000 entries: 0.8835 against 0.8795).
+* `linear`: a plain 8-bit quantizer.
+* `sign`: one bit, as in signSGD.
+* `float32`: a baseline for comparison.
 
-`log` is one byte, sign and a 7-bit exponent in eighths of an octave, hence a range of 2^15.9 and an
-error of at most 4.4 %; it learns as well as floats do (MNIST, 8 nodes, 64,000 entries: 0.8835
-against 0.8795 at the same learning rate). The byte of "Just One Byte (per gradient)", Zelikman et
-al. 2023, arXiv 2306.10015, has 8 bits of exponent beside the sign. `linear` is the plain 8-bit
-quantiser, `sign` is signSGD's bit, `float32` is there to compare with.
+A suffix, as in `log-3`, enables `ledger.byzantine_bound` for that many attackers. An entry's size
+is then its magnitude, so an attacker gains nothing from more or larger entries.
+
+Source: Zelikman et al. 2023, arXiv 2306.10015, whose byte has 8 exponent bits besides the sign.
 """
 
 from __future__ import annotations
@@ -41,26 +40,21 @@ LINEAR_STEPS = 127
 LOG_STEPS_PER_OCTAVE = 8
 LOG_EXPONENT_MAX = 127
 NEGATIVE = 0x80  # the sign bit of `log`
-# Of an entry's size, for the gate: 1 for a gradient of nearly nothing, 129 for the recipe's scale.
-SIZE_BITS = 7
-# So many of the largest entries always count, while entries of others are on their way (guess: some
-# seconds).
-FREE = 128
+SIZE_BITS = 7  # An entry's size is 1 for a negligible gradient, and 129 at the recipe's scale.
+FREE_ENTRIES = 128  # Full-size entries that are always admitted: a few seconds' worth. Not tuned.
 BOUNDED = re.compile(r"(.+)-([1-9]\d?)", re.ASCII)
 # Entries between two links of a log's chain: an eighth of a byte each; part of the protocol.
 LOG_BLOCK = 256
 
 
 class Code(EntryCode):
-    """Encoding of gradients, with the sizes and limits for the gate: see
-    `ledger.byzantine_bound.SizedCode`.
-    """
+    """A gradient code. Its class attributes are those of `ledger.byzantine_bound.SizedCode`."""
 
     log_block = LOG_BLOCK
     byzantine_max = 0
     count_min = 1 << 48  # there is always room: the sum of sizes limits small entries, too
     size_max = 1 + (1 << SIZE_BITS)
-    size_min = FREE * size_max
+    size_min = FREE_ENTRIES * size_max
 
     @abstractmethod
     def encode(self, gradient: float, scale: float) -> bytes:
@@ -91,13 +85,13 @@ class _Bytewise(Code):
 
     entry_bytes = 1
 
-    def __init__(self, name: str, worth: dict[int, int]) -> None:
+    def __init__(self, name: str, values: dict[int, int]) -> None:
         self.name = name
-        self._valid = bytes(sorted(worth))
-        self._worth = np.array([worth.get(code, 0) for code in range(256)], np.int64)
+        self._valid = bytes(sorted(values))
+        self._values = np.array([values.get(code, 0) for code in range(256)], np.int64)
 
     def integers(self, codes: bytes) -> Integers:
-        return self._worth[np.frombuffer(codes, np.uint8)]
+        return self._values[np.frombuffer(codes, np.uint8)]
 
     def unpack(self, payload: bytes, count: int) -> bytes:
         _check_length(self.name, payload, count, count)
@@ -110,11 +104,11 @@ class Linear(_Bytewise):
     """Code with gradient = q * scale / 127, q a signed byte; -128 is invalid."""
 
     def __init__(self) -> None:
-        worth = {
+        values = {
             q & 0xFF: round(Fraction(q * UNIT, LINEAR_STEPS))
             for q in range(-LINEAR_STEPS, LINEAR_STEPS + 1)
         }
-        super().__init__("linear", worth)
+        super().__init__("linear", values)
 
     def encode(self, gradient: float, scale: float) -> bytes:
         q = round(LINEAR_STEPS * _relative(gradient, scale))
@@ -194,16 +188,16 @@ class Float32(Code):
 
 @cache
 def code_named(name: str) -> Code:
-    """Return the code of that name. Raises ValueError with one sentence when there is none."""
+    """Return the code with this name, or raise `ValueError`."""
     if name in CODES:
         return CODES[name]
     bounded = BOUNDED.fullmatch(name)
     if bounded is None or bounded[1] not in CODES:
         raise ValueError(f"there is no code '{name}'; take one of {', '.join(CODES)}.")
-    found = copy.copy(CODES[bounded[1]])
-    found.name = name
-    found.byzantine_max = int(bounded[2])
-    return found
+    code = copy.copy(CODES[bounded[1]])
+    code.name = name
+    code.byzantine_max = int(bounded[2])
+    return code
 
 
 def _relative(gradient: float, scale: float) -> float:
@@ -217,9 +211,7 @@ def _relative(gradient: float, scale: float) -> float:
 
 
 def power_of_two(eighths: int) -> int:
-    """Return 2^(eighths / 8) to the nearest integer, by integers alone: the floor of an eighth root
-    is three square roots.
-    """
+    """Return 2^(eighths / 8), rounded, in integer arithmetic: an 8th root is three square roots."""
     doubled = math.isqrt(math.isqrt(math.isqrt(1 << eighths + 8)))
     return (doubled + 1) // 2
 

@@ -1,10 +1,9 @@
 """Directions: ±1 for each parameter, the same bits on every machine, from (swarm, author, step)
 alone.
 
-Owns the derivation of a key and the bits that it stands for. Must never use a generator whose
-floats or order of drawing differ between machines, and never make a direction of all parameters in
-more than one bit each. The key is a hash, so that no author can choose its direction. The bits are
-a counter-based keystream, so that any piece of a direction can be made alone.
+The key of a direction is a hash, so an author cannot choose its direction. The bits are a
+counter-based keystream, so any part of a direction can be generated on its own, at one bit per
+parameter and identically on every machine.
 
 Bit i of the AES-128-CTR keystream (first counter block 0, bits little-endian in each byte) belongs
 to parameter i; a 1 means +1, a 0 means -1.
@@ -57,10 +56,7 @@ def direction_bits(key: bytes, first: int, count: int) -> NDArray[np.uint8]:
 
 
 class Directions:
-    """Keystreams of several directions, read side by side from parameter 0 on.
-
-    To set up a cipher takes 5 µs, once for each.
-    """
+    """The keystreams of several directions, read in parallel. Each takes 5 µs to set up."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         self._streams = [_keystream(key, 0).update_into for key in keys]
@@ -78,8 +74,8 @@ def rows_of_bits(count: int, size: int) -> tuple[NDArray[np.uint8], list[memoryv
     and for `Directions.read`.
     """
     # 64: rows a power of two apart would fall into the same lines of the cache.
-    room = np.zeros((count, size + 64), np.uint8)
-    return room[:, :size], [row.data[: size + _SLACK] for row in room]
+    buffer = np.zeros((count, size + 64), np.uint8)
+    return buffer[:, :size], [row.data[: size + _SLACK] for row in buffer]
 
 
 def ones(bits: NDArray[np.uint8], count: int, device: torch.device) -> Tensor:
@@ -96,16 +92,17 @@ def unpacked(packed: Tensor) -> Tensor:
     """Return the bits of a uint8 tensor (…, n) as 0 and 1, uint8 (…, 8n), by operations that every
     device has.
     """
-    places = torch.arange(8, dtype=torch.uint8, device=packed.device)
-    return (packed[..., None] >> places & 1).flatten(-2)
+    shifts = torch.arange(8, dtype=torch.uint8, device=packed.device)
+    return (packed[..., None] >> shifts & 1).flatten(-2)
 
 
 def perturbed(values: Tensor, key: bytes, amount: int, first: int, count: int) -> Tensor:
-    """Return `values[first : first + count] + amount *
-    direction` as a new int32 tensor on the device of `values`, modulo 2^32.
+    """Return `count` values from `first` on, plus `amount` times a direction, modulo 2^32.
 
-    A probe needs it: a piece of the integer state, moved along a direction, without a change of the
-    state. Raises ValueError unless `first` is a multiple of 128.
+    The result is a new int32 tensor on the same device.
+
+    Raises:
+        ValueError: `first` is not a multiple of `ALIGNMENT`.
     """
     plus = ones(direction_bits(key, first, count), count, values.device)
     return torch.add(values[first : first + count], plus, alpha=signed(2 * amount)).sub_(

@@ -1,14 +1,14 @@
 """The recipe that turns a ledger into parameters: step sizes, code and schedule, as integers that
 all nodes of a swarm share.
 
-Owns the conversion of learning rate, probe distance and schedule to integers, and the weight of an
-entry. Must never let a float decide what is added to a sum: two nodes with one digest add the same
-integers, on every machine, for ever.
+Learning rate, probe distance and schedule are converted to integers once. No float decides what is
+added to a sum, so two nodes with the same recipe digest always add the same integers.
 
 In units of 2^-shift, the unit of the sum, an entry of the largest code moves each parameter by
 `step` = lr * scale * 2^shift at the learning rate's peak. A weight is
 
-    -round(integer(code) * pace(step) / 2^(UNIT_BITS + PACE_BITS)),    pace(step) = round(step * schedule(step) * 2^PACE_BITS)
+    -round(integer(code) * pace(step) / 2^(UNIT_BITS + PACE_BITS))
+    pace(step) = round(step * schedule(step) * 2^PACE_BITS)
 
 with halves away from zero: code (24 bits) and pace (up to 31 + 8 bits) are multiplied exactly
 before anything is rounded, so the only resolution that is lost is that of the sum itself. With the
@@ -47,21 +47,25 @@ SCHEDULES = ("constant", "linear", "cosine")
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """Settings for measuring, writing and weighing gradients.
+    """Hyperparameters of `scalars` mode. All nodes of a swarm must use the same recipe.
 
-    ValueError, one sentence, for invalid ones.
+    `Recipe(lr=5e-4, epsilon=1e-2, scale=2)` is a good start for 5,000 to 100,000 parameters. Lower
+    `lr` if the loss jumps, or with more nodes. Set `scale` near the median gradient magnitude at
+    the start.
 
-    To begin with: lr 5e-4, epsilon 1e-2 and scale 2 do for 5,000 parameters as for 100,000
-    (measured, see `p2pnode.tasks`). Lower `lr` when the loss jumps, and with more nodes; set
-    `scale` near the median |gradient| of the start.
+    Attributes:
+        lr: Learning rate of SGD along a direction whose elements are +1 or -1.
+        epsilon: Distance of a probe to either side.
+        scale: Gradient magnitude of the largest code. Larger gradients are clipped.
+        code: "log", "linear", "sign" or "float32"; see `p2pnode.protocols.spsa.codes`.
+        schedule: "constant", "linear" or "cosine". The last two decay to a tenth of `lr`.
+        horizon: Number of an author's entries over which the schedule decays.
+        shift: The sum's unit is 2^-shift.
+        amount: `epsilon` in the sum's unit. Derived.
+        peak: Weight of the largest code before the schedule, times 2^PACE_BITS. Derived.
 
-    `lr`: learning rate, as of SGD along a direction of ±1. `epsilon`: distance of a probe to either
-    side. `scale`: the |gradient| of the largest code, to which larger ones are clipped (loss per
-    distance). `code`: a name in `p2pnode.protocols.spsa.codes`. `schedule`: constant, linear or
-    cosine, the last two from `lr` to a tenth of it over the first `horizon` entries of an author.
-    `shift`: the sum's unit is 2^-shift. In that unit: `amount`, the distance of a probe to either
-    side, and `peak`, the weight of an entry of the largest code before any schedule, times
-    2^PACE_BITS.
+    Raises:
+        ValueError: A value is invalid, or too small or large for the sum's unit.
     """
 
     lr: float
@@ -75,6 +79,16 @@ class Recipe:
     peak: int = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
+        self._check_fields()
+        object.__setattr__(self, "amount", round(Fraction(self.epsilon) * (1 << self.shift)))
+        object.__setattr__(
+            self,
+            "peak",
+            round(Fraction(self.lr) * Fraction(self.scale) * (1 << self.shift + PACE_BITS)),
+        )
+        self._check_resolution()
+
+    def _check_fields(self) -> None:
         code_named(self.code)
         for name in ("lr", "epsilon", "scale"):
             value = getattr(self, name)
@@ -84,10 +98,10 @@ class Recipe:
                 or not 0 < value < float("inf")
             ):
                 raise ValueError(f"{name} is {value!r}; give a finite number above zero.")
-        for name, most in (("shift", SHIFT_MAX), ("horizon", HORIZON_MAX)):
+        for name, maximum in (("shift", SHIFT_MAX), ("horizon", HORIZON_MAX)):
             value = getattr(self, name)
-            if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= most:
-                raise ValueError(f"{name} is {value!r}; give a whole number from 0 to {most}.")
+            if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= maximum:
+                raise ValueError(f"{name} is {value!r}; give a whole number from 0 to {maximum}.")
         if self.schedule not in SCHEDULES:
             raise ValueError(
                 f"there is no schedule '{self.schedule}'; take one of {', '.join(SCHEDULES)}."
@@ -97,12 +111,8 @@ class Recipe:
                 f"the schedule '{self.schedule}' needs a horizon; give the number of entries of "
                 "an author it takes."
             )
-        object.__setattr__(self, "amount", round(Fraction(self.epsilon) * (1 << self.shift)))
-        object.__setattr__(
-            self,
-            "peak",
-            round(Fraction(self.lr) * Fraction(self.scale) * (1 << self.shift + PACE_BITS)),
-        )
+
+    def _check_resolution(self) -> None:
         unit = f"the sum's unit of 2^-{self.shift}"
         if not self.amount:
             raise ValueError(
@@ -130,14 +140,11 @@ class Recipe:
         return code_named(self.code)
 
     def bounded(self, byzantine_max: int) -> Recipe:
-        """Return this recipe with a code that withstands so many attackers; 0: the recipe as it
-        is.
-        """
-        return (
-            replace(self, code=f"{self.code.partition('-')[0]}-{byzantine_max}")
-            if byzantine_max
-            else self
-        )
+        """Return a recipe that tolerates `byzantine_max` attackers, or this recipe if that is 0."""
+        if not byzantine_max:
+            return self
+        base_code = self.code.partition("-")[0]
+        return replace(self, code=f"{base_code}-{byzantine_max}")
 
     @property
     def distance(self) -> float:
@@ -184,9 +191,9 @@ def _levels(schedule: str, steps: Integers, horizon: int) -> Integers:
     else:
         point = along >> LEVEL_BITS
         rest = along & (1 << LEVEL_BITS) - 1
-        here = _COSINE[point]
-        there = _COSINE[np.minimum(point + 1, COSINE_POINTS)]
-        height = here - _rounded((here - there) * rest, LEVEL_BITS)
+        left = _COSINE[point]
+        right = _COSINE[np.minimum(point + 1, COSINE_POINTS)]
+        height = left - _rounded((left - right) * rest, LEVEL_BITS)
     return FLOOR + _rounded(height * ((1 << LEVEL_BITS) - FLOOR), LEVEL_BITS)
 
 

@@ -1,14 +1,13 @@
-"""The integer state of a model: the sum of all entries' directions, each times its weight.
+"""The integer state of a model: the weighted sum of all entries' directions.
 
-Owns one int32 per trainable parameter, and the choice of method by which entries are added.
-Arithmetic is modulo 2^32, so it is exact, commutative and associative: the same set of entries
-gives the same bits, in any order, on any machine, by any method. Must never round. Sparse updates
-may add up to more than an int32 holds. Their sums become int64 where they have to (`reserve`), and
-never wrap to the other sign.
+There is one int32 per trainable parameter. Arithmetic is modulo 2^32, so it is exact, commutative
+and associative: the same entries give the same bits in any order, on any machine and by any method.
+Sums of sparse updates must not wrap, so `reserve` widens them to int64 when necessary.
 
-Measured in one run on one core of an EPYC, 10^6 parameters, in parameters times entries a
-nanosecond: `add_numba` 130, `add_numpy` 6.5, `add_torch` 2, `perturbed` for each entry 1.5, and
-adding `torch.randn` as MeZO does 0.27 (`python -m benchmarks.performance scalars`).
+`Sums.add` chooses the fastest method. On one EPYC core with 10^6 parameters, the throughput in
+parameters times entries per nanosecond is 6.5 for `add_numpy`, 2 for `add_torch`, 1.5 for
+`perturbed` and 0.27 for adding `torch.randn` as MeZO does. `add_numba` is about three times as fast
+as `add_numpy`. To measure this, run `python -m benchmarks.performance scalars`.
 """
 
 from __future__ import annotations
@@ -31,51 +30,39 @@ Entry = tuple[bytes, int]  # direction key, integer weight
 Compiled = Callable[[NDArray[np.int32], Sequence[bytes], NDArray[np.int64]], None]
 
 DIGEST_BYTES = 16
-# entries added in one pass over the parameters: each takes 300 bytes, half a second-level cache in
-# all
-GROUP = 2048
-# Parameters times entries in one pass: a second or so without `add_numba`, so that there are signs
-# of life.
-PASS_WORK = 1 << 32
-PASS_MIN = 64  # entries: with fewer, a pass has too much overhead for each
-DIGEST_BLOCK = 1 << 22  # parameters hashed together, copied at a time from a GPU: 16 MiB
-# Parameters moved at a time for a single entry: few enough for a cache, and for memory.
-PIECE = 1 << 18
-# Entries; measured: up to so many, preparing to add them together costs more than it saves.
-ONE_BY_ONE = 4
-# Parameters; below, `add_torch` is faster: measured equal at 10^5 and 100 entries, half as fast at
-# 10^4.
-BITSLICES_MIN = 60_000
-# Loading `add_numba` takes a second, and the first time on a machine three to compile. So it is
-# loaded when a process has done about that much work: parameters times entries, where the set-up of
-# an entry's cipher counts as 30,000 parameters.
+GROUP = 2048  # Entries per pass over the parameters. At 300 bytes each, they fill half an L2 cache.
+PASS_WORK = 1 << 32  # Parameters times entries per pass: about a second, to feed the watchdog.
+PASS_MIN = 64  # With fewer entries per pass, the overhead dominates.
+DIGEST_BLOCK = 1 << 22  # Parameters that are copied from a GPU and hashed at a time: 16 MiB.
+PIECE_SIZE = 1 << 18  # Parameters updated at a time for a single entry, to stay in the cache.
+ONE_BY_ONE = 4  # Up to this many entries, vectorizing over them costs more than it saves.
+# With 10^6 parameters, a single entry takes 8.5 ms compiled and 4.1 ms with `perturbed`.
+COMPILED_MIN_ENTRIES = 4
+BITSLICES_MIN = 60_000  # Parameters. Below this, `add_torch` is faster: twice as fast at 10^4.
+# Loading `add_numba` takes a second, or three if it must compile. It is loaded once the process has
+# done about that much work, in parameters times entries.
 COMPILED_PAYS = 10**10
-SETUP = 30_000
+CIPHER_SETUP_COST = 30_000  # Per entry, in parameters.
 INT32_MAX = (1 << 31) - 1
-LIMBS_COST = 5  # the cost of a parameter in `add_torch`, where it is 1 in `add_numpy`
+LIMBS_COST = 5  # The cost of a parameter in `add_torch`, relative to `add_numpy`.
 
 
-class _Spent:
-    """Work of this process so far without `add_numba`; it decides the speed of later sums, never
-    their result.
-    """
+class _ProcessWork:
+    """Work done by this process so far. It affects only the choice of method, never a result."""
 
     work = 0
 
 
 class Sums:
-    """Integer state of one model of `count` trainable parameters."""
+    """The integer state of a model with `count` trainable parameters, initially zero."""
 
     def __init__(self, count: int, device: torch.device | str = "cpu") -> None:
-        """Create a sum of zeros on `device`."""
         self.values = torch.zeros(count, dtype=torch.int32, device=device)
-        # Upper bound of the values' distance from zero, far too high before `reserve`.
+        # An upper bound on the values' magnitude. `reserve` tightens it when necessary.
         self._size_max = INT32_MAX
 
     def load(self, values: Tensor | None) -> None:
-        """Replace all values by a copy of these (int32 or int64, of the same shape), or by
-        zeros.
-        """
+        """Copy int32 or int64 `values` of the same shape, or reset to zero if they are None."""
         if values is None:
             self.values.zero_()
         elif values.dtype == self.values.dtype:
@@ -85,9 +72,7 @@ class Sums:
         self._size_max = INT32_MAX
 
     def reserve(self, growth: int) -> None:
-        """Make room for values that are up to `growth` further from zero: int64 where an int32
-        could overflow.
-        """
+        """Widen to int64 if adding up to `growth` to a value could overflow an int32."""
         self._size_max += growth
         if self.values.dtype == torch.int32 and self._size_max > INT32_MAX:
             self._size_max = _largest(self.values) + growth
@@ -95,33 +80,32 @@ class Sums:
                 self.values = self.values.to(torch.int64)
 
     def narrow(self) -> Tensor:
-        """Return the values, as int32 again where that holds them all: their type depends on
-        nothing but the numbers.
+        """Return the values, as int32 if they fit, so that their type depends only on the
+        numbers.
         """
         if self.values.dtype == torch.int64 and fits_int32(self.values):
             self.values = self.values.to(torch.int32)
         return self.values
 
     def add(self, entries: Iterable[Entry]) -> None:
-        """Add weight times direction for each (direction key, weight), modulo 2^32.
+        """Add weight times direction, modulo 2^32, for each (direction key, integer weight).
 
-        Any number of entries; keys may repeat. Of weights, which are integers, the lowest 32 bits
-        count; a weight of 0 costs nothing. Raises ValueError for a key of another length than 16
-        bytes, and TypeError for a weight that is no integer. Then none of its group of up to 2048
-        entries is added.
+        Keys may repeat. After an error, none of the entries of the current pass have been added.
+
+        Raises:
+            ValueError: A key does not have 16 bytes.
+            TypeError: A weight is not an integer.
         """
-        useful = ((key, weight) for key, weight in entries if weight % (1 << 32))
+        nonzero = ((key, weight) for key, weight in entries if weight % (1 << 32))
         size = max(PASS_MIN, min(GROUP, PASS_WORK // max(self.values.numel(), 1)))
-        while group := list(islice(useful, size)):
+        while group := list(islice(nonzero, size)):
             keys = [key for key, _ in group]
             if not all(len(key) == KEY_BYTES for key in keys):
                 raise ValueError(f"the key of a direction has {KEY_BYTES} bytes")
             self._add(keys, np.array([signed(index(weight)) for _, weight in group], np.int64))
 
     def digest(self) -> bytes:
-        """SHA-256 over the sum as little-endian int32, or int64 where it needs that: the first 16
-        bytes.
-        """
+        """Return the first 16 bytes of the SHA-256 of `narrow()`, in little-endian order."""
         hasher = sha256()
         values = self.narrow()
         for first in range(0, values.numel(), DIGEST_BLOCK):
@@ -130,20 +114,26 @@ class Sums:
 
     def _add(self, keys: Sequence[bytes], weights: NDArray[np.int64]) -> None:
         values = self.values
-        cost = SETUP + values.numel() * (1 if values.numel() >= BITSLICES_MIN else LIMBS_COST)
-        _Spent.work += len(keys) * cost if values.is_cpu else 0
-        if values.is_cpu and _Spent.work >= COMPILED_PAYS and (fast := compiled_way()):
-            fast(values.numpy(), keys, weights)
+        if values.is_cpu:
+            parameter_cost = 1 if values.numel() >= BITSLICES_MIN else LIMBS_COST
+            _ProcessWork.work += len(keys) * (CIPHER_SETUP_COST + values.numel() * parameter_cost)
+        should_compile = len(keys) >= COMPILED_MIN_ENTRIES and _ProcessWork.work >= COMPILED_PAYS
+
+        if values.is_cpu and should_compile and (add_compiled := load_compiled()):
+            add_compiled(values.numpy(), keys, weights)
         elif len(keys) <= ONE_BY_ONE:
-            size = PIECE if values.is_cpu else DIGEST_BLOCK
-            for key, weight in zip(keys, weights.tolist(), strict=True):
-                for first in range(0, values.numel(), size):
-                    piece = values[first : first + size]
-                    piece.copy_(perturbed(values, key, weight, first, piece.numel()))
+            self._add_one_by_one(keys, weights)
         elif values.is_cpu and values.numel() >= BITSLICES_MIN:
             add_numpy.add(values.numpy(), keys, weights)
         else:
             add_torch.add(values, keys, weights)
+
+    def _add_one_by_one(self, keys: Sequence[bytes], weights: NDArray[np.int64]) -> None:
+        size = PIECE_SIZE if self.values.is_cpu else DIGEST_BLOCK
+        for key, weight in zip(keys, weights.tolist(), strict=True):
+            for first in range(0, self.values.numel(), size):
+                piece = self.values[first : first + size]
+                piece.copy_(perturbed(self.values, key, weight, first, piece.numel()))
 
 
 def fits_int32(values: Tensor) -> bool:
@@ -158,7 +148,7 @@ def _largest(values: Tensor) -> int:
 
 
 @cache
-def compiled_way() -> Compiled | None:
+def load_compiled() -> Compiled | None:
     """Return `add_numba.add`; None where it can't be loaded."""
     try:
         from p2pnode.protocols.spsa import add_numba

@@ -33,7 +33,8 @@ from p2pnode.protocols.merging.merger import Merger, adapt_rule, is_sound
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.model import is_adapter
-from p2pnode.protocols.spsa.model import SpsaModel, trainable
+from p2pnode.protocols.spsa.model import SpsaModel
+from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id

@@ -23,7 +23,8 @@ from torch import nn
 
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.plain import Plain
-from p2pnode.protocols.spsa.model import SpsaModel, trainable
+from p2pnode.protocols.spsa.model import SpsaModel
+from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
@@ -108,8 +109,8 @@ def main(way: str) -> float:
 
 
 if __name__ == "__main__":
-    for one in sys.argv[1:]:
+    for way in sys.argv[1:]:
         if not (child := os.fork()):
-            print(main(one), flush=True)
+            print(main(way), flush=True)
             os._exit(0)
         os.waitpid(child, 0)

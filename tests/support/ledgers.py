@@ -279,8 +279,10 @@ def batch(number: int, first: int, last: int, seed: int = 0, start: int = 0) -> 
     return run_of(number, first, codes_of(number, first, last, seed), start)
 
 
-def forged(one: SignedBatch) -> SignedBatch:
-    return replace(one, signature=one.signature[:-1] + bytes([one.signature[-1] ^ 1]))
+def forged(original: SignedBatch) -> SignedBatch:
+    return replace(
+        original, signature=original.signature[:-1] + bytes([original.signature[-1] ^ 1])
+    )
 
 
 def fault(call: Callable[..., object], *arguments: object) -> RemoteError:

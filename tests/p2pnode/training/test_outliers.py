@@ -12,7 +12,7 @@ import torch
 
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
-from p2pnode.protocols.sparse.pace import steps_of
+from p2pnode.protocols.sparse.pace import steps_for_entries
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.tasks.balanced import BalancedCrossEntropy
@@ -81,7 +81,9 @@ class Member:
     def round(self, members: int) -> EntryRange | None:
         """Train, decide, and make an update, if any is to be sent."""
         authors = members - len(self.sparse.ignored)
-        self.local.learn(steps_of(self.sparse.code, authors, self.entries), self.local.steps)
+        self.local.learn(
+            steps_for_entries(self.sparse.code, authors, self.entries), self.local.steps
+        )
         if self.is_attacker:
             learned = self.sparse.local - self.sparse.shared_parameters()
             self.sparse.local.sub_(2 * learned)

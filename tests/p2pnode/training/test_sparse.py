@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from p2pnode.errors import ErrorCode
-from p2pnode.protocols.sparse.pace import steps_of
+from p2pnode.protocols.sparse.pace import steps_for_entries
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.digits import digits
@@ -137,9 +137,9 @@ def test_restart_keeps_unpublished_progress_only_for_the_same_sum(
     again = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
     again.learner.store.restore(None, {entries.log: 4})
     assert torch.equal(again.learner.model.local, local)
-    assert again.local.steps == a.local.steps == 4 * steps_of(a.learner.model.code, 1, 0), (
-        "a round has one pace"
-    )
+    assert (
+        again.local.steps == a.local.steps == 4 * steps_for_entries(a.learner.model.code, 1, 0)
+    ), "a round has one pace"
     assert made(again, 4, 1).codes
 
     (tmp_path / "a" / CACHE_FILE).unlink()

@@ -75,10 +75,10 @@ def test_chain_matches_its_specification() -> None:
 
 @pytest.mark.parametrize("width", [1, 4])
 def test_heads_do_not_depend_on_batch_boundaries(width: int) -> None:
-    one = log_of((0, 600), width=width)
+    original = log_of((0, 600), width=width)
     other = log_of((0, 1), (0, 300), (299, 301), (256, 600), width=width)
-    assert [one.head(n) for n in range(601)] == [other.head(n) for n in range(601)]
-    assert len({one.head(n) for n in range(601)}) == 601
+    assert [original.head(n) for n in range(601)] == [other.head(n) for n in range(601)]
+    assert len({original.head(n) for n in range(601)}) == 601
 
 
 def test_compaction_preserves_later_heads() -> None:
@@ -97,17 +97,17 @@ def test_compaction_preserves_later_heads() -> None:
 
 @given(
     st.binary(min_size=1, max_size=40).flatmap(
-        lambda one: st.tuples(st.just(one), st.lists(st.integers(0, len(one) - 1)))
+        lambda original: st.tuples(st.just(original), st.lists(st.integers(0, len(original) - 1)))
     )
 )
 def test_first_difference_finds_the_earliest_step(example: tuple[bytes, list[int]]) -> None:
-    one, places = example
-    other = bytearray(one)
+    original, places = example
+    other = bytearray(original)
     for place in set(places):
         other[place] ^= 1
-    assert first_difference(one, bytes(other), 7, 1) == (7 + min(places) if places else None)
+    assert first_difference(original, bytes(other), 7, 1) == (7 + min(places) if places else None)
     wide_one, wide_other = (
-        b"".join(b"\0\0\0" + bytes([b]) for b in codes) for codes in (one, other)
+        b"".join(b"\0\0\0" + bytes([b]) for b in codes) for codes in (original, other)
     )
     assert first_difference(wide_one, wide_other, 7, 4) == (7 + min(places) if places else None)
 

@@ -74,23 +74,23 @@ def test_attacker_causes_at_most_one_rollback_per_block() -> None:
 
 
 def test_accepts_only_valid_proofs() -> None:
-    one = batch(2, 0, 20)
+    honest = batch(2, 0, 20)
     lie = other(0, 20, 7)
-    ledger = ledger_of(one)
+    ledger = ledger_of(honest)
     for bad in (
-        EquivocationProof(one, one),
-        EquivocationProof(one, batch(2, 10, 30)),
-        EquivocationProof(one, batch(2, 20, 30, seed=1)),
-        EquivocationProof(one, batch(3, 0, 20)),
-        EquivocationProof(one, forged(lie)),
-        EquivocationProof(forged(lie), one),
-        EquivocationProof(one, replace(lie, signature=one.signature)),
+        EquivocationProof(honest, honest),
+        EquivocationProof(honest, batch(2, 10, 30)),
+        EquivocationProof(honest, batch(2, 20, 30, seed=1)),
+        EquivocationProof(honest, batch(3, 0, 20)),
+        EquivocationProof(honest, forged(lie)),
+        EquivocationProof(forged(lie), honest),
+        EquivocationProof(honest, replace(lie, signature=honest.signature)),
     ):
         assert fault(ledger.add_proof, bad).penalty == PENALTY_SIGNATURE
     assert ledger.forked_logs == ()
     assert ledger.counts() == {ALICE: 20}
-    assert ledger.add_proof(EquivocationProof(lie, one)).proof == EquivocationProof(lie, one)
-    assert ledger.add_proof(EquivocationProof(one, lie)) is NO_CHANGE
+    assert ledger.add_proof(EquivocationProof(lie, honest)).proof == EquivocationProof(lie, honest)
+    assert ledger.add_proof(EquivocationProof(honest, lie)) is NO_CHANGE
 
 
 def test_proofs_digest_depends_only_on_disputed_blocks() -> None:

@@ -124,11 +124,11 @@ class Attackers:
             case 3:
                 return Prune(tuple(self.tag() for _ in range(1 + draw.randrange(5))))
             case 4:
-                one, other = (
+                left, other = (
                     signed(100 + draw.randrange(5), 0, some_codes(16, draw.random()))
                     for _ in range(2)
                 )
-                return Equivocation(EquivocationProof(one, other))
+                return Equivocation(EquivocationProof(left, other))
             case 5:
                 places = tuple(
                     LogPosition(self.tag(), self.number(), draw.randbytes(16))

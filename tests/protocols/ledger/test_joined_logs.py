@@ -45,35 +45,39 @@ def test_joining_incrementally_equals_joining_at_once() -> None:
 def test_joining_preserves_the_digest_and_retires_the_logs() -> None:
     starts = range(LOGS_KEPT + 5)
     batches = [batch(2, 0, 10 + start, start=start) for start in starts]
-    one = ledger_of(*batches, author=3)
+    joined = ledger_of(*batches, author=3)
     other = ledger_of(*batches, author=4)
-    everything = one.vector_at(one.counts())
-    pasts = one.joinable_prefixes(one.counts())
+    everything = joined.vector_at(joined.counts())
+    pasts = joined.joinable_prefixes(joined.counts())
     assert pasts == other.joinable_prefixes(other.counts())
-    change, vector = one.join_old(everything, pasts.values(), one.counts())
+    change, vector = joined.join_old(everything, pasts.values(), joined.counts())
     assert (change, len(vector)) == (NO_CHANGE, LOGS_KEPT + 1)
-    one.compact(vector)
-    assert (one.checkpoint_vector, one.digest, one.entries) == (vector, other.digest, other.entries)
-    assert (len(one.logs), one.author_size(author_of(batches[0].log))) == (
+    joined.compact(vector)
+    assert (joined.checkpoint_vector, joined.digest, joined.entries) == (
+        vector,
+        other.digest,
+        other.entries,
+    )
+    assert (len(joined.logs), joined.author_size(author_of(batches[0].log))) == (
         len(vector),
         other.author_size(author_of(batches[0].log)),
     )
-    for ledger, rows in ((one, other.rows()), (other, one.rows())):
+    for ledger, rows in ((joined, other.rows()), (other, joined.rows())):
         assert {ledger.compare(row).kind.value for row in rows} <= {"same", "ahead"}, (
             "nobody asks for anything"
         )
     late = batch(2, 0, 50)
     assert other.add(late, 0.0).batches, "it isn't joined there yet"
-    assert not one.add(late, 0.0).batches
+    assert not joined.add(late, 0.0).batches
     assert [
         other.compare(row).kind.value
-        for row in one.rows()
+        for row in joined.rows()
         if is_past(other.find_log(row.tag) or late.log)
     ] == ["below"]
     assert other.refusal(vector) is None
     other.adopt(vector)
-    assert (other.digest, other.entries) == (one.digest, one.entries)
-    assert one.joinable_prefixes(one.counts()) == pasts, "and nothing more is to be joined"
+    assert (other.digest, other.entries) == (joined.digest, joined.entries)
+    assert joined.joinable_prefixes(joined.counts()) == pasts, "and nothing more is to be joined"
 
 
 def run_with_restarts(seed: int, starts: int, *, disasters: bool) -> LedgerSwarm:

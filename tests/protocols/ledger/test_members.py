@@ -39,9 +39,9 @@ def ban(swarm: LedgerSwarm, by: int, member: int = OUT) -> None:
     swarm.at(swarm.now, by, ev.BanPeers((identity(member).peer,), b"next key"))
 
 
-def meet(swarm: LedgerSwarm, one: int, *others: int) -> None:
+def meet(swarm: LedgerSwarm, joiner: int, *others: int) -> None:
     for other in others:
-        swarm.at(swarm.now, one, ev.Join((address(other),)))
+        swarm.at(swarm.now, joiner, ev.Join((address(other),)))
 
 
 def entries(swarm: LedgerSwarm, number: int, author: int) -> int:

@@ -338,10 +338,10 @@ def test_forked_log_ends_on_all_nodes() -> None:
     swarm = make_swarm(6, batch_entries=16, batch_wait_s=0.5)
     swarm.attackers.add(5)
     swarm.run(8)
-    one, other = (signed(9, 0, some_codes(700, name)) for name in "ab")
+    left, other = (signed(9, 0, some_codes(700, name)) for name in "ab")
     swarm.attackers.add(9)
     swarm._number[identity(9).peer] = 9
-    for number, batch in ((0, one), (1, other)):  # node 5 passes on what node 9 has said
+    for number, batch in ((0, left), (1, other)):  # node 5 passes on what node 9 has said
         swarm.at(
             swarm.now,
             number,

@@ -39,7 +39,7 @@ def drawn(code: SparseCode, seed: int) -> bytes:
 
 
 @pytest.mark.parametrize("parameters", SIZES)
-def test_entries_travel_and_come_back(parameters: int) -> None:
+def test_entries_round_trip(parameters: int) -> None:
     code = SparseCode(parameters)
     assert entry_code(code.name) == code or entry_code(code.name).entry_bytes == code.entry_bytes
     for seed in range(5):
@@ -50,7 +50,7 @@ def test_entries_travel_and_come_back(parameters: int) -> None:
         assert code.unpack(payload, 1) == entry
 
 
-def test_two_of_the_largest_fit_a_frame_and_each_costs_a_seventh_of_a_bit_a_parameter() -> None:
+def test_entry_size_fits_a_proof_in_one_frame() -> None:
     code = SparseCode(SLICE)
     assert LAPTOP.frame_bytes_max > 2 * (ENTRY_BYTES_MAX + BATCH_OVERHEAD_BYTES), (
         "as a proof against who says two things"
@@ -58,7 +58,7 @@ def test_two_of_the_largest_fit_a_frame_and_each_costs_a_seventh_of_a_bit_a_para
     assert 8 * len(code.pack(drawn(code, 0))) / SLICE < 0.153
 
 
-def test_the_bytes_are_what_they_have_always_been() -> None:
+def test_encoding_matches_golden_bytes() -> None:
     code = SparseCode(25_450)
     entry = drawn(code, 0)
     places, values = code.integers(entry, 0)
@@ -73,7 +73,7 @@ def test_the_bytes_are_what_they_have_always_been() -> None:
 
 
 @pytest.mark.parametrize("parameters", [17, SLICE + 1, 3 * SLICE])
-def test_all_parameters_are_covered_by_an_author_s_entries_in_turn(parameters: int) -> None:
+def test_consecutive_entries_cover_all_parameters(parameters: int) -> None:
     code = SparseCode(parameters)
     covered = np.zeros(parameters, bool)
     for step in range(code.slices):
@@ -87,7 +87,7 @@ def test_all_parameters_are_covered_by_an_author_s_entries_in_turn(parameters: i
 
 @settings(max_examples=40, deadline=None)
 @given(st.data())
-def test_what_a_stranger_sends_is_an_entry_or_refused(data: st.DataObject) -> None:
+def test_arbitrary_payload_is_canonical_or_rejected(data: st.DataObject) -> None:
     code = SparseCode(9_000)
     payload = bytearray(code.pack(drawn(code, 1)))
     for _ in range(data.draw(st.integers(1, 3))):
@@ -106,7 +106,7 @@ def test_what_a_stranger_sends_is_an_entry_or_refused(data: st.DataObject) -> No
     assert 0 <= places.min() <= places.max() < 9_000
 
 
-def test_what_isnt_an_entry_is_refused() -> None:
+def test_rejects_malformed_entries_and_code_names() -> None:
     code = SparseCode(9_000)
     payload = code.pack(drawn(code, 1))
     wrong = {
@@ -125,7 +125,7 @@ def test_what_isnt_an_entry_is_refused() -> None:
             entry_code(name)
 
 
-def test_one_entry_changes_little_and_the_less_the_larger_the_model() -> None:
+def test_maximum_change_shrinks_with_model_size() -> None:
     most = [
         SparseCode(parameters).value_max * 2.0**-24
         for parameters in (100, 4_810, 207_178, 993_760, 25_000_000)
@@ -136,7 +136,7 @@ def test_one_entry_changes_little_and_the_less_the_larger_the_model() -> None:
 @pytest.mark.parametrize(
     "parameters", [*SIZES, 16_384, 110_592, 2_400_000, 1 << 22, (1 << 22) + 1, 12_345_678, 1 << 25]
 )
-def test_dense_entries_are_no_larger_than_the_largest_sparse_and_change_no_more(
+def test_dense_entries_stay_within_the_sparse_limits(
     parameters: int,
 ) -> None:
     dense = SparseCode(parameters, adapter=True)
@@ -151,7 +151,7 @@ def test_dense_entries_are_no_larger_than_the_largest_sparse_and_change_no_more(
     assert dense.value_max <= sparse.value_max
 
 
-def test_large_adapters_are_sparser_and_swarms_with_attackers_stay_sparse() -> None:
+def test_large_adapters_and_bounded_swarms_use_sparser_entries() -> None:
     names = [
         SparseCode(parameters, adapter=True).name
         for parameters in (110_592, 4_000_000, 5_000_000, 40_000_000)

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.sparse.model import UNIT, SparseModel, _largest, share_of
+from p2pnode.protocols.sparse.model import UNIT, SparseModel, _largest, published_share
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
 
@@ -29,16 +29,16 @@ def network() -> nn.Module:
 
 def learned(author: PeerId, entries: int) -> list[EntryRange]:
     """What a node that hears nobody publishes."""
-    one = SparseModel(network(), author)
+    sparse_model = SparseModel(network(), author)
     random_numbers = torch.Generator().manual_seed(author[0])
     found = []
     for step in range(entries):
-        one.local += 0.01 * torch.randn(one.local.shape, generator=random_numbers)
-        found.append(one.publish(step, 4))
+        sparse_model.local += 0.01 * torch.randn(sparse_model.local.shape, generator=random_numbers)
+        found.append(sparse_model.publish(step, 4))
     return found
 
 
-def test_any_order_gives_the_same_bits_and_taking_back_is_exact() -> None:
+def test_sum_is_order_independent_and_retraction_is_exact() -> None:
     entries = [entry for author in AUTHORS for entry in learned(author, 6)]
     digests = set()
     for seed in range(4):
@@ -59,7 +59,7 @@ def test_any_order_gives_the_same_bits_and_taking_back_is_exact() -> None:
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
-def test_a_gpu_gives_the_same_bits() -> None:
+def test_gpu_gives_the_same_bits() -> None:
     """Whoever made an entry, and wherever it is added or rolled back."""
     there = SparseModel(network().cuda(), AUTHORS[0])
     there.local += (
@@ -79,7 +79,7 @@ def test_a_gpu_gives_the_same_bits() -> None:
     assert here.digest == there.digest
 
 
-def test_what_was_published_is_everybodys_and_the_rest_stays_ours() -> None:
+def test_publishing_moves_progress_into_the_shared_model() -> None:
     node = SparseModel(network(), AUTHORS[0])
     base = node.local.clone()
     node.local += torch.linspace(-1, 1, len(base)) / 100
@@ -87,8 +87,8 @@ def test_what_was_published_is_everybodys_and_the_rest_stays_ours() -> None:
     places, values = (torch.from_numpy(each) for each in node.code.integers(entry.codes))
     moved = torch.zeros_like(base).index_add_(0, places, values * UNIT)
     assert torch.equal(node.shared_parameters(), base + moved)
-    assert values.abs().max() * UNIT == pytest.approx(0.01 * share_of(8), rel=0.1)
-    left = torch.zeros_like(base).index_add_(0, places, values * UNIT / share_of(8))
+    assert values.abs().max() * UNIT == pytest.approx(0.01 * published_share(8), rel=0.1)
+    left = torch.zeros_like(base).index_add_(0, places, values * UNIT / published_share(8))
     assert torch.allclose(
         node.local - node.shared_parameters(),
         torch.linspace(-1, 1, len(base)) / 100 - left,
@@ -102,7 +102,7 @@ def test_what_was_published_is_everybodys_and_the_rest_stays_ours() -> None:
     )
 
 
-def test_parameters_stay_the_modules_own() -> None:
+def test_module_keeps_its_parameter_objects() -> None:
     model = network()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     node = SparseModel(model, AUTHORS[0])
@@ -115,7 +115,7 @@ def test_parameters_stay_the_modules_own() -> None:
     assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), node.local)
 
 
-def test_with_adam_what_the_loss_feels_goes_first() -> None:
+def test_ranks_changes_by_adams_second_moments() -> None:
     node = SparseModel(network(), AUTHORS[0])
     node.local += 0.01
     felt = torch.zeros_like(node.local)
@@ -129,15 +129,15 @@ def test_with_adam_what_the_loss_feels_goes_first() -> None:
     assert {*range(1000, 1030)} <= {*places.tolist()}
 
 
-def test_half_precision_is_refused_in_a_sentence() -> None:
+def test_rejects_half_precision() -> None:
     with pytest.raises(
         ValueError, match=r"'0.weight' is torch.bfloat16; sparse updates are of float32"
     ):
         SparseModel(network().to(torch.bfloat16), AUTHORS[0])
 
 
-def test_how_much_each_publishes() -> None:
-    assert [share_of(count) for count in (1, 2, 4, 8, 16, 64)] == [
+def test_published_share_falls_with_more_authors() -> None:
+    assert [published_share(count) for count in (1, 2, 4, 8, 16, 64)] == [
         1.0,
         0.5,
         0.5,
@@ -147,7 +147,7 @@ def test_how_much_each_publishes() -> None:
     ]
 
 
-def test_a_sum_never_wraps_to_the_other_sign() -> None:
+def test_sum_does_not_overflow() -> None:
     """An int32 holds 128 in units of 2^-24.
 
     What is beyond is the same in any order, and comes back exactly.
@@ -159,22 +159,22 @@ def test_a_sum_never_wraps_to_the_other_sign() -> None:
     up, down = (code.entry(places, levels, levels, nothing, nothing + sign) for sign in (0, 1))
     far = EntryRange(AUTHORS[1], 0, up * 1500)
     back = EntryRange(AUTHORS[2], 0, down * 1400)
-    one, other = (SparseModel(network(), AUTHORS[0]) for _ in range(2))
-    start = one.digest
-    one.add(far)
-    assert (one.shared_parameters() - other.shared_parameters()).max() > 200
-    assert one.shared_parameters().min() > -1, "and not on the other side"
-    one.add(back)
+    sparse_model, other = (SparseModel(network(), AUTHORS[0]) for _ in range(2))
+    start = sparse_model.digest
+    sparse_model.add(far)
+    assert (sparse_model.shared_parameters() - other.shared_parameters()).max() > 200
+    assert sparse_model.shared_parameters().min() > -1, "and not on the other side"
+    sparse_model.add(back)
     other.add(back)
     other.add(far)
-    assert one.digest == other.digest
-    assert torch.equal(one.shared_parameters(), other.shared_parameters())
-    one.retract(far)
-    one.retract(back)
-    assert one.digest == start
+    assert sparse_model.digest == other.digest
+    assert torch.equal(sparse_model.shared_parameters(), other.shared_parameters())
+    sparse_model.retract(far)
+    sparse_model.retract(back)
+    assert sparse_model.digest == start
 
 
-def test_an_adapter_has_the_same_dense_code_with_and_without_its_frozen_part() -> None:
+def test_adapter_code_ignores_the_frozen_part() -> None:
     def code_with(frozen: int) -> str:
         model = torch.nn.Sequential(
             torch.nn.Linear(frozen, 10).requires_grad_(False), torch.nn.Linear(10, 10)
@@ -191,7 +191,7 @@ def test_an_adapter_has_the_same_dense_code_with_and_without_its_frozen_part() -
 
 @pytest.mark.parametrize("adapter", [False, True])
 @pytest.mark.parametrize("parameters", [1, 7, 100, 4810, 10_001, 300_007])
-def test_the_largest_scores_of_each_block_are_chosen(parameters: int, adapter: bool) -> None:
+def test_selects_the_largest_scores_of_each_block(parameters: int, adapter: bool) -> None:
     code = SparseCode(parameters, adapter=adapter)
     # No bits where the places go.
     scores = (torch.rand(code.length) * (torch.rand(code.length) > 0.5)).half().float()

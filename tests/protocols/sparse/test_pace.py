@@ -7,7 +7,7 @@ from __future__ import annotations
 import pytest
 
 from p2pnode.protocols.sparse.code import SLICE, SparseCode
-from p2pnode.protocols.sparse.pace import steps_behind, steps_of, swarm_age
+from p2pnode.protocols.sparse.pace import steps_behind, steps_for_entries, swarm_age
 from p2pnode.protocols.wire.identity import PeerId, log_id
 
 SMALL = SparseCode(20_000)
@@ -28,10 +28,10 @@ HUGE = SparseCode(231 * SLICE)
         (MEDIUM, 50, 100, 100),
     ],
 )
-def test_rounds_are_short_while_few_have_said_little(
+def test_small_swarms_start_with_short_rounds(
     code: SparseCode, authors: int, first: int, usual: int
 ) -> None:
-    taken = [steps_of(code, authors, entry) for entry in range(60)]
+    taken = [steps_for_entries(code, authors, entry) for entry in range(60)]
     assert taken == sorted(taken)
     assert (taken[0], taken[-1]) == (first, usual)
     assert [steps_behind(code, authors, entries) for entries in (0, 1, 10, 60)] == [
@@ -39,18 +39,20 @@ def test_rounds_are_short_while_few_have_said_little(
     ]
 
 
-def test_a_large_model_takes_an_entry_for_each_slice_in_that_time() -> None:
-    assert [steps_of(LARGE, 4, entry, 7) for entry in (0, 6, 7 * 50)] == [8, 8, 30]
-    assert [steps_of(HUGE, 4, 231 * 50, count) for count in (231, 100, 0)] == [30, 13, 1], (
-        "no step for each of 231 slices"
-    )
+def test_round_of_a_large_model_has_one_entry_per_slice() -> None:
+    assert [steps_for_entries(LARGE, 4, entry, 7) for entry in (0, 6, 7 * 50)] == [8, 8, 30]
+    assert [steps_for_entries(HUGE, 4, 231 * 50, count) for count in (231, 100, 0)] == [
+        30,
+        13,
+        1,
+    ], "no step for each of 231 slices"
 
 
-def test_a_quick_node_learns_while_it_would_wait_for_its_next_round() -> None:
-    assert [steps_of(SMALL, 4, 0, 1, fitting) for fitting in (0, 20, 500)] == [8, 20, 30]
+def test_fast_node_fills_the_wait_with_more_steps() -> None:
+    assert [steps_for_entries(SMALL, 4, 0, 1, fitting) for fitting in (0, 20, 500)] == [8, 20, 30]
 
 
-def test_schedules_follow_what_most_members_have_done() -> None:
+def test_swarm_age_is_the_median_over_authors() -> None:
     """Not one who has just come, nor an attacker with a thousand entries."""
     code = SparseCode(4810)
     logs = [log_id(PeerId(bytes([number]) * 32), 0) for number in range(5)]

@@ -28,7 +28,7 @@ def worth(code: Code, entry: bytes) -> float:
 
 @pytest.mark.parametrize("code", ALL, ids=named)
 @given(gradients=st.lists(FINITE, max_size=40))
-def test_entries_travel_unchanged(code: Code, gradients: list[float]) -> None:
+def test_entries_round_trip(code: Code, gradients: list[float]) -> None:
     codes = b"".join(code.encode(gradient, SCALE) for gradient in gradients)
     assert len(codes) == code.entry_bytes * len(gradients)
     payload = code.pack(codes)
@@ -53,7 +53,7 @@ def test_a_payload_is_canonical_or_refused(code: Code, payload: bytes, count: in
 
 @pytest.mark.parametrize("code", ALL, ids=named)
 @pytest.mark.parametrize("gradient", [math.nan, math.inf, -math.inf])
-def test_what_is_not_finite_is_no_entry(code: Code, gradient: float) -> None:
+def test_rejects_non_finite_gradients(code: Code, gradient: float) -> None:
     with pytest.raises(ValueError, match="can't be written"):
         code.encode(gradient, SCALE)
 
@@ -97,7 +97,7 @@ def test_both_signs_weigh_the_same_and_large_gradients_are_clipped(code: Code) -
         ("log", b"\x01\x02", 1),
     ],
 )
-def test_nonsense_is_refused(name: str, payload: bytes, count: int) -> None:
+def test_rejects_malformed_payloads(name: str, payload: bytes, count: int) -> None:
     with pytest.raises(
         ValueError, match=r"entries of|doesn't have|beyond the last|isn't finite|with a sign"
     ):
@@ -119,7 +119,7 @@ def test_tiny_gradients_have_no_sign() -> None:
         ("float32", "1bbf0116de916472"),
     ],
 )
-def test_what_entries_are_worth_never_changes(name: str, digest: str) -> None:
+def test_entry_values_match_golden_digests(name: str, digest: str) -> None:
     """Golden: nodes that disagree here drift apart."""
     code = code_named(name)
     if name == "float32":
@@ -129,7 +129,7 @@ def test_what_entries_are_worth_never_changes(name: str, digest: str) -> None:
     assert sha256(code.integers(codes).astype("<i8").tobytes()).hexdigest()[:16] == digest
 
 
-def test_an_unknown_code_is_said() -> None:
+def test_rejects_an_unknown_code() -> None:
     with pytest.raises(
         ValueError, match="there is no code 'morse'; take one of linear, log, sign, float32"
     ):

@@ -39,7 +39,7 @@ def test_golden_directions() -> None:
     assert len(set(golden.keys().values())) == len(golden.keys())
 
 
-def test_the_bits_are_aes() -> None:
+def test_bits_are_the_aes_keystream() -> None:
     """AES-128 of a block of zeros under a key of zeros, as every textbook has it."""
     assert direction_bits(bytes(16), 0, 128).tobytes().hex() == "66e94bd4ef8a2c3b884cfa59ca342b2e"
 
@@ -52,7 +52,7 @@ def test_a_step_has_64_bits(step: int) -> None:
 
 @given(st.integers(0, 40), st.integers(0, 3000))
 @settings(deadline=None, max_examples=40)
-def test_any_piece_is_made_alone(block: int, count: int) -> None:
+def test_any_piece_can_be_generated_alone(block: int, count: int) -> None:
     first = block * ALIGNMENT
     whole = np.unpackbits(direction_bits(KEY, 0, 40 * ALIGNMENT + 3000), bitorder="little")
     piece = np.unpackbits(direction_bits(KEY, first, count), bitorder="little")
@@ -61,21 +61,21 @@ def test_any_piece_is_made_alone(block: int, count: int) -> None:
 
 
 @pytest.mark.parametrize("first", [1, 64, 127, 129])
-def test_a_piece_begins_with_a_block(first: int) -> None:
+def test_piece_must_start_at_a_block(first: int) -> None:
     with pytest.raises(ValueError, match="begins at a multiple of 128"):
         direction_bits(KEY, first, 8)
     with pytest.raises(ValueError, match="begins at a multiple of 128"):
         perturbed(torch.zeros(512, dtype=torch.int32), KEY, 1, first, 8)
 
 
-def test_directions_are_balanced_and_apart() -> None:
+def test_directions_are_balanced_and_uncorrelated() -> None:
     count = 1 << 20
     some = [signs(direction_key(bytes(16), PeerId(bytes(32)), step), 0, count) for step in range(3)]
-    for one in some:
-        assert abs(one.sum()) < 5 * count**0.5
-        assert abs((one[1:] * one[:-1]).sum()) < 5 * count**0.5
-    for one, other in ((0, 1), (0, 2), (1, 2)):
-        assert abs((some[one] * some[other]).sum()) < 5 * count**0.5
+    for direction in some:
+        assert abs(direction.sum()) < 5 * count**0.5
+        assert abs((direction[1:] * direction[:-1]).sum()) < 5 * count**0.5
+    for direction, other in ((0, 1), (0, 2), (1, 2)):
+        assert abs((some[direction] * some[other]).sum()) < 5 * count**0.5
 
 
 @given(

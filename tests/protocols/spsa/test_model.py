@@ -16,7 +16,8 @@ from torch import Tensor, nn
 
 from p2pnode.protocols.encoding.tensors import BLOCK
 from p2pnode.protocols.spsa.directions import direction_bits, direction_key
-from p2pnode.protocols.spsa.model import SpsaModel, trainable
+from p2pnode.protocols.spsa.model import SpsaModel
+from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
@@ -94,10 +95,10 @@ def loss_of(model: nn.Module) -> Callable[[], Tensor]:
 def test_parameters_are_base_plus_sum_rounded_once(dtype: torch.dtype, device: str) -> None:
     before = {name: value.clone() for name, value in net(dtype).state_dict().items()}
     model = net(dtype, device)
-    one = spsa(model)
-    one.add(*LEDGER)
-    one.materialize()
-    count = one.sums.values.numel()
+    spsa_model = spsa(model)
+    spsa_model.add(*LEDGER)
+    spsa_model.materialize()
+    count = spsa_model.sums.values.numel()
     total = torch.zeros(count, dtype=torch.int64)
     for span in LEDGER:
         for i, code in enumerate(span.codes):
@@ -106,13 +107,13 @@ def test_parameters_are_base_plus_sum_rounded_once(dtype: torch.dtype, device: s
             )
             ones = (packed[:, None] >> torch.arange(8) & 1).reshape(-1)[:count].long()
             total += int(RECIPE.weights(span.first + i, bytes([code]))[0]) * (2 * ones - 1)
-    assert total.equal(one.sums.values.cpu().long())
+    assert total.equal(spsa_model.sums.values.cpu().long())
     wide = torch.float64 if dtype == torch.float64 else torch.float32
     first = 0
     names = ["embedding.weight", "norm.weight", "norm.bias", "scale", "turned", "head.bias"]
-    assert sorted(names) == sorted(one.live)
+    assert sorted(names) == sorted(spsa_model.live)
     after = model.state_dict()
-    for name in one.live:
+    for name in spsa_model.live:
         part = (
             total[first : first + before[name].numel()]
             .to(wide)
@@ -132,15 +133,15 @@ def test_parameters_are_base_plus_sum_rounded_once(dtype: torch.dtype, device: s
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_a_probe_leaves_no_trace(dtype: torch.dtype, device: str) -> None:
     model = net(dtype, device)
-    one = spsa(model)
-    one.add(*LEDGER)
-    one.materialize()
+    spsa_model = spsa(model)
+    spsa_model.add(*LEDGER)
+    spsa_model.materialize()
     state = bits(model.state_dict())
-    total = one.sums.values.clone()
+    total = spsa_model.sums.values.clone()
     for step in range(30, 33):
-        assert math.isfinite(one.probe(step, loss_of(model)))
+        assert math.isfinite(spsa_model.probe(step, loss_of(model)))
         assert bits(model.state_dict()) == state
-        assert one.sums.values.equal(total)
+        assert spsa_model.sums.values.equal(total)
 
 
 @settings(deadline=None)  # makes models
@@ -158,16 +159,16 @@ def test_no_probe_of_any_state_leaves_a_trace(
     model = nn.Linear(8, 1).to(dtype)
     with torch.no_grad():
         nn.utils.vector_to_parameters(torch.tensor(base, dtype=dtype), model.parameters())
-    one = spsa(model, Recipe(lr=0.01, epsilon=epsilon, scale=4.0))
-    one.sums.values.copy_(torch.tensor(total, dtype=torch.int32))
-    one.materialize()
-    before = bits(one.live)
+    spsa_model = spsa(model, Recipe(lr=0.01, epsilon=epsilon, scale=4.0))
+    spsa_model.sums.values.copy_(torch.tensor(total, dtype=torch.int32))
+    spsa_model.materialize()
+    before = bits(spsa_model.live)
     sides = []
-    one.probe(step, lambda: float(len(sides.append(bits(one.live)) or sides)))
-    assert bits(one.live) == before
-    assert one.sums.values.tolist() == total
+    spsa_model.probe(step, lambda: float(len(sides.append(bits(spsa_model.live)) or sides)))
+    assert bits(spsa_model.live) == before
+    assert spsa_model.sums.values.tolist() == total
     again = []
-    one.probe(step, lambda: float(len(again.append(bits(one.live)) or again)))
+    spsa_model.probe(step, lambda: float(len(again.append(bits(spsa_model.live)) or again)))
     assert again == sides
 
 
@@ -181,35 +182,37 @@ def test_no_probe_of_any_state_leaves_a_trace(
     ],
     ids=str,
 )
-def test_the_bits_never_change(dtype: torch.dtype, digest: str) -> None:
+def test_parameters_match_golden_digests(dtype: torch.dtype, digest: str) -> None:
     """Golden: the parameters that a ledger makes, and both sides of a probe."""
     model = nn.Linear(300, 2).to(dtype)
     with torch.no_grad():
         nn.utils.vector_to_parameters(
             (torch.arange(602) * 37 % 101 - 50).to(dtype) / 64, model.parameters()
         )
-    one = spsa(model)
-    one.add(*LEDGER)
+    spsa_model = spsa(model)
+    spsa_model.add(*LEDGER)
     hasher = sha256()
-    one.probe(30, lambda: float(hasher.update(b"".join(bits(one.live).values())) is None))
-    hasher.update(b"".join(bits(one.live).values()))
+    spsa_model.probe(
+        30, lambda: float(hasher.update(b"".join(bits(spsa_model.live).values())) is None)
+    )
+    hasher.update(b"".join(bits(spsa_model.live).values()))
     assert hasher.hexdigest()[:16] == digest
 
 
-def test_a_probe_measures_the_slope() -> None:
+def test_probe_estimates_the_directional_derivative() -> None:
     """Against autograd, in double, where the two sides are near enough."""
     model = net(torch.float64)
-    one = spsa(model, Recipe(lr=0.01, epsilon=1e-4, scale=4.0, shift=30))
+    spsa_model = spsa(model, Recipe(lr=0.01, epsilon=1e-4, scale=4.0, shift=30))
     loss = loss_of(model.eval())
     model.zero_grad()
     loss().backward()  # type: ignore[no-untyped-call]
-    gradients = {name: dict(model.named_parameters())[name].grad for name in one.live}
+    gradients = {name: dict(model.named_parameters())[name].grad for name in spsa_model.live}
     flat = torch.cat([g.reshape(-1) for g in gradients.values() if g is not None])
     packed = torch.from_numpy(direction_bits(direction_key(SWARM, AUTHORS[0], 5), 0, flat.numel()))
     direction = (packed[:, None] >> torch.arange(8) & 1).reshape(-1)[
         : flat.numel()
     ].double() * 2 - 1
-    assert one.probe(5, loss_of(model)) == pytest.approx(float(flat @ direction), rel=1e-4)
+    assert spsa_model.probe(5, loss_of(model)) == pytest.approx(float(flat @ direction), rel=1e-4)
 
 
 SPLITS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 29), st.integers(1, 30)), max_size=12)
@@ -247,21 +250,21 @@ def test_any_order_and_any_split_give_the_same_bits(
     assert winding.digest == direct.digest
 
 
-def test_taking_everything_back_is_exact_and_leaves_nothing_behind() -> None:
+def test_retracting_all_entries_restores_the_base() -> None:
     model = net(torch.bfloat16)
     before = bits(model.state_dict())
-    one = spsa(model)
-    empty = one.digest
-    one.add(*LEDGER)
-    assert one.digest != empty
+    spsa_model = spsa(model)
+    empty = spsa_model.digest
+    spsa_model.add(*LEDGER)
+    assert spsa_model.digest != empty
     with pytest.raises(ValueError, match="left behind"):
-        one.retract(EntryRange(AUTHORS[0], 0, LEDGER[0].codes[:10]))
-    assert one.retract(*LEDGER) == 48
-    one.materialize()
-    assert (one.digest, one.counts, bits(model.state_dict())) == (empty, {}, before)
+        spsa_model.retract(EntryRange(AUTHORS[0], 0, LEDGER[0].codes[:10]))
+    assert spsa_model.retract(*LEDGER) == 48
+    spsa_model.materialize()
+    assert (spsa_model.digest, spsa_model.counts, bits(model.state_dict())) == (empty, {}, before)
 
 
-def test_what_can_not_be_driven_is_said() -> None:
+def test_rejects_unsupported_models() -> None:
     frozen = nn.Linear(2, 2).requires_grad_(False)
     with pytest.raises(ValueError, match="no parameters to train"):
         spsa(frozen)
@@ -273,20 +276,20 @@ def test_what_can_not_be_driven_is_said() -> None:
         SpsaModel(nn.Linear(3, 3), RECIPE, SWARM, AUTHORS[0], {"weight": torch.zeros(3)})
 
 
-def test_a_learning_model_learns() -> None:
+def test_training_reduces_the_loss() -> None:
     """The whole loop on a plain least-squares problem, one byte a step."""
     torch.manual_seed(0)
     x = torch.randn(64, 8)
     truth = torch.randn(8, 1)
     model = nn.Linear(8, 1)
-    one = spsa(model, Recipe(lr=0.02, epsilon=1e-3, scale=20.0))
+    spsa_model = spsa(model, Recipe(lr=0.02, epsilon=1e-3, scale=20.0))
     losses = []
     for step in range(300):
-        gradient = one.probe(
+        gradient = spsa_model.probe(
             step, lambda: nn.functional.mse_loss(model(x), x @ truth), materialize=False
         )
-        one.add(EntryRange(AUTHORS[0], step, one.recipe.encode(gradient)))
-        one.materialize()
+        spsa_model.add(EntryRange(AUTHORS[0], step, spsa_model.recipe.encode(gradient)))
+        spsa_model.materialize()
         losses.append(float(nn.functional.mse_loss(model(x), x @ truth).detach()))
     assert losses[-1] < losses[0] / 100
     assert list(trainable(model)) == ["weight", "bias"]

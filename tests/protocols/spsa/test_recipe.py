@@ -49,13 +49,13 @@ def made(**changes: Any) -> Recipe:
         ({"schedule": "cosine"}, "needs a horizon"),
     ],
 )
-def test_what_can_not_work_is_said_in_one_sentence(changes: dict[str, Any], sentence: str) -> None:
+def test_rejects_invalid_recipes(changes: dict[str, Any], sentence: str) -> None:
     with pytest.raises(ValueError, match=sentence) as caught:
         made(**changes)
     assert str(caught.value).endswith(".")
 
 
-def test_the_digest_is_of_what_the_recipe_means() -> None:
+def test_equivalent_recipes_have_the_same_digest() -> None:
     # Less than the integers hold.
     assert made(lr=0.001).digest == made(lr=0.001 * (1 + 1e-9)).digest
     assert made(horizon=5).digest == PLAIN.digest  # a constant schedule has no horizon
@@ -72,7 +72,7 @@ def test_the_digest_is_of_what_the_recipe_means() -> None:
     assert len({recipe.digest for recipe in [PLAIN, *others]}) == len(others) + 1
 
 
-def test_the_integers_never_change() -> None:
+def test_integers_match_golden_values() -> None:
     """Golden: a swarm goes on for years, over many versions of this program."""
     assert PLAIN.digest.hex()[:16] == "00ef7d2d35a99576"
     assert [PLAIN.amount, PLAIN.peak, int(PLAIN.weights(0, LARGEST)[0])] == [
@@ -97,7 +97,7 @@ def test_the_integers_never_change() -> None:
     st.floats(-200, 200),
     st.integers(0, 1 << 50),
 )
-def test_an_entry_weighs_what_sgd_would_move(
+def test_entry_weight_equals_an_sgd_step(
     code: str, lr: float, scale: float, gradient: float, step: int
 ) -> None:
     recipe = Recipe(lr=lr, epsilon=1e-3, scale=scale, code=code)
@@ -133,7 +133,7 @@ def test_schedules_fall_from_one_to_the_floor(
     ]  # one by one as all at once
 
 
-def test_a_step_beyond_every_horizon_weighs_the_floor() -> None:
+def test_steps_after_the_horizon_use_the_floor() -> None:
     for recipe in SCHEDULED.values():
         assert (
             int(recipe.weights((1 << 64) - 1, LARGEST)[0])
@@ -152,5 +152,5 @@ def test_the_largest_recipe_does_not_overflow() -> None:
     )
 
 
-def test_no_cosine_is_near_a_half_so_all_machines_round_alike() -> None:
+def test_cosine_table_has_no_rounding_ties() -> None:
     assert abs(_HEIGHTS % 1 - 0.5).min() > 1e-3

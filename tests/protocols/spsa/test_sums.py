@@ -23,7 +23,7 @@ from torch import Tensor
 
 from p2pnode.protocols.spsa import add_numpy, add_torch, sums
 from p2pnode.protocols.spsa.directions import direction_bits, direction_key, unpacked
-from p2pnode.protocols.spsa.sums import GROUP, Sums, compiled_way
+from p2pnode.protocols.spsa.sums import GROUP, Sums, load_compiled
 from p2pnode.protocols.wire.identity import PeerId
 from tests.golden import directions as golden
 from tests.project.house_rules import ROOT
@@ -38,7 +38,7 @@ Way = Callable[[Tensor, Sequence[bytes], NDArray[np.int64]], None]
 
 def by_compiled(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> None:
     """The compiled way, where there is one."""
-    add = compiled_way()
+    add = load_compiled()
     if add is None:
         pytest.skip("requires the `numba` extra")
     add(values.numpy(), keys, weights)
@@ -87,7 +87,7 @@ any_weight = st.one_of(
     st.integers(1, 5000),
 )
 @settings(deadline=None, max_examples=30)
-def test_every_way_gives_the_bits_of_the_definition(
+def test_every_method_matches_the_definition(
     way: Way, entries: list[tuple[bytes, int]], count: int
 ) -> None:
     keys, weights = [key for key, _ in entries], [weight for _, weight in entries]
@@ -111,7 +111,7 @@ def test_many_equal_and_extreme_weights(way: Way, weight: int, count: int) -> No
 
 
 @every_way
-def test_blocks_meet_without_a_seam(way: Way) -> None:
+def test_results_are_exact_across_block_boundaries(way: Way) -> None:
     count = 8 * add_numpy.BLOCK_BYTES + 12_345
     weights = [1 << 20, -3, 7, HIGH, LOW, 12_345]
     values = a_state(count)
@@ -126,7 +126,7 @@ def test_golden_state() -> None:
 
 
 @every_way
-def test_golden_state_by_every_way(way: Way) -> None:
+def test_every_method_gives_the_golden_state(way: Way) -> None:
     values = torch.zeros(golden.STATE_PARAMETERS, dtype=torch.int32)
     keys, weights = zip(*golden.entries(), strict=True)
     way(values, keys, np.array(weights, np.int64))
@@ -139,7 +139,7 @@ def test_golden_state_by_every_way(way: Way) -> None:
     st.integers(1, 300),
 )
 @settings(deadline=None, max_examples=30)
-def test_order_and_portions_change_nothing(
+def test_sum_is_independent_of_order_and_grouping(
     random: Random, entries: list[tuple[bytes, int]], count: int
 ) -> None:
     whole, portions = Sums(count), Sums(count)
@@ -154,14 +154,15 @@ def test_order_and_portions_change_nothing(
 
 
 def test_weights_count_modulo_2_32() -> None:
-    one, other = Sums(1000), Sums(1000)
-    one.add(zip(KEYS, [5, -7, 1 << 31, 0, 3], strict=False))
+    first_sum, other = Sums(1000), Sums(1000)
+    first_sum.add(zip(KEYS, [5, -7, 1 << 31, 0, 3], strict=False))
     other.add(
         zip(KEYS, [5 + (1 << 32), (1 << 40) - 7, -(1 << 31), 1 << 64, 3 - (1 << 77)], strict=False)
     )
-    assert one.digest() == other.digest()
+    assert first_sum.digest() == other.digest()
     assert torch.equal(
-        one.values, defined(torch.zeros(1000, dtype=torch.int32), KEYS[:5], [5, -7, LOW, 0, 3])
+        first_sum.values,
+        defined(torch.zeros(1000, dtype=torch.int32), KEYS[:5], [5, -7, LOW, 0, 3]),
     )
 
 
@@ -171,7 +172,7 @@ def test_weights_count_modulo_2_32() -> None:
     "pays",
     [pytest.param(0, id="compiled", marks=pytest.mark.long), pytest.param(1 << 80, id="not")],
 )
-def test_whatever_way_is_chosen(
+def test_method_selection_does_not_change_the_result(
     count: int, entries: int, pays: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sums, "COMPILED_PAYS", pays)
@@ -189,7 +190,7 @@ def test_more_entries_than_a_group_of_any_iterable() -> None:
     assert torch.equal(state.values, defined(torch.zeros(130, dtype=torch.int32), KEYS, each))
 
 
-def test_nothing_is_added_for_nothing() -> None:
+def test_zero_weights_change_nothing() -> None:
     state = sum_of(a_state(100))
     before = state.digest()
     state.add([])
@@ -198,7 +199,7 @@ def test_nothing_is_added_for_nothing() -> None:
 
 
 @pytest.mark.parametrize("key", [b"", bytes(15), bytes(17), bytes(32)])
-def test_a_key_has_16_bytes(key: bytes) -> None:
+def test_rejects_keys_of_the_wrong_length(key: bytes) -> None:
     state = Sums(100)
     with pytest.raises(ValueError, match="has 16 bytes"):
         state.add([(KEYS[0], 1), (key, 1)])
@@ -206,7 +207,7 @@ def test_a_key_has_16_bytes(key: bytes) -> None:
 
 
 @pytest.mark.parametrize("weight", [1.5, float("nan"), "1"])
-def test_a_weight_is_an_integer(weight: object) -> None:
+def test_rejects_non_integer_weights(weight: object) -> None:
     state = Sums(100)
     with pytest.raises(TypeError):
         state.add([(KEYS[0], 1), (KEYS[1], weight)])  # type: ignore[list-item]
@@ -223,7 +224,7 @@ def test_the_digest_is_sha256_of_little_endian_words(monkeypatch: pytest.MonkeyP
     assert state.digest() == expected
 
 
-def test_the_way_of_a_gpu_on_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_method_works_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     """The operations that unpack on a device, in place of the host's; a block at a time."""
 
     def by_device(bits: NDArray[np.uint8], count: int, device: torch.device) -> Tensor:
@@ -240,7 +241,7 @@ def test_the_way_of_a_gpu_on_this_machine(monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
 @pytest.mark.parametrize("count", [1000, 3_000_000])
-def test_a_gpu_gives_the_same_bits(count: int) -> None:
+def test_gpu_gives_the_same_bits(count: int) -> None:
     here, there = Sums(count), Sums(count, "cuda")
     for entries in (1, 100):
         for state in (here, there):
@@ -253,7 +254,7 @@ ELSEWHERE = """
 from p2pnode.protocols.spsa import sums
 sums.COMPILED_PAYS = 0
 from tests.golden import directions
-print(sums.compiled_way() is not None, directions.state_digest().hex())
+print(sums.load_compiled() is not None, directions.state_digest().hex())
 """
 
 
@@ -271,13 +272,13 @@ def elsewhere(folder: Path, **env: str) -> list[str]:
     return done.stdout.split()
 
 
-def test_without_numba(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_falls_back_without_numba(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "numba", None)
     monkeypatch.delitem(sys.modules, "p2pnode.protocols.spsa.add_numba", raising=False)
     monkeypatch.delattr("p2pnode.protocols.spsa.add_numba", raising=False)
-    monkeypatch.setattr(sums, "compiled_way", compiled_way.__wrapped__)
+    monkeypatch.setattr(sums, "load_compiled", load_compiled.__wrapped__)
     monkeypatch.setattr(sums, "COMPILED_PAYS", 0)
-    assert sums.compiled_way() is None
+    assert sums.load_compiled() is None
     values = Sums(golden.STATE_PARAMETERS)
     values.add(golden.entries())
     assert values.digest() == golden.state_digest()

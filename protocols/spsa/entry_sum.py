@@ -1,0 +1,80 @@
+"""Track which ledger entries are in a model's sum, in both `sparse` and `scalars` mode.
+
+The sum holds a prefix of each log: it has no gaps, and no entry is added twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import LogId
+
+STATE_BYTES = 16
+
+
+class EntrySum:
+    """Base class of models that are a sum of entries. A subclass adds the entries' values.
+
+    Attributes:
+        width: Bytes per entry.
+        counts: Number of entries of each log that are in the sum.
+        beat: Called periodically while entries are added, to feed a watchdog.
+    """
+
+    def __init__(self, width: int) -> None:
+        self.width = width
+        self.counts: dict[LogId, int] = {}
+        self.beat: Callable[[], None] = lambda: None
+
+    def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
+        """Add the values of `spans`, times `sign`, exactly."""
+        raise NotImplementedError
+
+    def add(self, *spans: EntryRange) -> int:
+        """Add the entries that are not in the sum yet, and return their number.
+
+        Raises:
+            ValueError: A range would leave a gap in its log. Nothing is changed.
+        """
+        counts = dict(self.counts)
+        added = []
+        for span in sorted(spans, key=lambda span: span.first):
+            count = counts.get(span.log, 0)
+            end = self._end(span)
+            if span.first > count:
+                raise ValueError(f"entries {count} to {span.first - 1} of an author are missing")
+            if end > count:
+                added.append(
+                    EntryRange(span.log, count, span.codes[(count - span.first) * self.width :])
+                )
+                counts[span.log] = end
+        self._change(added, 1)
+        self.counts = counts
+        return sum(self._end(span) - span.first for span in added)
+
+    def retract(self, *spans: EntryRange) -> int:
+        """Remove the last entries of some logs from the sum, and return their number.
+
+        Raises:
+            ValueError: Later entries of a log would remain. Nothing is changed.
+        """
+        counts = dict(self.counts)
+        removed = []
+        for span in sorted(spans, key=lambda span: -span.first):
+            count = counts.get(span.log, 0)
+            end = self._end(span)
+            if span.first >= count:
+                continue
+            if end < count:
+                raise ValueError(f"entries {end} to {count - 1} of an author would be left behind")
+            removed.append(
+                EntryRange(span.log, span.first, span.codes[: (count - span.first) * self.width])
+            )
+            counts[span.log] = span.first
+        self._change(removed, -1)
+        self.counts = {log: count for log, count in counts.items() if count}
+        return sum(self._end(span) - span.first for span in removed)
+
+    def _end(self, span: EntryRange) -> int:
+        return span.first + len(span.codes) // self.width

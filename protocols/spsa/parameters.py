@@ -1,0 +1,51 @@
+"""Select the parameters that a sum of entries changes, in the same order on every node."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+from torch import nn
+
+from p2pnode.protocols.encoding.tensors import FLOATS, Model, State, state_of
+
+
+def trainable(model: nn.Module) -> State:
+    """Return the floating-point parameters that require a gradient, once each, in schema order.
+
+    The tensors are detached but not copied. Non-contiguous parameters are made contiguous in place.
+
+    Raises:
+        ValueError: A parameter is complex, or two different parameters share memory.
+    """
+    parameters = {
+        name: value
+        for name, value in model.named_parameters(remove_duplicate=False)
+        if value.requires_grad
+    }
+    if other := next((name for name, value in parameters.items() if value.is_complex()), None):
+        raise ValueError(f"'{other}' is complex, which only the exchange of models knows")
+    tensors = {
+        name: value
+        for name, value in state_of(model).items()
+        if name in parameters and value.dtype in FLOATS
+    }
+    _check_no_overlap(tensors)
+    for name, value in tensors.items():
+        if not value.is_contiguous():
+            parameters[name].data = tensors[name] = value.contiguous()
+    return {name: value for name, value in tensors.items() if value.numel()}
+
+
+def _check_no_overlap(state: Model) -> None:
+    extents = []
+    for name, value in state.items():
+        if value.numel():
+            dimensions = zip(value.shape, value.stride(), strict=True)
+            elements = 1 + sum((size - 1) * stride for size, stride in dimensions)
+            extents.append((value.data_ptr(), value.data_ptr() + elements * value.itemsize, name))
+    for (_, end, first), (start, _, second) in pairwise(sorted(extents)):
+        if start < end:
+            raise ValueError(
+                f"'{first}' and '{second}' share memory but aren't the same; tie whole parameters "
+                "instead"
+            )
