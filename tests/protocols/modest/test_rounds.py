@@ -163,7 +163,7 @@ def test_only_sampled_members_train() -> None:
         "four are wanted, some more are called"
     )
     assert len([participation for participation in every if participation.trained]) >= 10, (
-        "everybody has its turn"
+        "every node has its turn"
     )
     assert len([participation for participation in every if participation.aggregated]) >= 4, (
         "and aggregates"

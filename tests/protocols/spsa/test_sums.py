@@ -1,5 +1,5 @@
 """The integer state: every way of adding gives the bits of the definition, in any order, for any
-weights, on any processor.
+weights, on any CPU.
 """
 
 from __future__ import annotations
