@@ -420,7 +420,9 @@ class Node:
             state=self.state,
             uptime_s=time.monotonic() - self._created_at,
         )
-        self._alert_log.update(status.alerts)  # Any alert that a caller sees is also in the log.
+        # Any alert that a caller sees is also in the log. A shutdown logs its own failures.
+        if self.state is not NodeState.STOPPING:
+            self._alert_log.update(status.alerts)
         return status
 
 
