@@ -51,7 +51,7 @@ class MiniLM(nn.Module):
     def __init__(self, words: Tensor, positions: Tensor) -> None:
         super().__init__()
         self.register_buffer("words", words, persistent=False)
-        self.register_buffer("places", positions, persistent=False)
+        self.register_buffer("positions", positions, persistent=False)
         self.norm = nn.LayerNorm(WIDTH, eps=EPSILON)
         self.blocks = nn.ModuleList(
             nn.TransformerEncoderLayer(
