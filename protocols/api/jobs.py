@@ -30,7 +30,7 @@ class Request(Generic[Result]):
     __slots__ = ()
 
 
-# --- privacy --------------------------------------------------------------------------------------
+# Privacy
 
 # no float travels
 RATE_UNIT = 10**9
@@ -109,7 +109,7 @@ class AccountPrivacy(Request[PrivacySpent]):
     reported: StepHistory
 
 
-# --- models ---------------------------------------------------------------------------------------
+# Models
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +196,7 @@ class Merge(Request[Merged]):
     judged: bool = True
 
 
-# --- ledger mode: the model is a sum of entries ---------------------------------------------------
+# Ledger mode: the model is a sum of entries
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,20 +1,16 @@
-"""One participant: membership, transfers, penalty points, and the modes that it learns in.
+"""The sans-IO state machine of one node: membership, transfers, penalties and learning modes.
 
-The contract with the driver: it calls `handle(event, now)` for every event, one call at a time, and
-carries out the returned effects in order. It calls `handle(Tick(), t)` at or after `deadline`. The
-core never reads a clock, a socket, a file or global randomness, and never waits. Only bytes come
-from peers, and whatever they are, `handle` returns: a peer's fault becomes penalty points and a
-report, never an exception.
+The driver calls `Core.handle` for every event, one at a time, and executes the returned effects in
+order. It passes a `Tick` at or after `Core.deadline`. The core never waits, and never reads a
+clock, a socket, a file or global randomness. Peers only supply bytes, and whatever those are,
+`handle` returns: a protocol violation becomes a penalty and a report, never an exception.
 
-The core doesn't depend on how a node learns: it knows modes by their contract alone
-(`learning_mode`); `modes` makes them.
-
-A link begins with a handshake: both sides send a hello (swarm and schema digests), and only if
-these agree are other messages accepted.
+The core knows how a node learns only through the `LearningMode` interface.
 """
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import TypeVar
 
@@ -48,7 +44,7 @@ from p2pnode.protocols.membership.handshake import Handshake
 from p2pnode.protocols.membership.hyparview import Membership
 from p2pnode.protocols.membership.peer_scores import PeerScores
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.membership.roster_sync import SHUT_OUT, UNINVITED, RosterSync
+from p2pnode.protocols.membership.roster_sync import BANNED_TEXT, UNINVITED_TEXT, RosterSync
 from p2pnode.protocols.modes import make_modes
 from p2pnode.protocols.transfer.blob_refs import BlobRefs
 from p2pnode.protocols.transfer.blob_server import BlobServer
@@ -77,15 +73,41 @@ from p2pnode.protocols.wire.messages import (
     is_multiaddr,
 )
 
-# A message before the hello: an error, or a queue was full and the hello is lost.
+# Low, because the hello may have been dropped from a full queue.
 PENALTY_EARLY = 2.0
-REASONS_MAX = 64  # distinct fault reasons counted; ours are a few dozen fixed texts
+FAULT_REASONS_MAX = 64  # Distinct reasons that the status counts separately.
 
 M = TypeVar("M")
 
 
+def _is_roster_message(message: Message) -> bool:
+    """Return True for the only messages that a peer may send before it is a known member."""
+    return (
+        isinstance(message, Records | RecordVersionVector) and message.kind in MEMBERSHIP_DECODERS
+    )
+
+
 class Core:
-    """Core of one participant. Never reads a clock, a socket, a file or global randomness."""
+    """The protocol state of one node.
+
+    Args:
+        identity: This node's key.
+        settings: The swarm, the model's schema, the limits and the modes.
+        model: The local model at startup. It is copied.
+        randomness: The source of all random choices.
+        now: The current time, in seconds on the driver's monotonic clock.
+        addresses: Multiaddrs at which this node can be dialed.
+        contacts: Members that were known before a restart.
+        saved: The previous core's state, aged by `after_downtime`.
+        leaf_of: Hashes a chunk. A simulator can supply one that caches hashes across nodes.
+        roster: The swarm's members. By default, every peer is a member.
+
+    Attributes:
+        deadline: When to pass the next `Tick`; infinite if nothing is due.
+
+    Raises:
+        ValueError: The saved ledger contradicts itself, or `settings.modes` is invalid.
+    """
 
     def __init__(
         self,
@@ -101,47 +123,42 @@ class Core:
         leaf_of: ChunkHash = chunk_hash,
         roster: Roster | None = None,
     ) -> None:
-        """`model`: the node's model at the start.
-
-        `addresses`: multiaddrs of this node. `contacts`: known members.
-
-        `saved`: the state of the last core, with its ages as of now. `leaf_of`: hashes a chunk; a
-        driver of many nodes has the hashes of most chunks already. `roster`: the members; None:
-        every peer is one. Raises ValueError when a saved ledger contradicts itself, and for
-        settings of no mode.
-        """
         limits = settings.limits
-        self._settings = settings
         self._limits = limits
         self._links: dict[PeerId, Link] = {}
+        self._leaving = False
+        self._faults: dict[str, int] = {}
         self._scores = PeerScores(limits)
-        # They don't fade while a node is off, since it doesn't know for how long it was.
-        for peer, points in saved.scores:
-            self._scores.penalise(peer, points, now)
+        for peer, points in saved.scores:  # Points don't decay while the node is off.
+            self._scores.penalize(peer, points, now)
+
+        self._model = replace(model)
         self._refs = BlobRefs()
+        self._refs.keep(model.digest)
         self._transfers = Transfers(limits, self._refs, leaf_of)
         self._server = BlobServer(limits, self._refs)
+
         self._roster = RosterSync(identity, roster or Roster(limits=limits), limits, self._links)
         self._roster_changes = self._roster.roster.changes
-        known = [Contact(c.peer, self._sayable(c.addresses)) for c in contacts]
         self._membership = Membership(
             me=identity.peer,
             limits=limits,
             randomness=randomness,
             links=self._links,
             now=now,
-            contacts=known,
+            contacts=[
+                Contact(contact.peer, self._valid_addresses(contact.addresses))
+                for contact in contacts
+            ],
             fixed=settings.neighbors,
             barred=self._roster.barred,
         )
-        self._membership.addresses = self._sayable(addresses)
+        self._membership.addresses = self._valid_addresses(addresses)
         self._handshake = Handshake(settings, self._membership)
-        self._model = replace(model)
-        self._refs.keep(model.digest)
-        scope = swarm_digest(settings.swarm) + settings.schema
+
         context = ModeContext(
             identity=identity,
-            scope=scope,
+            scope=swarm_digest(settings.swarm) + settings.schema,
             limits=limits,
             samples=settings.samples,
             model_bytes_max=settings.model_bytes_max,
@@ -157,53 +174,50 @@ class Core:
             refs=self._refs,
         )
         self._modes = make_modes(settings.modes, context)
-        self._left_over = [digest for digest in saved.blobs if digest not in self._refs]
-        self._faults: dict[str, int] = {}
-        self._leaving = False
-        self._not_about_peers = {Tick}.union(*(mode.events for mode in self._modes))
-        # Messages that have bounds of their own, besides those on control frames; and those that
-        # change nothing between peers
-        self._self_limited = {Chunk, Want}.union(*(mode.self_limited for mode in self._modes))
-        self._about_models = {Chunk, Want, Gone, Ping}.union(
-            *(mode.messages for mode in self._modes)
-        )
-        self._about_peers = True  # the present event may cause work for peers earlier than planned
+        self._orphaned_blobs = [digest for digest in saved.blobs if digest not in self._refs]
+
+        # These messages have their own bounds, and are exempt from a link's rate limit.
+        self._self_limited: set[type] = {Chunk, Want}
+        # These events and messages cannot move membership's deadline forward. That deadline is
+        # costly to compute, so it is cached across them.
+        self._mode_events: set[type] = {Tick}
+        self._mode_messages: set[type] = {Chunk, Want, Gone, Ping}
+        for mode in self._modes:
+            self._self_limited |= mode.self_limited
+            self._mode_events |= mode.events
+            self._mode_messages |= mode.messages
+        self._peers_changed = True
         self._peers_due = now
-        # Time (seconds) at or after which to call `handle(Tick(), t)`; infinite when nothing is
-        # due.
         self.deadline = now
 
-    def _sayable(self, addresses: tuple[str, ...]) -> tuple[str, ...]:
-        """Return the addresses that peers accept; they would penalise us for others."""
-        good = [
-            one
-            for one in addresses
-            if len(one) <= self._limits.address_bytes_max and is_multiaddr(one)
+    def _valid_addresses(self, addresses: tuple[str, ...]) -> tuple[str, ...]:
+        """Drop addresses for which peers would penalize us."""
+        valid = [
+            address
+            for address in addresses
+            if len(address) <= self._limits.address_bytes_max and is_multiaddr(address)
         ]
-        return tuple(good[: self._limits.addresses_max])
+        return tuple(valid[: self._limits.addresses_max])
 
     @property
     def needs_peers(self) -> bool:
-        """Return True if there are fewer active peers than a node should have."""
+        """True if the active view is below its minimum size."""
         return len(self._membership.active) < self._limits.active_view_min
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Process `event` at `now` (seconds, never decreasing).
-
-        Returns the effects to carry out, in order.
-        """
+        """Process an event, and return the effects to execute in order. `now` never decreases."""
         turn = Turn(now)
         late_s = now - self.deadline
         if late_s > self._limits.late_tick_s:
             self._membership.failure_detector.on_late_tick(late_s, now)
             self._transfers.slept(late_s)
-        while self._left_over:
-            turn.add(Discard(self._left_over.pop()))
-        self._about_peers = type(event) not in self._not_about_peers
+        while self._orphaned_blobs:
+            turn.add(Discard(self._orphaned_blobs.pop()))
+        self._peers_changed = type(event) not in self._mode_events
         self._dispatch(event, turn)
         self.deadline = self._next_deadline(now)
         if now >= self.deadline:
-            self._about_peers = now >= self._peers_due
+            self._peers_changed = now >= self._peers_due
             self._tick(turn)
             self.deadline = self._next_deadline(now)
         return turn.effects
@@ -230,123 +244,107 @@ class Core:
                 for address in addresses:
                     self._membership.address_book.add_address(address)
             case Reachable(addresses):
-                self._membership.on_addresses_changed(self._sayable(addresses), turn)
+                self._membership.on_addresses_changed(self._valid_addresses(addresses), turn)
             case Leave():
                 self._leave(turn)
             case Admit(peer, invite, ticket, at):
                 self._roster.admit(peer, invite, ticket, at, turn)
-                self._enforce(turn)
+                self._enforce_bans(turn)
             case BanPeers(peers, secret):
                 self._roster.ban(peers, secret, turn)
-                # A peer that was allowed here is banned again, though no member changes.
+                # Banning a locally allowed peer changes no member, so force the check.
                 self._roster_changes = -1
-                self._enforce(turn)
+                self._enforce_bans(turn)
             case Renew(invitation, without, at):
                 self._roster.renew(invitation, without, at, turn)
             case Allow(peer):
                 self._roster.allow(peer)
                 if peer in self._links:
-                    self._welcome(self._links[peer], turn)
-            case _ if not self._leaving:  # after leaving, no peer is connected
-                self._ask_modes(event, turn)
+                    self._accept_if_member(self._links[peer], turn)
+            case _ if not self._leaving:  # After leaving, modes get no more events.
+                self._dispatch_to_modes(event, turn)
 
-    def _ask_modes(self, event: Event, turn: Turn) -> None:
-        """Pass an event to the modes that take it: an answer to a request of theirs, or a person's
-        command.
-        """
+    def _dispatch_to_modes(self, event: Event, turn: Turn) -> None:
+        """Pass a job's result or a user's command to the modes that subscribe to it."""
         if isinstance(event, BulkAllowed):
             self._server.bulk = event.bulk
-        concerned = [mode for mode in self._modes if type(event) in mode.events]
-        assert concerned or isinstance(event, BulkAllowed), (
-            f"no mode of this node knows {type(event).__name__}"
-        )
-        for mode in concerned:
+        modes = [mode for mode in self._modes if type(event) in mode.events]
+        assert modes or isinstance(event, BulkAllowed), f"no mode handles {type(event).__name__}"
+        for mode in modes:
             mode.on_event(event, turn)
-        self._blame_others(turn)
+        self._penalize_authors(turn)
 
-    # --- time -------------------------------------------------------------------------------------
+    # Time
 
     def _next_deadline(self, now: float) -> float:
-        """Return the time at which something is due.
-
-        That for peers is computed again only when it may have become earlier.
-        """
         if self._leaving:
-            return float("inf")
-        if self._about_peers or now >= self._peers_due:
-            self._peers_due = self._membership.deadline
-            # Else none can be idle.
-            if len(self._links) > len(self._membership.active) or not self._roster.roster.is_open:
-                idle = [link.since for link in self._links.values() if self._idle(link)]
-                if idle:
-                    self._peers_due = min(self._peers_due, min(idle) + self._limits.hello_s_max)
-        return min(
-            self._peers_due, self._transfers.deadline, *[mode.deadline for mode in self._modes]
-        )
+            return math.inf
+        if self._peers_changed or now >= self._peers_due:
+            self._peers_due = min(self._membership.deadline, self._idle_deadline())
+        mode_deadlines = [mode.deadline for mode in self._modes]
+        return min(self._peers_due, self._transfers.deadline, *mode_deadlines)
+
+    def _idle_deadline(self) -> float:
+        """Return when the oldest idle link must be closed."""
+        if len(self._links) <= len(self._membership.active) and self._roster.roster.is_open:
+            return math.inf  # No link can be idle.
+        opened_at = [link.since for link in self._links.values() if self._is_idle(link)]
+        return min(opened_at, default=math.inf) + self._limits.hello_s_max
 
     def _tick(self, turn: Turn) -> None:
-        if self._about_peers:
-            self._look_after_peers(turn)
+        if self._peers_changed:
+            self._close_idle_links(turn)
+            self._membership.tick(turn)
         for peer in self._transfers.tick(turn):
-            self._blame(
-                peer,
-                RemoteError(
-                    "it doesn't deliver a model that it offered",
-                    PENALTY_STALLED,
-                    code=Violation.STALLED,
-                ),
-                turn,
-            )
+            reason = "it doesn't deliver a model that it offered"
+            self._penalize(peer, RemoteError(reason, PENALTY_STALLED, code=Violation.STALLED), turn)
         for mode in self._modes:
             mode.tick(turn)
 
-    def _look_after_peers(self, turn: Turn) -> None:
+    def _close_idle_links(self, turn: Turn) -> None:
         for link in list(self._links.values()):
-            if self._idle(link) and turn.now >= link.since + self._limits.hello_s_max:
-                uninvited = not self._roster.is_welcome(link.peer)
-                refusal = SHUT_OUT if link.peer in self._roster.barred else UNINVITED
-                why = refusal if uninvited else "neither of us keeps the other as an active peer"
-                self._membership.close(
-                    link, CloseReason.FAULT if uninvited else CloseReason.IDLE, why, turn
-                )
-                self._membership.on_link_refused(link, turn.now)
-        self._membership.tick(turn)
+            if not self._is_idle(link) or turn.now < link.since + self._limits.hello_s_max:
+                continue
+            if self._roster.is_welcome(link.peer):
+                text = "neither of us keeps the other as an active peer"
+                self._membership.close(link, CloseReason.IDLE, text, turn)
+            else:
+                text = BANNED_TEXT if link.peer in self._roster.barred else UNINVITED_TEXT
+                self._membership.close(link, CloseReason.FAULT, text, turn)
+            self._membership.on_link_refused(link, turn.now)
 
-    def _idle(self, link: Link) -> bool:
-        """Return True if a link is of no use yet: not greeted, with no active peer, or with an
-        uninvited one.
-        """
+    def _is_idle(self, link: Link) -> bool:
+        """Return True if the link's peer is not active, or not a member."""
         useless = link.peer not in self._membership.active or not self._roster.is_welcome(link.peer)
         return link.state is not LinkState.CLOSING and useless
 
-    # --- links ------------------------------------------------------------------------------------
+    # Links
 
     def _on_up(self, link: Link, turn: Turn) -> None:
-        assert link.peer not in self._links, "the driver reports one link a peer at a time"
-        if refusal := self._refusal(link, turn.now):
+        assert link.peer not in self._links, "a peer has at most one link"
+        if refusal := self._refusal_for(link, turn.now):
             self._membership.on_link_refused(link, turn.now)
-            self._membership.close(link, *refusal, turn)
+            reason, text = refusal
+            self._membership.close(link, reason, text, turn)
         else:
             self._links[link.peer] = link
             self._membership.dialer.answered(link.peer)
-            self._handshake.hello(link, turn)
+            self._handshake.send_hello(link, turn)
 
-    def _refusal(self, link: Link, now: float) -> tuple[CloseReason, str] | None:
-        """Return the reason to close a link that has just come up; None where it may stay."""
+    def _refusal_for(self, link: Link, now: float) -> tuple[CloseReason, str] | None:
+        """Return why a new link must be closed, or None if it may stay."""
         if self._leaving:
             return CloseReason.LEAVING, "this node is leaving"
         if link.peer in self._roster.barred and not self._roster.roster.may_appeal(link.peer):
-            return CloseReason.FAULT, SHUT_OUT
+            return CloseReason.FAULT, BANNED_TEXT
         if self._scores.graylisted(link.peer, now):
-            return CloseReason.FAULT, self._scores.why(link.peer)
+            return CloseReason.FAULT, self._scores.graylist_reason(link.peer)
         for mode in self._modes:
             if objection := mode.objection(link.peer):
                 return CloseReason.FAULT, objection
-        return (
-            None
-            if self._membership.has_room_for(link)
-            else (CloseReason.VIEW_FULL, "too many links")
-        )
+        if not self._membership.has_room_for(link):
+            return CloseReason.VIEW_FULL, "too many links"
+        return None
 
     def _on_down(self, peer: PeerId, turn: Turn) -> None:
         link = self._links.pop(peer, None)
@@ -358,14 +356,16 @@ class Core:
                 mode.peer_lost(peer, turn)
 
     def _leave(self, turn: Turn) -> None:
-        for mode in () if self._leaving else self._modes:
-            mode.leave(turn)
+        if not self._leaving:
+            for mode in self._modes:
+                mode.leave(turn)
         self._leaving = True
-        for link in [link for link in self._links.values() if link.state is not LinkState.CLOSING]:
-            self._membership.close(link, CloseReason.LEAVING, "this node is leaving", turn)
+        for link in self._links.values():
+            if link.state is not LinkState.CLOSING:
+                self._membership.close(link, CloseReason.LEAVING, "this node is leaving", turn)
 
-    def _enforce(self, turn: Turn) -> None:
-        """Drop the state and links of banned peers, if members have changed."""
+    def _enforce_bans(self, turn: Turn) -> None:
+        """If the members have changed, drop the state and the links of banned peers."""
         if self._roster_changes == self._roster.roster.changes:
             return
         self._roster_changes = self._roster.roster.changes
@@ -375,13 +375,13 @@ class Core:
                 mode.exclude(peer, turn)
             link = self._links.get(peer)
             if link is not None and link.state is not LinkState.CLOSING:
-                self._membership.close(link, CloseReason.FAULT, SHUT_OUT, turn)
+                self._membership.close(link, CloseReason.FAULT, BANNED_TEXT, turn)
         for link in list(self._links.values()):
-            self._welcome(link, turn)
+            self._accept_if_member(link, turn)
         for mode in self._modes:
             mode.tick(turn)
 
-    # --- frames -----------------------------------------------------------------------------------
+    # Frames
 
     def _on_frame(self, peer: PeerId, data: bytes, turn: Turn) -> None:
         link = self._links.get(peer)
@@ -389,7 +389,7 @@ class Core:
             return
         try:
             message = decode(data, self._limits)
-            self._about_peers = type(message) not in self._about_models
+            self._peers_changed = type(message) not in self._mode_messages
             link.last_frame_at = turn.now
             if type(message) not in self._self_limited:
                 link.charge(turn.now, self._limits)
@@ -398,7 +398,7 @@ class Core:
             if isinstance(fault, OtherVersion) and link.state is LinkState.GREETING:
                 self._handshake.refuse(link, CloseReason.OTHER_VERSION, fault.reason, turn)
                 return
-            self._blame(peer, fault, turn)
+            self._penalize(peer, fault, turn)
             for mode in self._modes:
                 mode.peer_at_fault(peer, turn)
 
@@ -407,30 +407,23 @@ class Core:
             self._handshake.on_bye(link, message, turn)
         elif isinstance(message, Hello):
             if self._handshake.on_hello(link, message, turn):
-                self._roster.opened(link, turn)
-                self._welcome(link, turn)
+                self._roster.on_link_open(link, turn)
+                self._accept_if_member(link, turn)
         elif link.state is LinkState.GREETING:
             raise RemoteError("message before hello", PENALTY_EARLY, code=Violation.UNEXPECTED)
-        elif not link.handshake.is_member and not (
-            isinstance(message, Records | RecordVersionVector)
-            and message.kind in MEMBERSHIP_DECODERS
-        ):
-            link.handshake.early_request = (
-                message if isinstance(message, Neighbor) else link.handshake.early_request
-            )
+        elif not link.handshake.is_member and not _is_roster_message(message):
+            if isinstance(message, Neighbor):
+                link.handshake.early_request = message
         else:
             try:
                 self._route(link, message, turn)
             finally:
                 if isinstance(message, Records):
-                    self._enforce(turn)
-                self._blame_others(turn)
+                    self._enforce_bans(turn)
+                self._penalize_authors(turn)
 
-    def _welcome(self, link: Link, turn: Turn) -> None:
-        """Begin to work with a peer as soon as it is known to be a member.
-
-        Until then the two only tell each other records.
-        """
+    def _accept_if_member(self, link: Link, turn: Turn) -> None:
+        """Start to work with a peer once it is known to be a member."""
         if (
             link.state is not LinkState.OPEN
             or link.handshake.is_member
@@ -439,23 +432,20 @@ class Core:
             return
         link.handshake.is_member = True
         self._membership.on_link_open(link, turn)
-        self._greet(link, turn)
+        self._notify_if_active(link, turn)
         if link.handshake.early_request is not None:
             self._route(link, link.handshake.early_request, turn)
             link.handshake.early_request = None
 
-    def _greet(self, link: Link, turn: Turn) -> None:
-        """Tell the modes of a peer that has become active."""
+    def _notify_if_active(self, link: Link, turn: Turn) -> None:
         if link.peer in self._membership.active:
             for mode in self._modes:
                 mode.peer_active(link, turn)
 
     def _route(self, link: Link, message: Message, turn: Turn) -> None:
-        """Pass a member's message to the part of the core that answers it, and to the modes that
-        take it.
+        """Pass a member's message to the component that handles it, and then to the modes.
 
-        Raises RemoteError when the message isn't allowed. One of a mode that this node doesn't
-        learn in is no fault.
+        A message for a mode that this node does not run is ignored without a penalty.
         """
         match message:
             case Want():
@@ -470,10 +460,10 @@ class Core:
                 self._membership.failure_detector.on_pong(link, message.token, turn.now)
             case Neighbor():
                 self._membership.on_neighbor(link, message, turn)
-                self._greet(link, turn)
+                self._notify_if_active(link, turn)
             case NeighborReply():
                 self._membership.on_neighbor_reply(link, message, turn)
-                self._greet(link, turn)
+                self._notify_if_active(link, turn)
             case ForwardJoin():
                 self._membership.on_forward_join(link, message, turn)
             case Shuffle():
@@ -483,52 +473,56 @@ class Core:
                     ReportKind.COPIED, link.peer, "another running node has this node's identity"
                 )
             case RecordVersionVector():
-                self._roster.on_marks(link, message, turn)
+                self._roster.on_version_vector(link, message, turn)
             case Records():
                 self._roster.on_records(link, message, turn)
         for mode in self._modes:
             if type(message) in mode.messages:
                 mode.on_message(link, message, turn)
 
-    # --- faults -----------------------------------------------------------------------------------
+    # Faults
 
-    def _blame_others(self, turn: Turn) -> None:
-        """Count faults of authors that modes have found, whichever peer forwarded them."""
+    def _penalize_authors(self, turn: Turn) -> None:
+        """Penalize the authors that modes have found at fault, whoever relayed their data."""
         while turn.faults:
-            self._blame(*turn.faults.pop(0), turn)
+            peer, error = turn.faults.pop(0)
+            self._penalize(peer, error, turn)
 
-    def _blame(self, peer: PeerId, fault: RemoteError, turn: Turn) -> None:
-        """Count a fault, and hang up if the peer has too many penalty points."""
-        self._about_peers = True
-        key = (
-            fault.reason
-            if fault.reason in self._faults or len(self._faults) < REASONS_MAX
-            else "other"
-        )
+    def _penalize(self, peer: PeerId, error: RemoteError, turn: Turn) -> None:
+        """Record a violation, and disconnect the peer if it is now graylisted."""
+        self._peers_changed = True
+        is_counted = error.reason in self._faults or len(self._faults) < FAULT_REASONS_MAX
+        key = error.reason if is_counted else "other"
         self._faults[key] = self._faults.get(key, 0) + 1
         turn.add(
-            Report(ReportKind.PEER_FAULT, peer, fault.reason, fault.penalty, violation=fault.code)
+            Report(ReportKind.PEER_FAULT, peer, error.reason, error.penalty, violation=error.code)
         )
-        self._scores.penalise(peer, fault.penalty, turn.now, fault.reason)
-        link = self._links.get(peer)
-        if (
-            link is not None
-            and link.state is not LinkState.CLOSING
-            and self._scores.graylisted(peer, turn.now)
-        ):
-            self._membership.give_up(peer, turn.now, refused=False)
-            self._membership.close(link, CloseReason.FAULT, self._scores.why(peer), turn)
+        self._scores.penalize(peer, error.penalty, turn.now, error.reason)
 
-    # --- status -----------------------------------------------------------------------------------
+        link = self._links.get(peer)
+        if link is None or link.state is LinkState.CLOSING:
+            return
+        if self._scores.graylisted(peer, turn.now):
+            self._membership.give_up(peer, turn.now, refused=False)
+            self._membership.close(
+                link, CloseReason.FAULT, self._scores.graylist_reason(peer), turn
+            )
+
+    # Status
 
     def status(self, now: float) -> CoreStatus:
-        """Return the state at `now`, for people, metrics and checks."""
+        """Return a read-only view of the current state."""
         membership = self._membership
         transfers = self._transfers
         model = self._model
         return CoreStatus(
             peers=tuple(
-                peer_status(link, peer in membership.active, self._scores.points(peer, now), now)
+                peer_status(
+                    link,
+                    active=peer in membership.active,
+                    score=self._scores.points(peer, now),
+                    now=now,
+                )
                 for peer, link in self._links.items()
             ),
             active_count=len(membership.active),
@@ -552,17 +546,12 @@ class Core:
         )
 
     def saved_state(self, now: float) -> SavedState:
-        """Return the state for the next core of this node, to store with a checkpoint.
-
-        Request the checkpoint first.
-        """
-        state = SavedState(scores=self._scores.memory(now))
+        """Return the state to store with a checkpoint. Request the checkpoint first."""
+        state = SavedState(scores=self._scores.saved(now))
         for mode in self._modes:
             state = mode.save(state, now)
         return state
 
     def mode(self, kind: type[M]) -> M | None:
-        """Return the mode of this class, for a driver that serves it; None if the node doesn't
-        learn in it.
-        """
+        """Return this node's mode of the given class, or None if it has none."""
         return next((mode for mode in self._modes if isinstance(mode, kind)), None)

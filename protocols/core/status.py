@@ -1,4 +1,7 @@
-"""Status of a core: frozen data for people, metrics and checks. Never sent to peers."""
+"""Read-only status of a core, for users, metrics and invariant checks.
+
+It is never sent to peers.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,20 @@ S = TypeVar("S")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerStatus:
-    """State of a connected peer. `since` in seconds of the driver's clock; `score`: penalty points.
+    """Status of a connected peer.
 
-    `last_fetched_s`, `last_served_s`, `last_merged_s`: seconds since a chunk came from it, it
-    requested a chunk of ours, a model of its was merged; None when never on this link. `distance`:
-    of that model from ours (L2, root mean square over weight matrices).
+    Attributes:
+        address: The remote address of the link.
+        addresses: The addresses that the peer advertises.
+        active: True if the peer is in the active view.
+        since: When the link came up, in seconds on the driver's clock.
+        offers: New offers received on this link.
+        merges: Models of this peer that were merged.
+        score: Penalty points.
+        last_fetched_s: Seconds since a chunk arrived from the peer, or None if none has.
+        last_served_s: Seconds since the peer was served a chunk, or None.
+        last_merged_s: Seconds since one of its models was merged, or None.
+        distance: Between that model and ours: the root mean square of the matrices' L2 distances.
     """
 
     peer: PeerId
@@ -39,9 +51,7 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FetchStatus:
-    """Progress of a fetch: verified `chunks` of `chunks_total`, and its sources; none while it is
-    parked.
-    """
+    """Progress of a fetch. A parked fetch has no sources."""
 
     digest: bytes
     size: int
@@ -53,44 +63,53 @@ class FetchStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CoreStatus:
-    """State of a core, for people, metrics and checks.
+    """Status of a core.
 
-    `modes`: the status of each of its modes, see `of`.
+    Attributes:
+        known: Contacts to save for a restart.
+        health: The failure detector's health score; 0 is healthy.
+        faults: Number of protocol violations by peers, by reason.
+        digest: The local model. See `ModelState` for this, `age`, `steps` and `sequence`.
+        fetches: Number of running fetches.
+        parked: Number of partial fetches that wait for a source.
+        fetching: The running fetches, followed by the parked ones.
+        chunks_late: Chunks that arrived when they were no longer needed.
+        chunks_asked_again: Chunks requested from a second source because the first was slow.
+        bulk: True if models may currently be fetched and served.
+        modes: The status of each mode. Use `of` to look one up.
     """
 
     peers: tuple[PeerStatus, ...]
     active_count: int
     passive_count: int
-    known: tuple[Contact, ...]  # contacts worth remembering across a restart
+    known: tuple[Contact, ...]
     banned: tuple[PeerId, ...]
     health: int
     faults: dict[str, int]
-    digest: bytes  # of the node's model, and its history: see `ModelState`
+    digest: bytes
     age: int
     steps: int
     sequence: int
     fetches: int
-    parked: int  # partly fetched models that wait for a source
-    fetching: tuple[FetchStatus, ...]  # under way, then parked
+    parked: int
+    fetching: tuple[FetchStatus, ...]
     blobs_held: int
-    chunks_late: int  # chunks that came too late: the waste of resuming and endgame
-    chunks_asked_again: int  # requested from a second source, because the first was slow
-    bulk: bool  # models may be fetched and served at present
+    chunks_late: int
+    chunks_asked_again: int
+    bulk: bool
     modes: tuple[object, ...]
 
     def of(self, kind: type[S]) -> S | None:
-        """Return the status of this class, as `seen.of(GossipStatus)`; None when the node doesn't
-        learn that way.
-        """
+        """Return a mode's status, as in `status.of(GossipStatus)`, or None without that mode."""
         return next((status for status in self.modes if isinstance(status, kind)), None)
 
 
-def peer_status(link: Link, active: bool, score: float, now: float) -> PeerStatus:
+def _elapsed(at: float | None, now: float) -> float | None:
+    return None if at is None else now - at
+
+
+def peer_status(link: Link, *, active: bool, score: float, now: float) -> PeerStatus:
     """Return the status of a link's peer at `now`."""
-    fetched, served, merged = [
-        None if at is None else now - at
-        for at in (link.models.fetched_at, link.models.served_at, link.models.merged_at)
-    ]
     return PeerStatus(
         peer=link.peer,
         address=link.address,
@@ -101,9 +120,9 @@ def peer_status(link: Link, active: bool, score: float, now: float) -> PeerStatu
         offers=link.models.offers,
         merges=link.models.merges,
         score=score,
-        last_fetched_s=fetched,
-        last_served_s=served,
-        last_merged_s=merged,
+        last_fetched_s=_elapsed(link.models.fetched_at, now),
+        last_served_s=_elapsed(link.models.served_at, now),
+        last_merged_s=_elapsed(link.models.merged_at, now),
         distance=link.models.distance,
     )
 

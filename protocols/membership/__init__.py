@@ -1,5 +1,1 @@
-"""Decides which peers a node knows, dials and keeps: HyParView, address book, backoff, failure
-detector, peer scores, revocation.
-
-Owns the active and the passive view. Knows nothing of models.
-"""
+"""Decide which peers a node knows, dials and keeps, and who is a member of the swarm."""

@@ -1,19 +1,15 @@
-"""Contacts of a node in three tables, and the rules for replacing them.
+"""The contacts that a node could dial, in three bounded tables.
 
-Owns the *passive view* (contacts worth a dial, mixed by shuffles), the *seeds* (named by a user or
-by discovery) and the *lost* (former active peers that are out of reach). The lost have a table of
-their own, since after a long partition the other side's contacts all fail, and near ones would push
-them out of every passive view. Only former active peers get into it, or strangers could fill it
-with names. When it is full, each peer that was ever lost has the same chance to be in it (Vitter
-1985, reservoir sampling). So many deaths in one night don't push out the first ones lost.
+* The *passive view* holds contacts learned from peers, and is mixed by shuffles.
+* *Seeds* come from the user or from discovery.
+* *Lost peers* were active and then became unreachable.
 
-Must never dial, nor decide when.
+Lost peers need their own table: during a long partition all contacts on the other side fail, and
+reachable ones would push them out of every passive view. Only former active peers enter it, so
+strangers cannot flood it. When it is full, reservoir sampling (Vitter 1985) gives every peer that
+was ever lost the same chance to stay, so a mass failure does not evict the earliest ones.
 
-**Backoff:** dials in flight, waits after failures and refusals, and waits for peers without room.
-
-Every failure doubles the wait, with jitter, up to `redial_s_max`; no peer is ever given up for
-good. The table is bounded. It forgets the entry that is due first, which at worst means one dial
-too early.
+This module never dials; `hyparview` decides when to.
 """
 
 from __future__ import annotations
@@ -29,12 +25,11 @@ from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.messages import Contact
 
 _PEER_PART = "/p2p/"
+_LOST_PEER_PRIORITY = 0.5  # Chance that a lost peer is redialed without competing with seeds.
 
 
-def contact_of(address: str) -> Contact | None:
-    """Return the contact that a multiaddr with a /p2p/ part names; None when it names no (Ed25519)
-    peer.
-    """
+def parse_contact(address: str) -> Contact | None:
+    """Return the contact in a multiaddr, or None if it has no valid /p2p/ part."""
     head, part, tail = address.rpartition(_PEER_PART)
     if not part or not head:
         return None
@@ -45,10 +40,7 @@ def contact_of(address: str) -> Contact | None:
 
 
 class AddressBook:
-    """Contacts of one node.
-
-    `active`: Membership's table, whose peers are in none of the three; read only.
-    """
+    """The contacts of one node. `active` is the live active view, which this class only reads."""
 
     def __init__(
         self,
@@ -67,23 +59,22 @@ class AddressBook:
         self._barred = barred
         self.passive: dict[PeerId, Contact] = {}
         self.seeds: dict[PeerId, Contact] = {}
-        self._unheard: dict[PeerId, None] = {}  # seeds that never answered, or not at the last dial
-        # Contact, and when it was lost; in the order of the next dials.
+        # Seeds that were never dialed, or whose last dial failed.
+        self._unanswered_seeds: dict[PeerId, None] = {}
+        # Each contact and when it was lost, in the order in which they will be redialed.
         self.lost: dict[PeerId, tuple[Contact, float]] = {}
-        self._ever_lost = 0
-        self._met: dict[PeerId, None] = {}  # former and present active peers, the latest last
+        self._num_lost = 0  # Including evicted ones.
+        self._former_peers: dict[PeerId, None] = {}  # Also the current active peers; newest last.
 
-    # --- updates ----------------------------------------------------------------------------------
+    # Updates
 
     def restore(self, contacts: Sequence[Contact], now: float) -> None:
-        """Restore the contacts known before a restart: the passive view takes as many as fit, the
-        others count as lost.
-        """
+        """Restore saved contacts. Those that don't fit into the passive view count as lost."""
         for contact in contacts:
             self.remember_active(contact.peer)
             if len(self.passive) < self._limits.passive_view_max:
                 self.keep(contact, now)
-            elif self._is_wanted(contact):
+            elif self._is_usable(contact):
                 self._add_lost(contact, now)
 
     def add_address(self, address: str) -> None:
@@ -91,18 +82,18 @@ class AddressBook:
 
         Ignore an address without a peer id, or with this node's.
         """
-        contact = contact_of(address)
+        contact = parse_contact(address)
         if contact is None or contact.peer == self._me:
             return
         if (known := self.seeds.pop(contact.peer, None)) is not None:
             contact = self._merge_addresses(contact, known)
         elif len(self.seeds) >= self._limits.contacts_known_max:
-            # Named longest ago; discovery repeats the seeds that it still finds.
+            # Discovery repeats the seeds that it still finds, so the oldest is the least useful.
             oldest = next(iter(self.seeds))
             del self.seeds[oldest]
-            self._unheard.pop(oldest, None)
-        if known is None and contact.peer not in self._met:
-            self._unheard[contact.peer] = None
+            self._unanswered_seeds.pop(oldest, None)
+        if known is None and contact.peer not in self._former_peers:
+            self._unanswered_seeds[contact.peer] = None
         self.seeds[contact.peer] = contact
 
     def keep(self, contact: Contact, now: float) -> None:
@@ -110,46 +101,43 @@ class AddressBook:
 
         A full view drops the one with most failed dials, or else a random one.
         """
-        if not self._is_wanted(contact):
+        if not self._is_usable(contact):
             return
         self.passive.pop(contact.peer, None)
         if len(self.passive) >= self._limits.passive_view_max:
-            most = max(map(self._dialer.failures, self.passive))
-            gone = self._randomness.choice(
-                [peer for peer in self.passive if self._dialer.failures(peer) == most]
+            failures_max = max(map(self._dialer.failures, self.passive))
+            evicted = self._randomness.choice(
+                [peer for peer in self.passive if self._dialer.failures(peer) == failures_max]
             )
-            out = self.passive.pop(gone)
-            if most and gone in self._met and gone not in self.lost:
-                self._add_lost(out, now)
+            evicted_contact = self.passive.pop(evicted)
+            if failures_max and evicted in self._former_peers and evicted not in self.lost:
+                self._add_lost(evicted_contact, now)
         self.passive[contact.peer] = contact
 
     def add_unverified(self, contact: Contact, now: float) -> None:
-        """Keep a contact told by another peer, unless an address is known that hasn't failed:
-        hearsay must not replace it.
-        """
+        """Keep a contact reported by another peer, unless it would replace a working address."""
         if contact.peer not in self.passive or self._dialer.failures(contact.peer):
             self.keep(contact, now)
 
     def remember_active(self, peer: PeerId) -> None:
         """Record that `peer` is an active peer, or was one before a restart."""
-        remember(self._met, peer, None, self._limits.contacts_known_max)
+        remember(self._former_peers, peer, None, self._limits.contacts_known_max)
 
     def on_dial_failed(self, peer: PeerId) -> None:
-        """Record that a dial to `peer` failed."""
         if peer in self.seeds:
-            self._unheard[peer] = None
+            self._unanswered_seeds[peer] = None
 
     def on_link_open(self, peer: PeerId) -> bool:
-        """Record a link to `peer`, a member.
+        """Record a link to a member. Return True if it was unreachable until now.
 
-        Return whether it was out of reach until now: it may lead to many others.
+        Such a peer may lead to many others.
         """
-        unheard = peer in self._unheard
+        was_unanswered = peer in self._unanswered_seeds
         lost = self.lost.pop(peer, None)
-        self._unheard.pop(peer, None)
+        self._unanswered_seeds.pop(peer, None)
         if lost is not None and peer not in self.passive:
             self.keep(*lost)
-        return unheard or lost is not None
+        return was_unanswered or lost is not None
 
     def on_active(self, peer: PeerId) -> None:
         """Take a new active peer out of the passive view and the lost."""
@@ -157,58 +145,56 @@ class AddressBook:
         self.forget(peer)
 
     def add_lost_peer(self, contact: Contact, now: float) -> None:
-        """Keep an active peer that is gone without a goodbye."""
+        """Record an active peer that disappeared without a `Bye`."""
         self.keep(contact, now)
-        if self._is_wanted(contact):
+        if self._is_usable(contact):
             self._add_lost(contact, now)
 
     def forget(self, peer: PeerId) -> None:
-        """Forget a peer that is of no use, or doesn't want to be found."""
+        """Remove a peer from the passive view and the lost peers."""
         self.passive.pop(peer, None)
         self.lost.pop(peer, None)
 
-    # --- queries ----------------------------------------------------------------------------------
+    # Queries
 
     def next_lost_peer(self, links: Mapping[PeerId, Link], now: float) -> PeerId | None:
-        """Return the next peer to dial although the view is full: a lost one, or a seed that
-        doesn't answer or was never dialed.
+        """Pick a lost peer or an unanswered seed to dial although the active view is full.
 
-        Each has its turn, regardless of the backoff: the caller sets the pace. None: there is none.
+        Lost peers take turns. Backoff is ignored, because the caller sets the pace.
         """
-        for peer in [
-            p for p, (_, since) in self.lost.items() if now > since + self._limits.lost_s_max
-        ]:
-            del self.lost[peer]
-        seeds = [p for p in self._unheard if p not in self.lost]
-        lost, seeds = (
-            [p for p in names if self._may_dial(p, links, now)]
-            for names in (list(self.lost), seeds)
-        )
-        able = lost[:1] + seeds
-        if not able:
+        for peer, (_, lost_at) in list(self.lost.items()):
+            if now > lost_at + self._limits.lost_s_max:
+                del self.lost[peer]
+        lost = [peer for peer in self.lost if self._may_dial(peer, links, now)]
+        seeds = [
+            peer
+            for peer in self._unanswered_seeds
+            if peer not in self.lost and self._may_dial(peer, links, now)
+        ]
+        candidates = lost[:1] + seeds
+        if not candidates:
             return None
-        peer = (
-            lost[0] if lost and self._randomness.random() < 0.5 else self._randomness.choice(able)
-        )
+        if lost and self._randomness.random() < _LOST_PEER_PRIORITY:
+            peer = lost[0]
+        else:
+            peer = self._randomness.choice(candidates)
         if peer in self.lost:
-            self.lost[peer] = self.lost.pop(peer)
+            self.lost[peer] = self.lost.pop(peer)  # Move it to the back of the queue.
         return peer
 
     def with_all_addresses(self, target: PeerId) -> Contact:
-        """Return a known contact with all its addresses.
-
-        Those told by other peers come last once they have failed.
-        """
-        lost = self.lost.get(target)
-        failed = bool(self._dialer.failures(target))
-        rooms = [
-            self.passive.get(target),
-            None if lost is None else lost[0],
-            self.seeds.get(target),
-        ]
-        found = [one for one in (reversed(rooms) if failed else rooms) if one is not None]
-        assert found, "only those we know are wanted"
-        return reduce(self._merge_addresses, found)
+        """Merge a peer's addresses from all tables. After a failure, reported ones come last."""
+        contacts = []
+        if target in self.passive:
+            contacts.append(self.passive[target])
+        if target in self.lost:
+            contacts.append(self.lost[target][0])
+        if target in self.seeds:
+            contacts.append(self.seeds[target])
+        assert contacts, "the peer is in none of the tables"
+        if self._dialer.failures(target):
+            contacts.reverse()
+        return reduce(self._merge_addresses, contacts)
 
     def sample_for_shuffle(self, to: PeerId, addresses: tuple[str, ...]) -> tuple[Contact, ...]:
         """Return contacts for a shuffle: this node, and some of its active and passive view."""
@@ -218,31 +204,30 @@ class AddressBook:
             for peer, contact in self.passive.items()
             if peer != to and not self._dialer.failures(peer)
         ]
-        mine = [Contact(self._me, addresses)] if addresses else []
-        some = [
-            link.contact
-            for link in self._randomness.sample(
-                active, min(len(active), self._limits.shuffle_active_max)
-            )
-        ]
-        more = self._randomness.sample(passive, min(len(passive), self._limits.shuffle_passive_max))
-        return tuple(mine + some + more)
+        num_active = min(len(active), self._limits.shuffle_active_max)
+        num_passive = min(len(passive), self._limits.shuffle_passive_max)
+        sample = [Contact(self._me, addresses)] if addresses else []
+        sample += [link.contact for link in self._randomness.sample(active, num_active)]
+        sample += self._randomness.sample(passive, num_passive)
+        return tuple(sample)
 
     @property
     def known(self) -> tuple[Contact, ...]:
-        """Return the contacts worth saving for a restart, the best first."""
+        """The contacts to save for a restart, best first."""
         active = [link.contact for link in self._active.values() if link.addresses]
         lost = [contact for peer, (contact, _) in self.lost.items() if peer not in self.passive]
         return *active, *self.passive.values(), *lost
 
-    # --- inside -----------------------------------------------------------------------------------
+    # Helpers
 
     def _may_dial(self, peer: PeerId, links: Mapping[PeerId, Link], now: float) -> bool:
         return (
-            peer not in links and peer not in self._barred and not self._dialer.hopeless(peer, now)
+            peer not in links
+            and peer not in self._barred
+            and not self._dialer.is_blocked(peer, now)
         )
 
-    def _is_wanted(self, contact: Contact) -> bool:
+    def _is_usable(self, contact: Contact) -> bool:
         peer = contact.peer
         return (
             peer != self._me
@@ -255,17 +240,14 @@ class AddressBook:
         if contact.peer in self.lost:
             self.lost[contact.peer] = (contact, self.lost[contact.peer][1])
             return
-        self._ever_lost += 1
+        self._num_lost += 1
         if len(self.lost) >= self._limits.lost_max:
-            place = int(self._randomness.random() * self._ever_lost)
-            if place >= self._limits.lost_max:
+            slot = int(self._randomness.random() * self._num_lost)
+            if slot >= self._limits.lost_max:
                 return
-            del self.lost[list(self.lost)[place]]
+            del self.lost[list(self.lost)[slot]]
         self.lost[contact.peer] = (contact, now)
 
-    def _merge_addresses(self, first: Contact, then: Contact) -> Contact:
-        """Return the addresses of both, those of `first` first."""
-        return Contact(
-            first.peer,
-            tuple(dict.fromkeys((*first.addresses, *then.addresses)))[: self._limits.addresses_max],
-        )
+    def _merge_addresses(self, first: Contact, second: Contact) -> Contact:
+        addresses = tuple(dict.fromkeys(first.addresses + second.addresses))
+        return Contact(first.peer, addresses[: self._limits.addresses_max])

@@ -14,42 +14,39 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import Contact
 
+_COUNT_MAX = 32  # Keeps the exponent of the backoff small.
 
-@dataclass(slots=True)
+
+@dataclass(slots=True, kw_only=True)
 class _Wait:
-    tries: int  # failed or declined dials in a row
-    failures: int  # of these, failures since its last answer
+    tries: int  # Failed or declined dials in a row.
+    failures: int  # Unanswered dials in a row.
     until: float
-    alone: float  # the same, for a node without active peers
-    refused: bool = False  # it belongs to another swarm or schema
+    until_if_alone: float  # Applies while this node has no active peers.
+    refused: bool = False  # The peer belongs to another swarm or schema.
 
 
 class DialBackoff:
-    """Dials in flight, within their limit, and the waiting time of each peer."""
+    """Tracks the dials in flight, and when each peer may be dialed again."""
 
     def __init__(self, limits: Limits, randomness: Randomness) -> None:
         self._limits = limits
         self._randomness = randomness
-        self.in_flight: dict[PeerId, float] = {}  # with their start (seconds)
+        self.in_flight: dict[PeerId, float] = {}  # Start times.
         self._waits: dict[PeerId, _Wait] = {}
 
     @property
     def free(self) -> int:
-        """Return how many more dials may be started at once."""
+        """The number of additional dials that may start now."""
         return self._limits.dials_max - len(self.in_flight)
 
-    def hopeless(self, target: PeerId, now: float) -> bool:
-        """Return True if a dial to `target` is pointless even without backoff: one is in flight, or
-        it refused lately.
-        """
+    def is_blocked(self, target: PeerId, now: float) -> bool:
+        """Return True if a dial is in flight, or the peer has recently refused this swarm."""
         wait = self._waits.get(target)
         return target in self.in_flight or (wait is not None and wait.refused and now < wait.until)
 
     def failures(self, target: PeerId) -> int:
-        """Return how many dials in a row `target` left unanswered.
-
-        An answer that there is no room is no failure.
-        """
+        """Return the number of unanswered dials in a row. Being declined is not a failure."""
         wait = self._waits.get(target)
         return wait.failures if wait else 0
 
@@ -58,15 +55,13 @@ class DialBackoff:
         return self.free > 0 and self.next_at(target, alone=alone) <= now
 
     def next_at(self, target: PeerId, *, alone: bool) -> float:
-        """Return when `target` may be dialed at the earliest (0: at once); infinite while a dial is
-        in flight.
-        """
+        """Return the earliest time to dial `target`; infinite while a dial is in flight."""
         if target in self.in_flight:
             return float("inf")
         wait = self._waits.get(target)
         if wait is None:
             return 0.0
-        return min(wait.until, wait.alone) if alone else wait.until
+        return min(wait.until, wait.until_if_alone) if alone else wait.until
 
     def dial(self, contact: Contact, turn: Turn) -> None:
         """Ask the driver for a link to `contact`; call only when `ready`."""
@@ -82,29 +77,34 @@ class DialBackoff:
         self._waits.pop(target, None)
 
     def failed(self, target: PeerId, now: float) -> None:
-        """Record an unanswered dial: wait longer each time."""
+        """Back off after an unanswered dial."""
         self._back_off(target, self.failures(target) + 1, now)
 
     def declined(self, target: PeerId, now: float) -> None:
-        """Record that `target` answered, but one side has no room: wait longer each time."""
+        """Back off after a dial that was answered, but for which one side had no room."""
         self._back_off(target, 0, now)
 
     def refused(self, target: PeerId, now: float) -> None:
-        """Record that `target` belongs to another swarm or schema: don't dial it for long."""
+        """Avoid a peer of another swarm or schema for `refused_s`."""
         until = now + self._limits.refused_s
-        self._wait(target, _Wait(1, 1, until, until, refused=True))
+        self._set_wait(
+            target, _Wait(tries=1, failures=1, until=until, until_if_alone=until, refused=True)
+        )
 
     def _back_off(self, target: PeerId, failures: int, now: float) -> None:
         known = self._waits.get(target)
         tries = known.tries if known else 0
         wait_s = min(self._limits.redial_s_max, self._limits.redial_s_min * 2**tries)
         jitter = self._randomness.uniform(0.5, 1.0)
-        alone = now + self._limits.redial_alone_s_max * jitter
-        self._wait(
-            target, _Wait(min(tries + 1, 32), min(failures, 32), now + wait_s * jitter, alone)
+        wait = _Wait(
+            tries=min(tries + 1, _COUNT_MAX),
+            failures=min(failures, _COUNT_MAX),
+            until=now + wait_s * jitter,
+            until_if_alone=now + self._limits.redial_alone_s_max * jitter,
         )
+        self._set_wait(target, wait)
 
-    def _wait(self, target: PeerId, wait: _Wait) -> None:
+    def _set_wait(self, target: PeerId, wait: _Wait) -> None:
         self.in_flight.pop(target, None)
         self._waits[target] = wait
         if len(self._waits) > self._limits.contacts_known_max:

@@ -1,10 +1,8 @@
-"""First and last messages on a link: hellos that don't fit together are refused, and every refusal
-names its reason.
+"""The first and last messages on a link: compare hellos, and explain every refusal.
 
-Owns the test whether two nodes belong to one swarm: digests of its name, and of the model's schema
-with the encoding in which models travel. Also owns the texts for refused peers. A stranger learns
-digests, no names. A peer that knows the swarm's name but has another model learns the names and
-shapes of this node's last tensors. `core` and `membership` decide which peers to keep.
+Two nodes are compatible if they agree on two digests: that of the swarm's name, and that of the
+model's schema and encoding. A stranger learns only those digests. A peer that knows the swarm's
+name but has another model also learns the names and shapes of this node's last tensors.
 """
 
 from __future__ import annotations
@@ -16,129 +14,118 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.encoding import different_encodings
 from p2pnode.protocols.encoding.classes import class_hashes, has_others, moved_class
 from p2pnode.protocols.encoding.outline import difference, outline_text
-from p2pnode.protocols.errors import RemoteError
+from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.membership.hyparview import Membership
-from p2pnode.protocols.membership.roster_sync import SHUT_OUT
+from p2pnode.protocols.membership.roster_sync import BANNED_TEXT
 from p2pnode.protocols.wire.codec import VERSION
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.messages import Bye, CloseReason, Hello
 
-REFUSALS = {  # texts for refused peers
+REFUSALS = {  # The default text that a refused peer receives.
     CloseReason.OTHER_SWARM: "you belong to another swarm",
     CloseReason.OTHER_SCHEMA: "your model has another schema",
     CloseReason.OTHER_VERSION: f"you speak another version of the protocol, this is {VERSION}",
 }
 
 
-class Handshake:
-    """Hellos and goodbyes of one node."""
+def _class_order_text(name: str, here: int, there: int) -> str:
+    return (
+        f"classes are numbered differently: '{name}' is {here} here and {there} there; "
+        "list them in the same order on both nodes"
+    )
 
-    def __init__(self, settings: CoreSettings, members: Membership) -> None:
+
+class Handshake:
+    """Sends and checks `Hello` messages, and handles `Bye`."""
+
+    def __init__(self, settings: CoreSettings, membership: Membership) -> None:
         self._settings = settings
-        self._members = members
+        self._membership = membership
         self._swarm = swarm_digest(settings.swarm)
         self._classes = class_hashes(settings.classes)
 
-    def hello(self, link: Link, turn: Turn) -> None:
-        """Send this node's hello."""
-        turn.send(
-            link.peer,
-            Hello(self._swarm, self._settings.schema, self._members.addresses, self._classes),
-        )
+    def send_hello(self, link: Link, turn: Turn) -> None:
+        hello = Hello(self._swarm, self._settings.schema, self._membership.addresses, self._classes)
+        turn.send(link.peer, hello)
 
     def on_hello(self, link: Link, hello: Hello, turn: Turn) -> bool:
-        """Handle a peer's hello.
+        """Open the link if the peer is compatible, or else refuse it. Return True if it is open.
 
-        Return whether both nodes fit together, and the link is open. Raise RemoteError for a
-        second.
+        Raises:
+            RemoteError: The peer has already sent a hello.
         """
         if link.state is not LinkState.GREETING:
-            raise RemoteError("a second hello", PENALTY_DUPLICATE)
+            raise RemoteError("a second hello", PENALTY_DUPLICATE, code=Violation.UNEXPECTED)
         link.addresses = hello.addresses
         if hello.swarm != self._swarm:
             self.refuse(link, CloseReason.OTHER_SWARM, "it belongs to another swarm", turn)
         elif hello.schema != self._settings.schema:
             self._refuse_schema(link, hello.schema, turn)
         elif moved := moved_class(self._settings.classes, hello.classes):
-            name, ours, theirs = moved
-            why = (
-                "classes are numbered differently: '{}' is {} here and {} there; list them in the "
-                "same order on both nodes"
-            )
-            told = why.format(name, theirs, ours)
-            self.refuse(link, CloseReason.OTHER_SCHEMA, why.format(name, ours, theirs), turn, told)
+            name, local_index, remote_index = moved
+            text = _class_order_text(name, local_index, remote_index)
+            peer_message = _class_order_text(name, remote_index, local_index)
+            self.refuse(link, CloseReason.OTHER_SCHEMA, text, turn, peer_message=peer_message)
         else:
             link.state = LinkState.OPEN
             if has_others(self._settings.classes, hello.classes):
-                turn.report(
-                    ReportKind.OTHER_CLASSES, link.peer, "has classes of other names than this node"
-                )
+                text = "has classes of other names than this node"
+                turn.report(ReportKind.OTHER_CLASSES, link.peer, text)
         return link.state is LinkState.OPEN
 
-    def _refuse_schema(self, link: Link, theirs: bytes, turn: Turn) -> None:
-        ours = self._settings.schema
-        if encodings := different_encodings(ours, theirs):
-            mine, other = encodings
-            why = (
-                f"its encoding of models is '{other}', ours is '{mine}'; set the same `encoding` "
-                "on both"
-            )
-            told = (
-                f"your encoding of models is '{other}', ours is '{mine}'; set the same `encoding` "
-                "on both"
-            )
-            self.refuse(link, CloseReason.OTHER_SCHEMA, why, turn, told)
-        else:
-            link.handshake.other_schema = theirs
-            self._members.give_up(link.peer, turn.now, refused=True)
-            text = outline_text(self._settings.outline, self._settings.limits.text_bytes_max)
-            # The peer sends its outline, too: then the difference is known.
-            turn.send(link.peer, Bye(CloseReason.OTHER_SCHEMA, text))
-
-    def _other_schema(self, link: Link, outline: str = "") -> str:
-        """Return the reason for refusing a peer with another schema, from the peer's `outline` if
-        it sent one.
-        """
-        theirs = link.handshake.other_schema.hex()[:8]
-        ours = self._settings.schema.hex()[:8]
-        link.handshake.other_schema = b""
-        return (
-            "its model has another schema: "
-            f"{difference(self._settings.outline, outline) or f'{theirs}, ours is {ours}'}"
-        )
-
-    def on_down(self, link: Link, turn: Turn) -> None:
-        """Report a pending refusal without the peer's outline: the link is gone before it came."""
-        if link.handshake.other_schema:
-            self._tell_refusal(link, self._other_schema(link), turn)
-
-    def refuse(self, link: Link, reason: CloseReason, why: str, turn: Turn, told: str = "") -> None:
-        """Refuse a peer, and report `why` here and there.
-
-        `told`: text for the peer, in place of that in `REFUSALS`.
-        """
-        self._tell_refusal(link, why, turn)
-        self._members.give_up(link.peer, turn.now, refused=True)
-        self._members.close(link, reason, told or REFUSALS[reason], turn)
-
-    def _tell_refusal(self, link: Link, why: str, turn: Turn) -> None:
-        link.handshake.refusal_reported = True
-        text = f"peer {peer_text(link.peer)} refused by swarm '{self._settings.swarm}': {why}"
-        turn.report(ReportKind.REFUSED, link.peer, text)
-
     def on_bye(self, link: Link, bye: Bye, turn: Turn) -> None:
-        """Handle a peer's goodbye."""
+        """Close the link, and report it if the peer has refused this node."""
         if link.handshake.other_schema:
-            why = self._other_schema(
-                link, bye.text if bye.reason is CloseReason.OTHER_SCHEMA else ""
-            )
-            self.refuse(link, CloseReason.OTHER_SCHEMA, why, turn)
+            outline = bye.text if bye.reason is CloseReason.OTHER_SCHEMA else ""
+            self.refuse(link, CloseReason.OTHER_SCHEMA, self._explain_schema(link, outline), turn)
             return
-        self._members.on_bye(link, bye, turn)
-        if (
-            bye.reason in REFUSALS or bye.reason is CloseReason.FAULT
-        ) and not link.handshake.refusal_reported:
+        self._membership.on_bye(link, bye, turn)
+        is_refusal = bye.reason in REFUSALS or bye.reason is CloseReason.FAULT
+        if is_refusal and not link.handshake.refusal_reported:
             # The wire format has no separate code for a ban, only this fixed text.
-            kind = ReportKind.BANNED if bye.text == SHUT_OUT else ReportKind.REFUSED
+            kind = ReportKind.BANNED if bye.text == BANNED_TEXT else ReportKind.REFUSED
             turn.report(kind, link.peer, f"peer {peer_text(link.peer)} refused us: {bye.text}")
         turn.add(Hangup(link.peer, f"the peer said goodbye: {bye.text}"))
+
+    def on_down(self, link: Link, turn: Turn) -> None:
+        """Report a schema mismatch if the link closed before the peer's outline arrived."""
+        if link.handshake.other_schema:
+            self._report_refusal(link, self._explain_schema(link), turn)
+
+    def refuse(
+        self, link: Link, reason: CloseReason, text: str, turn: Turn, *, peer_message: str = ""
+    ) -> None:
+        """Refuse a peer. `text` is reported locally; `peer_message` overrides `REFUSALS`."""
+        self._report_refusal(link, text, turn)
+        self._membership.give_up(link.peer, turn.now, refused=True)
+        self._membership.close(link, reason, peer_message or REFUSALS[reason], turn)
+
+    def _refuse_schema(self, link: Link, remote_schema: bytes, turn: Turn) -> None:
+        if encodings := different_encodings(self._settings.schema, remote_schema):
+            local, remote = encodings
+            text = (
+                f"encoding of models is '{remote}', ours is '{local}'; set the same `encoding` on "
+                "both"
+            )
+            self.refuse(
+                link, CloseReason.OTHER_SCHEMA, f"its {text}", turn, peer_message=f"your {text}"
+            )
+            return
+        # Both sides send their outlines, so that each can name the difference.
+        link.handshake.other_schema = remote_schema
+        self._membership.give_up(link.peer, turn.now, refused=True)
+        outline = outline_text(self._settings.outline, self._settings.limits.text_bytes_max)
+        turn.send(link.peer, Bye(CloseReason.OTHER_SCHEMA, outline))
+
+    def _explain_schema(self, link: Link, remote_outline: str = "") -> str:
+        """Describe the pending schema mismatch, and clear it."""
+        remote = link.handshake.other_schema.hex()[:8]
+        local = self._settings.schema.hex()[:8]
+        link.handshake.other_schema = b""
+        detail = difference(self._settings.outline, remote_outline) or f"{remote}, ours is {local}"
+        return f"its model has another schema: {detail}"
+
+    def _report_refusal(self, link: Link, text: str, turn: Turn) -> None:
+        link.handshake.refusal_reported = True
+        message = f"peer {peer_text(link.peer)} refused by swarm '{self._settings.swarm}': {text}"
+        turn.report(ReportKind.REFUSED, link.peer, message)

@@ -1,28 +1,22 @@
-"""HyParView: the peers that a node knows, and those it talks to.
+"""HyParView: maintain a partial view of the swarm.
 
-Owns the *active view* (a few peers with a symmetric link, the only ones it gossips with) and the
-*passive view* (contacts for when an active peer dies). A node never knows all members, and needs no
-more than one to join.
+The *active view* holds a few peers with symmetric links; a node gossips only with those. The
+*passive view* holds contacts that can replace an active peer. A node never needs to know all
+members, and one contact is enough to join. Newcomers are introduced by random walks
+(`ForwardJoin`), `Neighbor` requests keep the views symmetric, and shuffles mix the passive views.
 
-The algorithm is HyParView (Leitão, Pereira, Rodrigues 2007): a newcomer is introduced by random
-walks (ForwardJoin), views stay symmetric (Neighbor / NeighborReply), passive views are mixed by
-shuffles. Changes:
+This differs from the paper (Leitão, Pereira and Rodrigues 2007) as follows:
 
-- Shuffles go to a direct neighbor, not along a walk, which would need a link of its own for the
-  answer. Each new neighbor gets one at once, lest a node know no other peer when its first ones
-  die.
-- Peers are probed (`failure_detector`), since a frozen peer's link stays up. The places of
-  suspected peers are open to others.
-- Seeds (bootstraps) are dialed again, for ever, whenever no other peer is left.
-- A peer that must be let in never replaces one of the oldest active peers. Else five strangers in
-  urgent need could surround a node at once.
-- Full views give a place to a random contact now and then. Else a crowd that joins at once would
-  stay in closed circles (`tests/simulations/test_simulation.py`).
-- Full views dial lost peers, one each `reach_s`. Else the halves of a partitioned swarm would never
-  find each other again (`tests/protocols/membership/test_partitions.py`).
-
-With `fixed` neighbors (a given topology, for experiments) the active view is exactly those of them
-that are up.
+* Shuffles go to a direct neighbor, because a walk would need a new link for the reply. Each new
+  neighbor gets one at once, so that a node has other contacts if its first peers die.
+* Peers are pinged, because a frozen peer's link stays up. Suspected peers can be replaced.
+* Seeds are redialed indefinitely while no other peer is left.
+* An urgent request never evicts one of the oldest active peers. Otherwise five strangers could
+  eclipse a node at once.
+* A full view occasionally gives a slot to a random contact. Otherwise nodes that join together
+  would stay in closed cliques.
+* A full view dials one lost peer every `reach_s`. Otherwise the halves of a partitioned swarm
+  would never find each other again.
 """
 
 from __future__ import annotations
@@ -52,16 +46,23 @@ from p2pnode.protocols.wire.messages import (
     truncate_text,
 )
 
-# Round trips between two exchanges that aren't urgent: slow links have better uses (guess).
-TRIPS_BETWEEN = 20.0
+# Routine exchanges are at least this many round trips apart, to spare slow links. Not tuned.
+ROUND_TRIPS_PER_INTERVAL = 20.0
 
 
 class Membership:
-    """Active and passive view of one node.
+    """The active and passive views of one node.
 
-    `links` is the core's table, read only except for a link's own fields.
-
-    Peers in `barred` are neither dialed nor kept nor named to others.
+    Args:
+        me: This node's id.
+        limits: View sizes and timers.
+        randomness: The source of all random choices.
+        links: The core's live table of links. This class adds and removes none.
+        now: The current time.
+        contacts: Peers that were known before a restart.
+        fixed: A fixed topology for experiments. The active view is then exactly those of these
+            neighbors that are connected.
+        barred: A live set of peers that are never dialed, kept or passed on.
     """
 
     def __init__(
@@ -87,26 +88,27 @@ class Membership:
         self.failure_detector = FailureDetector(limits, randomness, self.active)
         self.address_book = AddressBook(me, limits, randomness, self.dialer, self.active, barred)
         self.address_book.restore(contacts, now)
-        self.passive = self.address_book.passive  # contacts worth a dial
-        self._fixed = None if fixed is None else {c.peer: c for c in fixed if c.peer != me}
+        self.passive = self.address_book.passive
+        self._fixed: dict[PeerId, Contact] | None = None
+        if fixed is not None:
+            self._fixed = {contact.peer: contact for contact in fixed if contact.peer != me}
         self._walks = TokenBucket(limits.walks_per_s_max, limits.walks_burst_max)
-        self._shuffled_at = -math.inf  # when this node last sent a shuffle
+        self._shuffled_at = -math.inf  # When this node last sent a shuffle.
         self._next_shuffle = now + limits.shuffle_s * randomness.uniform(0.2, 1.0)
-        self._next_rotation = (
-            math.inf if fixed is not None else now + limits.swap_s * randomness.uniform(0.2, 1.0)
-        )
-        self._next_redial = (
-            math.inf if fixed is not None else now + limits.reach_s * randomness.uniform(0.2, 1.0)
-        )
-        self._forced_dials: dict[PeerId, None] = {}  # peers dialed although the view is full
-        # for places above `active_view_min`
+        self._next_rotation = math.inf
+        self._next_redial = math.inf
+        if fixed is None:
+            self._next_rotation = now + limits.swap_s * randomness.uniform(0.2, 1.0)
+            self._next_redial = now + limits.reach_s * randomness.uniform(0.2, 1.0)
+        self._forced_dials: dict[PeerId, None] = {}  # Dials made although the view is full.
+        # Slots above `active_view_min` are filled with exponential backoff.
         self._next_fill = now
         self._fill_wait_s = limits.redial_s_min
 
-    # --- events of the core -----------------------------------------------------------------------
+    # Events of the core
 
     def on_addresses_changed(self, addresses: tuple[str, ...], turn: Turn) -> None:
-        """Tell active peers the new addresses of this node by a shuffle; they tell others."""
+        """Send this node's new addresses to the active peers, whose shuffles spread them."""
         if addresses == self.addresses:
             return
         self.addresses = addresses
@@ -115,29 +117,23 @@ class Membership:
                 self._send_shuffle(link, turn)
 
     def has_room_for(self, link: Link) -> bool:
-        """Return True if there is room for a new link.
-
-        The last places are for outgoing links: strangers must not block them.
-        """
+        """Return True if `link` may stay. The last slots are reserved for our own dials."""
         if self._fixed is not None and link.peer in self._fixed:
             return True
         reserved = 0 if link.dialed else self._limits.active_view_min
         return len(self._links) < self._limits.links_max - reserved
 
     def on_link_refused(self, link: Link, now: float) -> None:
-        """Record a link that was refused or failed.
-
-        For an outgoing one that counts as a failed dial.
-        """
+        """Record a link that was refused. An outgoing one counts as a failed dial."""
         self.dialer.answered(link.peer)
         self._forced_dials.pop(link.peer, None)
         if link.dialed:
             self.dialer.failed(link.peer, now)
 
     def on_link_open(self, link: Link, turn: Turn) -> None:
-        """Ask for a place in the peer's active view, after both sides' hellos fit together."""
+        """After the handshake, request a slot in the peer's active view if we dialed it."""
         peer = link.peer
-        found = self.address_book.on_link_open(peer)
+        was_unreachable = self.address_book.on_link_open(peer)
         if self._fixed is not None:
             if peer in self._fixed:
                 self._add_active(link, turn)
@@ -148,7 +144,7 @@ class Membership:
         elif link.dialed:
             link.overlay.neighbor_pending = True
             urgent = (
-                found
+                was_unreachable
                 or self._responsive_count < self._limits.active_view_min
                 or peer in self._forced_dials
             )
@@ -164,15 +160,15 @@ class Membership:
         if peer in self.active:
             self.mark_closing(link, "link lost", turn)
             self.address_book.add_lost_peer(link.contact, turn.now)
-            self._hurry_to_fill(turn.now)
+            self._reset_fill_backoff(turn.now)
         if link.dialed or peer in self.passive:
-            self.dialer.failed(peer, turn.now)  # it died or refused this node: others first
+            self.dialer.failed(peer, turn.now)  # Try other peers first.
 
-    def mark_closing(self, link: Link, why: str, turn: Turn) -> None:
+    def mark_closing(self, link: Link, text: str, turn: Turn) -> None:
         """Ignore all further messages on a link that closes or has closed."""
         link.state = LinkState.CLOSING
         if self.active.pop(link.peer, None) is not None:
-            turn.report(ReportKind.LEFT, link.peer, why)
+            turn.report(ReportKind.LEFT, link.peer, text)
 
     def on_dial_failed(self, peer: PeerId, now: float) -> None:
         """Record an unanswered dial.
@@ -181,7 +177,7 @@ class Membership:
         """
         self._forced_dials.pop(peer, None)
         if peer in self._links:
-            self.dialer.answered(peer)  # the peer's own dial was faster: there is a link
+            self.dialer.answered(peer)  # The peer's dial to us was faster.
         else:
             self.address_book.on_dial_failed(peer)
             self.dialer.failed(peer, now)
@@ -194,27 +190,27 @@ class Membership:
         else:
             self.dialer.failed(peer, now)
 
-    # --- messages ---------------------------------------------------------------------------------
+    # Messages
 
-    def on_neighbor(self, link: Link, ask: Neighbor, turn: Turn) -> None:
-        """Answer a request for a place in the active view, and introduce a newcomer."""
+    def on_neighbor(self, link: Link, request: Neighbor, turn: Turn) -> None:
+        """Answer a request for a slot in the active view, and introduce a newcomer."""
         accepted = link.peer in self.active
         if not accepted and self._fixed is None:
-            accepted = ask.urgent or ask.newcomer or self._free_places() > 0
+            accepted = request.urgent or request.newcomer or self._free_slots() > 0
             if accepted:
                 self._add_active(link, turn)
             elif turn.now >= link.overlay.shuffled_at + self._limits.shuffle_gap_s:
                 link.overlay.shuffled_at = turn.now
                 self._send_shuffle(link, turn)
         turn.send(link.peer, NeighborReply(accepted))
-        if accepted and ask.newcomer and not link.overlay.introduced:
+        if accepted and request.newcomer and not link.overlay.introduced:
             link.overlay.introduced = True
             for peer in self.active:
                 if peer != link.peer and self._walks.take(turn.now):
                     turn.send(peer, ForwardJoin(link.contact, self._limits.walk_hops_active))
 
     def on_neighbor_reply(self, link: Link, reply: NeighborReply, turn: Turn) -> None:
-        """Handle the answer to a request. Raise RemoteError when there was none."""
+        """Handle the reply to our request. Raise `RemoteError` if we made none."""
         if not link.overlay.neighbor_pending:
             raise RemoteError(
                 "neighbor reply without a request", PENALTY_DUPLICATE, code=Violation.UNEXPECTED
@@ -235,16 +231,16 @@ class Membership:
         if newcomer.peer == self._me or self._fixed is not None or newcomer.peer in self._barred:
             return
         hops = min(walk.hops, self._limits.walk_hops_active)
-        onward = [p for p in self.active if p not in (link.peer, newcomer.peer)]
-        if hops == self._limits.walk_hops_passive or not onward or hops == 0:
+        next_hops = [peer for peer in self.active if peer not in (link.peer, newcomer.peer)]
+        if hops == self._limits.walk_hops_passive or not next_hops or hops == 0:
             self.address_book.add_unverified(newcomer, turn.now)
-        if hops == 0 or not onward or len(self.active) < self._limits.active_view_min:
+        if hops == 0 or not next_hops or len(self.active) < self._limits.active_view_min:
             self._connect_newcomer(newcomer, turn)
-        if hops > 0 and onward and self._walks.take(turn.now):
-            turn.send(self._randomness.choice(onward), ForwardJoin(newcomer, hops - 1))
+        if hops > 0 and next_hops and self._walks.take(turn.now):
+            turn.send(self._randomness.choice(next_hops), ForwardJoin(newcomer, hops - 1))
 
     def on_shuffle(self, link: Link, shuffle: Shuffle, turn: Turn) -> None:
-        """Take contacts of a peer, and return some."""
+        """Store a peer's contacts, and reply with some of ours."""
         if shuffle.reply and link.overlay.shuffles_pending:
             link.overlay.shuffles_pending -= 1
         elif turn.now < link.overlay.shuffled_at + self._limits.shuffle_gap_s:
@@ -252,12 +248,8 @@ class Membership:
         else:
             link.overlay.shuffled_at = turn.now
             if not shuffle.reply:
-                turn.send(
-                    link.peer,
-                    Shuffle(
-                        self.address_book.sample_for_shuffle(link.peer, self.addresses), reply=True
-                    ),
-                )
+                contacts = self.address_book.sample_for_shuffle(link.peer, self.addresses)
+                turn.send(link.peer, Shuffle(contacts, reply=True))
         if self._fixed is None:
             for contact in shuffle.contacts:
                 if contact.peer == link.peer:
@@ -266,7 +258,7 @@ class Membership:
                 self.address_book.add_unverified(contact, turn.now)
 
     def on_bye(self, link: Link, bye: Bye, turn: Turn) -> None:
-        """Handle a peer's goodbye by its reason."""
+        """Forget the peer or back off from it, depending on why it closed the link."""
         self.mark_closing(link, f"the peer said goodbye: {bye.text}", turn)
         match bye.reason:
             case CloseReason.OTHER_SWARM | CloseReason.OTHER_SCHEMA | CloseReason.OTHER_VERSION:
@@ -274,7 +266,7 @@ class Membership:
             case CloseReason.LEAVING:
                 self.address_book.forget(link.peer)
                 self.dialer.failed(link.peer, turn.now)
-                self._hurry_to_fill(turn.now)
+                self._reset_fill_backoff(turn.now)
             case CloseReason.VIEW_FULL | CloseReason.IDLE:
                 self.address_book.keep(link.contact, turn.now)
                 self.dialer.declined(link.peer, turn.now)
@@ -282,82 +274,72 @@ class Membership:
                 self.address_book.keep(link.contact, turn.now)
                 self.dialer.failed(link.peer, turn.now)
 
-    # --- time -------------------------------------------------------------------------------------
+    # Time
 
     def tick(self, turn: Turn) -> None:
-        """Do all that is due: probes, a shuffle, dials."""
+        """Send the pings, shuffles and dials that are due."""
         self.failure_detector.regain_health(turn.now)
         for link in list(self.active.values()):
             if not self.failure_detector.ping_if_due(link, turn):
                 self._evict(link, "no sign of life", CloseReason.IDLE, turn)
         if turn.now >= self._next_shuffle:
-            self._next_shuffle = turn.now + self._unhurried_s(
-                self._limits.shuffle_s
-            ) * self._randomness.uniform(0.8, 1.2)
+            interval_s = self._scaled_interval_s(self._limits.shuffle_s)
+            self._next_shuffle = turn.now + self._jittered(interval_s)
             if self.active and self._fixed is None:
-                self._send_shuffle(self.active[self._randomness.choice(list(self.active))], turn)
+                self._send_shuffle(self._randomness.choice(list(self.active.values())), turn)
         if turn.now >= self._next_rotation:
-            self._next_rotation = turn.now + self._unhurried_s(
-                self._limits.swap_s
-            ) * self._randomness.uniform(0.8, 1.2)
+            interval_s = self._scaled_interval_s(self._limits.swap_s)
+            self._next_rotation = turn.now + self._jittered(interval_s)
             self._rotate_active_view(turn)
         if turn.now >= self._next_redial:
-            self._next_redial = turn.now + self._limits.reach_s * self._randomness.uniform(0.8, 1.2)
+            self._next_redial = turn.now + self._jittered(self._limits.reach_s)
             self._redial_lost_peer(turn)
         self._refill_active_view(turn)
 
+    def _jittered(self, seconds: float) -> float:
+        return seconds * self._randomness.uniform(0.8, 1.2)
+
     @property
     def deadline(self) -> float:
-        """Return when `tick` has something to do at the earliest (seconds)."""
-        soonest = min(
+        """The earliest time at which `tick` has work to do."""
+        timer_at = min(
             self.failure_detector.deadline,
             self._next_shuffle,
             self._next_rotation,
             self._next_redial,
         )
-        earliest = 0.0 if self._needs_peers else self._next_fill
-        if earliest >= soonest or (earliest := max(earliest, self._next_dial_at())) >= soonest:
-            # Before any dial: this runs after each event, so contacts are searched only if it
-            # matters.
-            return soonest
+        # This runs after most events, so scan the contacts only if a dial could come first.
+        dial_at = 0.0 if self._needs_peers else self._next_fill
+        if dial_at < timer_at:
+            dial_at = max(dial_at, self._next_dial_at())
+        if dial_at >= timer_at:
+            return timer_at
         alone = not self._responsive_count
-        first = min(
-            (self.dialer.next_at(peer, alone=alone) for peer in self._dial_candidates()),
-            default=math.inf,
-        )
-        return min(soonest, max(earliest, first))
+        backoff_ends = (self.dialer.next_at(peer, alone=alone) for peer in self._dial_candidates())
+        return min(timer_at, max(dial_at, min(backoff_ends, default=math.inf)))
 
-    # --- inside -----------------------------------------------------------------------------------
+    # Helpers
 
     @property
     def _responsive_count(self) -> int:
-        """Return the number of active peers that aren't suspected."""
+        """The number of active peers that are not suspected."""
         return len(self.active) - len(self.failure_detector.suspects)
 
     @property
     def _needs_peers(self) -> bool:
-        """Return True if to fill empty places at once.
-
-        Nearly full views can wait until another peer has room.
-        """
+        """True if empty slots must be filled at once. A nearly full view can wait."""
         return self._fixed is not None or self._responsive_count < self._limits.active_view_min
 
-    def _hurry_to_fill(self, now: float) -> None:
-        """Dial again quickly: a peer is gone, and others may have lost theirs, too, and have
-        room.
-        """
+    def _reset_fill_backoff(self, now: float) -> None:
+        """Dial again soon: a peer is gone, so its other neighbors may have room too."""
         self._next_fill = now
         self._fill_wait_s = self._limits.redial_s_min
 
-    def _free_places(self) -> int:
-        """Return the free places of the active view.
-
-        With too few responsive peers, those of suspected peers count as free.
-        """
-        useful = self._responsive_count
-        return self._limits.active_view_max - (
-            useful if useful < self._limits.active_view_min else len(self.active)
-        )
+    def _free_slots(self) -> int:
+        """Count the free slots. If too few peers respond, suspects' slots count as free."""
+        responsive = self._responsive_count
+        occupied = responsive if responsive < self._limits.active_view_min else len(self.active)
+        return self._limits.active_view_max - occupied
 
     def _add_active(self, link: Link, turn: Turn) -> None:
         if len(self.active) >= self._limits.active_view_max and self._fixed is None:
@@ -372,85 +354,73 @@ class Membership:
             and self._fixed is None
             and len(self.passive) < self._limits.passive_view_max // 2
         ):
-            self._shuffle_unhurried(link, turn)
+            self._shuffle_if_affordable(link, turn)
 
     def _pick_evicted(self) -> Link:
-        """Return the link that makes room: a suspected peer's, or else one of the youngest."""
-        suspected = self.failure_detector.suspects
-        young = (
-            list(self.active.values())[self._limits.active_view_min :]
-            or list(self.active.values())[-1:]
-        )
-        return self._randomness.choice(suspected or young)
+        """Pick a suspected peer to evict, or else one of the newest."""
+        links = list(self.active.values())
+        newest = links[self._limits.active_view_min :] or links[-1:]
+        return self._randomness.choice(self.failure_detector.suspects or newest)
 
-    def _evict(self, link: Link, why: str, reason: CloseReason, turn: Turn) -> None:
+    def _evict(self, link: Link, text: str, reason: CloseReason, turn: Turn) -> None:
         """Close a link of the active view, and look for another peer first."""
         suspected = self.failure_detector.suspected(link)
         if reason is CloseReason.VIEW_FULL:
-            self._shuffle_unhurried(link, turn, last=True)
-        self.close(link, reason, why, turn)
+            self._shuffle_if_affordable(link, turn, last=True)
+        self.close(link, reason, text, turn)
         if suspected:
             self.address_book.add_lost_peer(link.contact, turn.now)
             self.dialer.failed(link.peer, turn.now)
-            self._hurry_to_fill(turn.now)
+            self._reset_fill_backoff(turn.now)
         else:
             self.address_book.keep(link.contact, turn.now)
             self.dialer.declined(link.peer, turn.now)
 
-    def close(self, link: Link, reason: CloseReason, why: str, turn: Turn) -> None:
-        """Send a goodbye and close the link. The peer gets the beginning of a long text."""
-        self.mark_closing(link, why, turn)
-        turn.send(link.peer, Bye(reason, truncate_text(why, self._limits.text_bytes_max)))
-        turn.add(Hangup(link.peer, why))
+    def close(self, link: Link, reason: CloseReason, text: str, turn: Turn) -> None:
+        """Send a `Bye` and close the link. A long text is truncated for the peer."""
+        self.mark_closing(link, text, turn)
+        turn.send(link.peer, Bye(reason, truncate_text(text, self._limits.text_bytes_max)))
+        turn.add(Hangup(link.peer, text))
 
-    def _shuffle_unhurried(self, link: Link, turn: Turn, *, last: bool = False) -> None:
-        """Exchange contacts with a peer that comes or goes, unless slow links have just carried
-        some.
-        """
-        shuffle_s = self._limits.shuffle_s
-        if (
-            pause_s := self._unhurried_s(shuffle_s)
-        ) <= shuffle_s or turn.now >= self._shuffled_at + pause_s:
+    def _shuffle_if_affordable(self, link: Link, turn: Turn, *, last: bool = False) -> None:
+        """Send an extra shuffle, unless links are slow and one was sent recently."""
+        interval_s = self._scaled_interval_s(self._limits.shuffle_s)
+        is_slow = interval_s > self._limits.shuffle_s
+        if not is_slow or turn.now >= self._shuffled_at + interval_s:
             self._send_shuffle(link, turn, last=last)
 
     def _send_shuffle(self, link: Link, turn: Turn, *, last: bool = False) -> None:
-        """Send contacts, and ask for some in return.
-
-        `last`: the link is about to close, so no answer could arrive.
-        """
+        """Send contacts. Request some in return, unless this is the `last` use of the link."""
         self._shuffled_at = turn.now
-        turn.send(
-            link.peer,
-            Shuffle(self.address_book.sample_for_shuffle(link.peer, self.addresses), reply=last),
-        )
-        link.overlay.shuffles_pending += not last
+        contacts = self.address_book.sample_for_shuffle(link.peer, self.addresses)
+        turn.send(link.peer, Shuffle(contacts, reply=last))
+        if not last:
+            link.overlay.shuffles_pending += 1
 
     def _rotate_active_view(self, turn: Turn) -> None:
         """Dial a random contact although the view is full.
 
-        Nodes with full views look no further, so a crowd that joins at once would stay in the small
-        closed circles in which it met. Other partners now and then also mix models faster (epidemic
-        learning).
+        This breaks up cliques, and changing partners also mixes models faster.
         """
         if len(self.active) < self._limits.active_view_max:
             return
         strangers = [
-            p for p in self.passive if p not in self._links and not self.dialer.failures(p)
+            peer
+            for peer in self.passive
+            if peer not in self._links and not self.dialer.failures(peer)
         ]
-        ready = [p for p in strangers if self.dialer.ready(p, turn.now, alone=False)]
+        ready = [peer for peer in strangers if self.dialer.ready(peer, turn.now, alone=False)]
         if ready:
             self._dial_despite_full_view(self._randomness.choice(ready), turn)
 
     def _redial_lost_peer(self, turn: Turn) -> None:
-        """Dial a lost peer although the view is full: the other side of a partition has full views,
-        too.
-        """
+        """Dial a lost peer. After a partition, the views on both sides are full."""
         if (
             self._forced_dials
             or self.dialer.free <= 0
             or self._responsive_count < self._limits.active_view_min
         ):
-            return  # a node that needs peers dials them anyway
+            return  # A node that needs peers dials them anyway.
         peer = self.address_book.next_lost_peer(self._links, turn.now)
         if peer is not None:
             self._dial_despite_full_view(peer, turn)
@@ -460,34 +430,32 @@ class Membership:
         self.dialer.dial(self.address_book.with_all_addresses(peer), turn)
 
     def _dial_candidates(self) -> Iterator[PeerId]:
-        """Return the peers to dial, whatever their backoff: missing neighbors of a fixed topology,
-        else contacts.
-        """
+        """Return the peers that could fill a slot, regardless of their backoff."""
         if self._fixed is not None:
             return (
-                p
-                for p in self._fixed
-                if p not in self._links and self._me < p and p not in self._barred
+                peer
+                for peer in self._fixed
+                if peer not in self._links and self._me < peer and peer not in self._barred
             )
-        if self._free_places() <= 0:
+        if self._free_slots() <= 0:
             return iter(())
         passive = self.passive
         lost = self.address_book.lost
         seeds = self.address_book.seeds
-        wanted = chain(passive, (p for p in lost if p not in passive))
+        wanted = chain(passive, (peer for peer in lost if peer not in passive))
         if self._responsive_count < self._limits.active_view_min:
-            wanted = chain(wanted, (p for p in seeds if p not in passive and p not in lost))
-        return (p for p in wanted if p not in self._links and p not in self._barred)
+            wanted = chain(
+                wanted, (peer for peer in seeds if peer not in passive and peer not in lost)
+            )
+        return (peer for peer in wanted if peer not in self._links and peer not in self._barred)
 
-    def _places_to_fill(self) -> int:
-        """Return how many more peers to look for at once: others dial this node, too."""
+    def _slots_to_fill(self) -> int:
+        """Return how many peers to look for at once, given that others dial this node too."""
         missing = self._limits.active_view_min - self._responsive_count
         return missing if missing > 0 else self._limits.active_view_max - len(self.active)
 
-    def _answers_due(self) -> list[float]:
-        """Return the deadline of each pending dial or request that may lead to an active peer
-        (seconds).
-        """
+    def _answer_deadlines(self) -> list[float]:
+        """Return the deadlines of the dials and requests that may yield an active peer."""
         others = [
             link for peer, link in self._links.items() if link.dialed and peer not in self.active
         ]
@@ -501,60 +469,52 @@ class Membership:
         ]
 
     def _next_dial_at(self) -> float:
-        """Return when another dial may be started, given a candidate (seconds; 0: now; infinite:
-        after another event).
-        """
+        """Return when another dial may start; infinite if that depends on another event."""
         if self._fixed is not None:
             return 0.0 if self.dialer.free > 0 else math.inf
-        if (places := self._places_to_fill()) <= 0 or self.dialer.free <= 0:
+        slots = self._slots_to_fill()
+        if slots <= 0 or self.dialer.free <= 0:
             return math.inf
-        due = self._answers_due()
-        return 0.0 if len(due) < places else sorted(due)[len(due) - places]
+        due = self._answer_deadlines()
+        return 0.0 if len(due) < slots else sorted(due)[len(due) - slots]
 
     def _refill_active_view(self, turn: Turn) -> None:
-        """Dial for the empty places of the active view: at once for those it needs, one now and
-        then for the others.
-        """
-        needed = self._needs_peers
-        if not needed and turn.now < self._next_fill:
+        """Dial for empty slots: at once up to `active_view_min`, and gradually above it."""
+        is_urgent = self._needs_peers
+        if not is_urgent and turn.now < self._next_fill:
             return
         count = self.dialer.free
         if self._fixed is None:
-            count = min(
-                count, self._places_to_fill() - sum(turn.now < due for due in self._answers_due())
-            )
+            pending = sum(turn.now < deadline for deadline in self._answer_deadlines())
+            count = min(count, self._slots_to_fill() - pending)
         if count <= 0:
             return
+
         alone = not self._responsive_count
-        wanted = [
-            target
-            for target in self._dial_candidates()
-            if self.dialer.ready(target, turn.now, alone=alone)
+        targets = [
+            peer
+            for peer in self._dial_candidates()
+            if self.dialer.ready(peer, turn.now, alone=alone)
         ]
-        self._randomness.shuffle(wanted)
-        if wanted and not needed:
+        self._randomness.shuffle(targets)
+        if targets and not is_urgent:
             count = 1
             self._next_fill = turn.now + self._fill_wait_s * self._randomness.uniform(0.5, 1.0)
-            self._fill_wait_s = min(
-                self._unhurried_s(self._limits.fill_s_max), 2 * self._fill_wait_s
-            )
-        for target in wanted[:count]:
-            self.dialer.dial(
-                self.address_book.with_all_addresses(target)
-                if self._fixed is None
-                else self._fixed[target],
-                turn,
-            )
+            wait_s_max = self._scaled_interval_s(self._limits.fill_s_max)
+            self._fill_wait_s = min(wait_s_max, 2 * self._fill_wait_s)
+        for peer in targets[:count]:
+            if self._fixed is None:
+                self.dialer.dial(self.address_book.with_all_addresses(peer), turn)
+            else:
+                self.dialer.dial(self._fixed[peer], turn)
 
-    def _unhurried_s(self, seconds: float) -> float:
-        """Return a longer wait than `seconds` where links are slow, from the median round trip of
-        active peers.
-        """
-        return max(seconds, TRIPS_BETWEEN * median_round_trip_s(self.active.values()))
+    def _scaled_interval_s(self, seconds: float) -> float:
+        """Lengthen an interval if the active links are slow."""
+        return max(seconds, ROUND_TRIPS_PER_INTERVAL * median_round_trip_s(self.active.values()))
 
     def _connect_newcomer(self, contact: Contact, turn: Turn) -> None:
         """Dial a newcomer, if there is room."""
-        if contact.peer in self._links or self._free_places() <= 0:
+        if contact.peer in self._links or self._free_slots() <= 0:
             return
         self.address_book.add_unverified(contact, turn.now)
         if (

@@ -1,13 +1,11 @@
-"""Spreads small signed records: members' statements about themselves, admissions, and bans.
+"""Reconcile small signed records between two peers.
 
-A node tells a peer the *marks* of its records of one kind: the key of each, and its number, which
-is higher in a newer record. The peer answers with the records that are newer there, and asks for
-those that it lacks. So no record is sent to a peer that has it.
+A node sends a *version vector* for one kind of record: each record's key and version number. The
+peer replies with the records that it has in a newer version, and requests those that it lacks, so
+no record is sent to a peer that already has it. Callers decide what records mean, which are kept,
+and when to reconcile.
 
-Owns these two messages. Callers decide what a record means, which are kept, and when two nodes
-compare them.
-
-Idea: Scuttlebutt's reconciliation (Van Renesse et al. 2008), as in Cassandra and chitchat.
+Based on Scuttlebutt (Van Renesse et al. 2008), as used in Cassandra.
 """
 
 from __future__ import annotations
@@ -19,9 +17,9 @@ from dataclasses import dataclass, replace
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
-    MARK_BYTES,
-    MARKS_BYTES_MAX,
     RECORD_BYTES_MAX,
+    RECORD_TAG_BYTES,
+    RECORD_VECTOR_BYTES_MAX,
     RECORDS_MAX,
     RecordKind,
     Records,
@@ -29,99 +27,114 @@ from p2pnode.protocols.wire.messages import (
     SignedRecord,
 )
 
+_RECORD_OVERHEAD_BYTES = 80  # The signature, and msgpack's framing.
+
 
 @dataclass(frozen=True, slots=True)
-class Held:
-    """Stored record.
-
-    `since`: when it was made, for records that age (seconds of the driver's clock).
-    """
+class VersionedRecord:
+    """A stored record. `created_at` is infinite for records that don't age."""
 
     signed: SignedRecord
-    number: int = 0
-    since: float = math.inf
+    version: int = 0
+    created_at: float = math.inf
+
+    def for_sending(self, now: float) -> SignedRecord:
+        """Return the record with its current age."""
+        if self.created_at == math.inf:
+            return self.signed
+        return replace(self.signed, age_s=int(now - self.created_at))
 
 
 class RecordExchange:
-    """Comparison of the records of one `kind` with peers'.
+    """Reconciles one kind of record.
 
-    `held`: those that a peer may know, by keys of `key_bytes`.
+    Args:
+        kind: The kind of record.
+        key_bytes: Size of a key. The remainder of `RECORD_TAG_BYTES` holds the version.
+        records_for: Returns the records that the given peer may see, by key.
     """
 
     def __init__(
-        self, kind: RecordKind, key_bytes: int, held: Callable[[PeerId], Mapping[bytes, Held]]
+        self,
+        kind: RecordKind,
+        key_bytes: int,
+        records_for: Callable[[PeerId], Mapping[bytes, VersionedRecord]],
     ) -> None:
         self._kind = kind
         self._key_bytes = key_bytes
-        self._held = held
+        self._records_for = records_for
 
-    def ask(self, peer: PeerId, turn: Turn) -> None:
-        """Tell a peer the marks of all records here."""
-        number_bytes = MARK_BYTES - self._key_bytes
-        marks = (
-            key + one.number.to_bytes(number_bytes, "big")
-            for key, one in sorted(self._held(peer).items())
+    def start(self, peer: PeerId, turn: Turn) -> None:
+        """Send our version vector."""
+        version_bytes = RECORD_TAG_BYTES - self._key_bytes
+        vector = b"".join(
+            key + record.version.to_bytes(version_bytes, "big")
+            for key, record in sorted(self._records_for(peer).items())
         )
-        turn.send(peer, RecordVersionVector(self._kind, b"".join(marks)[:MARKS_BYTES_MAX]))
+        turn.send(peer, RecordVersionVector(self._kind, vector[:RECORD_VECTOR_BYTES_MAX]))
 
-    def answer(self, peer: PeerId, marks: bytes, turn: Turn, most: int = MARKS_BYTES_MAX) -> None:
-        """Send a peer `most` of the records that it lacks, the newest first, and ask for those that
-        are newer there.
-        """
-        theirs = {
-            marks[at : at + self._key_bytes]: int.from_bytes(
-                marks[at + self._key_bytes : at + MARK_BYTES], "big"
-            )
-            for at in range(0, len(marks) // MARK_BYTES * MARK_BYTES, MARK_BYTES)
-        }
-        ours = self._held(peer)
-        newer = [one for key, one in ours.items() if one.number > theirs.get(key, -1)]
-        lacking = [
-            key for key, number in theirs.items() if key not in ours or number > ours[key].number
+    def answer(
+        self, peer: PeerId, vector: bytes, turn: Turn, *, limit: int = RECORD_VECTOR_BYTES_MAX
+    ) -> None:
+        """Send up to `limit` records that the peer lacks, and request those that we lack."""
+        remote = self._parse_vector(vector)
+        local = self._records_for(peer)
+        newer = [record for key, record in local.items() if record.version > remote.get(key, -1)]
+        missing = [
+            key
+            for key, version in remote.items()
+            if key not in local or version > local[key].version
         ]
-        self.send(peer, newer, turn, b"".join(lacking), most)
+        self.send(peer, newer, turn, wanted=b"".join(missing), limit=limit)
 
     def send_wanted(
-        self, peer: PeerId, wanted: bytes, turn: Turn, most: int = MARKS_BYTES_MAX
+        self, peer: PeerId, wanted: bytes, turn: Turn, *, limit: int = RECORD_VECTOR_BYTES_MAX
     ) -> None:
-        """Send a peer the records whose keys it named."""
-        keys = {wanted[at : at + self._key_bytes] for at in range(0, len(wanted), self._key_bytes)}
-        self.send(
-            peer, [one for key, one in self._held(peer).items() if key in keys], turn, most=most
-        )
+        """Send up to `limit` of the records whose keys are concatenated in `wanted`."""
+        size = self._key_bytes
+        keys = {wanted[offset : offset + size] for offset in range(0, len(wanted), size)}
+        records = [record for key, record in self._records_for(peer).items() if key in keys]
+        self.send(peer, records, turn, limit=limit)
 
     def send(
         self,
         peer: PeerId,
-        held: Iterable[Held],
+        records: Iterable[VersionedRecord],
         turn: Turn,
+        *,
         wanted: bytes = b"",
-        most: int = MARKS_BYTES_MAX,
+        limit: int = RECORD_VECTOR_BYTES_MAX,
     ) -> None:
-        """Send records, `most` of them, the newest first. `wanted`: keys of records to ask for."""
-        newest = sorted(held, key=lambda one: -one.since)[:most]
-        told = (
-            one.signed
-            if one.since == math.inf
-            else replace(one.signed, age_s=int(turn.now - one.since))
-            for one in newest
-        )
-        for records in _frames(told, len(wanted)):
-            turn.send(peer, Records(self._kind, records, wanted))
+        """Send the newest `limit` records, and request the keys in `wanted`."""
+        newest = sorted(records, key=lambda record: -record.created_at)[:limit]
+        outgoing = [record.for_sending(turn.now) for record in newest]
+        for batch in _split_into_frames(outgoing, reserved_bytes=len(wanted)):
+            turn.send(peer, Records(self._kind, batch, wanted))
             wanted = b""
         if wanted:
             turn.send(peer, Records(self._kind, (), wanted))
 
+    def _parse_vector(self, vector: bytes) -> dict[bytes, int]:
+        """Return versions by key, ignoring an incomplete item at the end."""
+        versions = {}
+        for offset in range(0, len(vector) - RECORD_TAG_BYTES + 1, RECORD_TAG_BYTES):
+            item = vector[offset : offset + RECORD_TAG_BYTES]
+            versions[item[: self._key_bytes]] = int.from_bytes(item[self._key_bytes :], "big")
+        return versions
 
-def _frames(records: Iterable[SignedRecord], size: int) -> Iterator[tuple[SignedRecord, ...]]:
-    """Yield the records of each frame. `size`: bytes that the first one has already."""
-    frame = list[SignedRecord]()
-    for one in records:
-        if len(frame) == RECORDS_MAX or (size and size + len(one.body) > RECORD_BYTES_MAX):
+
+def _split_into_frames(
+    records: Iterable[SignedRecord], reserved_bytes: int
+) -> Iterator[tuple[SignedRecord, ...]]:
+    """Group records into frames, leaving `reserved_bytes` free in the first."""
+    frame: list[SignedRecord] = []
+    size = reserved_bytes
+    for record in records:
+        if len(frame) == RECORDS_MAX or (size and size + len(record.body) > RECORD_BYTES_MAX):
             yield tuple(frame)
             frame = []
             size = 0
-        frame.append(one)
-        size += len(one.body) + 80  # signature and msgpack overhead
+        frame.append(record)
+        size += len(record.body) + _RECORD_OVERHEAD_BYTES
     if frame:
         yield tuple(frame)

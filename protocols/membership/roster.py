@@ -1,18 +1,15 @@
-"""Keeps the records from which a swarm's members follow: the same members on every node that has
-the same records.
+"""The signed records from which a swarm's membership is derived.
 
-A swarm has a *creator*, whose key is bound into the swarm's id. All others joined by an invitation
-that a member signed, and the first member that let them in signed an admission record. A ban is a
-record, too. `standing` decides which of them count. A ban also says how many entries of each log of
-the banned member count (`ends`), so it can't add entries under old dates. Its earlier contributions
-stay.
+The *creator's* key is bound into the swarm's id. Every other member joined with an invitation from
+a member, and the first member that let it in signed an admission. Bans are records too. `ranking`
+decides which records are valid, so nodes with the same records agree on the members.
 
-Records that don't count are kept as well, since a later ban may change that. If there are too many,
-each signer keeps the same number, so no member can push out the records of others.
+A ban states how many entries of each of the banned member's logs are valid. Its earlier
+contributions stay, but it cannot add backdated ones. A ban also contains the swarm's next key, so
+it is shown only to members.
 
-Owns these records. An open swarm has no id and no records: every node is a member there. Other
-threads may read `members` and `banned`, which are replaced whole. Must never show the secret of a
-ban, the swarm's next key, to the banned member.
+Invalid records are kept too, because a later ban can make them valid. If there are too many, each
+signer keeps an equal share, so that no member can evict the records of others.
 """
 
 from __future__ import annotations
@@ -23,8 +20,8 @@ from contextlib import suppress
 from typing import TypeVar
 
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.membership.ranking import Arrivals, Bans, decide
-from p2pnode.protocols.membership.record_exchange import Held
+from p2pnode.protocols.membership.ranking import Bans, Ranking, decide
+from p2pnode.protocols.membership.record_exchange import VersionedRecord
 from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.identity import (
     KEY_BYTES,
@@ -56,14 +53,28 @@ from p2pnode.protocols.wire.members import (
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
 from p2pnode.protocols.wire.signatures import check_record, sign_record
 
-EARLY_MAX = 64  # records whose signer isn't known yet (guess)
-Told = tuple[SignedRecord, MembershipRecord]
-T = TypeVar("T", Admission, Ban)
-Table = dict[bytes, tuple[SignedRecord, T]]  # by mark
+EARLY_MAX = 64  # Records to keep whose signer is not known yet. Not tuned.
+ParsedRecord = tuple[SignedRecord, MembershipRecord]
+T = TypeVar("T", Admission, Ban, Renewal)
+Table = dict[bytes, tuple[SignedRecord, T]]  # By record id: the short hash of the body.
 
 
 class Roster:
-    """Members of one swarm. `swarm_id`: empty for an open one. `records`: saved ones."""
+    """The members of one swarm.
+
+    Args:
+        swarm_id: Empty for an open swarm, which has no records and counts every node as a member.
+        records: Saved records.
+        limits: Bounds on the number of records.
+        verify: Checks signatures.
+
+    Attributes:
+        members: Each member's admission, in order of rank. It is replaced rather than modified, so
+            other threads may read it.
+        banned: The valid bans, by banned member. Other threads may read this too.
+        changes: Incremented whenever `members` or `banned` changes.
+        ends: Returns the length of each of an author's logs. The ledger sets this.
+    """
 
     def __init__(
         self,
@@ -77,245 +88,240 @@ class Roster:
         self._verify = verify
         self._admissions: Table[Admission] = {}
         self._bans: Table[Ban] = {}
-        self._renewals: dict[bytes, tuple[SignedRecord, Renewal]] = {}
-        self._early: dict[bytes, Told] = {}  # records that came before their signer's admission
-        self._invites: set[Invite] = set()  # with verified signatures
-        self._came = Arrivals({}, {}, 0)
-        self._known: frozenset[PeerId] = frozenset()  # that would have come if there were no bans
-        self.members: Mapping[PeerId, Admission] = {}  # in the order in which they came
+        self._renewals: Table[Renewal] = {}
+        self._early: dict[bytes, ParsedRecord] = {}  # Their signers are not known yet.
+        self._invites: set[Invite] = set()  # Their signatures are verified.
+        self._ranking = Ranking({}, {}, 0)
+        self._known: frozenset[PeerId] = frozenset()  # Admitted, if bans are disregarded.
+        self.members: Mapping[PeerId, Admission] = {}
         self.banned: Mapping[PeerId, Sequence[Ban]] = {}
         self.changes = 0
-        # Entries in an author's logs, set by the ledger.
         self.ends: Callable[[PeerId], Mapping[LogId, int]] = lambda author: {}
         for kind, record in records:
-            with suppress(RemoteError):  # peers send records again that the disk has altered
-                self._put(kind, record)
+            with suppress(RemoteError):  # Peers will resend a record that was damaged on disk.
+                self._add_pending(kind, record)
         self._decide()
 
     @property
     def is_open(self) -> bool:
-        """Return True if every node is a member."""
+        """True if every node is a member."""
         return not self.swarm_id
 
     def __contains__(self, peer: object) -> bool:
         return self.is_open or peer in self.members
 
     def end_of(self, log: LogId) -> int | None:
-        """Return how many entries of a log count; None: all."""
+        """Return how many of a log's entries are valid, or None if all of them are."""
         author = author_of(log)
-        return (
-            None
-            if author in self
-            else min((ban.end_of(log) for ban in self.banned.get(author, ())), default=0)
-        )
+        if author in self:
+            return None
+        return min((ban.end_of(log) for ban in self.banned.get(author, ())), default=0)
 
-    def held(self, kind: RecordKind, peer: PeerId) -> dict[bytes, Held]:
-        """Return the records of this kind that `peer` may know, by their marks."""
+    def records_for(self, kind: RecordKind, peer: PeerId) -> dict[bytes, VersionedRecord]:
+        """Return the records of this kind that `peer` may see, by id."""
         if peer in self.banned or (kind is not RecordKind.ADMISSION and peer not in self.members):
-            return {}  # a node without an invitation may be a banned one under another name
+            return {}  # A non-member may be a banned member with a new identity.
         if kind is RecordKind.RENEWAL:
             return {
-                mark: Held(record)
-                for mark, (record, one) in self._renewals.items()
-                if peer not in one.without
+                record_id: VersionedRecord(record)
+                for record_id, (record, renewal) in self._renewals.items()
+                if peer not in renewal.without
             }
         if kind is RecordKind.BAN:
-            return {mark: Held(record) for mark, (record, _) in self._bans.items()}
-        return {mark: Held(self._admissions[mark][0]) for mark in self._came.admissions.values()}
+            return {
+                record_id: VersionedRecord(record) for record_id, (record, _) in self._bans.items()
+            }
+        return {
+            record_id: VersionedRecord(self._admissions[record_id][0])
+            for record_id in self._ranking.admissions.values()
+        }
 
     @property
     def renewals(self) -> list[Renewal]:
-        """Return the new swarms that members have created in place of this one."""
-        return [one for _, one in self._renewals.values()]
+        """The replacement swarms that members have created."""
+        return [renewal for _, renewal in self._renewals.values()]
 
     def may_appeal(self, peer: PeerId) -> bool:
-        """Return True if only later members have banned `peer`: its bans of them would count, so it
-        may send them.
-        """
+        """Return True if only junior members banned `peer`, so that its own bans would win."""
         if not (bans := self.banned.get(peer)):
-            return False  # as for nearly every peer that dials
-        ranks = {one: rank for rank, one in enumerate(self._came.admissions)}
+            return False
+        ranks = {member: rank for rank, member in enumerate(self._ranking.admissions)}
         return peer in ranks and all(ranks.get(ban.by, 0) > ranks[peer] for ban in bans)
 
     def came_with(self, peer: PeerId) -> list[PeerId]:
-        """Return the other members that came by the invitation of `peer`, and those invited by
-        them.
-        """
-        return [other for other in self._came.came_with(peer) if other in self.members]
+        """Return the members who joined through the same invitation as `peer`."""
+        return [other for other in self._ranking.came_with(peer) if other in self.members]
 
     def has_room(self, invite: Invite) -> bool:
-        """Return True if another identity may come by a member's invitation.
+        """Return True if the invitation can admit another identity. This is thread-safe."""
+        return self._ranking.has_room(invite)
 
-        Callable from any thread.
-        """
-        return self._came.has_room(invite)
-
-    # --- records of all members -------------------------------------------------------------------
+    # Records of all members
 
     def add(
         self, kind: RecordKind, records: Iterable[SignedRecord]
-    ) -> tuple[list[Told], RemoteError | None]:
-        """Add records.
+    ) -> tuple[list[ParsedRecord], RemoteError | None]:
+        """Add records, stopping at the first invalid one.
 
-        Return those that newly count, and the fault of the first false one; none after that is
-        taken.
+        Returns:
+            The records that have become valid, and the error for the invalid one, if any.
         """
-        before = self._counting
+        before = self._valid_records
         fault = None
         early = set(self._early)
         try:
             for record in records:
-                mark = short_hash(record.body)
-                if mark not in before and mark not in self._admissions and mark not in self._early:
-                    self._put(kind, record)
+                record_id = short_hash(record.body)
+                if (
+                    record_id not in before
+                    and record_id not in self._admissions
+                    and record_id not in self._early
+                ):
+                    self._add_pending(kind, record)
         except RemoteError as error:
             fault = error
         if self._early.keys() <= early:
             return [], fault
         self._decide()
-        return [told for mark, told in self._counting.items() if mark not in before], fault
+        return [
+            item for record_id, item in self._valid_records.items() if record_id not in before
+        ], fault
 
     @property
-    def _counting(self) -> dict[bytes, Told]:
-        """Records that members send each other, by their marks."""
-        admissions = {mark: self._admissions[mark] for mark in self._came.admissions.values()}
+    def _valid_records(self) -> dict[bytes, ParsedRecord]:
+        """The records that members exchange, by id."""
+        admissions = {
+            record_id: self._admissions[record_id]
+            for record_id in self._ranking.admissions.values()
+        }
         return {**admissions, **self._bans, **self._renewals}
 
     @property
     def signatures(self) -> frozenset[bytes]:
-        """Signatures of all records that matter."""
+        """The signatures of all records that are worth storing."""
         return frozenset(
-            record.signature for record, _ in (*self._admissions.values(), *self._counting.values())
+            record.signature
+            for record, _ in (*self._admissions.values(), *self._valid_records.values())
         )
 
-    def _put(self, kind: RecordKind, record: SignedRecord) -> None:
-        said: MembershipRecord = MEMBERSHIP_DECODERS[kind].unpack(record.body, self._limits)
-        check_record(record, said.by, kind, self.swarm_id, self._verify)
-        if isinstance(said, Admission):
-            self._check_admission(said)
-        self._early[short_hash(record.body)] = record, said
+    def _add_pending(self, kind: RecordKind, record: SignedRecord) -> None:
+        content: MembershipRecord = MEMBERSHIP_DECODERS[kind].unpack(record.body, self._limits)
+        check_record(record, content.by, kind, self.swarm_id, self._verify)
+        if isinstance(content, Admission):
+            self._check_admission(content)
+        self._early[short_hash(record.body)] = record, content
 
-    def _check_admission(self, one: Admission) -> None:
-        """Raises RemoteError unless a member could have signed this in good faith."""
-        if one.is_creator:
-            if swarm_id_of(one.by, one.invite.key) != self.swarm_id:
+    def _check_admission(self, admission: Admission) -> None:
+        """Raise `RemoteError` unless an honest member could have signed this admission."""
+        if admission.is_creator:
+            if swarm_id_of(admission.by, admission.invite.key) != self.swarm_id:
                 raise malformed("admission record of another swarm's creator")
             return
-        if one.at > one.invite.expires + SKEW_S_MAX:
+        if admission.at > admission.invite.expires + SKEW_S_MAX:
             raise malformed("admission by an invitation that had expired")
-        if one.invite not in self._invites:
-            check_invite(one.invite, self.swarm_id, self._verify)
-            self._invites.add(one.invite)
-        check_ticket(one.ticket, one.member, one.by, one.invite, self.swarm_id, self._verify)
+        if admission.invite not in self._invites:
+            check_invite(admission.invite, self.swarm_id, self._verify)
+            self._invites.add(admission.invite)
+        check_ticket(
+            admission.ticket,
+            admission.member,
+            admission.by,
+            admission.invite,
+            self.swarm_id,
+            self._verify,
+        )
 
     def _decide(self) -> None:
-        """Recompute the members from all records."""
-        early = self._early
+        """Process the pending records, and recompute the members."""
+        pending = self._early
         self._early = {}
-        said = {mark: told for mark, told in early.items() if not isinstance(told[1], Renewal)}
-        if any(
-            one.by in self._known or (isinstance(one, Admission) and one.is_creator)
-            for _, one in said.values()
-        ):
-            admissions = {
-                mark: (record, one)
-                for mark, (record, one) in said.items()
-                if isinstance(one, Admission)
-            }
-            bans = {
-                mark: (record, one) for mark, (record, one) in said.items() if isinstance(one, Ban)
-            }
-            self._follow(self._admissions | admissions, self._bans | bans)
+        admissions = _select(pending, Admission)
+        bans = _select(pending, Ban)
+        has_creator = any(admission.is_creator for _, admission in admissions.values())
+        signers = {admission.by for _, admission in admissions.values()}
+        signers |= {ban.by for _, ban in bans.values()}
+        if has_creator or signers & self._known:
+            self._recompute(self._admissions | admissions, self._bans | bans)
         else:
-            self._early = said
-        made = [
-            (one.at, mark, record, one)
-            for mark, (record, one) in early.items()
-            if isinstance(one, Renewal)
-        ]
-        made += [(one.at, mark, record, one) for mark, (record, one) in self._renewals.items()]
-        latest = {
-            one.by: (mark, record, one)
-            for _, mark, record, one in sorted(made, key=lambda item: item[:2])
-        }
-        self._renewals = {
-            mark: (record, one) for mark, record, one in latest.values() if one.by in self.members
-        }
-        self._early |= {
-            mark: (record, one)
-            for mark, record, one in latest.values()
-            if one.by not in self._known
-        }
+            self._early = {
+                key: item for key, item in pending.items() if key in admissions or key in bans
+            }
+        self._update_renewals(_select(pending, Renewal))
         while len(self._early) > EARLY_MAX:
             del self._early[next(iter(self._early))]
 
-    def _follow(self, admissions: Table[Admission], bans: Table[Ban]) -> None:
-        """Recompute the members from these admissions and bans, and drop records beyond the
-        limits.
-        """
-        first = {
-            (bans[mark][1].by, bans[mark][1].member): mark for mark in sorted(bans, reverse=True)
-        }
-        # One of each signer against each member.
-        bans = {mark: bans[mark] for mark in first.values()}
-        came, banned = self._decided(admissions, bans)
-        said: Sequence[tuple[bytes, Told]] = (*admissions.items(), *bans.items())
-        self._known = frozenset(came.admissions)
-        # Some are void by a ban that may be void itself later.
-        if any(one.by not in came for _, (_, one) in said):
-            self._known |= self._decided(admissions, {})[0].admissions.keys()
-        known_bans = {mark: told for mark, told in bans.items() if told[1].by in self._known}
-        if len(known_bans) > self._limits.bans_max:
-            known_bans = self._most_useful(known_bans, came, banned)
-            came, banned = self._decided(admissions, known_bans)
-        valid = dict.fromkeys(came.admissions.values())
+    def _update_renewals(self, new: Table[Renewal]) -> None:
+        """Keep the latest renewal of each member."""
+        renewals = new | self._renewals
+        by_time = sorted(renewals, key=lambda record_id: (renewals[record_id][1].at, record_id))
+        latest = {renewals[record_id][1].by: record_id for record_id in by_time}
+        self._renewals = {}
+        for signer, record_id in latest.items():
+            if signer in self.members:
+                self._renewals[record_id] = renewals[record_id]
+            if signer not in self._known:
+                self._early[record_id] = renewals[record_id]
+
+    def _recompute(self, admissions: Table[Admission], bans: Table[Ban]) -> None:
+        """Derive the members from these records, and drop the records that exceed the limits."""
+        bans = _without_repeats(bans)
+        ranking, banned = self._apply_rules(admissions, bans)
+        records: dict[bytes, ParsedRecord] = {**admissions, **bans}
+        self._known = frozenset(ranking.admissions)
+        # A signer may be excluded only by a ban that turns out to be void later.
+        if any(content.by not in ranking for _, content in records.values()):
+            without_bans, _ = self._apply_rules(admissions, {})
+            self._known |= without_bans.admissions.keys()
+        self._early = {key: item for key, item in records.items() if item[1].by not in self._known}
+
+        self._bans = {key: item for key, item in bans.items() if key not in self._early}
+        if len(self._bans) > self._limits.bans_max:
+            self._bans = self._most_useful(self._bans, ranking, banned)
+            ranking, banned = self._apply_rules(admissions, self._bans)
+        valid = {key: admissions[key] for key in ranking.admissions.values()}
         spare = {
-            mark: told
-            for mark, told in admissions.items()
-            if mark not in valid and told[1].by in self._known
+            key: item
+            for key, item in admissions.items()
+            if key not in valid and key not in self._early
         }
-        self._early = {mark: told for mark, told in said if told[1].by not in self._known}
-        self._admissions = {mark: admissions[mark] for mark in valid} | _fair_share(
-            spare, self._limits.roster_max
-        )
-        self._invites = {one.invite for _, one in self._admissions.values()}
-        self._bans = known_bans
-        self._came = came
+        self._admissions = valid | _fair_share(spare, self._limits.roster_max)
+        self._invites = {admission.invite for _, admission in self._admissions.values()}
+        self._ranking = ranking
+
         members = {
-            peer: admissions[mark][1]
-            for peer, mark in came.admissions.items()
-            if peer not in banned
+            admission.member: admission
+            for _, admission in valid.values()
+            if admission.member not in banned
         }
-        if (members, banned) != (self.members, self.banned):
+        if members != self.members or banned != self.banned:
             self.members = members
             self.banned = banned
             self.changes += 1
 
-    def _most_useful(self, bans: Table[Ban], came: Arrivals, banned: Bans) -> Table[Ban]:
-        """Return as many bans as there is room for: those that shut out somebody who has come
-        before all others.
-        """
-        valid = {ban for peer, made in banned.items() if peer in came for ban in made}
-        useful = {mark: told for mark, told in bans.items() if told[1] in valid}
+    def _most_useful(self, bans: Table[Ban], ranking: Ranking, banned: Bans) -> Table[Ban]:
+        """Select `bans_max` bans, preferring valid bans of peers that were actually admitted."""
+        valid = {ban for peer, peer_bans in banned.items() if peer in ranking for ban in peer_bans}
+        useful = {key: item for key, item in bans.items() if item[1] in valid}
+        others = {key: item for key, item in bans.items() if key not in useful}
         kept = _fair_share(useful, self._limits.bans_max)
-        others = {mark: told for mark, told in bans.items() if mark not in useful}
         return kept | _fair_share(others, self._limits.bans_max - len(kept))
 
-    def _decided(self, admissions: Table[Admission], bans: Table[Ban]) -> tuple[Arrivals, Bans]:
-        said = (
-            {mark: one for mark, (_, one) in admissions.items()},
-            {mark: one for mark, (_, one) in bans.items()},
+    def _apply_rules(self, admissions: Table[Admission], bans: Table[Ban]) -> tuple[Ranking, Bans]:
+        return decide(
+            {key: admission for key, (_, admission) in admissions.items()},
+            {key: ban for key, (_, ban) in bans.items()},
+            capacity=self._limits.roster_max,
         )
-        return decide(*said, self._limits.roster_max)
 
-    # --- own records ------------------------------------------------------------------------------
+    # Own records
 
     def admission(
         self, identity: Identity, member: PeerId, invite: Invite, ticket: bytes, at: float
     ) -> SignedRecord | None:
-        """Sign that `member` has come by `invite` at Unix second `at`, with its `ticket`.
+        """Sign an admission at Unix time `at`.
 
-        Returns None if it is a member already, or if the invitation has expired or is used up.
+        Returns:
+            None if the peer is already a member or banned, or if the invitation is no longer valid.
         """
         if (
             member in self.members
@@ -325,47 +331,65 @@ class Roster:
             or int(at) > invite.expires + SKEW_S_MAX
         ):
             return None
-        one = Admission(member, invite, identity.peer, int(at), ticket)
-        return sign_record(identity, RecordKind.ADMISSION, self.swarm_id, one)
+        admission = Admission(member, invite, identity.peer, int(at), ticket)
+        return sign_record(identity, RecordKind.ADMISSION, self.swarm_id, admission)
 
     def ban(
         self, identity: Identity, members: Sequence[PeerId], secret: bytes
     ) -> list[SignedRecord]:
-        """Sign a ban of each of `members`. `secret`: the swarm's next key."""
-        assert len(secret) <= SECRET_BYTES_MAX, "a key has another length"
+        """Sign a ban for each of `members`. `secret` is the swarm's next key."""
+        assert len(secret) <= SECRET_BYTES_MAX, "the key is too long"
         records = []
         for member in members:
             kept = [
-                one.member
-                for one in self.members.values()
-                if member in (one.by, one.invite.by)
-                and one.member not in members
-                and one.member != member
+                peer
+                for peer, admission in self.members.items()
+                if member in (admission.by, admission.invite.by) and peer not in members
             ]
             logs = sorted(self.ends(member).items())[-ENDS_MAX:]
-            packed = b"".join(END.pack(log[KEY_BYTES:], count) for log, count in logs)
-            said = Ban(
-                member, identity.peer, secret, packed, b"".join(map(short_hash, kept[:KEPT_MAX]))
+            ban = Ban(
+                member=member,
+                by=identity.peer,
+                secret=secret,
+                ends=b"".join(END.pack(log[KEY_BYTES:], count) for log, count in logs),
+                kept=b"".join(short_hash(peer) for peer in kept[:KEPT_MAX]),
             )
-            records.append(sign_record(identity, RecordKind.BAN, self.swarm_id, said))
+            records.append(sign_record(identity, RecordKind.BAN, self.swarm_id, ban))
         return records
 
     def renewal(
         self, identity: Identity, invitation: str, without: Sequence[PeerId], at: float
     ) -> SignedRecord:
-        """Sign that this node has created the swarm again, and invites all but `without`."""
-        said = Renewal(identity.peer, int(at), invitation, tuple(without))
-        return sign_record(identity, RecordKind.RENEWAL, self.swarm_id, said)
+        """Sign an invitation to a replacement swarm, for all members except `without`."""
+        content = Renewal(identity.peer, int(at), invitation, tuple(without))
+        return sign_record(identity, RecordKind.RENEWAL, self.swarm_id, content)
 
 
-def _fair_share(records: Table[T], most: int) -> Table[T]:
-    """Return `most` of the records: the first of each maker, then the second of each, and so on."""
-    if len(records) <= most:
+def _select(records: Mapping[bytes, ParsedRecord], content_type: type[T]) -> Table[T]:
+    return {
+        key: (record, content)
+        for key, (record, content) in records.items()
+        if isinstance(content, content_type)
+    }
+
+
+def _without_repeats(bans: Table[Ban]) -> Table[Ban]:
+    """Keep one ban per signer and banned member: the one with the lowest id."""
+    lowest: dict[tuple[PeerId, PeerId], bytes] = {}
+    for record_id in sorted(bans, reverse=True):
+        _, ban = bans[record_id]
+        lowest[ban.by, ban.member] = record_id
+    return {record_id: bans[record_id] for record_id in lowest.values()}
+
+
+def _fair_share(records: Table[T], limit: int) -> Table[T]:
+    """Select up to `limit` records, taking one from each signer in turn."""
+    if len(records) <= limit:
         return records
-    made = Counter[PeerId]()
-    ranked = list[tuple[int, bytes]]()
-    for mark in sorted(records):
-        by = records[mark][1].by
-        ranked.append((made[by], mark))
-        made[by] += 1
-    return {mark: records[mark] for _, mark in sorted(ranked)[:most]}
+    counts: Counter[PeerId] = Counter()
+    ranked = []
+    for record_id in sorted(records):
+        _, content = records[record_id]
+        ranked.append((counts[content.by], record_id))
+        counts[content.by] += 1
+    return {record_id: records[record_id] for _, record_id in sorted(ranked)[:limit]}

@@ -1,11 +1,8 @@
-"""Keeps the roster of one node: signs admissions and bans, and spreads all of them.
+"""Spread a swarm's admissions and bans among its members.
 
-A new record is passed on at once over every open link. Two nodes that meet compare their records,
-so a member that was away learns it, too. Owns these messages, and a user's exceptions that hold on
-this node only (`allow`). Membership follows from the records (`roster`). Must never send a ban,
-which has the swarm's next key, to a node that is no member.
-
-Idea: rumours with anti-entropy behind (Demers et al. 1987).
+A new record is pushed at once over every open link. In addition, two nodes reconcile their records
+when they connect, so that a member that was offline catches up (Demers et al. 1987). A ban
+contains the swarm's next key, and is never sent to a non-member.
 """
 
 from __future__ import annotations
@@ -18,157 +15,153 @@ from p2pnode.protocols.api.links import Link, LinkState
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.membership.record_exchange import RecordExchange
-from p2pnode.protocols.membership.roster import Roster, Told
+from p2pnode.protocols.membership.roster import ParsedRecord, Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.members import KINDS, MEMBERSHIP_DECODERS, Admission, Invite, short_hash
 from p2pnode.protocols.wire.messages import (
-    MARK_BYTES,
+    RECORD_TAG_BYTES,
     RecordKind,
     Records,
     RecordVersionVector,
     SignedRecord,
 )
 
-# Records that cost their sender as much as a frame: a new member gets a thousand at once (guess).
-PER_FRAME = 4
-# new records of one signer that are passed on at once; others when nodes meet (guess)
-TOLD_PER_S = 2.0
-TOLD_BURST = 64.0
-SHUT_OUT = "it is banned from this swarm"  # all that a banned member is told
-UNINVITED = (
+# This many records count as one frame, since a new member receives a thousand at once. Not tuned.
+RECORDS_PER_CHARGE = 4
+# Rate at which one signer's new records are pushed. The rest spread when nodes connect. Not tuned.
+PUSHES_PER_S = 2.0
+PUSH_BURST = 64.0
+BANNED_TEXT = "it is banned from this swarm"  # A banned member learns nothing else.
+UNINVITED_TEXT = (
     "your invitation has let in as many as it may, or its maker is no member any more; ask for a "
     "new one"
 )
 
 
 class RosterSync:
-    """Admission to this node. `barred`: banned members, except those that a user allowed here."""
+    """Keeps a `Roster` in sync with peers. `links` is the core's live table, and is only read.
+
+    Attributes:
+        barred: Banned members, except those that the user has allowed on this node.
+    """
 
     def __init__(
         self, identity: Identity, roster: Roster, limits: Limits, links: Mapping[PeerId, Link]
     ) -> None:
-        """`links`: the core's table, to be read only."""
         self._identity = identity
         self._limits = limits
         self._links = links
         self.roster = roster
         self.barred = set[PeerId]()
         self._allowed: dict[PeerId, None] = {}
-        self._pace = TokenBuckets[PeerId](TOLD_PER_S, TOLD_BURST, limits.roster_max)
+        self._push_limit = TokenBuckets[PeerId](PUSHES_PER_S, PUSH_BURST, limits.roster_max)
         self._exchanges = {
-            kind: RecordExchange(kind, MARK_BYTES, partial(roster.held, kind))
+            kind: RecordExchange(kind, RECORD_TAG_BYTES, partial(roster.records_for, kind))
             for kind in MEMBERSHIP_DECODERS
         }
-        self._bar()
+        self._update_barred()
 
-    def _bar(self) -> None:
+    def _update_barred(self) -> None:
         self.barred.clear()
         self.barred.update(self.roster.banned.keys() - self._allowed.keys())
 
     def is_welcome(self, peer: PeerId) -> bool:
-        """Return True if a link with `peer` may last: it is a member, or a user allowed it here."""
+        """Return True if `peer` is a member, or the user has allowed it on this node."""
         return peer in self.roster or peer in self._allowed
 
-    # --- user decisions ---------------------------------------------------------------------------
+    # User decisions
 
     def allow(self, peer: PeerId) -> None:
-        """Let `peer` talk to this node in spite of a ban.
-
-        Its entries and models still don't count.
-        """
+        """Let `peer` connect despite a ban. Its entries and models still don't count."""
         remember(self._allowed, peer, None, self._limits.bans_max)
-        self._bar()
+        self._update_barred()
 
     def admit(self, member: PeerId, invite: Invite, ticket: bytes, at: float, turn: Turn) -> None:
-        """Let in `member`, which has proved with `ticket` that it has this invitation, at Unix
-        second `at`.
-        """
-        if (
-            record := self.roster.admission(self._identity, member, invite, ticket, at)
-        ) is not None:
-            self._take(RecordKind.ADMISSION, [record], None, turn)
+        """Admit a peer whose `ticket` proves that it holds the invitation. `at` is Unix time."""
+        record = self.roster.admission(self._identity, member, invite, ticket, at)
+        if record is not None:
+            self._add(RecordKind.ADMISSION, [record], None, turn)
 
     def ban(self, members: Sequence[PeerId], secret: bytes, turn: Turn) -> None:
-        """Ban `members` from the swarm. `secret`: the swarm's next key."""
+        """Ban `members` from the swarm. `secret` is the swarm's next key."""
         for member in members:
             self._allowed.pop(member, None)
-        self._take(RecordKind.BAN, self.roster.ban(self._identity, members, secret), None, turn)
-        self._bar()
+        self._add(RecordKind.BAN, self.roster.ban(self._identity, members, secret), None, turn)
+        self._update_barred()
 
     def renew(self, invitation: str, without: Sequence[PeerId], at: float, turn: Turn) -> None:
-        """Invite all members but `without` into the swarm that this node has created again."""
-        self._take(
-            RecordKind.RENEWAL,
-            [self.roster.renewal(self._identity, invitation, without, at)],
-            None,
-            turn,
-        )
+        """Invite all members except `without` into a replacement swarm."""
+        record = self.roster.renewal(self._identity, invitation, without, at)
+        self._add(RecordKind.RENEWAL, [record], None, turn)
 
-    # --- messages ---------------------------------------------------------------------------------
+    # Messages
 
-    def opened(self, link: Link, turn: Turn) -> None:
-        """Tell a peer the marks of all records here, unless there are none."""
+    def on_link_open(self, link: Link, turn: Turn) -> None:
+        """Start to reconcile each kind of record of which the peer may see any."""
         for kind, exchange in self._exchanges.items():
-            if self.roster.held(kind, link.peer):
-                exchange.ask(link.peer, turn)
+            if self.roster.records_for(kind, link.peer):
+                exchange.start(link.peer, turn)
 
-    def on_marks(self, link: Link, message: RecordVersionVector, turn: Turn) -> None:
-        """Answer a peer that tells the marks of its records."""
-        if message.kind in self._exchanges and self._is_first(link, message.kind):
-            self._exchanges[message.kind].answer(link.peer, message.marks, turn)
+    def on_version_vector(self, link: Link, message: RecordVersionVector, turn: Turn) -> None:
+        if message.kind in self._exchanges and self._is_first_request(link, message.kind):
+            self._exchanges[message.kind].answer(link.peer, message.versions, turn)
 
     def on_records(self, link: Link, message: Records, turn: Turn) -> None:
-        """Take a peer's records, and send those it asks for.
+        """Add a peer's records, and send those that it requests.
 
-        Raise RemoteError for a false one; those before it count.
+        Raises:
+            RemoteError: A record is invalid. The records before it are kept.
         """
         if message.kind not in self._exchanges:
             return
-        if message.wanted and self._is_first(link, message.kind):
+        if message.wanted and self._is_first_request(link, message.kind):
             self._exchanges[message.kind].send_wanted(link.peer, message.wanted, turn)
-        for _ in message.records[PER_FRAME::PER_FRAME]:
+        for _ in message.records[RECORDS_PER_CHARGE::RECORDS_PER_CHARGE]:
             link.charge(turn.now, self._limits)
-        self._take(message.kind, message.records, link, turn)
+        self._add(message.kind, message.records, link, turn)
 
-    def _is_first(self, link: Link, kind: RecordKind) -> bool:
-        """Return True if this link asks for the first time.
-
-        Each link gets up to 250 kB once, which is all that it lacks.
-        """
+    def _is_first_request(self, link: Link, kind: RecordKind) -> bool:
+        """Allow one request per link and kind: the answer is complete, and takes up to 250 kB."""
         is_first = kind not in link.handshake.synced_kinds
         if is_first:
             link.handshake.synced_kinds += (kind,)
         return is_first
 
-    def _take(
+    def _add(
         self, kind: RecordKind, records: Iterable[SignedRecord], source: Link | None, turn: Turn
     ) -> None:
-        fresh, fault = self.roster.add(kind, records)
-        if fresh:
-            self._bar()
-            for record, said in fresh:
-                turn.add(StoreRecord(KINDS[type(said)], record, said, by_us=source is None))
-            told = [one for one in fresh if self._pace.take(one[1].by, turn.now)]
-            for link in self._links.values():
-                if told and link is not source and link.state is LinkState.OPEN:
-                    self._tell(link.peer, told, turn)
-            self._tell_newcomers(
-                [said.member for _, said in fresh if isinstance(said, Admission)], turn
-            )
-        if fault is not None:
-            raise fault
+        """Add records from a peer, or from this node if `source` is None, and pass them on."""
+        added, error = self.roster.add(kind, records)
+        if added:
+            self._update_barred()
+            for record, content in added:
+                turn.add(StoreRecord(KINDS[type(content)], record, content, by_us=source is None))
+            self._broadcast(added, source, turn)
+            newcomers = [content.member for _, content in added if isinstance(content, Admission)]
+            self._catch_up(newcomers, turn)
+        if error is not None:
+            raise error
 
-    def _tell(self, peer: PeerId, told: Sequence[Told], turn: Turn) -> None:
-        marks = [short_hash(record.body) for record, _ in told]
-        for kind in {KINDS[type(said)]: None for _, said in told}:
-            held = self.roster.held(kind, peer)
-            self._exchanges[kind].send(peer, [held[mark] for mark in marks if mark in held], turn)
+    def _broadcast(self, added: Sequence[ParsedRecord], source: Link | None, turn: Turn) -> None:
+        ids_by_kind: dict[RecordKind, list[bytes]] = {}
+        for record, content in added:
+            if self._push_limit.take(content.by, turn.now):
+                ids_by_kind.setdefault(KINDS[type(content)], []).append(short_hash(record.body))
+        for link in self._links.values():
+            if link is source or link.state is not LinkState.OPEN:
+                continue
+            for kind, ids in ids_by_kind.items():
+                visible = self.roster.records_for(kind, link.peer)
+                records = [visible[record_id] for record_id in ids if record_id in visible]
+                self._exchanges[kind].send(link.peer, records, turn)
 
-    def _tell_newcomers(self, newcomers: Iterable[PeerId], turn: Turn) -> None:
+    def _catch_up(self, newcomers: Iterable[PeerId], turn: Turn) -> None:
         """Send bans and renewals to new members whose links were open before their admission."""
         for peer in newcomers:
             link = self._links.get(peer)
             if link is not None and link.state is LinkState.OPEN:
                 for kind in (RecordKind.BAN, RecordKind.RENEWAL):
-                    self._exchanges[kind].send(peer, self.roster.held(kind, peer).values(), turn)
+                    self._exchanges[kind].send(
+                        peer, self.roster.records_for(kind, peer).values(), turn
+                    )

@@ -1,3 +1,1 @@
-"""Presence: members tell each other their names, a few figures, and what private members have spent
-of their budgets.
-"""
+"""Signed records that members publish about themselves: presence and privacy budgets."""

@@ -1,15 +1,14 @@
-"""Presence: each node keeps a record of every other member, a few minutes old at most.
+"""Presence: every node keeps a recent record of each other member, for status displays.
 
-Every few seconds a node compares its records with one random active peer
-(`membership.record_exchange`). The more members there are, the rarer the exchanges: that bounds the
-cost (`Limits.presence_s`). It is a `LearningMode`, since modes are told of peers and messages. It
-learns nothing, and a node without it neither sends nor accepts records.
+Every few seconds, a node reconciles its records with one random active peer. The interval grows
+with the number of members, which bounds the cost (`Limits.presence_s`). This is a `LearningMode`
+only because modes receive peers and messages; a node without it neither sends nor accepts records.
 
-In marks and in `links` a member is named by the first bytes of its key (`TAG_BYTES`). An attacker
-who finds a key with the same first bytes can hide that member from the status, and no more.
+A record is kept only if a member signed it for this swarm. Once the table is full, only members
+that are connected to this node are added.
 
-Owns the table of records, which is bounded. Must never keep a record of an author who is no member,
-or didn't sign it for this swarm. Once the table is full, only members with a link to us are added.
+Version vectors and `Presence.links` identify a member by a *tag*, the first bytes of its key. An
+attacker who finds a key with the same tag can hide that member from the status, but nothing more.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from p2pnode.protocols.api.events import Event, ModelEvaluated
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
-from p2pnode.protocols.membership.record_exchange import Held, RecordExchange
+from p2pnode.protocols.membership.record_exchange import RecordExchange, VersionedRecord
 from p2pnode.protocols.wire.fields import Cap, RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
@@ -42,28 +41,32 @@ METRIC_BYTES_MAX = 24
 VERSION_BYTES_MAX = 16
 LINKS_MAX = 8
 TAG_BYTES = 4
-TOLD_MAX = 24  # records at a time: 7 KB at most
 NUMBER_MAX = (1 << 32) - 1
-# exchanges until our record is renewed, with and without news; until it expires
-CHANGED = 5
-UNCHANGED = 15
-GONE = 45
-SILENT_MAX = 8  # digests in a row that a peer doesn't answer: it has no presence mode
+LIFETIME_S_MAX = 86_400
+RECORDS_PER_ANSWER = 24  # At most 7 KB.
+UNANSWERED_MAX = 8  # A peer that ignores this many exchanges in a row does not run this mode.
+
+# Ages of a record, in exchange intervals.
+REFRESH_CHANGED = 5
+REFRESH_UNCHANGED = 15
+EXPIRY = 45
 
 
 @dataclass(frozen=True, slots=True)
 class Presence:
-    """Record of `author` about itself.
+    """What a member publishes about itself.
 
-    `number`: higher in each record; `lasts_s`: it expires after so many seconds.
-
-    `age`: local updates its model has seen. `value`: of `metric` on its test data, as a float of 4
-    bytes; empty: unknown. `links`: the tags of its active peers.
+    Attributes:
+        number: Increases with each record.
+        lasts_s: Lifetime of the record.
+        age: Optimizer steps that the member's model has seen.
+        value: Its latest value of `metric`, as a 32-bit float. Empty if unknown.
+        links: The concatenated tags of its active peers.
     """
 
     author: PeerId
     number: Annotated[int, Cap(NUMBER_MAX)]
-    lasts_s: Annotated[int, Cap(86_400)]
+    lasts_s: Annotated[int, Cap(LIFETIME_S_MAX)]
     name: Annotated[str, Cap(NAME_BYTES_MAX)]
     age: int
     metric: Annotated[str, Cap(METRIC_BYTES_MAX)]
@@ -72,12 +75,13 @@ class Presence:
     links: Annotated[bytes, Cap(LINKS_MAX * TAG_BYTES)]
 
 
-_PRESENCE = RecordDecoder(Presence)
+_DECODER = RecordDecoder(Presence)
+_FLOAT = struct.Struct(">f")
 
 
 @dataclass(frozen=True, slots=True)
 class PresenceSettings:
-    """Constant part of this node's record. Texts that are too long are cut."""
+    """The constant part of this node's record. Overlong texts are truncated."""
 
     mode: ClassVar[str] = "presence"
 
@@ -88,10 +92,7 @@ class PresenceSettings:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """Last record of a member, from `since` (seconds of the driver's clock).
-
-    `value`: of `metric`, None: unknown.
-    """
+    """A member's decoded record, created at `since` on the driver's clock."""
 
     peer: PeerId
     name: str
@@ -118,15 +119,13 @@ class _Record:
 
 
 @dataclass(slots=True)
-class _Side:
-    """Exchange of records with a linked peer."""
-
-    asked: int = 0  # digests since its last message about presence
-    answered: float = -math.inf
+class _PeerState:
+    unanswered: int = 0  # Version vectors sent since the peer's last message.
+    answered_at: float = -math.inf
 
 
 class PresenceMode(LearningMode):
-    """Presence of one node, and the records of others (a `LearningMode`)."""
+    """Publishes this node's presence, and collects that of the other members."""
 
     messages: frozenset[type] = frozenset({RecordVersionVector, Records})
     events: frozenset[type] = frozenset({ModelEvaluated})
@@ -134,189 +133,169 @@ class PresenceMode(LearningMode):
     def __init__(self, settings: PresenceSettings, context: ModeContext) -> None:
         self._context = context
         self._limits = context.limits
-        self._about = settings
-        self._records: dict[PeerId, _Record] = {}  # of others
-        self._sides = defaultdict[PeerId, _Side](_Side)
-        self._tested = ModelEvaluated(0, None)
-        self._exchange = RecordExchange(RecordKind.PRESENCE, TAG_BYTES, self._held)
-        self._number = 0  # of our last record
-        self._own = self._new_record(context.now)
-        self._next = context.now + self._exchange_s
+        self._settings = settings
+        self._records: dict[PeerId, _Record] = {}  # Other members only.
+        self._peers = defaultdict[PeerId, _PeerState](_PeerState)
+        self._evaluation = ModelEvaluated(0, None)
+        self._exchange = RecordExchange(RecordKind.PRESENCE, TAG_BYTES, self._records_for)
+        self._number = 0  # Of our latest record.
+        self._local = self._new_record(context.now)
+        self._next_exchange_at = context.now + self._exchange_s
 
     @property
     def _exchange_s(self) -> float:
         return max(self._limits.presence_s_min, self._limits.presence_s * (len(self._records) + 1))
 
-    # --- our own record ---------------------------------------------------------------------------
+    # Our own record
 
-    def _present(self) -> Presence:
-        """Return our record as it would be now."""
-        me = self._context.identity.peer
-        about = self._about
-        model = self._context.model
-        value = b"" if self._tested.value is None else struct.pack(">f", self._tested.value)
-        links = b"".join(_tag(peer) for peer in sorted(self._context.active)[:LINKS_MAX])
-        age = max(model.age, self._tested.age)
-        lasts_s = min(round(GONE * self._exchange_s), 86_400)
-        name = truncate_text(about.name, NAME_BYTES_MAX)
-        metric = truncate_text(about.metric, METRIC_BYTES_MAX)
+    def _current_presence(self) -> Presence:
+        evaluation = self._evaluation
+        neighbors = sorted(self._context.active)[:LINKS_MAX]
         return Presence(
-            author=me,
+            author=self._context.identity.peer,
             number=self._number,
-            lasts_s=lasts_s,
-            name=name,
-            age=age,
-            metric=metric,
-            value=value,
-            version=truncate_text(about.version, VERSION_BYTES_MAX),
-            links=links,
+            lasts_s=min(round(EXPIRY * self._exchange_s), LIFETIME_S_MAX),
+            name=truncate_text(self._settings.name, NAME_BYTES_MAX),
+            age=max(self._context.model.age, evaluation.age),
+            metric=truncate_text(self._settings.metric, METRIC_BYTES_MAX),
+            value=b"" if evaluation.value is None else _FLOAT.pack(evaluation.value),
+            version=truncate_text(self._settings.version, VERSION_BYTES_MAX),
+            links=b"".join(_tag(peer) for peer in neighbors),
         )
 
     def _new_record(self, now: float) -> _Record:
         self._number = min(self._number + 1, NUMBER_MAX)
-        one = self._present()
-        return _Record(
-            one,
-            sign_record(self._context.identity, RecordKind.PRESENCE, self._context.scope, one),
-            now,
+        presence = self._current_presence()
+        signed = sign_record(
+            self._context.identity, RecordKind.PRESENCE, self._context.scope, presence
         )
+        return _Record(presence, signed, since=now)
 
-    def _renew(self, now: float) -> None:
-        """Renew our record when the model has news, or peers would soon drop it.
+    def _refresh(self, now: float) -> None:
+        """Sign a new record if the model has changed or the old record will expire soon.
 
         Links change too often to be a reason.
         """
-        old = self._own.presence
-        new = self._present()
-        passed_s = now - self._own.since
-        first_test = new.value and not old.value
-        news = (new.age, new.value) != (old.age, old.value)
+        old = self._local.presence
+        new = self._current_presence()
+        age_s = now - self._local.since
+        is_first_evaluation = new.value and not old.value
+        has_changed = (new.age, new.value) != (old.age, old.value)
         if (
-            passed_s >= old.lasts_s * UNCHANGED / GONE
-            or first_test
-            or (news and passed_s >= CHANGED * self._exchange_s)
+            age_s >= old.lasts_s * REFRESH_UNCHANGED / EXPIRY
+            or is_first_evaluation
+            or (has_changed and age_s >= REFRESH_CHANGED * self._exchange_s)
         ):
-            self._own = self._new_record(now)
+            self._local = self._new_record(now)
 
-    # --- time and peers ---------------------------------------------------------------------------
+    # Time and peers
 
     @property
     def deadline(self) -> float:
         """Time of the next exchange; infinite without active peers."""
-        return self._next if self._context.active else math.inf
+        return self._next_exchange_at if self._context.active else math.inf
 
     def tick(self, turn: Turn) -> None:
-        """Drop expired records, and ask one peer for news."""
-        if turn.now < self._next:
+        """Drop expired records, and reconcile with one peer."""
+        if turn.now < self._next_exchange_at:
             return
-        for author in [
-            author
-            for author, one in self._records.items()
-            if turn.now - one.since >= one.presence.lasts_s
+        for author, record in list(self._records.items()):
+            if turn.now - record.since >= record.presence.lasts_s:
+                del self._records[author]
+        self._next_exchange_at = turn.now + self._exchange_s
+        if peers := [
+            peer for peer in self._context.active if self._peers[peer].unanswered < UNANSWERED_MAX
         ]:
-            del self._records[author]
-        self._next = turn.now + self._exchange_s
-        if peers := [peer for peer in self._context.active if self._sides[peer].asked < SILENT_MAX]:
-            self._ask(self._context.randomness.choice(peers), turn)
+            self._start_exchange(self._context.randomness.choice(peers), turn)
 
-    def _ask(self, peer: PeerId, turn: Turn) -> None:
-        self._renew(turn.now)
-        self._sides[peer].asked += 1
-        self._exchange.ask(peer, turn)
+    def _start_exchange(self, peer: PeerId, turn: Turn) -> None:
+        self._refresh(turn.now)
+        self._peers[peer].unanswered += 1
+        self._exchange.start(peer, turn)
 
-    def _held(self, peer: PeerId) -> dict[bytes, Held]:
-        every = (*self._records.items(), (self._context.identity.peer, self._own))
+    def _records_for(self, peer: PeerId) -> dict[bytes, VersionedRecord]:
+        records = (*self._records.items(), (self._context.identity.peer, self._local))
         return {
-            _tag(author): Held(one.signed, one.presence.number, one.since) for author, one in every
+            _tag(author): VersionedRecord(record.signed, record.presence.number, record.since)
+            for author, record in records
         }
 
     def peer_active(self, link: Link, turn: Turn) -> None:
-        """Exchange records at once with a peer that we have dialed, so that newcomers are soon
-        known.
-        """
-        if link.peer not in self._sides and link.dialed:
-            self._ask(link.peer, turn)
+        """Reconcile at once with a peer that we dialed, so that newcomers appear quickly."""
+        if link.peer not in self._peers and link.dialed:
+            self._start_exchange(link.peer, turn)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
         """Forget the link; the peer's record stays until it expires."""
-        self._sides.pop(peer, None)
+        self._peers.pop(peer, None)
 
     def exclude(self, peer: PeerId, turn: Turn) -> None:
         """Drop the record of a peer that is no longer a member."""
         self._records.pop(peer, None)
 
-    # --- events and messages ----------------------------------------------------------------------
+    # Events and messages
 
     def on_event(self, event: Event, turn: Turn) -> None:
-        """Keep the result of the model's test for our record."""
+        """Store the latest evaluation for our next record."""
         assert isinstance(event, ModelEvaluated)
-        self._tested = event
+        self._evaluation = event
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
-        """Answer a digest, or take records.
-
-        Raises RemoteError for a record that its author didn't sign.
-        """
-        side = self._sides[link.peer]
-        asked = side.asked
-        side.asked = 0
+        state = self._peers[link.peer]
+        unanswered = state.unanswered
+        state.unanswered = 0
         match message:
-            case RecordVersionVector(RecordKind.PRESENCE, marks) if (
-                turn.now - side.answered >= self._limits.presence_s_min / 2
+            case RecordVersionVector(RecordKind.PRESENCE, versions) if (
+                turn.now - state.answered_at >= self._limits.presence_s_min / 2
             ):
-                side.answered = turn.now  # the answer may take 7 KB
-                self._renew(turn.now)
-                self._exchange.answer(link.peer, marks, turn, TOLD_MAX)
+                state.answered_at = turn.now  # Limited, because an answer can take 7 KB.
+                self._refresh(turn.now)
+                self._exchange.answer(link.peer, versions, turn, limit=RECORDS_PER_ANSWER)
             case Records(RecordKind.PRESENCE, records, wanted):
-                if asked and wanted:  # else a peer could make us send much for a few bytes
-                    self._exchange.send_wanted(link.peer, wanted, turn, TOLD_MAX)
+                if unanswered and wanted:  # Otherwise a few bytes could make us send many.
+                    self._exchange.send_wanted(link.peer, wanted, turn, limit=RECORDS_PER_ANSWER)
                 for signed in records:
-                    self._take(link, signed, turn)
+                    self._add_record(link, signed, turn)
 
-    def _take(self, link: Link, signed: SignedRecord, turn: Turn) -> None:
-        """Keep a record if it is new.
-
-        Raises RemoteError when it is malformed, or its author didn't sign it.
-        """
-        one = _PRESENCE.unpack(signed.body, self._limits)
-        mine = one.author == self._context.identity.peer
-        known = self._own if mine else self._records.get(one.author)
-        if known is not None and one.number <= known.presence.number:
+    def _add_record(self, link: Link, signed: SignedRecord, turn: Turn) -> None:
+        """Store a record if it is new. Raise `RemoteError` if it is malformed or forged."""
+        presence = _DECODER.unpack(signed.body, self._limits)
+        is_local = presence.author == self._context.identity.peer
+        known = self._local if is_local else self._records.get(presence.author)
+        if known is not None and presence.number <= known.presence.number:
             return
-        # Once the table is full, the oldest author without a link makes room for one with a link to
-        # us
+        # In a full table, a connected member replaces the oldest presence that is not connected.
         has_room = len(self._records) + 1 < self._limits.members_max or (
-            one.author in self._sides and bool(self._unlinked)
+            presence.author in self._peers and bool(self._unlinked)
         )
         if (
-            signed.age_s >= one.lasts_s
-            or one.author not in self._context.members
-            or not (mine or known or has_room)
+            signed.age_s >= presence.lasts_s
+            or presence.author not in self._context.members
+            or not (is_local or known or has_room)
         ):
             return
-        link.charge(turn.now, self._limits)  # a signature costs us as much as a frame
+        link.charge(turn.now, self._limits)  # A signature check costs as much as a frame.
         check_record(
             signed,
-            one.author,
+            presence.author,
             RecordKind.PRESENCE,
             self._context.scope,
             self._context.identity.verify,
         )
-        if mine:  # from before our last start: continue from its number
-            self._number = one.number
-            self._own = self._new_record(turn.now)
+        if is_local:  # It predates our restart, so continue above its number.
+            self._number = presence.number
+            self._local = self._new_record(turn.now)
         else:
-            self._records[one.author] = _Record(one, signed, turn.now - signed.age_s)
+            self._records[presence.author] = _Record(presence, signed, turn.now - signed.age_s)
             if len(self._records) >= self._limits.members_max:
-                del self._records[
-                    min(self._unlinked, key=lambda other: (self._records[other].since, other))
-                ]
+                oldest = min(self._unlinked, key=lambda other: (self._records[other].since, other))
+                del self._records[oldest]
 
     @property
     def _unlinked(self) -> list[PeerId]:
-        return [author for author in self._records if author not in self._sides]
+        return [author for author in self._records if author not in self._peers]
 
-    # --- status -----------------------------------------------------------------------------------
+    # Status
 
     def status(self) -> PresenceStatus:
         """Return the last records of the other members."""
@@ -326,7 +305,8 @@ class PresenceMode(LearningMode):
         }
         return PresenceStatus(
             tuple(
-                _member(one.presence, one.since, peers) for _, one in sorted(self._records.items())
+                _to_member(record.presence, record.since, peers)
+                for _, record in sorted(self._records.items())
             )
         )
 
@@ -335,21 +315,23 @@ def _tag(peer: PeerId) -> bytes:
     return peer[:TAG_BYTES]
 
 
-def _member(one: Presence, since: float, peers: dict[bytes, PeerId]) -> Member:
-    """Convert a record for people. `peers`: the members by tag, as far as we know."""
-    tags = (one.links[at : at + TAG_BYTES] for at in range(0, len(one.links), TAG_BYTES))
-    links = tuple(peers[tag] for tag in tags if tag in peers)
-    value = (
-        struct.unpack(">f", one.value)[0] if len(one.value) == struct.calcsize(">f") else math.nan
-    )
-    known = value if math.isfinite(value) else None
+def _unpack_value(data: bytes) -> float | None:
+    if len(data) != _FLOAT.size:
+        return None
+    value: float = _FLOAT.unpack(data)[0]
+    return value if math.isfinite(value) else None
+
+
+def _to_member(presence: Presence, since: float, peers_by_tag: dict[bytes, PeerId]) -> Member:
+    links = presence.links
+    tags = [links[offset : offset + TAG_BYTES] for offset in range(0, len(links), TAG_BYTES)]
     return Member(
-        peer=one.author,
-        name=one.name,
-        age=one.age,
-        metric=one.metric,
-        value=known,
-        version=one.version,
-        links=links,
+        peer=presence.author,
+        name=presence.name,
+        age=presence.age,
+        metric=presence.metric,
+        value=_unpack_value(presence.value),
+        version=presence.version,
+        links=tuple(peers_by_tag[tag] for tag in tags if tag in peers_by_tag),
         since=since,
     )

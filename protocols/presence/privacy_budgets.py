@@ -1,15 +1,13 @@
-"""Budgets: members keep the record of what each private member has spent, so that a restored backup
-can't spend it again.
+"""Replicate privacy budgets, so that a node restored from a backup cannot spend its budget twice.
 
-A private node sends its signed record before each update. All members pass records on, and keep
-them with their checkpoints. At each start a private node holds its training until a peer has
-answered. A record of an earlier start that has more steps than the node knows of is counted, also
-if it comes late. Two records of each author are kept, so that the record of a restored node doesn't
-replace the record that it has yet to hear.
+A node that trains with differential privacy sends a signed record of its steps before each update.
+All members pass these records on and store them with their checkpoints. At each start, such a node
+suspends training (`ModelState.is_held`) until a peer has answered. Steps from an earlier run that
+the node did not know of are counted, even if their record arrives late, but only if the node itself
+signed that record.
 
-Owns the table of records, and `ModelState.is_held`. It is a `LearningMode` that learns nothing, and
-sends nothing in a swarm without a private member. Must never count a record that this node didn't
-sign.
+Two records are kept per author, so that a restored node's new record does not replace the one that
+it has yet to receive. In a swarm without private members, this mode sends nothing.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
-from p2pnode.protocols.membership.record_exchange import Held, RecordExchange
+from p2pnode.protocols.membership.record_exchange import RecordExchange, VersionedRecord
 from p2pnode.protocols.wire.fields import Cap, RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
@@ -52,16 +50,17 @@ from p2pnode.protocols.wire.signatures import check_record, sign_record
 KIND = RecordKind.PRIVACY_BUDGET
 KEY_BYTES = 4
 STEPS_MAX = (1 << 32) - 1
-KEPT = 2  # records of an author
-SETTLE_S = 2.0  # after the first answer, for those of other peers (guess)
-ASK_S = 1.0  # between two counts while the node waits: a user's loop makes steps meanwhile
+RECORDS_PER_AUTHOR = 2
+SETTLE_S = 2.0  # After the first peer's answer, wait this long for others. Not tuned.
+ACCOUNT_INTERVAL_S = 1.0  # A custom loop keeps stepping while the node waits, so count repeatedly.
+# Records count against a link's rate limit as one frame per this many records or bytes.
+RECORDS_PER_CHARGE = 4
+BYTES_PER_CHARGE = 1024
 
 
 @dataclass(frozen=True, slots=True)
 class PrivacyBudgetRecord:
-    """Record of `author` at its start number `start`: all its steps, and their `epsilon` in
-    thousandths.
-    """
+    """All steps that `author` knew of in run `start`, and their `epsilon` in thousandths."""
 
     author: PeerId
     start: int
@@ -70,21 +69,21 @@ class PrivacyBudgetRecord:
 
     @property
     def key(self) -> bytes:
-        """Name of the record in marks."""
+        """The record's key in version vectors."""
         return sha256(self.author + self.start.to_bytes(8, "big")).digest()[:KEY_BYTES]
 
     @property
     def steps(self) -> int:
-        """Number of all steps: higher in a newer record."""
+        """The total number of steps, which serves as the record's version."""
         return min(STEPS_MAX, count_steps(self.history))
 
 
-_BUDGET = RecordDecoder(PrivacyBudgetRecord)
+_DECODER = RecordDecoder(PrivacyBudgetRecord)
 
 
 @dataclass(frozen=True, slots=True)
 class PrivacyBudgetSettings:
-    """State of this node's budget at its start; None if it isn't private."""
+    """The privacy that this node had spent at startup, or None if it is not private."""
 
     mode: ClassVar[str] = "budgets"
 
@@ -93,9 +92,12 @@ class PrivacyBudgetSettings:
 
 @dataclass(frozen=True, slots=True)
 class PrivacyBudgetStatus:
-    """State of this node's budget, if any.
+    """Status of privacy budgets.
 
-    `waits`: for a peer's answer. `epsilons`: spent by private members.
+    Attributes:
+        spent: This node's own, or None if it is not private.
+        waits: True while training waits for a peer's answer or for a recount.
+        epsilons: The epsilon that each private member has spent.
     """
 
     spent: PrivacySpent | None
@@ -104,7 +106,7 @@ class PrivacyBudgetStatus:
 
 
 class PrivacyBudgetMode(LearningMode):
-    """Budget of one node, and the records of all private members (a `LearningMode`)."""
+    """Enforces this node's privacy budget, and stores the records of all private members."""
 
     messages: frozenset[type] = frozenset({RecordVersionVector, Records})
     events: frozenset[type] = frozenset({PrivacySpent, Trained, TrainedLocally})
@@ -116,195 +118,186 @@ class PrivacyBudgetMode(LearningMode):
         self._spent = settings.spent
         # By author and start.
         self._records: dict[PeerId, dict[int, tuple[PrivacyBudgetRecord, SignedRecord]]] = {}
-        self._exchange = RecordExchange(KIND, KEY_BYTES, self._held)
-        self._heard: StepHistory = ()  # our steps, by the records of earlier starts
-        # The trainer hasn't counted all of them; a request awaits its answer.
-        self._lacks = self._asking = False
-        self._asked = set[PeerId]()  # peers that may want records, once
-        # When the marks of a linked peer were last answered.
-        self._answered: dict[PeerId, float] = {}
-        self._waits = settings.spent is not None
-        self._heard_at = math.inf
-        self._ask_at = self._exchange_at = context.now
-        self._changed_at = math.inf  # of `is_held`, until the other modes have had a tick
-        self._greeted = set[PeerId]()
+        self._exchange = RecordExchange(KIND, KEY_BYTES, self._records_for)
+        self._reported: StepHistory = ()  # Our own steps, according to records of earlier runs.
+        self._has_unaccounted_steps = False  # The trainer has not counted all reported steps.
+        self._awaits_peers = settings.spent is not None
+        self._first_answer_at = math.inf
+        self._is_accounting = False  # An `AccountPrivacy` request is pending.
+        self._account_at = context.now
+        self._exchange_at = context.now
+        self._changed_at = math.inf  # When `is_held` changed, until the other modes have ticked.
+        self._greeted: set[PeerId] = set()
+        self._may_request: set[PeerId] = set()  # Each may request records once.
+        self._answered_at: dict[PeerId, float] = {}  # When we last answered each peer's vector.
         for signed in context.saved.budgets:
-            with suppress(RemoteError):  # of another model
-                self._take(signed)
-        self._hold(context.now)
+            with suppress(RemoteError):  # It was signed for another schema.
+                self._add_record(signed)
+        self._update_hold(context.now)
 
     @property
     def _is_unsure(self) -> bool:
-        return self._waits or self._lacks
+        return self._awaits_peers or self._has_unaccounted_steps
 
-    def _hold(self, now: float) -> None:
-        if self._spent is not None and self._heard:
-            self._lacks = count_steps(
-                merge_histories(self._spent.history, self._heard)
-            ) > count_steps(self._spent.history)
-        is_held = self._is_unsure or (self._spent is not None and self._spent.is_over)
+    def _update_hold(self, now: float) -> None:
+        """Stop training while the budget is spent or uncertain, and resume it otherwise."""
+        spent = self._spent
+        if spent is not None and self._reported:
+            all_steps = count_steps(merge_histories(spent.history, self._reported))
+            self._has_unaccounted_steps = all_steps > count_steps(spent.history)
+        is_held = self._is_unsure or (spent is not None and spent.is_over)
         if is_held != self._context.model.is_held:
             self._context.model.is_held = is_held
             self._changed_at = now
 
-    def _held(self, peer: PeerId) -> dict[bytes, Held]:
+    def _records_for(self, peer: PeerId) -> dict[bytes, VersionedRecord]:
         return {
-            one.key: Held(signed, one.steps)
-            for starts in self._records.values()
-            for one, signed in starts.values()
+            record.key: VersionedRecord(signed, record.steps)
+            for by_start in self._records.values()
+            for record, signed in by_start.values()
         }
 
     @property
     def deadline(self) -> float:
-        """Time of the next exchange of records, or of the next request to the trainer."""
-        ask_at = self._ask_at if self._is_unsure and not self._asking else math.inf
-        return min(
-            self._changed_at,
-            ask_at,
-            self._exchange_at if self._exchanges and self._context.active else math.inf,
-        )
+        deadline = self._changed_at
+        if self._is_unsure and not self._is_accounting:
+            deadline = min(deadline, self._account_at)
+        if self._has_records and self._context.active:
+            deadline = min(deadline, self._exchange_at)
+        return deadline
 
     @property
-    def _exchanges(self) -> bool:
+    def _has_records(self) -> bool:
         return bool(self._records) or self._spent is not None
 
     def tick(self, turn: Turn) -> None:
-        """Have the trainer count, and compare records with one peer."""
+        """Request a recount from the trainer, and reconcile records with one peer, if due."""
         self._changed_at = math.inf
-        if not self._asking and turn.now >= self._ask_at and self._is_unsure:
-            self._asking = True
-            turn.add(AccountPrivacy(self._heard))
-        if self._exchanges and self._context.active and turn.now >= self._exchange_at:
-            authors = 0 if self._waits else len(self._records)
+        if not self._is_accounting and turn.now >= self._account_at and self._is_unsure:
+            self._is_accounting = True
+            turn.add(AccountPrivacy(self._reported))
+        if self._has_records and self._context.active and turn.now >= self._exchange_at:
+            authors = 0 if self._awaits_peers else len(self._records)
             self._exchange_at = turn.now + max(
                 self._limits.presence_s_min, self._limits.presence_s * authors
             )
-            self._ask(self._context.randomness.choice(list(self._context.active)), turn)
+            self._start_exchange(self._context.randomness.choice(list(self._context.active)), turn)
 
-    def _ask(self, peer: PeerId, turn: Turn) -> None:
-        self._asked.add(peer)
-        self._exchange.ask(peer, turn)
+    def _start_exchange(self, peer: PeerId, turn: Turn) -> None:
+        self._may_request.add(peer)
+        self._exchange.start(peer, turn)
 
     def peer_active(self, link: Link, turn: Turn) -> None:
         """Compare records with a new peer."""
-        if link.peer not in self._greeted and self._exchanges:
+        if link.peer not in self._greeted and self._has_records:
             self._greeted.add(link.peer)
-            self._ask(link.peer, turn)
+            self._start_exchange(link.peer, turn)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
-        """Forget the link."""
-        self._answered.pop(peer, None)
+        self._answered_at.pop(peer, None)
         self._greeted.discard(peer)
-        self._asked.discard(peer)
+        self._may_request.discard(peer)
 
     def exclude(self, peer: PeerId, turn: Turn) -> None:
         """Drop the records of a peer that is no longer a member."""
         self._records.pop(peer, None)
 
     def on_event(self, event: Event, turn: Turn) -> None:
-        """Sign what is spent now, and tell all active peers before they get the update."""
+        """Sign the privacy spent so far, and send it to all active peers ahead of the update."""
         if isinstance(event, PrivacySpent):
-            self._asking = False
-            self._ask_at = turn.now + ASK_S
-            self._waits &= turn.now < self._heard_at + SETTLE_S
+            self._is_accounting = False
+            self._account_at = turn.now + ACCOUNT_INTERVAL_S
+            if turn.now >= self._first_answer_at + SETTLE_S:
+                self._awaits_peers = False
         spent = event.spent if isinstance(event, Trained | TrainedLocally) else event
         if not isinstance(spent, PrivacySpent):
             return
         before = self._spent
         self._spent = spent
-        self._hold(turn.now)
+        self._update_hold(turn.now)
         if before is None or before.history != spent.history:
-            own = PrivacyBudgetRecord(
+            record = PrivacyBudgetRecord(
                 self._me, self._context.start, math.ceil(1000 * spent.epsilon), spent.history
             )
-            self._keep(
-                own, signed := sign_record(self._context.identity, KIND, self._context.scope, own)
-            )
+            signed = sign_record(self._context.identity, KIND, self._context.scope, record)
+            self._store(record, signed)
             for peer in self._context.active:
-                self._exchange.send(peer, [Held(signed)], turn)
+                self._exchange.send(peer, [VersionedRecord(signed)], turn)
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
-        """Answer marks, or take records.
-
-        Raises RemoteError for a record that its author didn't sign.
-        """
         match message:
-            case RecordVersionVector(RecordKind.PRIVACY_BUDGET, marks) if self._may_answer(
-                link, turn.now
-            ):
-                self._exchange.answer(link.peer, marks, turn)
-                theirs = [Held(signed) for _, signed in self._records.get(link.peer, {}).values()]
-                # Whatever the marks say: a member can forge equal keys.
-                self._exchange.send(link.peer, theirs, turn)
-                turn.send(link.peer, Records(KIND, (), b""))  # the end of the answer
-            case Records(RecordKind.PRIVACY_BUDGET, records, wanted):
-                for _ in range(
-                    len(records) // 4 + sum(len(signed.body) for signed in records) // 1024
-                ):
-                    link.charge(turn.now, self._limits)
-                for signed in records:
-                    self._take(signed)
-                if wanted and link.peer in self._asked:
-                    self._asked.remove(link.peer)
-                    self._exchange.send_wanted(link.peer, wanted, turn)
-                elif not (records or wanted):
-                    self._heard_at = min(self._heard_at, turn.now)
-                self._hold(turn.now)
+            case RecordVersionVector(RecordKind.PRIVACY_BUDGET, versions):
+                if self._may_answer(link, turn.now):
+                    self._answer(link.peer, versions, turn)
+            case Records(RecordKind.PRIVACY_BUDGET):
+                self._on_records(link, message, turn)
+
+    def _answer(self, peer: PeerId, versions: bytes, turn: Turn) -> None:
+        self._exchange.answer(peer, versions, turn)
+        # Send the peer's own records regardless of its vector: a member can forge colliding keys.
+        records = [VersionedRecord(signed) for _, signed in self._records.get(peer, {}).values()]
+        self._exchange.send(peer, records, turn)
+        turn.send(peer, Records(KIND, (), b""))  # Marks the end of the answer.
+
+    def _on_records(self, link: Link, message: Records, turn: Turn) -> None:
+        size = sum(len(signed.body) for signed in message.records)
+        for _ in range(len(message.records) // RECORDS_PER_CHARGE + size // BYTES_PER_CHARGE):
+            link.charge(turn.now, self._limits)
+        for signed in message.records:
+            self._add_record(signed)
+        if message.wanted and link.peer in self._may_request:
+            self._may_request.remove(link.peer)
+            self._exchange.send_wanted(link.peer, message.wanted, turn)
+        elif not (message.records or message.wanted):
+            self._first_answer_at = min(self._first_answer_at, turn.now)
+        self._update_hold(turn.now)
 
     def _may_answer(self, link: Link, now: float) -> bool:
-        """Return True if the peer's last marks are long enough ago: an answer may be large."""
-        if now - self._answered.get(link.peer, -math.inf) < self._limits.presence_s_min / 2:
+        """Limit how often a peer gets an answer, because answers can be large."""
+        if now - self._answered_at.get(link.peer, -math.inf) < self._limits.presence_s_min / 2:
             return False
-        self._answered[link.peer] = now
+        self._answered_at[link.peer] = now
         return True
 
-    def _take(self, signed: SignedRecord) -> None:
-        """Keep a record if it is new.
-
-        Raises RemoteError when it is malformed, or its author didn't sign it.
-        """
-        one = _BUDGET.unpack(signed.body, self._limits)
+    def _add_record(self, signed: SignedRecord) -> None:
+        """Store a record if it is new. Raise `RemoteError` if it is malformed or forged."""
+        record = _DECODER.unpack(signed.body, self._limits)
+        author = record.author
         active = self._context.active
-        known = self._records.get(one.author, {}).get(one.start)
-        is_full = (
-            one.author not in self._records
-            and one.author != self._me
-            and len(self._records) >= self._limits.members_max
-        )
-        if (
-            (known and one.steps <= known[0].steps)
-            or one.author not in self._context.members
-            or (is_full and one.author not in active)
-        ):
+        known = self._records.get(author, {}).get(record.start)
+        if (known and record.steps <= known[0].steps) or author not in self._context.members:
             return
-        check_record(signed, one.author, KIND, self._context.scope, self._context.identity.verify)
-        if is_full:
-            del self._records[
-                next(author for author in reversed(self._records) if author not in active)
-            ]
-        if one.author == self._me:
-            self._heard = merge_histories(self._heard, one.history)
-        self._keep(one, signed)
+        is_new_author = author not in self._records and author != self._me
+        needs_eviction = is_new_author and len(self._records) >= self._limits.members_max
+        if needs_eviction and author not in active:
+            return
+        check_record(signed, author, KIND, self._context.scope, self._context.identity.verify)
+        if needs_eviction:
+            evicted = next(other for other in reversed(self._records) if other not in active)
+            del self._records[evicted]
+        if author == self._me:
+            self._reported = merge_histories(self._reported, record.history)
+        self._store(record, signed)
 
-    def _keep(self, one: PrivacyBudgetRecord, signed: SignedRecord) -> None:
-        starts = self._records.setdefault(one.author, {})
-        starts[one.start] = one, signed
-        if len(starts) > KEPT:
-            del starts[min(starts, key=lambda start: (starts[start][0].steps, start))]
+    def _store(self, record: PrivacyBudgetRecord, signed: SignedRecord) -> None:
+        by_start = self._records.setdefault(record.author, {})
+        by_start[record.start] = record, signed
+        if len(by_start) > RECORDS_PER_AUTHOR:
+            del by_start[min(by_start, key=lambda start: (by_start[start][0].steps, start))]
 
     def save(self, state: SavedState, now: float) -> SavedState:
         """Add the records to `state`."""
         return replace(
             state,
             budgets=tuple(
-                signed for starts in self._records.values() for _, signed in starts.values()
+                signed for by_start in self._records.values() for _, signed in by_start.values()
             ),
         )
 
     def status(self) -> PrivacyBudgetStatus:
         """Return this node's budget, and the epsilon of each private member."""
-        told = {
-            author: max(one.epsilon for one, _ in starts.values()) / 1000
-            for author, starts in self._records.items()
+        epsilons = {
+            author: max(record.epsilon for record, _ in by_start.values()) / 1000
+            for author, by_start in self._records.items()
         }
-        return PrivacyBudgetStatus(self._spent, self._is_unsure, told)
+        return PrivacyBudgetStatus(self._spent, self._is_unsure, epsilons)

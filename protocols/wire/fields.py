@@ -117,7 +117,7 @@ class RecordDecoder(Generic[T]):
         return record
 
 
-# --- one field ------------------------------------------------------------------------------------
+# One field
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from p2pnode.protocols.wire.identity import (
     Verify,
     verify,
 )
-from p2pnode.protocols.wire.messages import MARK_BYTES, RecordKind, Signature, SignedRecord
+from p2pnode.protocols.wire.messages import RECORD_TAG_BYTES, RecordKind, Signature, SignedRecord
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
 
 SWARM_ID_BYTES = 8
@@ -96,7 +96,7 @@ class Ban:
     by: PeerId
     secret: Annotated[bytes, Cap(SECRET_BYTES_MAX)] = field(repr=False)
     ends: Annotated[bytes, Cap(ENDS_MAX * END.size)]
-    kept: Annotated[bytes, Cap(KEPT_MAX * MARK_BYTES)]
+    kept: Annotated[bytes, Cap(KEPT_MAX * RECORD_TAG_BYTES)]
 
     def end_of(self, log: LogId) -> int:
         """Return how many entries of a log of the banned member count."""
@@ -109,7 +109,7 @@ class Ban:
         """Return True if a member that the banned one had admitted stays."""
         mark = short_hash(member)
         at = -1
-        while (at := self.kept.find(mark, at + 1)) % MARK_BYTES:
+        while (at := self.kept.find(mark, at + 1)) % RECORD_TAG_BYTES:
             if at < 0:
                 return False
         return True
@@ -146,7 +146,7 @@ KINDS: Mapping[type, RecordKind] = {
 
 def short_hash(data: bytes) -> bytes:
     """Return the short name of a record's body, or of a member."""
-    return sha256(data).digest()[:MARK_BYTES]
+    return sha256(data).digest()[:RECORD_TAG_BYTES]
 
 
 def swarm_id_of(creator: PeerId, number: bytes) -> bytes:

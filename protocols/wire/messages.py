@@ -34,14 +34,14 @@ HOPS_MAX = 16
 OFFER_BYTES_MAX = 512  # bytes that an author signs: 105 at most, written the short way
 RECORD_BYTES_MAX = 9 * 1024  # a ban of a member that had admitted a thousand others
 RECORDS_MAX = 24  # in one frame
-MARK_BYTES = 8  # of a record: the beginning of its key, and its number
-MARKS_BYTES_MAX = MARK_BYTES * 1024
+RECORD_TAG_BYTES = 8  # of a record: the beginning of its key, and its number
+RECORD_VECTOR_BYTES_MAX = RECORD_TAG_BYTES * 1024
 
 _CHUNK_HEADER = struct.Struct(">32sIB")  # digest, index, hashes in the proof
 CHUNK_FRAME_BYTES_MAX = 2 + _CHUNK_HEADER.size + PROOF_HASHES_MAX * DIGEST_BYTES + CHUNK_BYTES
 
 
-# --- declaring ------------------------------------------------------------------------------------
+# Declaring
 
 
 class Message:
@@ -108,7 +108,7 @@ Addresses = Annotated[tuple[Address, ...], Cap(lambda limits: limits.addresses_m
 Signature = Annotated[bytes, exactly(SIGNATURE_BYTES)]
 
 
-# --- links and membership -------------------------------------------------------------------------
+# Links and membership
 
 
 class CloseReason(IntEnum):
@@ -213,7 +213,7 @@ class Pong(Message):
     token: int
 
 
-# --- models ---------------------------------------------------------------------------------------
+# Models
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,7 +304,7 @@ class IdentityInUse(Message):
     """
 
 
-# --- blobs ----------------------------------------------------------------------------------------
+# Blobs
 
 
 @message(10)
@@ -364,7 +364,7 @@ class Chunk(Message):
         return cls(Digest(digest), index, bytes(data[_CHUNK_HEADER.size : start]), data[start:])
 
 
-# --- signed records -------------------------------------------------------------------------------
+# Signed records
 
 
 class RecordKind(IntEnum):
@@ -397,7 +397,7 @@ class Records(Message):
 
     kind: RecordKind
     records: Annotated[tuple[SignedRecord, ...], Cap(RECORDS_MAX)]
-    wanted: Annotated[bytes, Cap(MARKS_BYTES_MAX)]
+    wanted: Annotated[bytes, Cap(RECORD_VECTOR_BYTES_MAX)]
 
 
 @message(14)
@@ -408,4 +408,4 @@ class RecordVersionVector(Message):
     """
 
     kind: RecordKind
-    marks: Annotated[bytes, Cap(MARKS_BYTES_MAX)]
+    versions: Annotated[bytes, Cap(RECORD_VECTOR_BYTES_MAX)]

@@ -32,9 +32,9 @@ from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 from p2pnode.protocols.wire.messages import (
     HOPS_MAX,
     INDEX_MAX,
-    MARKS_BYTES_MAX,
     MESSAGES,
     RECORD_BYTES_MAX,
+    RECORD_VECTOR_BYTES_MAX,
     RECORDS_MAX,
     Bye,
     Chunk,
@@ -340,8 +340,8 @@ def _records() -> Iterator[tuple[str, bytes]]:
     for kind in (max(RecordKind) + 1, 255, -1):
         yield f"records of kind {kind}", packed(Records, [kind, [RECORD], b""])
         yield f"marks of kind {kind}", packed(RecordVersionVector, [kind, b""])
-    yield "too many marks", packed(RecordVersionVector, [1, bytes(MARKS_BYTES_MAX + 1)])
-    yield "too much wanted", packed(Records, [1, [], bytes(MARKS_BYTES_MAX + 1)])
+    yield "too many marks", packed(RecordVersionVector, [1, bytes(RECORD_VECTOR_BYTES_MAX + 1)])
+    yield "too much wanted", packed(Records, [1, [], bytes(RECORD_VECTOR_BYTES_MAX + 1)])
 
 
 def _scalars() -> Iterator[tuple[str, bytes]]:

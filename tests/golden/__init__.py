@@ -62,8 +62,8 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import (
     HOPS_MAX,
     INDEX_MAX,
-    MARK_BYTES,
-    MARKS_BYTES_MAX,
+    RECORD_TAG_BYTES,
+    RECORD_VECTOR_BYTES_MAX,
     RECORDS_MAX,
     Bye,
     Chunk,
@@ -165,7 +165,7 @@ def _members() -> dict[str, Message]:
         PEER, KEY.peer, bytes(range(100, 132)), END.pack(bytes(range(8)), 7), short_hash(KEY.peer)
     )
     ends = b"e" * ENDS_MAX * END.size
-    kept = b"k" * KEPT_MAX * MARK_BYTES
+    kept = b"k" * KEPT_MAX * RECORD_TAG_BYTES
     most, least = (
         Ban(PEER, KEY.peer, *rest)
         for rest in ((b"s" * SECRET_BYTES_MAX, ends, kept), (b"", b"", b""))
@@ -188,9 +188,11 @@ def _members() -> dict[str, Message]:
             tuple(sign_record(KEY, RecordKind.RENEWAL, swarm, one) for one in renewals),
             b"",
         ),
-        "records wanted": Records(RecordKind.ADMISSION, (), bytes(MARKS_BYTES_MAX)),
+        "records wanted": Records(RecordKind.ADMISSION, (), bytes(RECORD_VECTOR_BYTES_MAX)),
         "record marks": RecordVersionVector(ban, short_hash(b"one") + short_hash(b"other")),
-        "record marks full": RecordVersionVector(RecordKind.ADMISSION, b"\xff" * MARKS_BYTES_MAX),
+        "record marks full": RecordVersionVector(
+            RecordKind.ADMISSION, b"\xff" * RECORD_VECTOR_BYTES_MAX
+        ),
     }
 
 

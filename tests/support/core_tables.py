@@ -32,9 +32,9 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "active": (len(members.active), limits.active_view_max),
         "passive": (len(members.passive), limits.passive_view_max),
         "seeds": (len(members.address_book.seeds), limits.contacts_known_max),
-        "unheard": (len(members.address_book._unheard), limits.contacts_known_max),
+        "unheard": (len(members.address_book._unanswered_seeds), limits.contacts_known_max),
         "lost": (len(members.address_book.lost), limits.lost_max),
-        "met": (len(members.address_book._met), limits.contacts_known_max),
+        "met": (len(members.address_book._former_peers), limits.contacts_known_max),
         "pressing": (len(members._forced_dials), limits.dials_max),
         "round trips": (len(members.failure_detector.round_trips), limits.contacts_known_max),
         "pings": (
@@ -192,7 +192,7 @@ def presence_tables(core: Core) -> dict[str, tuple[int, int]]:
         return {}
     return {
         "members": (len(presence._records) + 1, limits.members_max),
-        "presence of": (len(presence._sides), limits.links_max),
+        "presence of": (len(presence._peers), limits.links_max),
     }
 
 

@@ -385,7 +385,7 @@ def test_cycles_keep_their_distance_and_settings_are_checked() -> None:
         {"cycle_s": -1},
         {"self_weight": 1.0},
     ):
-        with pytest.raises(ValueError, match="must be"):
+        with pytest.raises(ValueError, match=next(iter(wrong))):
             GossipSettings(**wrong)  # type: ignore[arg-type]
     for wrong in ({"schema": b"short"}, {"samples": -1}, {"samples": (1 << 48) + 1}):
         with pytest.raises(ValueError, match=r"digest|samples"):

@@ -95,14 +95,14 @@ def test_a_fixed_share_is_kept_whatever_ages_are() -> None:
 
 
 def test_a_merged_model_is_as_old_as_most_peers_say() -> None:
-    assert claims_of(900, 1010, 1100).merged(1000, [900, 1010, 1100], 20, 0) == 1020
-    assert claims_of(1200, 1300, 1100).merged(1000, [1200, 1300], 20, 0) == 1100
-    assert claims_of(5000, LIE, 5010).merged(20, [5000, LIE], 20, 0) == 5000, (
+    assert claims_of(900, 1010, 1100).merged_age(1000, [900, 1010, 1100], 20, 0) == 1020
+    assert claims_of(1200, 1300, 1100).merged_age(1000, [1200, 1300], 20, 0) == 1100
+    assert claims_of(5000, LIE, 5010).merged_age(20, [5000, LIE], 20, 0) == 5000, (
         "who is new, or was away"
     )
-    assert claims_of(1010).merged(1000, [1010], 20, 0) == 1010
-    assert claims_of(LIE).merged(1000, [LIE], 20, 0) == 1000 + CATCH_UP * 20
-    assert claims_of().merged(1000, [], 20, 0) == 1000
+    assert claims_of(1010).merged_age(1000, [1010], 20, 0) == 1010
+    assert claims_of(LIE).merged_age(1000, [LIE], 20, 0) == 1000 + CATCH_UP * 20
+    assert claims_of().merged_age(1000, [], 20, 0) == 1000
 
 
 def test_two_attackers_among_five_peers_make_nobody_old() -> None:
@@ -119,10 +119,10 @@ def test_two_attackers_among_five_peers_make_nobody_old() -> None:
 def test_who_has_believed_a_lie_is_as_young_as_the_others_again_once_it_hears_them() -> None:
     attackers = claims_of(LIE, LIE)
     all_ = claims_of(LIE, LIE, 100, 100, 100)
-    deceived = attackers.merged(20, [LIE, LIE], 20, 20)
+    deceived = attackers.merged_age(20, [LIE, LIE], 20, 20)
     assert deceived == LIE
-    assert all_.merged(deceived + 20, [100], 20, 40) == MUCH_OLDER * 100
-    assert all_.merged(5000, [100], 20, 4000) == 4000, "what it did itself it knows"
+    assert all_.merged_age(deceived + 20, [100], 20, 40) == MUCH_OLDER * 100
+    assert all_.merged_age(5000, [100], 20, 4000) == 4000, "what it did itself it knows"
 
 
 def test_only_the_latest_word_of_the_latest_peers_counts() -> None:

@@ -114,7 +114,7 @@ def test_node_with_empty_ledger_fetches_entries_from_before_a_ban() -> None:
     swarm.run(8)
     ban(swarm, 0)
     swarm.run(1)
-    known = swarm.cores[0]._roster.roster.held(RecordKind.BAN, identity(1).peer).values()
+    known = swarm.cores[0]._roster.roster.records_for(RecordKind.BAN, identity(1).peer).values()
     roster = roster_of(1, 2, 3, NEWCOMER)
     roster.add(RecordKind.BAN, [record.signed for record in known])
     settings = ScalarsSettings(CODE, cycle_s=2.0)

@@ -19,7 +19,7 @@ from p2pnode.protocols.api.effects import Dial
 from p2pnode.protocols.api.events import DialFailed
 from p2pnode.protocols.api.links import Link, new_link
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.membership.failure_detector import DOUBT_MAX, FailureDetector
+from p2pnode.protocols.membership.failure_detector import SILENCE_HEALTH_MAX, FailureDetector
 from p2pnode.protocols.membership.round_trip import RoundTrip
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -200,7 +200,7 @@ def test_when_everybody_falls_silent_it_may_be_us() -> None:
     lonely.silent.update(lonely.links)
     began = lonely.now
     assert lonely.run(1000.0) is not None
-    assert lonely.failure_detector.health == DOUBT_MAX
+    assert lonely.failure_detector.health == SILENCE_HEALTH_MAX
     assert DEAD_BEFORE_S < lonely.now - began < 2 * DEAD_BEFORE_S, (
         "or they are dead, all of them (seed 1179 of `swarm`)"
     )

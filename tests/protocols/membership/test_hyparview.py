@@ -70,7 +70,7 @@ def test_a_dialed_peer_that_never_says_hello_does_not_keep_a_dial() -> None:
 def test_a_graylisted_seed_is_redialed_with_backoff_and_does_not_keep_a_dial() -> None:
     bench = Bench(limits=replace(LAPTOP, dials_max=1))
     bench.do(ev.Join((address(1),)))
-    bench.core._scores.penalise(identity(1).peer, 1e6, 0.0)
+    bench.core._scores.penalize(identity(1).peer, 1e6, 0.0)
     for _ in range(6):
         asked = dials(bench.last) or dials(bench.wait(LAPTOP.redial_s_max))
         assert asked, "seeds are asked for ever"

@@ -29,7 +29,7 @@ B = identity(2).peer
 
 def test_points_halve_in_a_half_life() -> None:
     scores = PeerScores(LAPTOP)
-    scores.penalise(A, 80.0, 10.0)
+    scores.penalize(A, 80.0, 10.0)
     assert scores.points(A, 10.0) == 80.0
     assert scores.points(A, 10.0 + LAPTOP.penalty_half_life_s) == pytest.approx(40.0)
     assert scores.points(A, 0.0) == 80.0, "a clock that went back forgives nothing"
@@ -39,7 +39,7 @@ def test_points_halve_in_a_half_life() -> None:
 def test_the_line_is_crossed_once() -> None:
     scores = PeerScores(LAPTOP)
     for listed in (False, False, True, True):
-        scores.penalise(A, 40.0, 0.0)
+        scores.penalize(A, 40.0, 0.0)
         assert scores.graylisted(A, 0.0) == listed
     assert scores.graylisted(A, 0.0)
     assert not scores.graylisted(A, 2 * LAPTOP.penalty_half_life_s)
@@ -48,13 +48,13 @@ def test_the_line_is_crossed_once() -> None:
 
 def test_the_table_is_bounded_and_the_guilty_are_remembered() -> None:
     scores = PeerScores(replace(LAPTOP, scores_max=10))
-    scores.penalise(A, 100.0, 0.0)
+    scores.penalize(A, 100.0, 0.0)
     for number in range(100, 1100):
-        scores.penalise(identity(number).peer, 1.0 + number % 7, 0.0)
+        scores.penalize(identity(number).peer, 1.0 + number % 7, 0.0)
         assert len(scores._points) <= 10
     assert scores.graylisted(A, 0.0)
     for number in range(2000, 2011):
-        scores.penalise(identity(number).peer, 5.0, 100 * LAPTOP.penalty_half_life_s)
+        scores.penalize(identity(number).peer, 5.0, 100 * LAPTOP.penalty_half_life_s)
     assert scores.points(A, 0.0) == 0.0, "whoever is as good as new is forgotten"
 
 
@@ -86,7 +86,7 @@ def test_who_forges_or_says_two_things_is_kept_out_for_minutes(penalty: float) -
     nobody out.
     """
     scores = PeerScores(LAPTOP)
-    scores.penalise(A, penalty, 0.0)
+    scores.penalize(A, penalty, 0.0)
     assert scores.graylisted(A, 0.9 * LAPTOP.penalty_half_life_s)
 
 
@@ -97,7 +97,7 @@ def test_a_fault_with_a_long_reason_is_told_in_a_goodbye_that_can_be_read() -> N
     bench = Bench()
     bench.befriend(1)
     turn = Turn(bench.now)
-    bench.core._blame(
+    bench.core._penalize(
         identity(1).peer,
         RemoteError("model refused: " + "ö" * 300, 2 * LAPTOP.penalty_graylist),
         turn,

@@ -227,7 +227,9 @@ def test_names_that_a_banned_member_makes_up_under_old_dates_are_no_members_and_
     for name in (50, 51):
         swarm.put(ADMISSION, admission(identity(name).peer, invite, identity(1), 101))
         swarm.put(BAN, *ban_record(name, *range(2, 9)))
-        assert not swarm.roster.held(BAN, identity(name).peer), "nor does it learn the new key"
+        assert not swarm.roster.records_for(BAN, identity(name).peer), (
+            "nor does it learn the new key"
+        )
     assert swarm.members == {0, *range(2, 9)}
 
 

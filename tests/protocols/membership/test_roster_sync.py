@@ -12,7 +12,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.links import PENALTY_FLOOD
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.membership.roster_sync import SHUT_OUT, UNINVITED
+from p2pnode.protocols.membership.roster_sync import BANNED_TEXT, UNINVITED_TEXT
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -97,7 +97,9 @@ def test_who_is_banned_is_hung_up_on_and_the_others_are_told() -> None:
     (record,) = told(bench, 1, BAN)
     assert told(bench, 2, BAN) == [record]
     assert SECRET in record.body
-    assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, SHUT_OUT)], "it learns no more than that"
+    assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, BANNED_TEXT)], (
+        "it learns no more than that"
+    )
     assert [one.peer for one in Bench.of(fx.Hangup, effects)] == [OUT]
     assert recorded(effects) == [(OUT, True)]
     assert bench.core.status(0).banned == (OUT,)
@@ -123,7 +125,7 @@ def test_what_others_say_is_kept_and_passed_on_once() -> None:
     assert recorded(effects) == [(OUT, False)]
     assert told(bench, 2, BAN) == [record]
     assert not told(bench, 1, BAN)
-    assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, SHUT_OUT)]
+    assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, BANNED_TEXT)]
     for number in (1, 2):
         assert not bench.say(number, Records(BAN, (record,), b""))
 
@@ -133,7 +135,7 @@ def test_who_is_banned_is_not_let_in_again_nor_dialed_nor_named() -> None:
     bench.do(ev.BanPeers((OUT,), SECRET))
     bench.down(VICTIM)
     bench.up(VICTIM)
-    assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, SHUT_OUT)]
+    assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, BANNED_TEXT)]
     bench.down(VICTIM)
     bench.do(ev.Join((address(VICTIM),)))
     for hops in (0, 6):
@@ -238,7 +240,7 @@ def test_a_link_with_somebody_uninvited_ends() -> None:
     bench.say(1, Records(ADMISSION, (admission(21, at=50),), b""))
     assert identity(21).peer in bench.active, "as it has asked for"
     bench.wait(LAPTOP.hello_s_max + 1)
-    assert bench.said(20, bench.all)[-1] == Bye(CloseReason.FAULT, UNINVITED)
+    assert bench.said(20, bench.all)[-1] == Bye(CloseReason.FAULT, UNINVITED_TEXT)
 
 
 def test_somebody_uninvited_learns_no_secret_until_it_is_a_member() -> None:
@@ -337,7 +339,7 @@ def test_a_link_is_given_all_records_once() -> None:
     bench.open(1)
     bench.say(1, RecordVersionVector(ADMISSION, b""))
     assert len(told(bench, 1, ADMISSION)) == 5
-    keys = b"".join(bench.core._roster.roster.held(ADMISSION, identity(1).peer))
+    keys = b"".join(bench.core._roster.roster.records_for(ADMISSION, identity(1).peer))
     for message in (RecordVersionVector(ADMISSION, b""), Records(ADMISSION, (), keys)):
         assert not bench.say(1, message)
 

@@ -382,7 +382,7 @@ class Sources:
             silent = [
                 (p, len(f.sources[p].requested))
                 for f in self.transfers.fetching.values()
-                for p in f.silent(self.now)
+                for p in f.overdue_sources(self.now)
             ]
             stalled = self.transfers.tick(turn)
             self.silent |= {peer for peer, _ in silent}

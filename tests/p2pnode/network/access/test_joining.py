@@ -111,7 +111,9 @@ def meet(dialer: Access, listener: Access) -> bool:
     """Whether one comes in; then it hears who else is a member."""
     answer = listener.verify(dialer.peer, dialer.credentials(listener.peer))
     is_in = answer is not None and dialer.verify_reply(listener.peer, answer) == ""
-    for held in listener.roster.held(RecordKind.ADMISSION, dialer.peer).values() if is_in else ():
+    for held in (
+        listener.roster.records_for(RecordKind.ADMISSION, dialer.peer).values() if is_in else ()
+    ):
         take(dialer, held.signed)
     return is_in
 

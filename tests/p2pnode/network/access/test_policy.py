@@ -101,7 +101,7 @@ def take(member: Access, kind: RecordKind, records: list[SignedRecord]) -> None:
 def sync_roster(source: Access, *others: Access) -> None:
     """Copy the roster records of `source` to `others`."""
     for other, kind in itertools.product(others, MEMBERSHIP_DECODERS):
-        take(other, kind, [held.signed for held in source.roster.held(kind, other.peer).values()])
+        take(other, kind, [held.signed for held in source.roster.records_for(kind, other.peer).values()])
 
 
 def ban(member: Access, peer: PeerId, *others: Access) -> bytes:
@@ -385,10 +385,10 @@ def test_local_allow_overrides_ban_without_sharing_keys(clock: Clock) -> None:
     alice, bob, eve = members(clock, 3)
     bob.allow(eve.peer)
     secret = ban(alice, eve.peer, bob)
-    records = len(bob.roster.held(RecordKind.ADMISSION, alice.peer))
+    records = len(bob.roster.records_for(RecordKind.ADMISSION, alice.peer))
     assert meet(eve, bob)
     assert secret not in [key.encode() for key in eve.keyring.keys], "or it would walk in anywhere"
-    assert len(bob.roster.held(RecordKind.ADMISSION, alice.peer)) == records, (
+    assert len(bob.roster.records_for(RecordKind.ADMISSION, alice.peer)) == records, (
         "it is no member for that"
     )
     assert not meet(eve, alice)
