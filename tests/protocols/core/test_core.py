@@ -133,7 +133,7 @@ def test_a_node_alone_trains_on() -> None:
 def test_a_driver_that_breaks_its_promises_is_told(event: ev.Event) -> None:
     bench = Bench()
     bench.tick()
-    with pytest.raises(AssertionError, match="nobody"):
+    with pytest.raises(AssertionError, match="requested"):
         bench.do(event)
 
 

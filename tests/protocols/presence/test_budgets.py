@@ -103,7 +103,7 @@ def test_a_forged_record_costs_its_sender_and_not_the_budget() -> None:
     effects = bench.say(1, Records(KIND, (record(0, 5, 800, signer=1),), b""))
     assert PENALTY_SIGNATURE in [one.penalty for one in bench.of(fx.Report, effects)]
     assert not any(
-        one.heard for one in bench.of(fx.AccountPrivacy, bench.do(spent(100)) + bench.wait(2))
+        one.reported for one in bench.of(fx.AccountPrivacy, bench.do(spent(100)) + bench.wait(2))
     )
 
 

@@ -195,7 +195,7 @@ def test_a_peer_without_presence_is_soon_left_alone() -> None:
 
 def test_names_are_cut_between_characters() -> None:
     core = make_core(0, modes=(PresenceSettings("ä" * 40),))
-    assert core._modes[0]._own.presence.name == "ä" * (NAME_BYTES_MAX // 2)  # type: ignore[attr-defined]
+    assert core._modes[0]._local.presence.name == "ä" * (NAME_BYTES_MAX // 2)  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize("value", [b"", b"\x7f\xc0\x00\x00", b"abc"])
