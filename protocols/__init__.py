@@ -1,6 +1,5 @@
-"""Messages and decisions of a node. No I/O, no clock, no globals.
+"""The sans-IO protocol layer: deterministic code without I/O, clocks or global state.
 
-Plain deterministic Python: a driver passes events in and carries out the returned effects. The
-daemon (`p2pnode`) and the simulator (`simulations`) drive the very same code. Nothing in this
-package imports other packages of ours; `tests/project/test_house_rules.py` checks that.
+A driver passes events in and executes the returned effects. The daemon and the simulator drive the
+same code. This package imports no other top-level package of the project.
 """

@@ -1,15 +1,13 @@
-"""The contract between a core and a learning mode: gossip of models, a shared ledger, or a mode of
-your own.
+"""The interface between a core and a learning mode.
 
-A node learns in one or more *modes*. A core (`core/`) owns what all modes need: membership, links,
-the transfer of blobs, penalty points. It passes each mode a `ModeContext` at birth, then peers,
-messages and answers of the driver, and calls `tick` when its `deadline` has come. A mode answers
-with effects, in the turn that it is passed. `modes.py` lists all modes, and
-examples/extensions/random_walk.py is a small one.
+The core provides what all modes need: membership, links, blob transfers and penalties. It creates
+each mode with a `ModeContext`, passes it peers, messages and events, and calls `tick` at its
+deadline. The mode responds by adding effects to the given `Turn`.
 
-Owns these types and no logic. A mode must never wait, read a clock, or keep a turn. It raises a
-fault of the sender as `RemoteError` from `on_message`, and adds faults of others (an author, not
-the peer that forwarded it) to `Turn.faults`.
+A mode never waits, reads a clock or keeps a turn. To penalize the sender of a message, it raises
+`RemoteError` from `on_message`. To penalize another peer, it appends to `Turn.faults`.
+
+`modes.py` lists all modes, and examples/extensions/random_walk.py is a small example.
 """
 
 from __future__ import annotations
@@ -34,16 +32,20 @@ from p2pnode.protocols.wire.messages import Message
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModeContext:
-    """State that a core shares with its modes.
+    """The state that a core shares with its modes. Its tables are live.
 
-    The tables are live: a mode reads all of them and changes only the last four.
+    A mode may modify only `model`, `transfers`, `server` and `refs`.
 
-    `scope`: digests of swarm and schema, which all signatures are bound to. `samples`: the number
-    that this node trains on. `start`: number of this start of the node, higher than that of any
-    earlier start, as far as the node knows. `model_bytes_max`: the largest size of a model of this
-    schema. `active`: the peers to exchange messages with. `members`: the authors whose models and
-    entries count. `saved`: the state of the
-    last core; its ages are those of `now` (seconds of the driver's clock).
+    Attributes:
+        scope: The digests of the swarm and the schema, to which all signatures are bound.
+        samples: Number of local training samples.
+        model_bytes_max: The largest possible encoded model.
+        active: The peers with which to exchange messages.
+        members: The authors whose models and entries are accepted.
+        saved: The previous core's state, aged to `now`.
+        now: The time at which the core was created.
+        start: Identifies this run. As far as the node knows, earlier runs had lower numbers.
+        model: The local model. The mode that trains it keeps this up to date.
     """
 
     identity: Identity
@@ -57,31 +59,30 @@ class ModeContext:
     saved: SavedState
     now: float
     start: int
-    model: ModelState  # the node's present model; the mode that trains it keeps this up to date
+    model: ModelState
     transfers: Transfers
     server: BlobServer
     refs: BlobRefs
 
 
 class ModeSettings(Protocol):
-    """Settings of a mode: a frozen dataclass with a default for every field.
+    """A frozen dataclass with a default for every field.
 
-    `mode` is the mode's name for people. A field gets the value of the key that has its name in a
-    scenario or a config.
+    Each field is filled from the config or scenario key of the same name. `mode` is the mode's
+    name.
     """
 
     mode: ClassVar[str]
 
 
 class LearningMode(Protocol):
-    """Learning mode of one node, the base class of all.
+    """Base class of all modes. Methods that have a body are optional.
 
-    Methods with a body are for modes that need no more.
-
-    `messages`: the messages that this mode takes. `Want`, `Gone` and `Chunk` are answered by the
-    core first. `self_limited`: those of its messages whose rate it limits itself; all others count
-    as control frames of the peer. `events`: the answers of the driver, and commands of people, that
-    it takes.
+    Attributes:
+        messages: The message types to receive. The core handles `Want`, `Gone` and `Chunk` first.
+        self_limited: Those messages that are exempt from a link's rate limit, because the mode
+            limits them itself.
+        events: The event types to receive.
     """
 
     messages: frozenset[type]
@@ -90,39 +91,33 @@ class LearningMode(Protocol):
 
     @property
     def deadline(self) -> float:
-        """Earliest time at which `tick` has something to do (seconds; infinite: never)."""
+        """The earliest time at which `tick` has work to do; infinite if it has none."""
 
     def tick(self, turn: Turn) -> None:
-        """Do everything that is due. Called at any time; must leave a later `deadline`."""
+        """Do whatever is due. This may be called at any time, and must leave a later deadline."""
 
     def peer_active(self, link: Link, turn: Turn) -> None:
-        """Introduce this node to an active peer, once. Called repeatedly for the same peer."""
+        """Called when a peer is active, possibly several times for the same link."""
         return
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
-        """Forget the link to `peer`, which is gone."""
+        """Called when the link to `peer` is gone."""
         return
 
     def peer_at_fault(self, peer: PeerId, turn: Turn) -> None:
-        """Note that a frame of `peer` was refused, whatever its subject.
-
-        That may have ended a fetch and left room for others.
-        """
+        """Called after any invalid frame from `peer`, which may have ended a fetch."""
         return
 
     def exclude(self, peer: PeerId, turn: Turn) -> None:
-        """Drop all state of `peer`, which members have banned.
-
-        Called again after every change of members.
-        """
+        """Drop all state about a banned peer. This is repeated after each membership change."""
         return
 
     def objection(self, peer: PeerId) -> str:
-        """Return the reason why no link with `peer` is wanted; empty when there is none."""
+        """Return a reason to refuse links with `peer`, or an empty string."""
         return ""
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
-        """Process one of `messages`. Raises RemoteError when it isn't allowed."""
+        """Process one of `messages`. Raise `RemoteError` if it violates the protocol."""
 
     def on_event(self, event: Event, turn: Turn) -> None:
         """Process one of `events`."""
@@ -135,10 +130,8 @@ class LearningMode(Protocol):
         return
 
     def save(self, state: SavedState, now: float) -> SavedState:
-        """Return `state` with the state of this mode that has to survive a restart."""
+        """Return `state` with this mode's persistent state added."""
         return state
 
     def status(self) -> object:
-        """Return frozen data for people, metrics and checks, of a type of its own, by which
-        `CoreStatus.of` finds it.
-        """
+        """Return an immutable status record. `CoreStatus.of` looks it up by its type."""

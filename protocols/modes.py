@@ -1,9 +1,8 @@
-"""All modes that a node can learn in. A new one is a package and an entry here.
+"""The table of all modes. Adding a mode takes a package and an entry here.
 
-Owns what the rest of the program must know of a mode: its trainer's output, and the keys of the
-config that it uses. Classes are imported on demand, so that a command that only names modes starts
-quickly. The core calls modes in this order, so it is part of what a seed determines. Invitations
-contain a mode's place in `LEARNING_MODES`: new ones come last.
+Classes are imported lazily, so that commands that only name modes start quickly. The order matters:
+the core calls modes in this order, and invitations encode a mode as its index in `LEARNING_MODES`,
+so new modes go last.
 """
 
 from __future__ import annotations
@@ -20,15 +19,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Mode:
-    """Description of a mode.
+    """What the rest of the program needs to know about a mode.
 
-    `made_by`, `settings`: the places of its `LearningMode` and its `ModeSettings`.
-
-    `trains`: the trainer's output; empty for a mode that runs beside any other. `keys`: those keys
-    of the config that only some modes use.
+    Attributes:
+        implementation: Import path of its `LearningMode`.
+        settings: Import path of its `ModeSettings`.
+        trains: What the trainer produces. Empty for an auxiliary mode that runs beside any other.
+        keys: The mode-specific settings that it uses.
+        uses_optimizer: False if nodes learn from projected gradients alone.
     """
 
-    made_by: str
+    implementation: str
     settings: str
     trains: str = ""
     keys: frozenset[str] = frozenset()
@@ -36,79 +37,79 @@ class Mode:
 
     @property
     def exchanges_models(self) -> bool:
-        """Return True if nodes exchange models; else the model is the sum of a ledger's entries."""
+        """True if nodes exchange whole models, and False if the model is the sum of a ledger."""
         return self.trains == "models"
 
 
-_MERGES = frozenset({"merge", "encoding", "merge_tolerance", "local_steps", "evaluate_alone"})
-_HERE = "p2pnode.protocols"
+_MERGE_KEYS = frozenset({"merge", "encoding", "merge_tolerance", "local_steps", "evaluate_alone"})
+_PACKAGE = "p2pnode.protocols"
 MODES = {
-    # Before each update.
+    # First, so that a privacy budget record is sent ahead of each update.
     "budgets": Mode(
-        f"{_HERE}.presence.privacy_budgets:PrivacyBudgetMode",
-        f"{_HERE}.presence.privacy_budgets:PrivacyBudgetSettings",
+        f"{_PACKAGE}.presence.privacy_budgets:PrivacyBudgetMode",
+        f"{_PACKAGE}.presence.privacy_budgets:PrivacyBudgetSettings",
     ),
     "models": Mode(
-        f"{_HERE}.gossip.mode:GossipMode",
-        f"{_HERE}.gossip.settings:GossipSettings",
+        f"{_PACKAGE}.gossip.mode:GossipMode",
+        f"{_PACKAGE}.gossip.settings:GossipSettings",
         "models",
-        _MERGES | {"fan_out", "merge_inputs_max", "merge_momentum"},
+        _MERGE_KEYS | {"fan_out", "merge_inputs_max", "merge_momentum"},
     ),
     "sparse": Mode(
-        f"{_HERE}.ledger.mode:LedgerMode",
-        f"{_HERE}.ledger.settings:SparseSettings",
+        f"{_PACKAGE}.ledger.mode:LedgerMode",
+        f"{_PACKAGE}.ledger.settings:SparseSettings",
         "sparse",
         frozenset({"byzantine_max", "evaluate_alone"}),
     ),
     "scalars": Mode(
-        f"{_HERE}.ledger.mode:LedgerMode",
-        f"{_HERE}.ledger.settings:ScalarsSettings",
+        f"{_PACKAGE}.ledger.mode:LedgerMode",
+        f"{_PACKAGE}.ledger.settings:ScalarsSettings",
         "scalars",
         frozenset({"byzantine_max", "local_steps", "batch_entries", "batch_wait_s"}),
         uses_optimizer=False,
     ),
     "modest": Mode(
-        f"{_HERE}.modest.mode:ModestMode",
-        f"{_HERE}.modest.settings:ModestSettings",
+        f"{_PACKAGE}.modest.mode:ModestMode",
+        f"{_PACKAGE}.modest.settings:ModestSettings",
         "models",
-        _MERGES | {"trainers"},
+        _MERGE_KEYS | {"trainers"},
     ),
     "presence": Mode(
-        f"{_HERE}.presence.mode:PresenceMode", f"{_HERE}.presence.mode:PresenceSettings"
+        f"{_PACKAGE}.presence.mode:PresenceMode", f"{_PACKAGE}.presence.mode:PresenceSettings"
     ),
 }
-# Those that people choose from.
+# The modes that users choose from.
 LEARNING_MODES = {name: mode for name, mode in MODES.items() if mode.trains}
 
 
 def modes_using(key: str) -> tuple[str, ...]:
-    """Return the modes that use a key of the config; empty where all do."""
+    """Return the modes that use a mode-specific setting, or nothing for a general one."""
     return tuple(name for name, mode in LEARNING_MODES.items() if key in mode.keys)
 
 
 def make_settings(mode: str, options: Mapping[str, object]) -> ModeSettings:
-    """Return the settings of the mode named `mode`, with those of `options` that it has a field
-    for.
-    """
-    kind = find("mode", {name: spec.settings for name, spec in MODES.items()}, mode)
-    known = {field.name for field in fields(kind)}
-    settings: ModeSettings = kind(
+    """Build a mode's settings from those `options` for which it has a field."""
+    settings_type = find("mode", {name: spec.settings for name, spec in MODES.items()}, mode)
+    known = {field.name for field in fields(settings_type)}
+    settings: ModeSettings = settings_type(
         **{name: value for name, value in options.items() if name in known}
     )
     return settings
 
 
 def make_modes(settings: Sequence[Any], context: ModeContext) -> tuple[LearningMode, ...]:
-    """Create a mode for each of `settings`.
+    """Create one mode per settings object.
 
-    Raises ValueError for settings of no mode, and for two of the same mode.
+    Raises:
+        ValueError: Some settings belong to no mode, or two belong to the same one.
     """
-    given = {getattr(one, "mode", ""): one for one in settings}
-    if len(given.keys() & MODES.keys()) != len(settings):
+    by_name = {getattr(item, "mode", ""): item for item in settings}
+    if len(by_name.keys() & MODES.keys()) != len(settings):
         raise ValueError(
-            f"settings of one mode each are wanted, not {[type(one).__name__ for one in settings]}"
+            "expected settings for distinct, known modes, got "
+            f"{[type(item).__name__ for item in settings]}"
         )
-    places = {name: mode.made_by for name, mode in MODES.items()}
+    paths = {name: mode.implementation for name, mode in MODES.items()}
     return tuple(
-        find("mode", places, name)(given[name], context) for name in MODES if name in given
+        find("mode", paths, name)(by_name[name], context) for name in MODES if name in by_name
     )

@@ -1,10 +1,8 @@
-"""Lookup of interchangeable classes and functions by name: merge rules, model encodings, metric
-sinks.
+"""Look up interchangeable classes and functions by name.
 
-A registry is a mapping from names to places, such as `"FedAvg":
-"p2pnode.protocols.merging.mean:FedAvg"`. A place is imported on demand, so that a process without
-torch can name a rule that another process uses. Must never import a place that isn't written in a
-registry of our own.
+A registry maps names to import paths, as in `"FedAvg": "p2pnode.protocols.merging.mean:FedAvg"`.
+Imports are lazy, so a process without torch can name a rule that another process uses. Only paths
+from our own registries are imported, never paths from user or peer input.
 """
 
 from __future__ import annotations
@@ -16,19 +14,19 @@ from typing import Any
 
 
 def load(kind: str, registry: Mapping[str, str], name: str) -> Any:
-    """Create the object named `name`, without arguments. Errors as `check_name`."""
+    """Call the named class or function without arguments. See `check_name` for errors."""
     return find(kind, registry, name)()
 
 
 def find(kind: str, registry: Mapping[str, str], name: str) -> Any:
-    """Return the class or function that creates the object named `name`. Errors as `check_name`."""
+    """Import the named class or function. See `check_name` for errors."""
     check_name(kind, registry, name)
-    module, _, made_by = registry[name].partition(":")
-    return getattr(import_module(module), made_by)
+    module, _, attribute = registry[name].partition(":")
+    return getattr(import_module(module), attribute)
 
 
 def check_name(kind: str, registry: Mapping[str, str], name: str) -> None:
-    """Raise ValueError, with the known names, the nearest first, unless `name` is one."""
+    """Raise `ValueError` if `name` is unknown, listing the known names by similarity."""
     if name not in registry:
         nearest = sorted(
             registry, key=lambda known: -SequenceMatcher(None, name.lower(), known.lower()).ratio()

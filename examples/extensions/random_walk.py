@@ -8,10 +8,10 @@ with its author's signature. Source: Ormándi, Hegedűs and Jelasity 2013.
 2. Add it to `MODES` in `protocols/modes.py`:
 
     "random-walk": Mode(
-        f"{_HERE}.gossip.random_walk:RandomWalk",
-        f"{_HERE}.gossip.random_walk:RandomWalkSettings",
+        f"{_PACKAGE}.gossip.random_walk:RandomWalk",
+        f"{_PACKAGE}.gossip.random_walk:RandomWalkSettings",
         "models",
-        _MERGES,
+        _MERGE_KEYS,
     ),
 
 3. Run its contract test: `python -m pytest tests/protocols/test_learning_modes.py -k random-walk`

@@ -1,5 +1,4 @@
-"""The contract between a core and its driver: events in, effects out, settings at birth, state that
-outlives a process.
+"""The interface between a core and its driver: events, effects, settings and saved state.
 
-Owns frozen data and no decisions. A new driver needs nothing else of `protocols` but `core`.
+A driver needs only this package and `core`.
 """

@@ -1,7 +1,7 @@
-"""Effects: what a core asks its driver to do. Frozen data, no logic.
+"""Effects: what a core asks its driver to do.
 
-The driver carries them out in order and answers with events. It never waits for a peer: a frame
-that doesn't fit into the peer's bounded queue is dropped.
+The driver executes them in order and answers with events. It never waits for a peer: a frame that
+does not fit into the peer's bounded queue is dropped.
 """
 
 from __future__ import annotations
@@ -41,9 +41,7 @@ class Dial:
 
 @dataclass(frozen=True, slots=True)
 class Hangup:
-    """Close the link to `peer` after its queued frames have been sent, or after a short
-    deadline.
-    """
+    """Close the link once its queued frames are sent, or after a short deadline."""
 
     peer: PeerId
     reason: str
@@ -59,11 +57,9 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class SendBlob:
-    """Queue chunks `first` to `first + count - 1` of blob `digest` for `peer`, behind control
-    frames.
+    """Queue `count` chunks of a blob, starting at `first`, behind any control frames.
 
-    `p2pnode.protocols.transfer.transfers.blob_frames` makes the frames. A blob that the driver no
-    longer has is answered with `wire.Gone(digest)`.
+    `blob_frames` builds the frames. If the driver no longer has the blob, it sends `Gone` instead.
     """
 
     peer: PeerId
@@ -74,10 +70,9 @@ class SendBlob:
 
 @dataclass(frozen=True, slots=True)
 class WriteChunk:
-    """Keep a verified piece of blob `digest` (`size` bytes in all) at byte `offset`.
+    """Store a verified chunk at byte `offset` of a blob of `size` bytes.
 
-    `leaf`: its hash in the blob's Merkle tree, so that a whole blob can be served to others without
-    reading it once more.
+    `leaf` is the chunk's Merkle hash, so that the blob can be served without being read again.
     """
 
     digest: Digest
@@ -96,7 +91,7 @@ class Discard:
 
 @dataclass(frozen=True, slots=True)
 class StoreRecord:
-    """Keep a record of membership with the content `content`. `by_us`: this node has made it."""
+    """Store a membership record. `by_us` is True if this node signed it."""
 
     kind: RecordKind
     record: SignedRecord
@@ -106,10 +101,7 @@ class StoreRecord:
 
 @dataclass(frozen=True, slots=True)
 class AppendLedger:
-    """Keep these batches and proofs.
-
-    The core doesn't wait for it: peers can give back what a crash loses.
-    """
+    """Store batches and proofs. The core does not wait: peers restore what a crash loses."""
 
     batches: tuple[SignedBatch, ...]
     proofs: tuple[EquivocationProof, ...] = ()
@@ -123,29 +115,35 @@ class TrimLedger:
 
 
 class ReportKind(Enum):
-    """Subject of a `Report`; the driver turns these into log lines and counters."""
+    """The subject of a `Report`. The driver turns reports into log lines and counters."""
 
-    PEER_FAULT = "peer_fault"  # a peer broke the protocol; text gives the reason and the penalty
-    REFUSED = "refused"  # another swarm, schema or version: one sentence, the same on both sides
-    BANNED = "banned"  # a peer refuses this node because the swarm has banned it
-    OTHER_CLASSES = "other_classes"  # a peer has other names for some classes; learning goes on
-    JOINED = "joined"  # a peer entered our active view
-    LEFT = "left"  # a peer left our active view
-    COPIED = "copied"  # a peer reports another running node with our identity
-    # A peer takes this node's models for old ones, and they get higher numbers.
-    OUTDATED = "outdated"
-    MERGED = "merged"  # a merge was kept
-    MERGE_REFUSED = "merge_refused"  # a merge was computed but not kept
-    HARMFUL = "harmful"  # a member's models have caused merges to be refused again and again
-    TRANSFER_FAILED = "transfer_failed"  # a model could not be fetched from any peer
-    FORKED = "forked"  # an author signed two entries at one step; that log ends there
-    # The same ledger, another state: a bug or broken hardware, at one of the two nodes.
+    PEER_FAULT = "peer_fault"  # A peer broke the protocol.
+    REFUSED = "refused"  # The swarm, schema or version differs. Both sides report it.
+    BANNED = "banned"  # A peer refused this node because the swarm has banned it.
+    OTHER_CLASSES = "other_classes"  # A peer names some classes differently. Learning continues.
+    JOINED = "joined"  # A peer entered the active view.
+    LEFT = "left"  # A peer left the active view.
+    COPIED = "copied"  # Another running node has this node's identity.
+    OUTDATED = "outdated"  # A peer knew higher sequence numbers of this node, so they were raised.
+    MERGED = "merged"  # A merge was kept.
+    MERGE_REFUSED = "merge_refused"  # A merge was rolled back.
+    HARMFUL = "harmful"  # A member's models have repeatedly spoiled merges.
+    TRANSFER_FAILED = "transfer_failed"  # A blob could not be fetched from any peer.
+    FORKED = "forked"  # An author signed two entries for one position, which ends that log.
+    # Equal ledgers gave different sums: a bug, or faulty hardware on one side.
     DIVERGED = "diverged"
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Notice for people and metrics. `authors`: of the models that it is about."""
+    """A notice for logs and metrics.
+
+    Attributes:
+        text: For people only. Programs read the other fields.
+        penalty: The points given for a `PEER_FAULT`.
+        authors: The authors of the models concerned.
+        violation: The cause of a `PEER_FAULT`.
+    """
 
     kind: ReportKind
     peer: PeerId | None

@@ -1,7 +1,6 @@
-"""Events: everything that a core is told. Frozen data, no logic.
+"""Events: everything that a core learns about the outside world.
 
-A driver (daemon or simulator) turns the events of its world into these and passes them to
-`Core.handle(event, now)`, one at a time.
+The driver passes them to `Core.handle`, one at a time.
 """
 
 from __future__ import annotations
@@ -26,10 +25,7 @@ from p2pnode.protocols.wire.members import Invite
 
 @dataclass(frozen=True, slots=True)
 class PeerUp:
-    """Opening of an authenticated link to `peer`; `dialed` when we opened it.
-
-    At most one link a peer is up at a time.
-    """
+    """An authenticated link opened; `dialed` if we opened it. A peer has at most one link."""
 
     peer: PeerId
     address: str
@@ -38,7 +34,7 @@ class PeerUp:
 
 @dataclass(frozen=True, slots=True)
 class PeerDown:
-    """Loss of the link to `peer`, whichever side closed it."""
+    """The link to `peer` closed, on either side's initiative."""
 
     peer: PeerId
     reason: str
@@ -46,16 +42,14 @@ class PeerDown:
 
 @dataclass(frozen=True, slots=True)
 class IdentityShared:
-    """Refusal of another process that asked for a link with the identity of `peer`, which has
-    one.
-    """
+    """A second process tried to connect with the identity of a connected peer, and was refused."""
 
     peer: PeerId
 
 
 @dataclass(frozen=True, slots=True)
 class DialFailed:
-    """Failure of a `Dial` effect. `peer` is None when the dialed address named no peer id."""
+    """A `Dial` failed. `peer` is None if the address contained no peer id."""
 
     peer: PeerId | None
     addresses: tuple[str, ...]
@@ -64,7 +58,7 @@ class DialFailed:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One whole frame from `peer`."""
+    """A complete frame arrived from `peer`."""
 
     peer: PeerId
     data: bytes
@@ -72,33 +66,31 @@ class Frame:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Passing of the core's `deadline`, without another event."""
+    """The core's deadline passed without any other event."""
 
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Addresses (multiaddrs) of possible members, from a person or from discovery."""
+    """The user or discovery supplied multiaddrs of possible members."""
 
     addresses: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Reachable:
-    """Addresses at which this node can be dialed from now on (multiaddrs), the best first; a relay
-    or a router changed them.
-    """
+    """The multiaddrs at which this node can be dialed have changed. The best comes first."""
 
     addresses: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Request to say goodbye to all peers. The driver stops the core afterwards."""
+    """Close all links gracefully. The driver stops the core afterwards."""
 
 
 @dataclass(frozen=True, slots=True)
 class Admit:
-    """Proof by `peer` (its `ticket`) that it has this invitation, at Unix second `at`."""
+    """`peer` proved with `ticket` that it holds an invitation, at Unix time `at`."""
 
     peer: PeerId
     invite: Invite
@@ -108,10 +100,7 @@ class Admit:
 
 @dataclass(frozen=True, slots=True)
 class BanPeers:
-    """Ban of `peers` from the swarm by a person, for all members.
-
-    `secret`: the swarm's next key.
-    """
+    """The user banned `peers` from the whole swarm. `secret` is the swarm's next key."""
 
     peers: tuple[PeerId, ...]
     secret: bytes = field(repr=False)
@@ -119,9 +108,7 @@ class BanPeers:
 
 @dataclass(frozen=True, slots=True)
 class Renew:
-    """Renewal of the swarm by a person, at Unix second `at`; all members but `without` are
-    invited.
-    """
+    """The user created a replacement swarm at Unix time `at`, for all members except `without`."""
 
     invitation: str = field(repr=False)
     without: tuple[PeerId, ...]
@@ -130,18 +117,16 @@ class Renew:
 
 @dataclass(frozen=True, slots=True)
 class Allow:
-    """Permission for `peer` to talk to this node, despite bans by other members, until it is banned
-    here again.
-    """
+    """The user allowed `peer` to connect to this node despite other members' bans."""
 
     peer: PeerId
 
 
 @dataclass(frozen=True, slots=True)
 class BulkAllowed:
-    """Permission to fetch and serve models (`bulk`).
+    """The data cap allows or forbids model transfers.
 
-    Without it offers are still sent, and wants are answered by Gone.
+    While they are forbidden, offers are still sent, but requests are answered with `Gone`.
     """
 
     bulk: bool
@@ -149,19 +134,16 @@ class BulkAllowed:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Request to stop or resume probing (`paused`).
-
-    Existing entries are still published, forwarded and applied.
-    """
+    """Pause or resume training in a ledger mode. Existing entries are still spread and applied."""
 
     paused: bool
 
 
 @dataclass(frozen=True, slots=True)
 class ModelImproving:
-    """News that the model improves (`on`), or no longer does.
+    """The model has started or stopped improving.
 
-    Meanwhile rounds begin as soon as all members keep up.
+    While it improves, a round begins as soon as all members have caught up.
     """
 
     on: bool
@@ -169,10 +151,7 @@ class ModelImproving:
 
 @dataclass(frozen=True, slots=True)
 class ModelEvaluated:
-    """Test result of the model: the `value` of the task's metric, None where there is none.
-
-    `age`: local updates it has seen.
-    """
+    """The model of the given `age` was evaluated. `value` is None if the task has no metric."""
 
     age: int
     value: float | None
@@ -180,10 +159,7 @@ class ModelEvaluated:
 
 @dataclass(frozen=True, slots=True)
 class PauseModels:
-    """Request to stop or resume local steps and new fetches of models (`paused`).
-
-    Existing models are still served.
-    """
+    """Pause or resume training and new fetches. Existing models are still served."""
 
     paused: bool
 

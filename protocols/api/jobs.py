@@ -1,9 +1,7 @@
-"""Jobs of the trainer.
+"""Jobs for the trainer, and their results.
 
-Each is declared once: as an effect of the core, a request to the trainer, and an event.
-
-Frozen data, no logic. A request names its result (`class Train(Request[Trained])`): the event that
-answers the effect. Models aren't part of it: they are blobs, files that are named by their digest.
+A job is both an effect of the core and a request to the trainer. Its result is both the trainer's
+answer and an event. Models are not part of either: they are blobs, referred to by digest.
 """
 
 from __future__ import annotations
@@ -22,29 +20,28 @@ Result = TypeVar("Result")
 
 
 class Request(Generic[Result]):
-    """Request of a node to its trainer.
-
-    The class in brackets is that of the answer; None for no answer.
-    """
+    """A request to the trainer. The type parameter is that of the answer, or None."""
 
     __slots__ = ()
 
 
 # Privacy
 
-# no float travels
+# Rates and noise multipliers are fixed-point numbers, because the wire format has no floats.
 RATE_UNIT = 10**9
 NOISE_UNIT = 1000
-HISTORY_MAX = 256  # kinds of steps in a node's life: 5 kB in a record
+HISTORY_MAX = 256  # Items in a history, which take 5 kB in a record.
 
 
 @dataclass(frozen=True, slots=True)
 class NoisySteps:
-    """Steps of DP-SGD with one sampling `rate` and one `noise` multiplier, in units of
-    1/`RATE_UNIT` and 1/`NOISE_UNIT`.
+    """DP-SGD steps that share a sampling rate and a noise multiplier.
 
-    `start`: names the trainer's start that made them, higher for a later one; 0: all starts before
-    those that are named.
+    Attributes:
+        rate: In units of 1 / `RATE_UNIT`.
+        noise: In units of 1 / `NOISE_UNIT`.
+        start: The trainer run that took the steps; later runs have higher numbers. 0 stands for all
+            runs before those that the history lists.
     """
 
     rate: int
@@ -57,12 +54,11 @@ StepHistory = tuple[NoisySteps, ...]
 
 
 def compact_history(history: Iterable[NoisySteps], before: float) -> StepHistory:
-    """Return `history` in its order, with equal steps added up, and without the names of starts
-    `before` this one.
-    """
-    counts = Counter[tuple[int, int, int]]()
-    for one in history:
-        counts[one.start * (one.start >= before), one.rate, one.noise] += one.steps
+    """Sort `history` and add up equal steps, attributing runs earlier than `before` to run 0."""
+    counts: Counter[tuple[int, int, int]] = Counter()
+    for item in history:
+        start = item.start if item.start >= before else 0
+        counts[start, item.rate, item.noise] += item.steps
     return tuple(
         NoisySteps(rate, noise, steps, start)
         for (start, rate, noise), steps in sorted(counts.items())
@@ -70,29 +66,32 @@ def compact_history(history: Iterable[NoisySteps], before: float) -> StepHistory
 
 
 def merge_histories(*histories: StepHistory) -> StepHistory:
-    """Return all steps of these histories of one node, each once: a grow-only counter (Shapiro et
-    al. 2011).
-    """
-    starts = ({one.start for one in history} for history in histories)
-    before = max((min(named - {0}, default=0) for named in starts if 0 in named), default=0)
-    every = sorted(
-        (one for history in histories for one in compact_history(history, before)),
-        key=lambda one: one.steps,
+    """Merge histories of one node, counting each step once (a grow-only counter)."""
+    # Histories are comparable only after compacting all of them equally far.
+    before = 0
+    for history in histories:
+        starts = {item.start for item in history}
+        if 0 in starts:
+            before = max(before, min(starts - {0}, default=0))
+    counts: dict[tuple[int, int, int], int] = {}
+    for history in histories:
+        for item in compact_history(history, before):
+            key = (item.start, item.rate, item.noise)
+            counts[key] = max(counts.get(key, 0), item.steps)
+    return tuple(
+        NoisySteps(rate, noise, steps, start)
+        for (start, rate, noise), steps in sorted(counts.items())
     )
-    return compact_history({(one.start, one.rate, one.noise): one for one in every}.values(), 0)
 
 
 def count_steps(history: StepHistory) -> int:
-    """Return the number of all steps."""
-    return sum(one.steps for one in history)
+    """Return the total number of steps."""
+    return sum(item.steps for item in history)
 
 
 @dataclass(frozen=True, slots=True)
 class PrivacySpent:
-    """Privacy that a node has spent: all its steps, and their `epsilon` at `delta`.
-
-    `is_over`: it may send no further step.
-    """
+    """A node's private steps and their cost. If `is_over`, it must publish no further step."""
 
     history: StepHistory
     epsilon: float
@@ -104,7 +103,7 @@ class PrivacySpent:
 
 @dataclass(frozen=True, slots=True)
 class AccountPrivacy(Request[PrivacySpent]):
-    """Save the budget, with the steps that peers have told the node of (`reported`)."""
+    """Add the steps that peers have `reported` for this node to its budget, and save that."""
 
     reported: StepHistory
 
@@ -114,15 +113,18 @@ class AccountPrivacy(Request[PrivacySpent]):
 
 @dataclass(frozen=True, slots=True)
 class Trained:
-    """Result of training: the model is now blob `digest` (`size` bytes, Merkle `leaves`) after
-    `steps` more local steps.
+    """The result of `Train`.
 
-    There are fewer steps than requested after `Interrupt`. `loss` is their mean, `learning_s` the
-    part of `seconds` that they took. The loss is NaN when training diverged: then the model is
-    unchanged. `samples`: the new number of training samples, 0: unchanged. `trouble`: a notice for
-    people about samples that were left out. `write_error`: the reason why the model couldn't be
-    written. Then the blob is the one before, `steps` is 0, and the steps are counted once a model
-    that has seen them is written. `spent`: of a private node, with these steps.
+    Attributes:
+        digest: The blob that now holds the model, with its `size` and Merkle `leaves`.
+        steps: Steps taken. There are fewer than requested after an interrupt.
+        loss: Their mean loss. NaN if training diverged, in which case the model is unchanged.
+        samples: The new number of training samples, or 0 if it is unchanged.
+        seconds: Duration of the job, of which `learning_s` was spent on the steps.
+        trouble: A notice for the user about skipped samples.
+        write_error: Why the model could not be written. The blob is then the previous one, and
+            `steps` is 0; the steps are counted when a later model is written.
+        spent: The privacy spent so far, including these steps, if the node is private.
     """
 
     digest: Digest
@@ -140,10 +142,7 @@ class Trained:
 
 @dataclass(frozen=True, slots=True)
 class Train(Request[Trained]):
-    """Do `steps` local optimizer steps, and hand over the model.
-
-    `age`: the model's present age, for learning-rate schedules.
-    """
+    """Take optimizer steps and write the model. Learning rate schedules use its `age`."""
 
     steps: int
     age: int = 0
@@ -151,14 +150,17 @@ class Train(Request[Trained]):
 
 @dataclass(frozen=True, slots=True)
 class Merged:
-    """Result of a merge: the model is now blob `digest` (`size` bytes, Merkle `leaves`), the one
-    before unless `kept`.
+    """The result of `Merge`.
 
-    `used`: the inputs that were merged. `faults`: inputs that differ from their signed offer, with
-    the reason. `loss`: of the merged model on local data, NaN when nothing was merged. `harmful`:
-    inputs without which it was kept, or that were refused alone. `distances`: of inputs from ours,
-    as in `p2pnode.protocols.merging.validation.MergeResult`. `write_error`: the reason why the
-    merged model couldn't be written; then ours is unchanged.
+    Attributes:
+        digest: The blob that now holds the model, with its `size` and Merkle `leaves`.
+        kept: False if the merge was rolled back, so that the model is unchanged.
+        used: The inputs that were merged.
+        faults: Inputs that contradict their signed offers, with the reasons.
+        loss: The merged model's loss on local data, or NaN if nothing was merged.
+        harmful: Inputs that had to be left out, or that were rejected on their own.
+        distances: From each input to the local model; see `MergeResult`.
+        write_error: Why the merged model could not be written. The model is then unchanged.
     """
 
     digest: Digest
@@ -175,7 +177,7 @@ class Merged:
 
 @dataclass(frozen=True, slots=True)
 class MergeInput:
-    """Blob to merge, whole and verified, with its weight (positive, any scale)."""
+    """A complete, verified blob to merge, and its positive, unnormalized weight."""
 
     digest: Digest
     weight: float
@@ -183,12 +185,12 @@ class MergeInput:
 
 @dataclass(frozen=True, slots=True)
 class Merge(Request[Merged]):
-    """Merge the current model (weight `own_weight`) with `inputs`, in this order.
+    """Merge the local model with `inputs`, in order, skipping any blob that is gone.
 
-    Inputs that are gone are left out.
-
-    `judged`: keep the result only if it does well enough on local data; else whenever its loss
-    there is finite.
+    Attributes:
+        own_weight: The local model's weight.
+        judged: Keep the result only if it passes the validation check. If False, any result with a
+            finite loss is kept.
     """
 
     own_weight: float
@@ -218,12 +220,16 @@ class Ignored:
 
 @dataclass(frozen=True, slots=True)
 class TrainedLocally:
-    """Our entries from step `first` on (`codes`: a fixed number of bytes each), all in the sum.
+    """The result of `TrainLocally`: new ledger entries, which are already in the sum.
 
-    There are fewer than requested after `Interrupt`, or a gradient that wasn't finite, and none
-    while all other members are ignored. `loss`: mean of the losses probed, NaN without an entry.
-    `steps`: all local optimizer steps so far, if the mode has them. `samples`, `trouble`, `spent`:
-    as of `Trained`.
+    There are fewer than requested after an interrupt or a non-finite gradient, and none while all
+    other members are ignored. See `Trained` for `samples`, `trouble` and `spent`.
+
+    Attributes:
+        first: Position of the first entry in this node's log.
+        codes: The entries, which all have the same size.
+        loss: The mean training loss, or NaN if there are no entries.
+        steps: All local optimizer steps so far, if the mode uses an optimizer.
     """
 
     first: int
@@ -239,11 +245,13 @@ class TrainedLocally:
 
 @dataclass(frozen=True, slots=True)
 class TrainLocally(Request[TrainedLocally]):
-    """Make `count` entries of our log `log`, at its steps `first` and on, and add each to the sum
-    at once.
+    """Train, produce ledger entries, and add each of them to the sum at once.
 
-    0: only train, if the mode can. `size_max`: the largest size of an entry, in the units of its
-    code; 0: no limit. `authors`: the number of authors in the swarm, ourselves included.
+    Attributes:
+        first: Position of the first new entry in `log`.
+        count: Number of entries. With 0, only train, if the mode supports that.
+        size_max: Limit on an entry's size, in the units of its code; 0 for none.
+        authors: Number of authors in the swarm, including this node.
     """
 
     first: int
@@ -260,10 +268,7 @@ class Applied:
 
 @dataclass(frozen=True, slots=True)
 class Apply(Request[Applied]):
-    """Take entries out of the sum, then add others, maybe of the same steps.
-
-    Skip those that are out, or in, already.
-    """
+    """Remove the entries in `retract` from the sum, then add those in `add`. This is idempotent."""
 
     add: tuple[EntryRange, ...]
     retract: tuple[EntryRange, ...] = ()

@@ -16,15 +16,18 @@ def swarm_digest(name: str) -> bytes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CoreSettings:
-    """Settings of a core.
+    """Settings that are fixed for the lifetime of a core.
 
-    `schema`: 16-byte digest of the model's schema. `neighbors`: a fixed topology, or None.
-
-    `outline`: a line for each of the schema's tensors, to tell people where another one differs.
-    `classes`: their names, if known. `model_bytes_max`: the largest size of a model of this schema
-    in its encoding; no larger one is fetched. `modes`: the settings of each mode that the node
-    learns in (`p2pnode.protocols.modes` lists them); without any, the node only helps to hold the
-    swarm together.
+    Attributes:
+        swarm: The swarm's name.
+        schema: The 16-byte digest of the model's schema.
+        samples: Number of local training samples.
+        model_bytes_max: The largest possible encoded model. Nothing larger is fetched.
+        limits: Bounds on tables, rates and timeouts.
+        modes: The settings of each mode to run. Without any, the node only supports the overlay.
+        neighbors: A fixed topology, or None to use HyParView.
+        outline: One line per tensor, used to explain how a peer's schema differs.
+        classes: The names of the classes, if they are known.
     """
 
     swarm: str

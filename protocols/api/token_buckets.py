@@ -1,9 +1,4 @@
-"""Token buckets: they allow a burst after a quiet time, and then a steady rate.
-
-Owns the rate limits that refuse what comes too fast, here and in `p2pnode`. Must never read a
-clock: `now` is an argument, in seconds. Bytes that wait for their turn instead of being refused are
-`p2pnode.network.rate_limit`'s.
-"""
+"""Token buckets for rate limits that reject excess traffic. Callers pass the time in seconds."""
 
 from __future__ import annotations
 
@@ -16,18 +11,18 @@ K = TypeVar("K", bound=Hashable)
 
 
 class TokenBucket:
-    """Bucket of `burst` tokens, full at first, that gets `per_s` new ones a second."""
+    """Holds up to `burst` tokens, starts full, and gains `per_s` tokens per second."""
 
     def __init__(self, per_s: float, burst: float) -> None:
         self.per_s = per_s
         self._burst = burst
         self.tokens = burst
-        self._counted = 0.0
+        self._refilled_at = 0.0
 
     def take(self, now: float, count: float = 1) -> bool:
-        """Take `count` tokens, or none. Returns False when there are fewer."""
-        self.tokens = min(self._burst, self.tokens + (now - self._counted) * self.per_s)
-        self._counted = now
+        """Take `count` tokens. If there are too few, take none and return False."""
+        self.tokens = min(self._burst, self.tokens + (now - self._refilled_at) * self.per_s)
+        self._refilled_at = now
         if self.tokens < count:
             return False
         self.tokens -= count
@@ -35,8 +30,9 @@ class TokenBucket:
 
 
 class TokenBuckets(Generic[K]):
-    """Bucket for each key, `keys_max` at most: the least recently used key is dropped, as its
-    bucket is likely full.
+    """One bucket per key.
+
+    Beyond `keys_max`, the least recently used is dropped: it is likely full.
     """
 
     def __init__(self, per_s: float, burst: float, keys_max: int) -> None:
@@ -49,10 +45,7 @@ class TokenBuckets(Generic[K]):
         return len(self._buckets)
 
     def take(self, key: K, now: float, count: float = 1) -> bool:
-        """Take `count` tokens from the bucket of `key`, or none.
-
-        Returns False when it has fewer.
-        """
+        """Take `count` tokens from the key's bucket, as `TokenBucket.take` does."""
         bucket = self._buckets.get(key) or TokenBucket(self._per_s, self._burst)
         remember(self._buckets, key, bucket, self._keys_max)
         return bucket.take(now, count)

@@ -1,11 +1,4 @@
-"""One call of `Core.handle`: the current time, and the effects so far.
-
-The parts of a core (membership, transfers, gossip) are passed a turn and add to it; none of them
-keeps it.
-
-A core never owns a generator: the driver passes one (`random.Random(seed)` has the shape of
-`Randomness`), so that a simulation, a test and a replay draw the same numbers.
-"""
+"""The context of one call to `Core.handle`, and the interface for randomness."""
 
 from __future__ import annotations
 
@@ -20,16 +13,20 @@ from p2pnode.protocols.wire.messages import Message
 
 
 class Turn:
-    """Current time (seconds of the driver's monotonic clock) and a growing list of effects."""
+    """Collects the effects of one event. Components add to it, but never keep a reference.
+
+    Attributes:
+        now: Seconds on the driver's monotonic clock.
+        effects: What the driver must do, in order.
+        faults: Violations by peers other than the sender, which the core penalizes.
+    """
 
     def __init__(self, now: float) -> None:
         self.now = now
         self.effects: list[Effect] = []
-        # Of others than the sender: the core counts them.
         self.faults: list[tuple[PeerId, RemoteError]] = []
 
     def add(self, effect: Effect) -> None:
-        """Ask the driver for an effect."""
         self.effects.append(effect)
 
     def send(self, peer: PeerId, message: Message) -> None:
@@ -41,10 +38,11 @@ class Turn:
         kind: ReportKind,
         peer: PeerId | None,
         text: str,
+        *,
         penalty: float = 0.0,
         authors: tuple[PeerId, ...] = (),
     ) -> None:
-        """Report to people and metrics."""
+        """Add a `Report` for logs and metrics."""
         self.effects.append(Report(kind, peer, text, penalty, authors))
 
 
@@ -52,7 +50,10 @@ T = TypeVar("T")
 
 
 class Randomness(Protocol):
-    """Methods of `random.Random` that the protocols use."""
+    """The part of `random.Random` that the protocols use.
+
+    The driver supplies the generator, so that simulations and tests are reproducible.
+    """
 
     def random(self) -> float: ...
 

@@ -55,11 +55,11 @@ class Round:
     aggregator: PeerId
     number: int
     attempt: Annotated[int, Cap(ATTEMPTS_MAX)]
-    share: Annotated[int, Cap(NUM_POSITIONS, least=1)]
+    share: Annotated[int, Cap(NUM_POSITIONS, minimum=1)]
     base: Digest
     size: int
     age: int
-    branches: Annotated[tuple[Branch, ...], Cap(BRANCHES_MAX, least=1)]
+    branches: Annotated[tuple[Branch, ...], Cap(BRANCHES_MAX, minimum=1)]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,4 @@
-"""Wire format: messages, their codec, identities, Merkle digests, and every limit.
+"""The wire format: messages, their codec, identities, Merkle digests and limits.
 
-Owns the wire format and the only decoder of input from peers. For any bytes it returns a message or
-raises a `RemoteError`.
+All input from peers is decoded here. For any bytes, the result is a message or a `RemoteError`.
 """

@@ -1,12 +1,7 @@
-"""Codec of frames: bytes ⇄ messages. The only decoder of frames between cores.
+"""Convert between frames and messages.
 
-A frame is: version (1 byte), type (1 byte), and the output of its message's `pack`: one msgpack
-array of the fields, or binary fields where msgpack would cost too much (chunks, the ledger).
-Signatures are checked over the bytes that were received.
-
-`decode` either returns a message or raises `RemoteError`; nothing else.
-`p2pnode.protocols.wire.messages` declares the messages. Idea: h11 (one entry point that can blame
-the peer).
+A frame consists of a version byte, a type byte, and the output of the message's `pack`. As in h11,
+there is one entry point for peers' bytes, and it can only fail with `RemoteError`.
 """
 
 from __future__ import annotations

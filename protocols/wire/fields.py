@@ -1,18 +1,16 @@
-"""Fields of messages: types and caps from a dataclass, and the check of values from the network
-against them.
+"""Derive a strict, bounded decoder from a dataclass's type annotations.
 
-Owns the part of the decoder that is common to all messages: msgpack under the caps of the one
-expected message, then each value's exact type (a bool is no int) and size. A `RecordDecoder` is
-made once, when a message is declared; a field without a cap is a TypeError there. Bytes from the
-network never make it raise anything but RemoteError, nor allocate the size that they claim.
+A record is one msgpack array of its fields. Decoding checks each value's exact type (a bool is not
+an int) and size. Whatever the input, it raises only `RemoteError` and never allocates a size that
+the input merely claims.
 
-Caps, because msgpack's defaults let a frame of 64 KiB allocate tens of MiB. Arrays, because a map
-may hold a key twice.
+Every field needs a `Cap`, because with msgpack's defaults a 64 KiB frame can allocate tens of MiB.
+Arrays are used instead of maps, because a map could contain a key twice.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import lru_cache
@@ -26,30 +24,26 @@ from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import DIGEST_BYTES, Buffer, Digest
 
-UINT_MAX = (1 << 53) - 1  # exact in every language's numbers
-PENALTY_MALFORMED = 40.0  # bytes that no honest program sends: three strikes
-# For `Annotated`: a value that many messages repeat, as they do peers and digests; equal ones are
-# one object, and read once. Only for bytes and text: 1 equals True, and a cached 1 would let True
-# through.
+UINT_MAX = (1 << 53) - 1  # Exactly representable in every language's numbers.
+PENALTY_MALFORMED = 40.0  # No honest program sends such bytes, so three of them graylist a peer.
+# Marks values that many messages repeat, so that equal ones are decoded once and share memory. Use
+# it only for bytes and text: 1 equals True, so a cached 1 would let True through.
 SHARED = "shared"
-# Shared values kept: those of some rounds in a process with 1,000 nodes, a megabyte.
-SHARED_MAX = 1 << 12
+SHARED_MAX = 1 << 12  # About a megabyte: several rounds of a simulation with 1,000 nodes.
 
 T = TypeVar("T")
-# Finite and not negative; for the disk only, since no float travels.
+# A finite, non-negative float. It is only stored on disk, never sent.
 Amount = NewType("Amount", float)
-Most = int | Callable[[Limits], int]
+Bound = int | Callable[[Limits], int]
 Reader = Callable[[Any, Limits], Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Cap:
-    """Bounds of a field, for `Annotated`: of an int's value, the bytes of `bytes` and `str`, the
-    items of a tuple.
-    """
+    """An annotation that bounds an int's value, a string's size in bytes, or a tuple's length."""
 
-    most: Most
-    least: int = 0
+    maximum: Bound
+    minimum: int = 0
 
 
 def exactly(size: int) -> Cap:
@@ -63,9 +57,7 @@ def malformed(reason: str) -> RemoteError:
 
 
 def pack(record: object) -> bytes:
-    """Encode a dataclass, or a tuple, as one msgpack array of its fields; dataclasses inside it
-    likewise.
-    """
+    """Encode a dataclass or tuple as a msgpack array of its fields, recursively."""
     return bytes(msgpack.packb(record, default=_values))
 
 
@@ -74,42 +66,41 @@ def _values(record: Any) -> list[Any]:
 
 
 class RecordDecoder(Generic[T]):
-    """Decoder of a dataclass, or a NamedTuple, from one msgpack array of its fields."""
+    """Decodes one dataclass or named tuple.
+
+    Raises:
+        TypeError: A field has no cap, or a type that cannot be encoded.
+    """
 
     def __init__(self, record: type[T]) -> None:
-        """Raise TypeError when a field has a type that can't be encoded, or no cap."""
-        field = _record(record.__name__, record)
+        root = _record(record.__name__, record)
         self._name = record.__name__
-        self._read = field.read
-        every = [field]
-        for one in every:  # grows by all parts, and their parts
-            every += one.parts
-        self._caps = [
-            [one.most for one in every if one.plain is plain] for plain in (tuple, bytes, str)
-        ]
-        # The last limits, and the caps by them.
-        self._last: tuple[Limits | None, int, int, int] = (None, 0, 0, 0)
+        self._read = root.read
+        self._fields = list(_walk(root))
+        self._limits: Limits | None = None
+        self._sizes_max: dict[type, int] = {}  # For msgpack, cached for `self._limits`.
+
+    def _size_max(self, wire_type: type, limits: Limits) -> int:
+        caps = (field.maximum for field in self._fields if field.wire_type is wire_type)
+        return max((_resolve(cap, limits) for cap in caps), default=0)
 
     def unpack(self, data: Buffer, limits: Limits) -> T:
-        """Return the record in `data`. Raises RemoteError when there is none, or further bytes."""
-        known, arrays, blobs, texts = self._last
-        if limits is not known:
-            arrays, blobs, texts = (
-                max((_at(cap, limits) for cap in caps), default=0) for caps in self._caps
-            )
-            self._last = limits, arrays, blobs, texts
+        """Decode `data`. Raise `RemoteError` unless it is exactly one valid record."""
+        if limits is not self._limits:
+            self._sizes_max = {kind: self._size_max(kind, limits) for kind in (tuple, bytes, str)}
+            self._limits = limits
         try:
             value = msgpack.unpackb(
                 data,
                 use_list=False,
-                object_pairs_hook=_no_map,
-                max_array_len=arrays,
+                object_pairs_hook=_reject_map,
+                max_array_len=self._sizes_max[tuple],
                 max_map_len=0,
                 max_ext_len=0,
-                max_bin_len=blobs,
-                max_str_len=texts,
+                max_bin_len=self._sizes_max[bytes],
+                max_str_len=self._sizes_max[str],
             )
-        except Exception as error:  # msgpack raises a dozen kinds, all for a peer's malformed bytes
+        except Exception as error:  # msgpack raises a dozen types for malformed input.
             raise malformed(
                 f"{self._name} that is no msgpack array within limits ({type(error).__name__})"
             ) from None
@@ -122,67 +113,68 @@ class RecordDecoder(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class _Field:
-    """One field, or one item of it.
+    """A field's msgpack type and bound, and the function that validates and converts it."""
 
-    `plain`: its type in msgpack; `read`: converts that to the field's own type.
-    """
-
-    plain: type
-    most: Most
+    wire_type: type
+    maximum: Bound
     read: Reader
     parts: tuple[_Field, ...] = ()
 
 
-_BYTES = {PeerId: exactly(KEY_BYTES), Digest: exactly(DIGEST_BYTES)}
+def _walk(field: _Field) -> Iterator[_Field]:
+    yield field
+    for part in field.parts:
+        yield from _walk(part)
+
+
+_FIXED_SIZES = {PeerId: exactly(KEY_BYTES), Digest: exactly(DIGEST_BYTES)}
 
 
 def _field(name: str, hint: Any) -> _Field:
     """Return the field that a type annotation describes."""
-    hint, *notes = get_args(hint) if get_origin(hint) is Annotated else (hint,)
-    field = _unshared(name, hint, notes)
-    if hint in _BYTES:
-        return replace(field, read=_shared(field.read))
-    return replace(field, read=_read_once(_shared(field.read))) if SHARED in notes else field
+    hint, *metadata = get_args(hint) if get_origin(hint) is Annotated else (hint,)
+    field = _plain_field(name, hint, metadata)
+    if hint in _FIXED_SIZES:
+        return replace(field, read=_interned(field.read))
+    return replace(field, read=_memoized(_interned(field.read))) if SHARED in metadata else field
 
 
-def _shared(read: Reader) -> Reader:
-    return lambda value, limits: _known(read(value, limits))
+def _interned(read: Reader) -> Reader:
+    return lambda value, limits: _intern(read(value, limits))
 
 
-def _read_once(read: Reader) -> Reader:
-    """Read equal arrays only once, as long as the limits are the same: peers are sent the same
-    contacts all the time.
-    """
+def _memoized(read: Reader) -> Reader:
+    """Cache `read` while the limits stay the same. Peers send the same contacts repeatedly."""
     last: Limits | None = None
     known: Callable[[Any], Any]
 
-    def again(value: Any, limits: Limits) -> Any:
+    def read_cached(value: Any, limits: Limits) -> Any:
         nonlocal last, known
         if limits is not last:
             last = limits
-            known = lru_cache(SHARED_MAX)(lambda one: read(one, limits))
+            known = lru_cache(SHARED_MAX)(lambda element: read(element, limits))
         return known(value)
 
-    return again
+    return read_cached
 
 
 @lru_cache(SHARED_MAX)
-def _known(value: T) -> T:
-    """Return the first of equal values that were read lately."""
+def _intern(value: T) -> T:
+    """Return the first of several equal values that were decoded recently."""
     return value
 
 
-def _unshared(name: str, hint: Any, notes: Sequence[Any]) -> _Field:
+def _plain_field(name: str, hint: Any, metadata: Sequence[Any]) -> _Field:
     if isinstance(hint, type) and issubclass(hint, IntEnum):
         return _choice(name, hint)
     if hasattr(hint, "__match_args__"):
         return _record(name, hint)
     if hint is Amount:
         return _Field(float, 0, _checked(name, float, Cap(1 << 1024), pos))
-    cap = next((note for note in notes if isinstance(note, Cap)), _BYTES.get(hint))
+    cap = next((note for note in metadata if isinstance(note, Cap)), _FIXED_SIZES.get(hint))
     if hint in (bool, int):
         cap = cap or Cap(UINT_MAX)
-        return _Field(hint, cap.most, _checked(name, hint, cap, pos))
+        return _Field(hint, cap.maximum, _checked(name, hint, cap, pos))
     if cap is None:
         raise TypeError(
             f"{name} has no cap; write Annotated[{getattr(hint, '__name__', hint)}, Cap(…)]"
@@ -190,29 +182,35 @@ def _unshared(name: str, hint: Any, notes: Sequence[Any]) -> _Field:
     if get_origin(hint) is tuple:
         return _items(name, _field(name, get_args(hint)[0]), cap)
     if hint is str:
-        return _text(name, cap, next((note for note in notes if callable(note)), str.isprintable))
+        return _text(
+            name, cap, next((note for note in metadata if callable(note)), str.isprintable)
+        )
     if getattr(hint, "__supertype__", hint) is bytes:
-        return _Field(bytes, cap.most, _checked(name, bytes, cap, len))
+        return _Field(bytes, cap.maximum, _checked(name, bytes, cap, len))
     raise TypeError(f"{name}: {hint} can't travel")
 
 
-def _checked(name: str, plain: type, cap: Cap, size: Callable[[Any], int]) -> Reader:
+def _checked(name: str, wire_type: type, cap: Cap, size: Callable[[Any], int]) -> Reader:
     """Return a reader that accepts only values of exactly this type, within the cap."""
-    least = cap.least
-    most = cap.most
+    minimum = cap.minimum
+    maximum = cap.maximum
 
     def read(value: Any, limits: Limits) -> Any:
-        if type(value) is not plain:
-            raise malformed(f"{name} that is {type(value).__name__} instead of {plain.__name__}")
-        if not least <= size(value) <= _at(most, limits):
-            raise malformed(f"{name} of {size(value)}, not {least} to {_at(most, limits)}")
+        if type(value) is not wire_type:
+            raise malformed(
+                f"{name} that is {type(value).__name__} instead of {wire_type.__name__}"
+            )
+        if not minimum <= size(value) <= _resolve(maximum, limits):
+            raise malformed(
+                f"{name} of {size(value)}, not {minimum} to {_resolve(maximum, limits)}"
+            )
         return value
 
     return read
 
 
 def _choice(name: str, enum: type[IntEnum]) -> _Field:
-    members = {int(one): one for one in enum}
+    members = {int(member): member for member in enum}
 
     def read(value: Any, limits: Limits) -> IntEnum:
         if type(value) is int and value in members:
@@ -222,17 +220,17 @@ def _choice(name: str, enum: type[IntEnum]) -> _Field:
     return _Field(int, max(members), read)
 
 
-def _text(name: str, cap: Cap, good: Callable[[str], bool]) -> _Field:
+def _text(name: str, cap: Cap, is_valid: Callable[[str], bool]) -> _Field:
     def read(value: Any, limits: Limits) -> str:
         if (
             type(value) is str
-            and good(value)
-            and cap.least <= len(value.encode()) <= _at(cap.most, limits)
+            and is_valid(value)
+            and cap.minimum <= len(value.encode()) <= _resolve(cap.maximum, limits)
         ):
             return value
         raise malformed(f"{name} that is no text, too long, or has characters that it can't have")
 
-    return _Field(str, cap.most, read)
+    return _Field(str, cap.maximum, read)
 
 
 def _items(name: str, item: _Field, cap: Cap) -> _Field:
@@ -240,9 +238,9 @@ def _items(name: str, item: _Field, cap: Cap) -> _Field:
     read_item = item.read
 
     def read(value: Any, limits: Limits) -> tuple[Any, ...]:
-        return tuple([read_item(one, limits) for one in check(value, limits)])
+        return tuple([read_item(element, limits) for element in check(value, limits)])
 
-    return _Field(tuple, cap.most, read, (item,))
+    return _Field(tuple, cap.maximum, read, (item,))
 
 
 def _record(name: str, record: Any) -> _Field:
@@ -254,16 +252,19 @@ def _record(name: str, record: Any) -> _Field:
 
     def read(value: Any, limits: Limits) -> Any:
         return record(
-            *[part.read(one, limits) for part, one in zip(parts, check(value, limits), strict=True)]
+            *[
+                part.read(element, limits)
+                for part, element in zip(parts, check(value, limits), strict=True)
+            ]
         )
 
     return _Field(tuple, len(parts), read, parts)
 
 
-def _at(most: Most, limits: Limits) -> int:
-    return most if isinstance(most, int) else most(limits)
+def _resolve(maximum: Bound, limits: Limits) -> int:
+    return maximum if isinstance(maximum, int) else maximum(limits)
 
 
-def _no_map(pairs: object) -> None:
-    # An empty map passes max_map_len=0, and a map costs 72 bytes for its one.
+def _reject_map(pairs: object) -> None:
+    # An empty map passes max_map_len=0, yet turns one byte into 72.
     raise ValueError("maps")

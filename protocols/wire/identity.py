@@ -1,12 +1,12 @@
-"""Identity of a node: an Ed25519 key, and the libp2p peer id made from it.
+"""A node's identity: an Ed25519 key, and the libp2p peer id derived from it.
 
-Inside the protocols a peer is the 32 raw bytes of its public key; people and multiaddrs see the
-base58 text (`12D3Koo…`) that every libp2p program derives from the same key. Signatures cover the
-bytes that were received, never a re-encoding of their content, behind a context string, so that a
-signature made for one purpose fits no other.
+Internally, a peer id is the 32 bytes of the public key. Users and multiaddrs see the base58 form
+(`12D3Koo…`) that every libp2p program derives from the same key.
 
-Source: libp2p peer-id specification (identity multihash of the protobuf-encoded public key), RFC
-8032.
+Signatures cover the bytes that were received, never a re-encoding. A context string is prepended,
+so that a signature for one purpose is invalid for any other.
+
+Sources: the libp2p peer id specification; RFC 8032.
 """
 
 from __future__ import annotations
@@ -19,14 +19,13 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 PeerId = NewType("PeerId", bytes)
-# Of a log of entries: its author's key, then the number of the start that began it.
+# An author's key, followed by the number of the run that began the log.
 LogId = NewType("LogId", bytes)
 Verify = Callable[[PeerId, bytes, bytes, bytes], bool]
 
 KEY_BYTES = 32
 SIGNATURE_BYTES = 64
-# Of a start's number, below its second: a message's whole numbers have 53 bits, which last until
-# 2106.
+# Low bits of a run's number, below its Unix second. The 53 bits in all last until 2106.
 START_BITS = 21
 START_BYTES = 8
 LOG_ID_BYTES = KEY_BYTES + START_BYTES
@@ -38,18 +37,12 @@ _PEER_TEXT_CHARACTERS = 52
 
 
 def log_id(author: PeerId, start: int) -> LogId:
-    """Return the id of the log that `author` began at its start number `start`.
-
-    Later logs of an author have greater ids.
-    """
+    """Return the id of the log that `author` began in run `start`. Later logs sort higher."""
     return LogId(author + (start << 1).to_bytes(START_BYTES, "big"))
 
 
 def past_id(log: LogId) -> LogId:
-    """Return the id that stands for `log` and all earlier logs of its author.
-
-    It lies between this log's and the next.
-    """
+    """Return the id that stands for `log` and all earlier logs. It sorts just after `log`."""
     return LogId(log[:-1] + bytes((log[-1] | 1,)))
 
 
@@ -69,15 +62,11 @@ def start_of(log: LogId) -> int:
 
 
 class Identity:
-    """Private key of a node, with the peer id that follows from it."""
+    """A node's private key and peer id. `seed` is the 32-byte Ed25519 private key."""
 
     __slots__ = ("_private", "peer")
 
     def __init__(self, seed: bytes) -> None:
-        """`seed`: the 32 bytes of the Ed25519 private key.
-
-        Raises ValueError when it has another length.
-        """
         if len(seed) != KEY_BYTES:
             raise ValueError(f"an Ed25519 seed has {KEY_BYTES} bytes, not {len(seed)}")
         self._private = Ed25519PrivateKey.from_private_bytes(seed)
@@ -88,10 +77,7 @@ class Identity:
         return self._private.sign(context + body)
 
     def verify(self, peer: PeerId, context: bytes, body: bytes, signature: bytes) -> bool:
-        """Check another peer's signature, as the function `verify` does.
-
-        A driver may replace this method.
-        """
+        """Like the function `verify`. A simulator may override this."""
         return verify(peer, context, body, signature)
 
     def __repr__(self) -> str:

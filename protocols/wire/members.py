@@ -1,7 +1,6 @@
-"""Records of membership: invitations, admissions and bans, as their makers sign them.
+"""Invitations, admissions and bans, and the bytes that their signatures cover.
 
-Owns these types and the bytes that their signatures cover. `membership.roster` decides their
-effect.
+`membership.roster` decides what effect they have.
 """
 
 from __future__ import annotations
@@ -28,27 +27,28 @@ from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
 
 SWARM_ID_BYTES = 8
 INVITATION_KEY_BYTES = KEY_BYTES
-INVITATION_ID_BYTES = 4  # what people and members' keys call it
+INVITATION_ID_BYTES = 4
 EXPIRY_MAX = (1 << 32) - 1  # Unix seconds, in four bytes
-SKEW_S_MAX = 300  # by which clocks may differ: an invitation is taken for so long after its time
+SKEW_S_MAX = 300  # Tolerated clock skew: an invitation is accepted this long after it expires.
 USES_MAX = 1000
-SECRET_BYTES_MAX = 64  # two keys of 32 bytes
-# named in a ban
-KEPT_MAX = 1000
+SECRET_BYTES_MAX = 64  # Two keys of 32 bytes.
+KEPT_MAX = 1000  # Members listed in one ban.
 ENDS_MAX = 32
 INVITATION_CHARACTERS_MAX = 640
 WITHOUT_MAX = 64
 INVITATION_CONTEXT = b"p2pnode/1 invitation\x00"
 TICKET_CONTEXT = b"p2pnode/1 ticket\x00"
-END = struct.Struct(">8sQ")  # the number of a log's start, and how many of its entries count
+END = struct.Struct(">8sQ")  # A log's run number, and how many of its entries are valid.
 
 
 @dataclass(frozen=True, slots=True)
 class Invite:
-    """Invitation as a member signs it. `uses`: identities that it admits. `expires`: Unix seconds.
+    """An invitation signed by the member `by`.
 
-    `key`: a public key of the invitation's own. Only those who have the invitation can sign with it
-    (`sign_ticket`).
+    Attributes:
+        key: The invitation's public key. Only its holders can sign tickets with it.
+        uses: Number of identities that it admits.
+        expires: Unix time.
     """
 
     by: PeerId
@@ -65,11 +65,10 @@ class Invite:
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """Record that `by` has admitted `member` with `invite`, at Unix second `at`.
+    """A record that `by` admitted `member` at Unix time `at`.
 
-    `ticket`: proof that `member` had `invite`.
-
-    A creator's own record has its key three times, and neither invitation nor ticket is signed.
+    `ticket` proves that the member held `invite`. In the creator's record, all three keys are the
+    creator's, and neither the invitation nor the ticket is signed.
     """
 
     member: PeerId
@@ -86,10 +85,12 @@ class Admission:
 
 @dataclass(frozen=True, slots=True)
 class Ban:
-    """Record that `by` has banned `member`. `secret`: the swarm's next key.
+    """A record that `by` banned `member`.
 
-    `ends`: how many entries of its logs count, packed as `END`. `kept`: marks of members it
-    admitted that stay.
+    Attributes:
+        secret: The swarm's next key.
+        ends: How many entries of each of the member's logs are valid, packed with `END`.
+        kept: Short hashes of the members that it had admitted and that stay.
     """
 
     member: PeerId
@@ -106,20 +107,17 @@ class Ban:
         return ends.get(log[KEY_BYTES:], 0)
 
     def keeps(self, member: PeerId) -> bool:
-        """Return True if a member that the banned one had admitted stays."""
-        mark = short_hash(member)
-        at = -1
-        while (at := self.kept.find(mark, at + 1)) % RECORD_TAG_BYTES:
-            if at < 0:
-                return False
-        return True
+        """Return True if `member`, whom the banned member had admitted, stays."""
+        tag = short_hash(member)
+        offset = self.kept.find(tag)
+        while offset > 0 and offset % RECORD_TAG_BYTES:  # This match straddles two tags.
+            offset = self.kept.find(tag, offset + 1)
+        return offset >= 0
 
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """Record that `by` has created the swarm again, at Unix second `at`, and invites all members
-    but `without`.
-    """
+    """A record that `by` created a replacement swarm, for all members except `without`."""
 
     by: PeerId
     at: Annotated[int, Cap(EXPIRY_MAX)]
@@ -145,15 +143,12 @@ KINDS: Mapping[type, RecordKind] = {
 
 
 def short_hash(data: bytes) -> bytes:
-    """Return the short name of a record's body, or of a member."""
+    """Return the short id of a record's body, or of a member."""
     return sha256(data).digest()[:RECORD_TAG_BYTES]
 
 
 def swarm_id_of(creator: PeerId, number: bytes) -> bytes:
-    """Return the id of the swarm that `creator` begins.
-
-    `number`: 32 random bytes, others for each of its swarms.
-    """
+    """Derive a swarm's id from its creator and a random 32-byte `number`."""
     return sha256(b"p2pnode/1 founder\x00" + creator + number).digest()[:SWARM_ID_BYTES]
 
 
@@ -161,14 +156,14 @@ def sign_creator_admission(identity: Identity, number: bytes) -> SignedRecord:
     """Return the creator's own admission record; the same every time."""
     creator = identity.peer
     unsigned = bytes(SIGNATURE_BYTES)
-    one = Admission(creator, Invite(creator, number, 0, 0, unsigned), creator, 0, unsigned)
-    return sign_record(identity, RecordKind.ADMISSION, swarm_id_of(creator, number), one)
+    admission = Admission(creator, Invite(creator, number, 0, 0, unsigned), creator, 0, unsigned)
+    return sign_record(identity, RecordKind.ADMISSION, swarm_id_of(creator, number), admission)
 
 
 def sign_invite(
     identity: Identity, swarm_id: bytes, seed: bytes, uses: int, expires: int
 ) -> Invite:
-    """Sign an invitation. `seed`: the secret from which its own key follows."""
+    """Sign an invitation whose key is derived from the secret `seed`."""
     unsigned = Invite(identity.peer, invitation_key(seed).peer, uses, expires, b"")
     return replace(
         unsigned, signature=identity.sign(INVITATION_CONTEXT + swarm_id, _body(unsigned))
@@ -181,7 +176,7 @@ def sign_ticket(seed: bytes, swarm_id: bytes, member: PeerId, by: PeerId) -> byt
 
 
 def invitation_key(seed: bytes) -> Identity:
-    """Return the key of an invitation's own."""
+    """Derive an invitation's key pair from its secret."""
     return Identity(sha256(INVITATION_CONTEXT + seed).digest())
 
 
@@ -207,7 +202,7 @@ def check_ticket(
     swarm_id: bytes,
     verify: Verify = verify,
 ) -> None:
-    """Raises RemoteError unless `member` has proved to `by` that it has the invitation."""
+    """Raise `RemoteError` unless `member` proved to `by` that it holds the invitation."""
     if not verify(PeerId(invite.key), TICKET_CONTEXT + swarm_id, member + by, ticket):
         raise RemoteError(
             "admission of somebody who had no such invitation",

@@ -1,12 +1,11 @@
-"""Merkle digests: names for blobs that can be checked chunk by chunk.
+"""Merkle digests, which allow a blob to be verified chunk by chunk.
 
-A blob is cut into chunks of `CHUNK_BYTES`; its digest is the root of a SHA-256 Merkle tree over
-them. A chunk is sent with the hashes beside its path to the root. So a receiver that knows only the
-digest and the size can verify each chunk alone, in any order, from any peer. A blob of one chunk
-needs no proof.
+A blob's digest is the root of a SHA-256 Merkle tree over chunks of `CHUNK_BYTES`. Each chunk is
+sent with the sibling hashes along its path, so a receiver that knows only the digest and the size
+can verify it on its own, in any order and from any peer.
 
-Source: RFC 6962 §2.1 (leaf and node prefixes keep a node from passing as a leaf). An odd node is
-carried up unchanged.
+As in RFC 6962 §2.1, leaves and inner nodes have different prefixes, so that one cannot pass for the
+other. An unpaired node moves up a level unchanged.
 """
 
 from __future__ import annotations
@@ -97,11 +96,11 @@ def verify_leaf(digest: Digest, size: int, index: int, node: bytes, proof: bytes
         return False
     while width > 1:
         if index ^ 1 < width:
-            beside = proof[:DIGEST_BYTES]
+            sibling = proof[:DIGEST_BYTES]
             proof = proof[DIGEST_BYTES:]
-            if len(beside) != DIGEST_BYTES:
+            if len(sibling) != DIGEST_BYTES:
                 return False
-            node = _node(beside, node) if index % 2 else _node(node, beside)
+            node = _node(sibling, node) if index % 2 else _node(node, sibling)
         index //= 2
         width = (width + 1) // 2
     return not proof and node == digest

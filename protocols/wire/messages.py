@@ -1,16 +1,15 @@
-"""Messages between nodes: the way to declare one, and those that every node knows.
+"""The messages that every node understands, and the decorator that declares them.
 
-A message is declared once: a record (`frozen`) with the number of its type and, field by field,
-type and cap. From that follow its bytes, the check of input, and the tests with malformed frames:
+A message is declared once, with its type number and each field's type and cap. Its encoding, its
+validation and its fuzz tests all follow from that::
 
     @message(27)
     class Vote(Message):
-        round: int                                                  # 0 to 2^53 - 1; Annotated[int, Cap(16)]: 0 to 16
+        round: int  # 0 to 2**53 - 1, unless annotated with a Cap.
         voters: Annotated[tuple[PeerId, ...], Cap(32)]
 
-A learning mode declares its messages in its own package, as `p2pnode.protocols.ledger.messages`
-does. A message for which msgpack costs too much has a `pack` and an `unpack` of its own. Numbers
-are never reused.
+A learning mode declares its messages in its own package. Where msgpack costs too many bytes, a
+message overrides `pack` and `unpack`. Type numbers are never reused.
 """
 
 from __future__ import annotations
@@ -26,15 +25,15 @@ from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, DIGEST_BYTES, Buffer, Digest
 
-SWARM_BYTES = 16  # of a swarm's digest
+SWARM_BYTES = 16
 SCHEMA_BYTES = 16
-INDEX_MAX = (1 << 32) - 1  # of a chunk
+INDEX_MAX = (1 << 32) - 1  # The highest chunk index.
 PROOF_HASHES_MAX = 32
 HOPS_MAX = 16
-OFFER_BYTES_MAX = 512  # bytes that an author signs: 105 at most, written the short way
-RECORD_BYTES_MAX = 9 * 1024  # a ban of a member that had admitted a thousand others
-RECORDS_MAX = 24  # in one frame
-RECORD_TAG_BYTES = 8  # of a record: the beginning of its key, and its number
+OFFER_BYTES_MAX = 512  # The shortest encoding takes at most 105.
+RECORD_BYTES_MAX = 9 * 1024  # Fits the ban of a member that had admitted a thousand others.
+RECORDS_MAX = 24  # Per frame.
+RECORD_TAG_BYTES = 8  # One item of a version vector: a record's key, then its version.
 RECORD_VECTOR_BYTES_MAX = RECORD_TAG_BYTES * 1024
 
 _CHUNK_HEADER = struct.Struct(">32sIB")  # digest, index, hashes in the proof
@@ -45,7 +44,7 @@ CHUNK_FRAME_BYTES_MAX = 2 + _CHUNK_HEADER.size + PROOF_HASHES_MAX * DIGEST_BYTES
 
 
 class Message:
-    """Base of all messages, each a record declared by `@message(number)`."""
+    """Base class of all messages. Declare subclasses with `@message(number)`."""
 
     __slots__ = ()
     TYPE: ClassVar[int]  # the second byte of its frames
@@ -57,10 +56,7 @@ class Message:
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        """Return the message that `pack` made `data` from.
-
-        Raises RemoteError, and nothing else, whatever the bytes.
-        """
+        """Invert `pack`. Invalid input raises `RemoteError`, and no other exception."""
         read: Self = cls.DECODER.unpack(data, limits)
         return read
 
@@ -72,9 +68,10 @@ RETIRED_NUMBERS = frozenset({26})
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def message(number: int) -> Callable[[type[M]], type[M]]:
-    """Make a class a record, and the message of this type.
+    """Make a class a frozen dataclass, and register it under a type number.
 
-    Raises TypeError when the number is taken, or a field has no cap.
+    Raises:
+        TypeError: The number is taken, or a field has no cap.
     """
 
     def declare(cls: type[M]) -> type[M]:
@@ -100,7 +97,7 @@ def truncate_text(text: str, size: int) -> str:
 
 
 def is_multiaddr(text: str) -> bool:
-    """Return True if peers take `text` for a multiaddr, as far as its characters go."""
+    """Return True if `text` has the characters of a multiaddr. It is not parsed."""
     return text.startswith("/") and text.isascii() and text.isprintable()
 
 
@@ -137,10 +134,7 @@ CLASSES_BYTES_MAX = 4096  # in a hello: 1,024 hashes (`encoding.classes`), a thi
 
 @message(1)
 class Hello(Message):
-    """First frame on a link, both ways.
-
-    Digests only: a stranger learns no names. `classes`: as of `class_hashes`.
-    """
+    """The first frame in each direction. It holds only digests, so strangers learn no names."""
 
     swarm: Annotated[bytes, exactly(SWARM_BYTES)]
     schema: Annotated[bytes, exactly(SCHEMA_BYTES)]
@@ -166,10 +160,11 @@ class ForwardJoin(Message):
 
 @message(4)
 class Neighbor(Message):
-    """Request for a place in the receiver's active view (HyParView).
+    """Requests a slot in the receiver's active view.
 
-    `urgent`: the sender has no other peer, and may not be refused. `newcomer`: the receiver should
-    introduce it (JOIN).
+    Attributes:
+        urgent: The sender needs peers, and must not be declined.
+        newcomer: The receiver should introduce the sender to others (HyParView's JOIN).
     """
 
     urgent: bool
@@ -219,9 +214,7 @@ class Pong(Message):
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """Offer of a model by `author`: `age` local updates seen, `samples` training samples, blob
-    `digest` of `size` bytes.
-    """
+    """Announces a model: the blob `digest`, trained for `age` steps by an author with `samples`."""
 
     author: PeerId
     sequence: int
@@ -253,9 +246,7 @@ _FORWARDED_FRAME = RecordDecoder(_ForwardedFrame)
 
 @message(9)
 class SignedOffer(Message):
-    """Offer with its signature: the packed body, and a flag by which the sender requests our next
-    offer (`pull`).
-    """
+    """An offer and the exact bytes that were signed. `pull` requests the receiver's next offer."""
 
     offer: Offer
     body: bytes
@@ -300,9 +291,7 @@ class ForwardedOffer(Message):
 
 @message(29)
 class IdentityInUse(Message):
-    """Notice that another process asked the sender for a link with the receiver's identity, while
-    the receiver had one.
-    """
+    """A second process tried to connect to the sender with the receiver's identity."""
 
 
 # Blobs
@@ -326,9 +315,7 @@ class Gone(Message):
 
 @message(15)
 class Have(Message):
-    """Notice that the sender has fetched all of `digest` too, and serves it until it has merged
-    it.
-    """
+    """The sender has fetched all of `digest`, and serves it until it has merged it."""
 
     digest: Digest
 
@@ -371,11 +358,11 @@ class Chunk(Message):
 class RecordKind(IntEnum):
     """Kind of a signed record."""
 
-    PRESENCE = 0  # state of its author
-    ADMISSION = 1  # its author has admitted a member to the swarm
-    BAN = 2  # its author has banned a member
-    RENEWAL = 3  # its author has created the swarm again
-    PRIVACY_BUDGET = 4  # privacy that its author has spent
+    PRESENCE = 0  # A member's name and progress.
+    ADMISSION = 1
+    BAN = 2
+    RENEWAL = 3
+    PRIVACY_BUDGET = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -392,9 +379,7 @@ class SignedRecord:
 
 @message(13)
 class Records(Message):
-    """Records that the receiver lacks, and the keys of records that the sender wants
-    (`membership.record_exchange`).
-    """
+    """Records that the receiver lacks, and the concatenated keys of those that the sender wants."""
 
     kind: RecordKind
     records: Annotated[tuple[SignedRecord, ...], Cap(RECORDS_MAX)]
@@ -403,10 +388,7 @@ class Records(Message):
 
 @message(14)
 class RecordVersionVector(Message):
-    """Marks of the sender's records, with their numbers.
-
-    The receiver answers with newer records, and requests those it lacks.
-    """
+    """The keys and versions of the sender's records. The receiver answers with `Records`."""
 
     kind: RecordKind
     versions: Annotated[bytes, Cap(RECORD_VECTOR_BYTES_MAX)]

@@ -34,9 +34,9 @@ def describe_type(hint: Any) -> Kind:
         (note for note in notes if isinstance(note, Cap)),
         Cap(32, 32) if bare in (PeerId, Digest) else Cap(UINT_MAX),
     )
-    most = cap.most if isinstance(cap.most, int) else cap.most(LAPTOP)
+    most = cap.maximum if isinstance(cap.maximum, int) else cap.maximum(LAPTOP)
     good = next((note for note in notes if callable(note)), str.isprintable)
-    return Kind(getattr(bare, "__supertype__", bare), cap.least, most, good)
+    return Kind(getattr(bare, "__supertype__", bare), cap.minimum, most, good)
 
 
 def hints_of(record: Any) -> list[Any]:

@@ -256,7 +256,7 @@ def mode_references_in_core(source: Source) -> Iterator[str]:
     """Find imports and names that tie the core to one learning mode."""
     if not source.path.startswith("protocols/core/"):
         return
-    mode_packages = {mode.made_by.split(".")[2] for mode in MODES.values()}
+    mode_packages = {mode.implementation.split(".")[2] for mode in MODES.values()}
     remedy = "the core uses modes only through `LearningMode`"
     for line, name in source.imports:
         if _is_within(name, *(f"protocols.{package}" for package in mode_packages)):

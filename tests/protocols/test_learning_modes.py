@@ -73,7 +73,7 @@ def test_nodes_learn_together_and_nobody_is_at_fault(mode: str) -> None:
 
 
 @each_mode
-def test_it_names_messages_and_events_that_there_are(mode: str) -> None:
+def test_declared_messages_and_events_exist(mode: str) -> None:
     (mode,) = make_core(0, modes=(make_settings(mode, {}),))._modes
     assert mode.messages <= {*MESSAGES.values()}
     assert mode.self_limited <= mode.messages
@@ -97,7 +97,7 @@ def test_no_message_of_any_peer_raises(mode: str) -> None:
 
 
 @each_mode
-def test_who_is_banned_hears_no_more(mode: str) -> None:
+def test_banned_peer_receives_nothing_more(mode: str) -> None:
     swarm = swarm_in(mode, invited=True)
     swarm.run(5)
     out = identity(1).peer
@@ -118,7 +118,7 @@ def test_who_is_banned_hears_no_more(mode: str) -> None:
 
 
 @each_mode
-def test_who_leaves_says_what_must_be_said_and_begins_nothing(mode: str) -> None:
+def test_leaving_node_starts_no_new_work(mode: str) -> None:
     swarm = swarm_in(mode)
     swarm.run(5)
     core = swarm.cores[2]
@@ -128,7 +128,7 @@ def test_who_leaves_says_what_must_be_said_and_begins_nothing(mode: str) -> None
 
 
 @each_mode
-def test_it_goes_on_after_a_restart(mode: str) -> None:
+def test_mode_resumes_after_a_restart(mode: str) -> None:
     """What it saves survives as bytes, and is rolled back."""
     swarm = swarm_in(mode)
     swarm.run(5)
@@ -151,7 +151,7 @@ def test_it_goes_on_after_a_restart(mode: str) -> None:
 
 @pytest.mark.long
 @each_mode
-def test_the_same_seed_has_the_same_effects_whatever_the_hash_seed(mode: str) -> None:
+def test_mode_effects_do_not_depend_on_the_hash_seed(mode: str) -> None:
     call = (
         "from tests.protocols.test_learning_modes import trace_of_a_run; "
         f"print(trace_of_a_run({mode!r}))"
@@ -167,7 +167,7 @@ def test_the_same_seed_has_the_same_effects_whatever_the_hash_seed(mode: str) ->
     assert done.stdout.strip() == trace_of_a_run(mode)
 
 
-def test_modes_have_names_of_their_own_and_only_their_settings_make_them() -> None:
+def test_modes_have_unique_names_and_require_their_own_settings() -> None:
     assert all(make_settings(name, {}).mode == name for name in MODES)
     keys = {field.name for field in fields(Config)}
     for name, mode in LEARNING_MODES.items():
@@ -176,7 +176,7 @@ def test_modes_have_names_of_their_own_and_only_their_settings_make_them() -> No
             f"{name}: the keys that its settings have, and those of its trainer"
         )
     for wrong in ((make_settings("models", {}),) * 2, ("models",)):
-        with pytest.raises(ValueError, match="settings of one mode each"):
+        with pytest.raises(ValueError, match="distinct, known modes"):
             make_core(0, modes=wrong)
     settings: Any = make_settings("models", {"local_steps": 7, "nodes": 3})
     assert settings.local_steps == 7, "and what no mode asks for is left out"

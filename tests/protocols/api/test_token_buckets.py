@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pnode.protocols.api.token_buckets import TokenBucket, TokenBuckets
 
 
-def test_a_burst_and_then_the_rate() -> None:
+def test_allows_a_burst_and_then_the_steady_rate() -> None:
     bucket = TokenBucket(per_s=2.0, burst=3)
     assert [bucket.take(100.0) for _ in range(4)] == [True, True, True, False]
     assert [bucket.take(now) for now in (100.4, 100.5, 100.6, 101.0)] == [False, True, False, True]

@@ -81,7 +81,7 @@ def trace_of_a_run(seed: int) -> str:
 
 
 @pytest.mark.long
-def test_same_seed_same_effects_whatever_the_hash_seed() -> None:
+def test_effects_do_not_depend_on_the_hash_seed() -> None:
     def run(hash_seed: str) -> str:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         done = subprocess.run(
@@ -99,7 +99,7 @@ def test_same_seed_same_effects_whatever_the_hash_seed() -> None:
     assert here != trace_of_a_run(8), "the trace says something"
 
 
-def test_a_swarm_learns_and_nobody_is_at_fault() -> None:
+def test_swarm_learns_without_violations() -> None:
     swarm = Swarm({i: make_core(i, size=300_000) for i in range(6)}, size=300_000)
     for i in range(1, 6):
         swarm.at(0.1 * i, i, ev.Join((address(0),)))
@@ -130,21 +130,21 @@ def test_a_node_alone_trains_on() -> None:
     [ev.Merged(digest_of("x"), SIZE, True, ())],
     ids=["merged"],
 )
-def test_a_driver_that_breaks_its_promises_is_told(event: ev.Event) -> None:
+def test_unrequested_job_result_is_an_assertion_error(event: ev.Event) -> None:
     bench = Bench()
     bench.tick()
     with pytest.raises(AssertionError, match="requested"):
         bench.do(event)
 
 
-def test_one_link_a_peer() -> None:
+def test_second_link_to_a_peer_is_an_assertion_error() -> None:
     bench = Bench()
     bench.up(1)
     with pytest.raises(AssertionError, match="one link"):
         bench.up(1)
 
 
-def test_of_two_running_copies_of_a_node_the_one_with_the_link_is_told_too() -> None:
+def test_duplicate_identity_is_reported_to_the_connected_copy() -> None:
     bench = Bench()
     bench.do(ev.IdentityShared(identity(1).peer))
     assert bench.said(1) == [], "nobody is there"
@@ -155,7 +155,7 @@ def test_of_two_running_copies_of_a_node_the_one_with_the_link_is_told_too() -> 
     assert (report.kind, report.peer) == (fx.ReportKind.COPIED, identity(1).peer)
 
 
-def test_addresses_of_ours_that_peers_would_refuse_are_not_said() -> None:
+def test_invalid_addresses_are_not_advertised() -> None:
     wrong = ("no multiaddr", "/" + "x" * 300, "/ä", "/\n")
     model = ModelState(digest_of("initial"), SIZE)
     contacts = (Contact(identity(5).peer, (*wrong, address(5))), Contact(identity(6).peer, wrong))
@@ -332,7 +332,7 @@ TestAnything = Anything.TestCase
 TestAnything.settings = settings(max_examples=20, stateful_step_count=60, deadline=None)
 
 
-def test_a_hello_of_another_version_is_refused_with_a_sentence_and_no_fault() -> None:
+def test_hello_of_another_version_is_refused_without_a_penalty() -> None:
     bench = Bench()
     bench.up(1)
     effects = bench.raw(1, bytes((2, 1)) + b"whatever version 2 says")

@@ -139,7 +139,7 @@ def feed(frames: Iterable[bytes], *, refused: bool, **options: Any) -> int:
 
 @pytest.mark.parametrize("every", [5, pytest.param(1, marks=pytest.mark.long)], ids=["few", "all"])
 @pytest.mark.parametrize("scalars", [None, ScalarsSettings("log")], ids=["models", "scalars"])
-def test_hand_made_frames_are_blamed_in_every_state(
+def test_malformed_frames_are_penalized_in_every_link_state(
     scalars: ScalarsSettings | None, every: int
 ) -> None:
     frames = [*corpus.malformed().values()][::every]
@@ -150,9 +150,7 @@ def test_hand_made_frames_are_blamed_in_every_state(
     "every", [37, pytest.param(8, marks=pytest.mark.long)], ids=["few", "many"]
 )
 @pytest.mark.parametrize("scalars", [None, ScalarsSettings("log")], ids=["models", "scalars"])
-def test_generated_frames_bring_nothing_but_effects(
-    scalars: ScalarsSettings | None, every: int
-) -> None:
+def test_generated_frames_never_raise(scalars: ScalarsSettings | None, every: int) -> None:
     frames = [*corpus.hostile().values(), *corpus.mutations(GENERATED // 2, GENERATED_SEED)][
         ::every
     ]
@@ -332,7 +330,7 @@ def test_every_table_stays_within_its_limit_under_a_flood(
     )
 
 
-def test_contacts_of_hello_are_as_bounded_as_any() -> None:
+def test_addresses_in_hellos_are_bounded() -> None:
     bench = Bench()
     bench.up(1)
     bench.say(1, Hello(bytes(16), SCHEMA, tuple(contact(n).addresses[0] for n in range(5))))
@@ -341,7 +339,7 @@ def test_contacts_of_hello_are_as_bounded_as_any() -> None:
     }
 
 
-def test_who_makes_us_a_neighbor_but_never_answers_keeps_nobody_else_out() -> None:
+def test_unresponsive_neighbor_does_not_block_other_peers() -> None:
     bench = Bench(contacts=(1, 2, 3))
     bench.tick()
     for number in (1, 2, 3):

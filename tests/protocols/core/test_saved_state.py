@@ -44,11 +44,11 @@ memories = st.builds(
 
 @given(memories)
 @settings(deadline=None)
-def test_a_memory_survives_as_bytes(memory: SavedState) -> None:
+def test_saved_state_round_trips(memory: SavedState) -> None:
     assert decode_saved_state(encode_saved_state(memory), ROOMY) == memory
 
 
-def test_the_largest_one_fits() -> None:
+def test_largest_saved_state_fits_the_size_limit() -> None:
     signed = offer_of(1, (1 << 53) - 1, size=3000)
     signed = replace(signed, offer=replace(signed.offer, size=LAPTOP.model_bytes_max))
     peer = signed.offer.author
@@ -61,7 +61,7 @@ def test_the_largest_one_fits() -> None:
     assert len(encode_saved_state(full)) <= SAVED_STATE_BYTES_MAX
 
 
-def test_of_a_table_that_is_too_long_the_newest_rows_stay() -> None:
+def test_overlong_tables_keep_their_newest_rows() -> None:
     heard = tuple(offer_of(number, number) for number in range(9))
     partials = tuple(Partial(OFFER, float(number), ()) for number in range(9))
     seen = decode_saved_state(
@@ -74,9 +74,7 @@ def test_of_a_table_that_is_too_long_the_newest_rows_stay() -> None:
 
 @given(memories, st.data())
 @settings(deadline=None)
-def test_damaged_bytes_are_a_value_error_or_another_memory(
-    memory: SavedState, data: st.DataObject
-) -> None:
+def test_damaged_bytes_decode_or_raise_value_error(memory: SavedState, data: st.DataObject) -> None:
     good = bytearray(encode_saved_state(memory))
     for _ in range(data.draw(st.integers(1, 3))):
         good[data.draw(st.integers(0, len(good) - 1))] ^= data.draw(st.integers(1, 255))
@@ -86,7 +84,7 @@ def test_damaged_bytes_are_a_value_error_or_another_memory(
 
 @given(memories, st.data())
 @settings(deadline=None)
-def test_bytes_that_lack_an_end_or_have_two(memory: SavedState, data: st.DataObject) -> None:
+def test_truncated_or_padded_bytes_are_rejected(memory: SavedState, data: st.DataObject) -> None:
     good = encode_saved_state(memory)
     for bad in (good[: data.draw(st.integers(0, len(good) - 1))], good + b"\x00"):
         with pytest.raises(ValueError, match="saved state"):
@@ -116,12 +114,12 @@ def test_bytes_that_lack_an_end_or_have_two(memory: SavedState, data: st.DataObj
         [2, [], [], [[OFFER.body, OFFER.signature, 0.0, [1]]], []],
     ],
 )
-def test_what_isnt_a_memory(tables: object) -> None:
+def test_invalid_tables_are_rejected(tables: object) -> None:
     with pytest.raises(ValueError, match="saved state"):
         decode_saved_state(msgpack.packb(tables), LAPTOP)
 
 
-def test_more_bytes_than_any_has() -> None:
+def test_oversized_saved_state_is_rejected() -> None:
     with pytest.raises(ValueError, match=str(SAVED_STATE_BYTES_MAX + 1)):
         decode_saved_state(bytes(SAVED_STATE_BYTES_MAX + 1), LAPTOP)
 
@@ -154,7 +152,7 @@ def test_what_was_merged_before_a_restart_is_not_merged_after_it() -> None:
     assert merged(bench, "c") == [digest_of((1, 6))], "what is new is"
 
 
-def test_the_graylist_outlives_a_restart_but_a_bad_hour_is_forgiven() -> None:
+def test_graylist_survives_a_restart_and_then_decays() -> None:
     bench = Bench()
     bench.tick()
     for number in (1, 2):
@@ -176,7 +174,7 @@ def test_the_graylist_outlives_a_restart_but_a_bad_hour_is_forgiven() -> None:
     assert not Bench.of(fx.Hangup, bench.last)
 
 
-def test_a_memory_keeps_to_its_limits() -> None:
+def test_restored_state_respects_the_limits() -> None:
     few = replace(LAPTOP, authors_max=3, scores_max=2)
     rows = [PeerId(bytes([number] * 32)) for number in range(9)]
     heard = tuple(offer_of(number, 1) for number in range(9))

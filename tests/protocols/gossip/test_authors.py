@@ -44,14 +44,14 @@ def test_relayed_offer_is_ignored() -> None:
     assert bench.gossip.offers_known == 0
 
 
-def test_who_offers_somebody_elses_model_as_its_own_is_at_fault() -> None:
+def test_offering_another_authors_model_is_penalized() -> None:
     bench = bench_with(ATTACKER, HONEST)
     bench.say(ATTACKER, offer_of(HONEST, 1))
     assert bench.score(ATTACKER) == PENALTY_BAD_OFFER
     assert bench.gossip.offers_known == 0
 
 
-def test_who_spoils_merges_again_and_again_is_named() -> None:
+def test_repeatedly_harmful_author_is_reported() -> None:
     bench = bench_with(ATTACKER, HONEST, roster=roster_of(ATTACKER, HONEST))
     for number in range(1, 4):
         assert not bench.gossip.harmful
@@ -69,7 +69,7 @@ def test_who_spoils_merges_again_and_again_is_named() -> None:
     assert not bench.gossip.harmful
 
 
-def test_who_spoils_a_merge_now_and_then_is_not() -> None:
+def test_occasionally_harmful_author_is_not_reported() -> None:
     bench = bench_with(HONEST)
     for number in range(1, 13):
         bench.deliver(HONEST, number)

@@ -72,7 +72,7 @@ def test_an_offer_repeated_in_every_phase_is_merged_once() -> None:
         assert not merges(bench.round(name)), "it was merged already"
 
 
-def test_how_far_a_peers_model_was_is_known_once_it_was_merged() -> None:
+def test_distance_is_reported_after_a_merge() -> None:
     bench = bench_with(1, 2)
     for number in (1, 2):
         bench.say(number, offer_of(number, 5))
@@ -109,7 +109,7 @@ def test_an_older_number_is_ignored_and_the_newest_wins() -> None:
     assert not merges(bench.round("d"))
 
 
-def test_our_own_offer_comes_back() -> None:
+def test_returned_own_offer_is_ignored() -> None:
     bench = bench_with(1)
     bench.round("a")
     mine = [m for m in bench.said(1, bench.all) if isinstance(m, SignedOffer)][-1]
@@ -121,7 +121,7 @@ def test_our_own_offer_comes_back() -> None:
     assert bench.core.status(0).blobs_held <= held + 1
 
 
-def test_a_model_that_we_have_already_is_no_news() -> None:
+def test_model_that_is_already_stored_is_not_fetched() -> None:
     bench = bench_with(1)
     bench.round("a")
     bench.say(1, offer_of(1, 1, "b"))
@@ -133,7 +133,7 @@ def test_a_model_that_we_have_already_is_no_news() -> None:
     assert [i.digest for i in merges(bench.train("c"))[0].inputs] == [digest_of("a")]
 
 
-def test_two_authors_of_one_model() -> None:
+def test_identical_models_of_two_authors_are_merged_once() -> None:
     bench = bench_with(1, 2)
     bench.say(1, offer_of(1, 1, "same"))
     bench.say(2, offer_of(2, 1, "same"))
@@ -148,7 +148,7 @@ def test_two_authors_of_one_model() -> None:
 # --- a pause --------------------------------------------------------------------------------------
 
 
-def test_a_paused_node_neither_learns_nor_fetches_and_goes_on_where_it_was() -> None:
+def test_paused_node_neither_trains_nor_fetches_until_resumed() -> None:
     bench = bench_with(1, 2)
     bench.do(ev.PauseModels(True))
     bench.train("a")  # it was in the middle of it
@@ -245,7 +245,7 @@ def test_each_model_is_offered_at_once_under_a_number_of_its_own() -> None:
     assert len({sequence for sequence, _ in pairs}) == len(pairs), "two things under one number"
 
 
-def test_what_was_learned_is_offered_not_the_merge_that_thins_it_out() -> None:
+def test_trained_model_is_offered_rather_than_the_merged_one() -> None:
     bench = bench_with(1, 2)
     receive(bench, 1, 1)
     (merge,) = merges(bench.train("learned"))
@@ -258,7 +258,7 @@ def test_what_was_learned_is_offered_not_the_merge_that_thins_it_out() -> None:
     assert bench.core.status(0).digest == digest_of("merged")
 
 
-def test_who_asks_for_a_model_gets_the_next_one_once() -> None:
+def test_pull_request_is_answered_once_with_the_next_model() -> None:
     """By the time that it merges again, what we have now would be a round older."""
     bench = bench_with(1, 2, 3, 4)
     bench.round("a")
@@ -271,7 +271,7 @@ def test_who_asks_for_a_model_gets_the_next_one_once() -> None:
     assert [] in told[1:], "later only when it is drawn"
 
 
-def test_who_has_paused_answers_at_once() -> None:
+def test_paused_node_answers_a_pull_request_at_once() -> None:
     """Nobody knows when there will be a next model."""
     bench = bench_with(1, 2, 3, 4)
     bench.round("a")
@@ -281,7 +281,7 @@ def test_who_has_paused_answers_at_once() -> None:
     assert [o.digest for o in offers(bench, quiet)] == [digest_of("a")]
 
 
-def test_weights_go_by_age_and_are_no_more_than_ours() -> None:
+def test_weights_follow_age_and_never_exceed_the_local_weight() -> None:
     bench = bench_with(1, 2, 3)
     receive(bench, 1, 1, age=40, samples=50)
     receive(bench, 2, 1, age=1 << 48, samples=1 << 48)
@@ -306,7 +306,7 @@ def test_self_weight_is_our_share_of_the_whole(share: float) -> None:
     assert merge.own_weight / whole == pytest.approx(share)
 
 
-def test_models_are_fetched_for_the_next_merge_and_no_further() -> None:
+def test_only_models_for_the_next_merge_are_fetched() -> None:
     """Each would wait longer than the one before, and be old when it is merged."""
     bench = bench_with(1, 2, 3, 4, gossip=GossipSettings(merge_inputs_max=1))
     for number in (1, 2, 3, 4):
@@ -343,7 +343,7 @@ def test_stale_models_are_not_merged() -> None:
     assert bench.core.status(0).fetches == 0
 
 
-def test_where_rounds_take_very_long_what_came_in_one_is_fresh() -> None:
+def test_models_stay_fresh_during_very_long_rounds() -> None:
     bench = bench_with(1)
     long_s = 3 * LAPTOP.offer_age_s_max
     bench.now += long_s
@@ -353,7 +353,7 @@ def test_where_rounds_take_very_long_what_came_in_one_is_fresh() -> None:
     assert [i.digest for i in merges(bench.train("b"))[0].inputs] == [digest_of((1, 1))]
 
 
-def test_stale_offers_are_forgotten_and_authors_too() -> None:
+def test_stale_offers_and_old_authors_are_evicted() -> None:
     bench = bench_with(1, 50, limits=replace(LAPTOP, fetches_max=1, authors_max=3))
     for author in (1, 50):
         bench.say(author, offer_of(author, 1))
@@ -368,7 +368,7 @@ def test_stale_offers_are_forgotten_and_authors_too() -> None:
         assert len(bench.core.saved_state(bench.now).merged) <= 3
 
 
-def test_cycles_keep_their_distance_and_settings_are_checked() -> None:
+def test_rounds_respect_the_cycle_time_and_settings_are_validated() -> None:
     bench = Bench(gossip=GossipSettings(cycle_s=3.0))
     assert Bench.of(fx.Train, bench.tick())
     assert not Bench.of(fx.Train, bench.round("a"))
@@ -410,7 +410,7 @@ def steps_asked_for(step_s: float, settings: GossipSettings, age: int) -> list[i
     return asked
 
 
-def test_rounds_grow_with_the_model_but_quick_steps_fill_their_time() -> None:
+def test_round_length_grows_with_age_and_fills_the_cycle() -> None:
     slow = steps_asked_for(0.3, GossipSettings(), 900)
     assert slow[:40] == [2] * 40
     assert slow == sorted(slow)
@@ -449,7 +449,7 @@ def resting(**settings: object) -> Bench:
     return bench
 
 
-def test_a_node_that_rests_merges_after_its_rest() -> None:
+def test_merge_follows_the_idle_time() -> None:
     """So what others know goes on with our next offer, a round earlier."""
     bench = resting()
     receive(bench, 1, 1)
@@ -460,7 +460,7 @@ def test_a_node_that_rests_merges_after_its_rest() -> None:
     )
 
 
-def test_a_loop_that_never_rests_merges_at_once() -> None:
+def test_continuous_training_merges_at_once() -> None:
     """It has gone on by the end of the rest, and the copy that is merged would be old."""
     bench = resting(trains_continuously=True)
     assert Bench.of(fx.Train, bench.wait(10.0))
@@ -468,7 +468,7 @@ def test_a_loop_that_never_rests_merges_at_once() -> None:
     assert merges(bench.train("c"))
 
 
-def test_what_was_offered_before_the_last_merge_waits_for_something_fresher() -> None:
+def test_offers_from_before_the_last_merge_are_fetched_late() -> None:
     bench = resting(merge_inputs_max=1)
     bench.say(1, offer_of(1, 1))
     bench.now += 1.0
@@ -488,7 +488,7 @@ def test_what_was_offered_before_the_last_merge_waits_for_something_fresher() ->
 
 
 @pytest.mark.long
-def test_hundreds_of_rounds_of_one_core() -> None:
+def test_one_core_leaks_no_blobs_over_hundreds_of_rounds() -> None:
     bench = bench_with(1, 2)
     held: set[bytes] = {digest_of("initial")}
     bound = LAPTOP.serve_models_max + LAPTOP.models_ready_max + 2

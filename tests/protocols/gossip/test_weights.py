@@ -48,7 +48,7 @@ def claims_of(*ages: int) -> ClaimedAges:
     return found
 
 
-def test_a_model_counts_by_its_age_and_no_more_than_ours() -> None:
+def test_weight_follows_age_up_to_the_local_weight() -> None:
     found = merge_weights(
         1000, [1500, 500, 10, LIE], 1000, 1000, ratio_max=RATIO, own_share_min=SHARE
     )
@@ -56,14 +56,14 @@ def test_a_model_counts_by_its_age_and_no_more_than_ours() -> None:
     assert share(0, 0) == 0.5  # nobody has seen anything
 
 
-def test_who_was_off_counts_little_and_keeps_what_it_knows() -> None:
+def test_returning_node_keeps_a_minimum_share() -> None:
     assert share(1000, 200) == pytest.approx(1 / 1.2), "by as much as was learned since"
     assert share(200, *[1000] * 4) == pytest.approx(SHARE)
     assert share(1000, *[1000] * 4) == pytest.approx(0.2)  # among equals there is nothing to keep
     assert share(int(1000 / MUCH_OLDER), *[1000] * 4) == pytest.approx(0.2)
 
 
-def test_a_newcomer_takes_over_what_most_others_know_and_never_what_one_claims() -> None:
+def test_newcomer_follows_the_majority_but_not_a_single_claim() -> None:
     newcomer = NEWCOMER_AGE - 1
     old = 100_000
     assert share(newcomer, *[old] * 4) == pytest.approx(1 / (1 + 4 * RATIO))
@@ -78,7 +78,7 @@ def test_a_newcomer_takes_over_what_most_others_know_and_never_what_one_claims()
     ) == pytest.approx(1 / 3)
 
 
-def test_who_has_believed_a_lie_about_ages_still_hears_honest_models() -> None:
+def test_inflated_local_age_does_not_suppress_honest_models() -> None:
     """Four of five neighbors lie, so our own age is what they say; but no honest model is staler
     for that.
     """
@@ -94,7 +94,7 @@ def test_a_fixed_share_is_kept_whatever_ages_are() -> None:
     assert share(500, 10_000, 3, self_weight=0.5) == pytest.approx(0.5)
 
 
-def test_a_merged_model_is_as_old_as_most_peers_say() -> None:
+def test_merged_age_follows_the_median_claim() -> None:
     assert claims_of(900, 1010, 1100).merged_age(1000, [900, 1010, 1100], 20, 0) == 1020
     assert claims_of(1200, 1300, 1100).merged_age(1000, [1200, 1300], 20, 0) == 1100
     assert claims_of(5000, LIE, 5010).merged_age(20, [5000, LIE], 20, 0) == 5000, (
@@ -105,7 +105,7 @@ def test_a_merged_model_is_as_old_as_most_peers_say() -> None:
     assert claims_of().merged_age(1000, [], 20, 0) == 1000
 
 
-def test_two_attackers_among_five_peers_make_nobody_old() -> None:
+def test_minority_of_attackers_cannot_inflate_the_age() -> None:
     """They can only double the pace, and what goes by age, as learning rates do, comes twice as
     soon at most.
     """
@@ -116,7 +116,7 @@ def test_two_attackers_among_five_peers_make_nobody_old() -> None:
     assert own == MUCH_OLDER * 100, "and no more than that, while others are younger"
 
 
-def test_who_has_believed_a_lie_is_as_young_as_the_others_again_once_it_hears_them() -> None:
+def test_inflated_age_recovers_after_honest_claims() -> None:
     attackers = claims_of(LIE, LIE)
     all_ = claims_of(LIE, LIE, 100, 100, 100)
     deceived = attackers.merged_age(20, [LIE, LIE], 20, 20)
@@ -125,7 +125,7 @@ def test_who_has_believed_a_lie_is_as_young_as_the_others_again_once_it_hears_th
     assert all_.merged_age(5000, [100], 20, 4000) == 4000, "what it did itself it knows"
 
 
-def test_only_the_latest_word_of_the_latest_peers_counts() -> None:
+def test_only_the_latest_claims_of_recent_peers_count() -> None:
     ages = claims_of(*[5] * CLAIMS_MAX)
     for name in (b"%d", b"new %d"):
         for number in range(CLAIMS_MAX):

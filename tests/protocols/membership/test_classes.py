@@ -23,7 +23,7 @@ def reports(effects: list[fx.Effect]) -> list[fx.Report]:
     return [one for one in effects if isinstance(one, fx.Report)]
 
 
-def test_the_same_names_in_another_order_are_refused_and_both_are_told() -> None:
+def test_reordered_classes_are_refused_on_both_sides() -> None:
     effects = greeted(FRUIT, ("apple", "cherry", "pear"))
     [report] = reports(effects)
     assert report.kind is fx.ReportKind.REFUSED
@@ -32,12 +32,12 @@ def test_the_same_names_in_another_order_are_refused_and_both_are_told() -> None
 
 
 @pytest.mark.parametrize("theirs", [(), FRUIT])
-def test_who_knows_no_names_or_the_same_is_welcome(theirs: tuple[str, ...]) -> None:
+def test_equal_or_unknown_class_names_are_accepted(theirs: tuple[str, ...]) -> None:
     assert not reports(greeted(FRUIT, theirs))
     assert not reports(greeted(theirs, FRUIT))
 
 
-def test_other_names_are_worth_a_word() -> None:
+def test_different_class_names_are_reported() -> None:
     [report] = reports(greeted(FRUIT, ("apple", "pear", "prune")))
     assert report.kind is fx.ReportKind.OTHER_CLASSES
 

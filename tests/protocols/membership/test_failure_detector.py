@@ -65,7 +65,7 @@ def test_the_estimate_is_that_of_rfc_6298() -> None:
     assert trips.timeout_s(peer) == LAPTOP.ping_timeout_s_max
 
 
-def test_only_pongs_that_were_asked_for_are_measured_and_late_ones_are_too() -> None:
+def test_only_requested_pongs_are_measured_even_if_late() -> None:
     bench = Bench()
     bench.befriend(1)
     bench.tick(LAPTOP.measure_s)
@@ -83,7 +83,7 @@ def test_only_pongs_that_were_asked_for_are_measured_and_late_ones_are_too() -> 
     )
 
 
-def test_what_was_measured_outlives_the_link() -> None:
+def test_round_trip_estimate_survives_a_reconnect() -> None:
     bench = Bench()
     bench.befriend(1)
     bench.tick(LAPTOP.measure_s)
@@ -100,7 +100,7 @@ def test_what_was_measured_outlives_the_link() -> None:
     ], "no need to ask at once"
 
 
-def test_the_time_we_slept_is_nobodys_silence() -> None:
+def test_suspended_time_does_not_count_as_silence() -> None:
     bench = Bench()
     bench.befriend(1, 2)
     bench.wait(LAPTOP.ping_interval_s + 0.1)
@@ -153,7 +153,7 @@ def watch(count: int = 3) -> Watch:
     return Watch(FailureDetector(LAPTOP, Random(1), links), links, set())
 
 
-def test_the_silence_of_an_only_peer_says_nothing_of_ourselves() -> None:
+def test_silence_of_the_only_peer_does_not_affect_health() -> None:
     """Nobody else could be heard.
 
     It was waited for with all the patience that a slow node has: 50 s (seed 974 of `swarm`).
@@ -168,7 +168,7 @@ def test_the_silence_of_an_only_peer_says_nothing_of_ourselves() -> None:
     assert alone.failure_detector.health == 0
 
 
-def test_a_dead_peer_near_by_is_suspected_and_given_up_sooner_than_with_fixed_deadlines() -> None:
+def test_nearby_dead_peer_is_detected_faster_than_with_fixed_timeouts() -> None:
     near = watch()
     dead = identity(1).peer
     near.run(30.0)
@@ -194,7 +194,7 @@ def test_a_dead_peer_near_by_is_suspected_and_given_up_sooner_than_with_fixed_de
     assert near.failure_detector.health == 0, "others were heard meanwhile: it isn't us"
 
 
-def test_when_everybody_falls_silent_it_may_be_us() -> None:
+def test_silence_of_all_peers_worsens_health() -> None:
     lonely = watch()
     lonely.run(30.0)
     lonely.silent.update(lonely.links)
@@ -206,7 +206,7 @@ def test_when_everybody_falls_silent_it_may_be_us() -> None:
     )
 
 
-def test_who_is_suspected_has_a_word_to_refute() -> None:
+def test_suspected_peer_can_refute() -> None:
     near = watch()
     slow = identity(1).peer
     near.run(30.0)
@@ -220,7 +220,7 @@ def test_who_is_suspected_has_a_word_to_refute() -> None:
     assert near.run(near.now + LAPTOP.ping_interval_s) is None, "it is asked again, from the start"
 
 
-def test_the_place_of_the_suspected_is_given_away_only_when_it_is_needed() -> None:
+def test_suspected_peer_is_replaced_only_when_needed() -> None:
     """Of five, one silent peer is waited for; with three silent, a known contact is dialed long
     before any of them is dead.
     """
@@ -249,7 +249,7 @@ def test_the_place_of_the_suspected_is_given_away_only_when_it_is_needed() -> No
 
 
 @pytest.mark.long
-def test_a_satellite_link_has_no_false_death_and_a_dead_peer_behind_it_is_noticed() -> None:
+def test_satellite_link_detects_real_deaths_but_no_false_ones() -> None:
     overlay = Overlay(4, seed=1, latency_s=(0.6, 0.6), start_s=1.0)
     jitter = overlay.world.randomness("jitter")
 
@@ -293,9 +293,7 @@ def gray(seed: int, hours: float) -> tuple[Overlay, set[int]]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", ["as it is", "without health"])
-def test_nodes_that_stand_still_now_and_then_take_nobody_for_dead(
-    how: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stalling_nodes_declare_no_peer_dead(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if how == "without health":
         monkeypatch.setattr(FailureDetector, "stretch", 1.0)
         monkeypatch.setattr(FailureDetector, "on_late_tick", lambda self, late_s, now: None)
@@ -320,7 +318,7 @@ def test_nodes_that_stand_still_now_and_then_take_nobody_for_dead(
 
 
 @pytest.mark.parametrize("shape", ["one_way", "bridge"])
-def test_an_indirect_probe_would_keep_links_that_carry_nothing(shape: str) -> None:
+def test_indirect_pings_would_keep_useless_links(shape: str) -> None:
     """Why there is no ping-req: whoever is given up can't be talked to, and that a third node can
     is no use to the two of us.
     """

@@ -58,7 +58,7 @@ def overlay(swarm: Swarm) -> nx.DiGraph:
 # --- one core -------------------------------------------------------------------------------------
 
 
-def test_a_dialed_peer_that_never_says_hello_does_not_keep_a_dial() -> None:
+def test_dialed_peer_without_hello_frees_its_dial_slot() -> None:
     bench = Bench(limits=replace(LAPTOP, dials_max=1))
     bench.do(ev.Join((address(1),)))
     bench.up(1, dialed=True)
@@ -113,9 +113,7 @@ def test_links_over_the_limit_are_refused_without_state_and_dialed_ones_still_ge
     check_tables(bench.core)
 
 
-def test_two_shuffles_may_wait_for_their_answers_and_contacts_that_nobody_asked_for_are_taken_now_and_then() -> (
-    None
-):
+def test_concurrent_shuffles_are_accepted_and_unsolicited_replies_are_limited() -> None:
     bench = Bench()
     bench.befriend(1)
     asked = 0
@@ -146,7 +144,7 @@ def test_shuffles_that_come_too_often_are_not_answered() -> None:
     assert 1 <= answers <= 5, "six bytes must not buy eight KiB, a hundred times a second"
 
 
-def test_who_asks_for_a_place_again_and_again_is_told_of_others_now_and_then() -> None:
+def test_repeated_neighbor_requests_get_contacts_at_a_limited_rate() -> None:
     bench = Bench()
     bench.befriend(1, 2, 3, 4, 5)
     bench.open(6)
@@ -158,7 +156,7 @@ def test_who_asks_for_a_place_again_and_again_is_told_of_others_now_and_then() -
 
 
 @pytest.mark.parametrize("up", [True, False])
-def test_who_needs_peers_dials_as_many_as_it_needs_and_others_beside_those_that_do_not_answer(
+def test_dials_match_the_missing_peers_and_overlap_slow_ones(
     up: bool,
 ) -> None:
     """Others dial it too, and whoever is one too many is pushed out again.
@@ -175,9 +173,7 @@ def test_who_needs_peers_dials_as_many_as_it_needs_and_others_beside_those_that_
 
 
 @pytest.mark.parametrize(("trip_s", "asked"), [(0.0, 2), (2.0, 1)])
-def test_new_peers_are_asked_for_contacts_and_over_slow_lines_only_the_first_of_them(
-    trip_s: float, asked: int
-) -> None:
+def test_shuffles_with_new_peers_are_limited_on_slow_links(trip_s: float, asked: int) -> None:
     bench = Bench()
     bench.befriend(1)
     bench.tick(LAPTOP.ping_interval_s)
@@ -201,7 +197,7 @@ def test_new_peers_are_asked_for_contacts_and_over_slow_lines_only_the_first_of_
     )
 
 
-def test_who_is_dialed_elsewhere_now_tells_its_active_peers_and_they_note_it() -> None:
+def test_address_change_reaches_active_peers() -> None:
     bench = Bench()
     bench.befriend(1, 2)
     through_a_relay = (
@@ -219,7 +215,7 @@ def test_who_is_dialed_elsewhere_now_tells_its_active_peers_and_they_note_it() -
     assert moved in bench.core.status(bench.now).known
 
 
-def test_hearsay_does_not_replace_an_address_that_works() -> None:
+def test_reported_address_does_not_replace_a_working_one() -> None:
     bench = Bench(contacts=[5])
     bench.befriend(1)
     lie = Contact(identity(5).peer, ("/ip4/6.6.6.6/tcp/6",))
@@ -244,7 +240,7 @@ def test_an_honest_relay_of_introductions_is_never_taken_for_a_flood() -> None:
     assert bench.score(1) == 0
 
 
-def test_our_health_recovers_in_a_chatty_swarm_where_nobody_needs_a_probe() -> None:
+def test_health_recovers_without_pings_on_busy_links() -> None:
     bench = Bench()
     bench.befriend(1)
     for _ in range(20):
@@ -259,7 +255,7 @@ def test_our_health_recovers_in_a_chatty_swarm_where_nobody_needs_a_probe() -> N
     assert bench.core.status(bench.now).health == 0
 
 
-def test_a_silent_peer_is_probed_given_up_and_replaced() -> None:
+def test_silent_peer_is_pinged_evicted_and_replaced() -> None:
     bench = Bench()
     bench.befriend(1, 2, 3, 4, 5)
     bench.say(2, Shuffle((contact(6),), reply=False))
@@ -311,7 +307,7 @@ def test_any_frame_is_a_sign_of_life_and_a_pong_gives_a_round_trip_time() -> Non
 
 
 @pytest.mark.parametrize("reason", list(CloseReason))
-def test_goodbyes_end_the_link_and_say_when_to_call_again(reason: CloseReason) -> None:
+def test_bye_closes_the_link_and_sets_the_backoff(reason: CloseReason) -> None:
     bench = Bench()
     bench.befriend(1)
     effects = bench.say(1, Bye(reason, "so long"))
@@ -326,7 +322,7 @@ def test_goodbyes_end_the_link_and_say_when_to_call_again(reason: CloseReason) -
 
 
 @pytest.mark.parametrize(("swarm", "schema"), [("another", SCHEMA), (SWARM, b"another schema!!")])
-def test_strangers_refuse_each_other_once_and_for_long(swarm: str, schema: bytes) -> None:
+def test_nodes_of_different_swarms_refuse_each_other_once(swarm: str, schema: bytes) -> None:
     cores = {0: make_core(0), 1: make_core(1, swarm=swarm, schema=schema)}
     world = Swarm(cores)
     world.at(0.0, 1, ev.Join((address(0),)))
@@ -344,7 +340,7 @@ def test_strangers_refuse_each_other_once_and_for_long(swarm: str, schema: bytes
     assert world.counts["Dial"] == 2, "but not for ever: people fix their configs"
 
 
-def test_nodes_with_other_encodings_tell_each_other_which() -> None:
+def test_encoding_mismatch_is_reported_on_both_sides() -> None:
     """Only digests travel, and these say enough."""
     world = Swarm({0: make_core(0), 1: make_core(1, schema=with_encoding(SCHEMA, "bf16"))})
     world.at(0.0, 1, ev.Join((address(0),)))
@@ -359,7 +355,7 @@ def test_nodes_with_other_encodings_tell_each_other_which() -> None:
     assert "'plain', ours is 'bf16'; set the same `encoding`" in said[1]
 
 
-def test_patience_grows_unless_nobody_else_is_left() -> None:
+def test_backoff_grows_unless_the_node_is_alone() -> None:
     dialer = DialBackoff(LAPTOP, random.Random(1))
     peer = identity(1).peer
     now = 100.0
@@ -375,7 +371,7 @@ def test_patience_grows_unless_nobody_else_is_left() -> None:
     assert dialer.next_at(peer, alone=True) == now + LAPTOP.refused_s, "no use even then"
 
 
-def test_seeds_are_asked_for_ever() -> None:
+def test_seeds_are_redialed_indefinitely() -> None:
     bench = Bench()
     assert dials(bench.do(ev.Join((address(1), address(0)))))
     asked: list[float] = []
@@ -393,7 +389,7 @@ def test_seeds_are_asked_for_ever() -> None:
     assert not any(d.peer == identity(0).peer for d in dials(bench.all)), "never ourselves"
 
 
-def test_fixed_neighbors_are_the_active_view_and_nobody_else() -> None:
+def test_fixed_neighbors_are_the_whole_active_view() -> None:
     bench = Bench(neighbors=[1, 2, 3])
     for number in (1, 2, 3, 9):
         bench.open(number)
@@ -426,7 +422,7 @@ def test_floods_of_contacts_stay_bounded() -> None:
     check_tables(bench.core)
 
 
-def test_a_full_view_refuses_politely_but_takes_in_the_lonely() -> None:
+def test_full_view_declines_all_but_urgent_requests() -> None:
     bench = Bench()
     bench.befriend(1, 2, 3, 4, 5)
     bench.open(6)
@@ -441,7 +437,7 @@ def test_a_full_view_refuses_politely_but_takes_in_the_lonely() -> None:
     assert bench.score(6) == PENALTY_DUPLICATE, "nobody asked"
 
 
-def test_strangers_in_need_can_not_surround_a_node() -> None:
+def test_urgent_strangers_cannot_eclipse_a_node() -> None:
     bench = Bench()
     friends = (1, 2, 3, 4, 5)
     bench.befriend(*friends)
@@ -452,7 +448,7 @@ def test_strangers_in_need_can_not_surround_a_node() -> None:
     assert len(bench.active & {identity(n).peer for n in friends}) == LAPTOP.active_view_min
 
 
-def test_links_that_are_nobodys_are_closed() -> None:
+def test_idle_links_are_closed() -> None:
     bench = Bench()
     bench.up(1)
     bench.open(2)
@@ -471,7 +467,7 @@ def newcomers(count: int, train: bool = False) -> Swarm:
     return swarm
 
 
-def test_knowing_one_member_is_enough_and_the_dead_are_replaced() -> None:
+def test_one_contact_suffices_to_join_and_dead_peers_are_replaced() -> None:
     swarm = newcomers(14)
     swarm.run(60)
     graph = overlay(swarm)
@@ -491,7 +487,7 @@ def test_knowing_one_member_is_enough_and_the_dead_are_replaced() -> None:
     assert min(degree for _, degree in graph.out_degree()) >= 1
 
 
-def test_a_node_that_lost_everybody_comes_back() -> None:
+def test_node_reconnects_after_losing_all_peers() -> None:
     swarm = newcomers(8)
     swarm.run(30)
     for other in range(1, 8):
@@ -500,7 +496,7 @@ def test_a_node_that_lost_everybody_comes_back() -> None:
     assert nx.is_strongly_connected(overlay(swarm))
 
 
-def test_both_dial_at_once() -> None:
+def test_simultaneous_dials_yield_one_link() -> None:
     swarm = Swarm({i: make_core(i, contacts=range(4)) for i in range(4)}, train=False)
     swarm.run(10)
     assert all(
@@ -510,7 +506,7 @@ def test_both_dial_at_once() -> None:
     assert not any("PEER_FAULT" in key for key in swarm.counts)
 
 
-def test_leaving_says_goodbye_and_then_nothing() -> None:
+def test_leaving_sends_bye_and_nothing_after_it() -> None:
     bench = Bench()
     bench.befriend(1, 2)
     bench.do(ev.Leave())

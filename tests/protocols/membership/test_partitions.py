@@ -82,7 +82,7 @@ def healings_s(span_s: float, seed: int) -> dict[tuple[str, int], float]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("span_s", SPANS)
-def test_parts_of_any_shape_come_together_within_two_shuffle_intervals(span_s: float) -> None:
+def test_partitions_of_any_shape_heal_within_two_shuffle_intervals(span_s: float) -> None:
     took = {
         who: seconds for seed in range(SEEDS) for who, seconds in healings_s(span_s, seed).items()
     }
@@ -131,7 +131,7 @@ def test_halves_whose_views_are_full_look_for_each_other() -> None:
 
 
 @pytest.mark.parametrize("count", [12, pytest.param(50, marks=pytest.mark.long)])
-def test_a_swarm_that_nothing_happens_to_hardly_dials(count: int) -> None:
+def test_stable_swarm_rarely_dials(count: int) -> None:
     """Each eviction once made two nodes dial urgently, which evicted two more: about one dial a
     node and second, for ever.
     """
@@ -168,7 +168,7 @@ def test_a_swarm_whose_bootstrap_is_dead_heals_all_the_same() -> None:
     assert overlay.alone() == []
 
 
-def test_who_returns_with_a_new_address_finds_the_others_by_what_it_remembers() -> None:
+def test_node_with_a_new_address_rejoins_through_saved_contacts() -> None:
     overlay = Overlay(10, seed=6, bootstraps=1)
     overlay.run(SETTLE_S)
     lift = overlay.rules.add(partition(frozenset({*range(5, 10), *range(15, 20)})))
@@ -183,7 +183,7 @@ def test_who_returns_with_a_new_address_finds_the_others_by_what_it_remembers() 
     assert overlay.alone() == []
 
 
-def test_two_content_crowds_become_one_when_one_of_them_is_told_of_the_other() -> None:
+def test_two_full_overlays_merge_after_one_introduction() -> None:
     """As when multicast DNS hears them at last: a seed is dialed though nobody is missing."""
     overlay = Overlay(
         16, seed=7, bootstraps=0, contacts=lambda index: {0 if index < 8 else 8} - {index}
@@ -195,7 +195,7 @@ def test_two_content_crowds_become_one_when_one_of_them_is_told_of_the_other() -
 
 
 @pytest.mark.long
-def test_who_is_alone_for_long_is_not_forgotten_and_does_not_give_up() -> None:
+def test_long_isolated_node_rejoins() -> None:
     overlay = Overlay(6, seed=8)
     overlay.run(SETTLE_S)
     lift = overlay.rules.add(partition(frozenset({0})))
@@ -229,7 +229,7 @@ def rooms() -> tuple[AddressBook, DialBackoff]:
     return AddressBook(identity(0).peer, LAPTOP, Random(2), dialer, {}, ()), dialer
 
 
-def test_a_crowd_of_living_contacts_does_not_push_out_who_was_lost() -> None:
+def test_live_contacts_do_not_evict_lost_peers() -> None:
     contacts, dialer = rooms()
     lost = [contact(number) for number in range(1, 6)]
     for one in lost:
@@ -245,7 +245,7 @@ def test_a_crowd_of_living_contacts_does_not_push_out_who_was_lost() -> None:
     assert contacts.next_lost_peer({}, 1.0 + LAPTOP.lost_s_max) is None, "not for ever"
 
 
-def test_strangers_do_not_get_among_the_lost() -> None:
+def test_strangers_never_enter_the_lost_table() -> None:
     contacts, dialer = rooms()
     for number in range(1, 1000):
         contacts.add_unverified(contact(number), 1.0)
@@ -253,7 +253,7 @@ def test_strangers_do_not_get_among_the_lost() -> None:
     assert contacts.lost == {}
 
 
-def test_the_deaths_of_a_long_night_leave_some_of_whom_it_began_with() -> None:
+def test_mass_failure_keeps_some_early_lost_peers() -> None:
     kept = 0
     for seed in range(20):
         contacts = AddressBook(
@@ -269,7 +269,7 @@ def test_the_deaths_of_a_long_night_leave_some_of_whom_it_began_with() -> None:
     assert 20 <= kept <= 120, "a tenth each, about: 64"
 
 
-def test_a_lost_peer_is_dialed_where_it_was_and_where_others_say_it_is() -> None:
+def test_lost_peer_is_dialed_at_old_and_reported_addresses() -> None:
     contacts, dialer = rooms()
     old = contact(1)
     new = Contact(contact(1).peer, ("/ip4/192.0.2.1/tcp/1",))

@@ -12,7 +12,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.links import PENALTY_DUPLICATE, PENALTY_FLOOD
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.core.core import PENALTY_EARLY
-from p2pnode.protocols.errors import RemoteError
+from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED
 from p2pnode.protocols.ledger.changes import PENALTY_FORK
 from p2pnode.protocols.membership.peer_scores import PeerScores
@@ -36,7 +36,7 @@ def test_points_halve_in_a_half_life() -> None:
     assert scores.points(B, 10.0) == 0.0
 
 
-def test_the_line_is_crossed_once() -> None:
+def test_peer_is_graylisted_at_the_threshold() -> None:
     scores = PeerScores(LAPTOP)
     for listed in (False, False, True, True):
         scores.penalize(A, 40.0, 0.0)
@@ -46,7 +46,7 @@ def test_the_line_is_crossed_once() -> None:
     assert not scores.graylisted(B, 0.0)
 
 
-def test_the_table_is_bounded_and_the_guilty_are_remembered() -> None:
+def test_bounded_table_keeps_the_highest_scores() -> None:
     scores = PeerScores(replace(LAPTOP, scores_max=10))
     scores.penalize(A, 100.0, 0.0)
     for number in range(100, 1100):
@@ -81,7 +81,7 @@ def test_points_outlive_the_link_and_the_graylisted_are_not_let_in() -> None:
 
 
 @pytest.mark.parametrize("penalty", [PENALTY_SIGNATURE, PENALTY_EQUIVOCATED, PENALTY_FORK])
-def test_who_forges_or_says_two_things_is_kept_out_for_minutes(penalty: float) -> None:
+def test_forgery_and_equivocation_graylist_for_minutes(penalty: float) -> None:
     """Points fall from the moment on in which they are given: those that only reach the line keep
     nobody out.
     """
@@ -90,7 +90,7 @@ def test_who_forges_or_says_two_things_is_kept_out_for_minutes(penalty: float) -
     assert scores.graylisted(A, 0.9 * LAPTOP.penalty_half_life_s)
 
 
-def test_a_fault_with_a_long_reason_is_told_in_a_goodbye_that_can_be_read() -> None:
+def test_long_fault_reason_is_truncated_to_a_valid_bye() -> None:
     """A reason may name a layer of the user's model, and a peer would blame us for a frame beyond
     its limits.
     """
@@ -107,7 +107,7 @@ def test_a_fault_with_a_long_reason_is_told_in_a_goodbye_that_can_be_read() -> N
     assert bye.text.startswith("too many faults lately; the last: model refused: ö")
 
 
-def test_talking_before_hello_and_saying_it_twice_are_rude() -> None:
+def test_early_message_and_second_hello_are_penalized() -> None:
     bench = Bench()
     bench.up(1)
     bench.say(1, Ping(1))
@@ -115,7 +115,12 @@ def test_talking_before_hello_and_saying_it_twice_are_rude() -> None:
     bench.hello(1)
     bench.hello(1)
     assert bench.score(1) == PENALTY_EARLY + PENALTY_DUPLICATE
-    assert bench.core.status(0).faults == {"message before hello": 1, "a second hello": 1}
+    reports = Bench.of(fx.Report, bench.all)
+    assert [(report.violation, report.penalty) for report in reports] == [
+        (Violation.UNEXPECTED, PENALTY_EARLY),
+        (Violation.UNEXPECTED, PENALTY_DUPLICATE),
+    ]
+    assert list(bench.core.status(0).faults.values()) == [1, 1]
 
 
 def test_a_flood_is_penalised_and_an_honest_burst_is_not() -> None:
@@ -134,7 +139,7 @@ def test_a_flood_is_penalised_and_an_honest_burst_is_not() -> None:
     assert bench.score(2) == 0
 
 
-def test_chunks_that_we_asked_for_do_not_use_up_the_right_to_talk() -> None:
+def test_requested_chunks_are_exempt_from_the_rate_limit() -> None:
     """A busy link: many chunks, and few control frames between them, for long."""
     bench = Bench()
     bench.befriend(1)
@@ -162,8 +167,8 @@ def test_reasons_are_counted_within_bounds() -> None:
     assert sum(faults.values()) == 399
 
 
-def test_limits_must_make_sense() -> None:
-    with pytest.raises(ValueError, match="frame_bytes_max must be above zero"):
+def test_inconsistent_limits_are_rejected() -> None:
+    with pytest.raises(ValueError, match="limit frame_bytes_max"):
         Limits(frame_bytes_max=0)
     with pytest.raises(ValueError, match="active_view_min"):
         Limits(active_view_min=6)
@@ -191,7 +196,7 @@ class Stuttering(Swarm):
 
 
 @pytest.mark.long
-def test_a_network_that_repeats_itself_costs_nobody_his_peers() -> None:
+def test_duplicated_frames_disconnect_no_peer() -> None:
     """Hellos, answers, offers and chunks: in a minute not a fifth of the points with which a node
     is hung up on.
     """

@@ -112,7 +112,7 @@ def numbers(roster: Roster) -> set[int]:
     return {known[peer] for peer in roster.members}
 
 
-def test_members_are_the_creator_and_whom_members_have_invited() -> None:
+def test_members_are_the_creator_and_invited_peers() -> None:
     swarm = Swarm()
     assert swarm.members == {0}
     invite = swarm.invite(0)
@@ -127,7 +127,7 @@ def test_members_are_the_creator_and_whom_members_have_invited() -> None:
     assert swarm.roster.members[identity(3).peer].invite.by == identity(2).peer
 
 
-def test_an_invitation_has_room_for_so_many_with_those_whom_they_invite() -> None:
+def test_invitation_uses_include_indirect_invitees() -> None:
     swarm = Swarm()
     invite = swarm.invite(0, uses=3)
     assert swarm.admit(1, invite)
@@ -138,9 +138,7 @@ def test_an_invitation_has_room_for_so_many_with_those_whom_they_invite() -> Non
     assert swarm.admit(4, swarm.invite(0))
 
 
-def test_a_member_that_signs_a_thousand_names_gets_no_more_of_them_in_than_its_invitation_has_room_for() -> (
-    None
-):
+def test_member_cannot_admit_more_than_its_invitation_allows() -> None:
     swarm = Swarm()
     swarm.admit(1, swarm.invite(0, uses=5))
     attacker = identity(1)
@@ -151,7 +149,7 @@ def test_a_member_that_signs_a_thousand_names_gets_no_more_of_them_in_than_its_i
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_all_who_have_the_same_records_agree_whatever_their_order(seed: int) -> None:
+def test_membership_does_not_depend_on_record_order(seed: int) -> None:
     drawn = random.Random(seed)
     swarm = Swarm()
     for member in range(1, 25):
@@ -175,7 +173,7 @@ def test_all_who_have_the_same_records_agree_whatever_their_order(seed: int) -> 
         assert other.banned == swarm.roster.banned
 
 
-def test_of_two_who_ban_each_other_the_earlier_member_stays() -> None:
+def test_senior_member_wins_a_mutual_ban() -> None:
     for first, second in ((1, 2), (2, 1)):
         swarm = Swarm()
         apart = Swarm()
@@ -190,7 +188,7 @@ def test_of_two_who_ban_each_other_the_earlier_member_stays() -> None:
         assert swarm.members == {0, 1}
 
 
-def test_nobody_bans_the_creator_and_its_ban_ends_those_of_whom_it_bans() -> None:
+def test_creator_cannot_be_banned_and_voids_bans_by_those_it_bans() -> None:
     swarm = Swarm()
     for member in (1, 2, 3):
         swarm.admit(member, swarm.invite(0))
@@ -200,7 +198,7 @@ def test_nobody_bans_the_creator_and_its_ban_ends_those_of_whom_it_bans() -> Non
     assert swarm.members == {0, 2, 3}
 
 
-def test_who_was_let_in_by_a_banned_member_stays_but_for_those_with_old_dates() -> None:
+def test_ban_keeps_listed_members_and_voids_backdated_admissions() -> None:
     swarm = Swarm()
     swarm.admit(1, swarm.invite(0), at=10)
     invite = swarm.invite(1)
@@ -216,9 +214,7 @@ def test_who_was_let_in_by_a_banned_member_stays_but_for_those_with_old_dates() 
 # --- attacks by members ---------------------------------------------------------------------------
 
 
-def test_names_that_a_banned_member_makes_up_under_old_dates_are_no_members_and_their_bans_do_not_count() -> (
-    None
-):
+def test_backdated_sybils_are_not_members_and_cannot_ban() -> None:
     swarm = Swarm()
     invite = swarm.invite(0)
     for member in range(1, 9):
@@ -233,7 +229,7 @@ def test_names_that_a_banned_member_makes_up_under_old_dates_are_no_members_and_
     assert swarm.members == {0, *range(2, 9)}
 
 
-def test_who_fills_its_invitation_with_names_takes_nobodys_place() -> None:
+def test_sybils_do_not_displace_other_members() -> None:
     swarm = Swarm()
     invite = swarm.invite(0, uses=20)
     honest = range(1, 20)
@@ -247,7 +243,7 @@ def test_who_fills_its_invitation_with_names_takes_nobodys_place() -> None:
     assert swarm.members == {0, *honest} - {1} | swarm.members - {*honest}
 
 
-def test_who_lost_its_place_to_a_made_up_name_has_it_back_when_their_maker_is_banned() -> None:
+def test_displaced_member_returns_when_the_sybils_sponsor_is_banned() -> None:
     swarm = Swarm()
     invite = swarm.invite(0, uses=4)
     swarm.admit(1, invite, at=1)
@@ -260,7 +256,7 @@ def test_who_lost_its_place_to_a_made_up_name_has_it_back_when_their_maker_is_ba
     assert swarm.members == {0, 2, 3}
 
 
-def test_whom_a_false_ban_threw_out_are_back_when_its_maker_is_banned() -> None:
+def test_falsely_banned_members_return_when_the_signer_is_banned() -> None:
     swarm = Swarm()
     swarm.admit(1, swarm.invite(0), at=1)
     swarm.admit(2, swarm.invite(0, uses=1000), at=2)
@@ -274,7 +270,7 @@ def test_whom_a_false_ban_threw_out_are_back_when_its_maker_is_banned() -> None:
     assert len(swarm.roster.members) == 2 + len(everybody)
 
 
-def test_bans_that_shut_somebody_out_take_room_before_bans_of_nobodies() -> None:
+def test_effective_bans_are_kept_before_bans_of_unknown_peers() -> None:
     swarm = Swarm()
     for member in range(1, 41):
         swarm.admit(member, swarm.invite(0))
@@ -288,7 +284,7 @@ def test_bans_that_shut_somebody_out_take_room_before_bans_of_nobodies() -> None
     assert swarm.members == {0}
 
 
-def test_a_member_that_bans_nobodies_pushes_out_no_ban_of_others() -> None:
+def test_junk_bans_do_not_evict_other_signers_bans() -> None:
     swarm = Swarm()
     for member in range(1, 9):
         swarm.admit(member, swarm.invite(0))
@@ -308,7 +304,7 @@ def test_a_member_that_bans_nobodies_pushes_out_no_ban_of_others() -> None:
     assert len(swarm.roster._bans) <= LAPTOP.bans_max
 
 
-def test_a_ban_says_how_many_entries_of_each_log_count() -> None:
+def test_ban_limits_the_valid_entries_of_each_log() -> None:
     swarm = Swarm()
     peer = identity(1).peer
     swarm.admit(1, swarm.invite(0))
@@ -318,7 +314,7 @@ def test_a_ban_says_how_many_entries_of_each_log_count() -> None:
     assert swarm.roster.end_of(log_id(identity(9).peer, 5)) == 0, "of somebody whom nobody let in"
 
 
-def test_of_a_members_renewals_the_latest_counts_in_whatever_order_they_come() -> None:
+def test_latest_renewal_wins_in_any_order() -> None:
     swarm = Swarm()
     swarm.admit(1, swarm.invite(0))
     old, new = (
@@ -331,7 +327,7 @@ def test_of_a_members_renewals_the_latest_counts_in_whatever_order_they_come() -
     assert not swarm.roster.renewals
 
 
-def test_who_came_by_the_same_invitation() -> None:
+def test_came_with_lists_users_of_the_same_invitation() -> None:
     swarm = Swarm()
     invite = swarm.invite(0)
     for member in (1, 2):

@@ -91,7 +91,7 @@ def members_of(bench: Bench) -> set[PeerId]:
 # --- bans -----------------------------------------------------------------------------------------
 
 
-def test_who_is_banned_is_hung_up_on_and_the_others_are_told() -> None:
+def test_banned_peer_is_disconnected_and_the_ban_is_broadcast() -> None:
     bench = bench_with(1, 2, VICTIM)
     effects = bench.do(ev.BanPeers((OUT,), SECRET))
     (record,) = told(bench, 1, BAN)
@@ -118,7 +118,7 @@ def test_several_are_banned_at_once() -> None:
     assert members_of(bench) == {identity(number).peer for number in (0, 1, VICTIM)}
 
 
-def test_what_others_say_is_kept_and_passed_on_once() -> None:
+def test_received_records_are_stored_and_forwarded_once() -> None:
     bench = bench_with(1, 2, VICTIM)
     record = ban(VICTIM, by=1, secret=SECRET)
     effects = bench.say(1, Records(BAN, (record,), b""))
@@ -130,7 +130,7 @@ def test_what_others_say_is_kept_and_passed_on_once() -> None:
         assert not bench.say(number, Records(BAN, (record,), b""))
 
 
-def test_who_is_banned_is_not_let_in_again_nor_dialed_nor_named() -> None:
+def test_banned_peer_is_not_accepted_dialed_or_advertised() -> None:
     bench = bench_with(1, VICTIM)
     bench.do(ev.BanPeers((OUT,), SECRET))
     bench.down(VICTIM)
@@ -163,7 +163,7 @@ def test_nothing_of_a_banned_author_is_merged() -> None:
     assert not Bench.of(fx.Merge, bench.round("a"))
 
 
-def test_a_person_lets_somebody_banned_talk_here_though_nothing_of_it_counts() -> None:
+def test_allowed_peer_connects_but_its_models_are_ignored() -> None:
     bench = bench_with(1, VICTIM)
     bench.do(ev.BanPeers((OUT,), SECRET))
     bench.down(VICTIM)
@@ -198,7 +198,7 @@ def test_the_secret_is_in_no_repr_and_no_report() -> None:
     )
 
 
-def test_a_ban_of_this_very_node_does_it_no_harm() -> None:
+def test_node_survives_its_own_ban() -> None:
     """Nobody tells it, but for an attacker."""
     bench = Bench(roster=roster_of(1, 2))
     core = make_core(1, roster=roster_of(1, 2))
@@ -213,7 +213,7 @@ def test_a_ban_of_this_very_node_does_it_no_harm() -> None:
 # --- newcomers ------------------------------------------------------------------------------------
 
 
-def test_who_is_admitted_by_one_is_a_member_to_all() -> None:
+def test_admission_reaches_all_members() -> None:
     bench = bench_with(1, 2)
     newcomer = identity(20).peer
     event = arrival(20, by=1, at=0)
@@ -227,7 +227,7 @@ def test_who_is_admitted_by_one_is_a_member_to_all() -> None:
     assert newcomer in members_of(other)
 
 
-def test_a_link_with_somebody_uninvited_ends() -> None:
+def test_link_with_an_uninvited_peer_is_closed() -> None:
     bench = bench_with(1)
     for number in (20, 21):
         bench.open(number)
@@ -243,7 +243,7 @@ def test_a_link_with_somebody_uninvited_ends() -> None:
     assert bench.said(20, bench.all)[-1] == Bye(CloseReason.FAULT, UNINVITED_TEXT)
 
 
-def test_somebody_uninvited_learns_no_secret_until_it_is_a_member() -> None:
+def test_uninvited_peer_receives_no_secret_before_its_admission() -> None:
     """It may be somebody banned, under another name."""
     bench = bench_with(1)
     bench.open(20)
@@ -254,7 +254,7 @@ def test_somebody_uninvited_learns_no_secret_until_it_is_a_member() -> None:
     assert len(told(bench, 20, BAN)) == 1
 
 
-def test_of_two_who_ban_each_other_the_earlier_one_is_heard_though_it_was_shut_out_before() -> None:
+def test_banned_senior_member_can_appeal() -> None:
     swarm = Swarm(
         {number: make_core(number, roster=roster_of(1, 2, 3)) for number in range(4)}, train=False
     )
@@ -277,7 +277,7 @@ def test_of_two_who_ban_each_other_the_earlier_one_is_heard_though_it_was_shut_o
 # --- a swarm created again ------------------------------------------------------------------------
 
 
-def test_all_but_those_left_out_are_told_of_a_swarm_created_again() -> None:
+def test_renewal_reaches_all_but_the_excluded_members() -> None:
     bench = bench_with(1, 2)
     secret = "the new invitation"
     bench.open(20)
@@ -311,7 +311,7 @@ def exchanged(its: Roster, others: Roster) -> list[Records]:
     return [message for message in said if isinstance(message, Records)]
 
 
-def test_two_who_meet_give_each_other_what_the_other_lacks() -> None:
+def test_connecting_peers_reconcile_their_records() -> None:
     one = roster_of(1, 2, 3)
     other = roster_of(1, 2)
     one.add(BAN, [ban(2, by=1)])
@@ -324,7 +324,7 @@ def test_two_who_meet_give_each_other_what_the_other_lacks() -> None:
 
 
 @pytest.mark.parametrize("count", [3 * RECORDS_MAX, LAPTOP.roster_max - 1])
-def test_whoever_is_new_learns_all_members_at_once_and_nobody_is_at_fault(count: int) -> None:
+def test_new_member_learns_the_whole_roster_without_penalties(count: int) -> None:
     every = roster_of(*range(1, count + 1))
     newcomer = Roster(SWARM_ID)
     said = exchanged(every, newcomer)
@@ -347,7 +347,7 @@ def test_a_link_is_given_all_records_once() -> None:
 # --- attackers ------------------------------------------------------------------------------------
 
 
-def test_a_false_record_is_no_accident_and_what_came_before_it_counts() -> None:
+def test_forged_record_is_penalized_and_earlier_records_are_kept() -> None:
     bench = bench_with(1, 2)
     good = ban(VICTIM, by=1)
     forged = ban(3, by=1)
@@ -358,7 +358,7 @@ def test_a_false_record_is_no_accident_and_what_came_before_it_counts() -> None:
     assert told(bench, 2, BAN) == [good]
 
 
-def test_records_cost_their_sender_points_when_they_are_a_flood() -> None:
+def test_flood_of_records_is_penalized() -> None:
     bench = bench_with(1, limits=replace(LAPTOP, frames_per_s_max=1.0, frames_burst_max=6.0))
     bench.tick(10.0)
     full = Records(
@@ -379,7 +379,7 @@ BANNED = 7
 
 
 @pytest.mark.long
-def test_a_ban_reaches_all_of_a_swarm_also_who_was_away_and_the_victim_is_alone() -> None:
+def test_ban_reaches_absent_members_and_isolates_its_target() -> None:
     scenario = build(
         {
             "name": "ban",

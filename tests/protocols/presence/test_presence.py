@@ -121,7 +121,7 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
     assert cost < 30, "bytes a second that an idle node sends"
 
 
-def test_who_is_gone_is_forgotten_and_who_returns_is_known_again() -> None:
+def test_absent_member_expires_and_reappears() -> None:
     swarm = swarm_of(4)
     swarm.run(60)
     swarm.frozen.add(3)
@@ -148,7 +148,7 @@ def test_a_record_that_its_author_did_not_sign_for_this_swarm_is_a_fault() -> No
         assert not told(bench.core, bench.now)
 
 
-def test_of_who_is_no_member_nothing_is_known() -> None:
+def test_records_of_non_members_are_ignored() -> None:
     bench = bench_with(1, roster=roster_of(1, 5))
     bench.say(1, news(record(5), record(6)))
     assert list(told(bench.core, bench.now)) == ["node 5"]
@@ -159,7 +159,7 @@ def test_of_who_is_no_member_nothing_is_known() -> None:
     assert not told(bench.core, bench.now)
 
 
-def test_made_up_members_fill_a_bounded_table_and_crowd_out_no_neighbor() -> None:
+def test_sybils_fill_a_bounded_table_without_displacing_neighbors() -> None:
     bench = bench_with(1, 2, limits=replace(LAPTOP, members_max=20))
     for start in range(100, 200, RECORDS_MAX):
         bench.say(
@@ -172,7 +172,7 @@ def test_made_up_members_fill_a_bounded_table_and_crowd_out_no_neighbor() -> Non
     check_tables(bench.core)
 
 
-def test_few_bytes_make_nobody_say_many() -> None:
+def test_small_requests_are_not_amplified() -> None:
     bench = bench_with(1, 2)
     bench.say(1, news(*(record(number) for number in range(100, 120))))
     assert any(
@@ -185,7 +185,7 @@ def test_few_bytes_make_nobody_say_many() -> None:
     assert not bench.said(2), "nobody asked for that"
 
 
-def test_a_peer_without_presence_is_soon_left_alone() -> None:
+def test_peer_without_presence_is_no_longer_asked() -> None:
     bench = bench_with(1)
     sent = [
         one for one in bench.of(fx.Send, bench.wait(600)) if one.data[1] == RecordVersionVector.TYPE
@@ -199,13 +199,13 @@ def test_names_are_cut_between_characters() -> None:
 
 
 @pytest.mark.parametrize("value", [b"", b"\x7f\xc0\x00\x00", b"abc"])
-def test_a_value_that_is_no_number_is_unknown(value: bytes) -> None:
+def test_non_finite_metric_value_is_unknown(value: bytes) -> None:
     bench = bench_with(1)
     bench.say(1, news(record(1, value=value)))
     assert told(bench.core, bench.now)["node 1"].value is None
 
 
-def test_marks_that_are_cut_say_what_is_left() -> None:
+def test_truncated_version_vector_is_answered() -> None:
     bench = bench_with(1)
     bench.say(1, marks(b"abcd\x00\x00\x00\x07ab"), after=5)
     (told_now,) = [one for one in bench.said(1) if isinstance(one, Records)]

@@ -64,7 +64,7 @@ def test_the_same_model_is_served_a_few_times_only_however_often_the_peer_comes_
     ), "and so is this one, later"
 
 
-def test_a_fast_reader_is_no_flood_but_one_that_asks_for_nothing_is() -> None:
+def test_fast_reader_is_exempt_from_the_rate_limit_but_useless_wants_are_not() -> None:
     limits = replace(LAPTOP, frames_per_s_max=1.0, frames_burst_max=4.0)
     bench = Bench(size=BIG, limits=limits)
     bench.tick()
@@ -78,7 +78,7 @@ def test_a_fast_reader_is_no_flood_but_one_that_asks_for_nothing_is() -> None:
     assert bench.score(2) > 0
 
 
-def test_rounds_are_no_faster_than_peers_can_bear() -> None:
+def test_rounds_stay_within_peers_rate_limits() -> None:
     bench = Bench()
     bench.tick()
     for number in range(20):
@@ -86,7 +86,7 @@ def test_rounds_are_no_faster_than_peers_can_bear() -> None:
     assert bench.now >= 19 * LAPTOP.round_s_min
 
 
-def test_old_models_are_served_as_long_as_somebody_is_at_it() -> None:
+def test_old_models_are_served_while_being_read() -> None:
     bench = serving()
     digest = digest_of("big", BIG)
     for number in range(LAPTOP.own_models_kept + 2):
@@ -101,7 +101,7 @@ def test_old_models_are_served_as_long_as_somebody_is_at_it() -> None:
     assert bench.said(2) == [Gone(digest)]
 
 
-def test_what_was_asked_for_at_once_has_its_time_on_a_slow_line() -> None:
+def test_large_request_stays_served_on_a_slow_link() -> None:
     """The reader asks for more only when half of it is there, and meanwhile we publish many
     more.
     """
@@ -115,7 +115,7 @@ def test_what_was_asked_for_at_once_has_its_time_on_a_slow_line() -> None:
     assert Bench.of(fx.SendBlob, bench.say(2, Want(digest, CHUNKS - 1, 1)))
 
 
-def test_models_that_nobody_asks_for_make_room_at_last_and_the_server_is_bounded() -> None:
+def test_unread_models_are_eventually_dropped() -> None:
     bench = serving()
     for number in range(3 * LAPTOP.serve_models_max):
         bench.round(number, BIG)
@@ -126,7 +126,7 @@ def test_models_that_nobody_asks_for_make_room_at_last_and_the_server_is_bounded
     assert len(bench.core._server._published) == LAPTOP.own_models_kept
 
 
-def test_a_full_server_drops_those_that_nobody_asks_for_first() -> None:
+def test_full_server_drops_unread_models_first() -> None:
     """As when a reader's link breaks again and again: each time it is back, we have published some
     more.
     """
@@ -145,7 +145,7 @@ def test_frames_of_a_blob_stop_at_its_end() -> None:
     assert len(frames) == chunk_count(BIG) - 4
 
 
-def test_refs_count_reasons() -> None:
+def test_blob_is_discarded_with_its_last_reference() -> None:
     holdings = BlobRefs()
     turn = Turn(0.0)
     digest = digest_of("x")

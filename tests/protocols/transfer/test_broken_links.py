@@ -71,9 +71,7 @@ class Breaking(Swarm):
 @example(3, 12, [23, 3])  # a slow source is helped
 @example(3, 10, [2, 2, 30])  # one comes from two sources
 @settings(max_examples=6, deadline=None)
-def test_links_cut_at_any_chunk_cost_only_what_was_under_way(
-    nodes: int, chunks: int, cuts: list[int]
-) -> None:
+def test_broken_link_loses_only_chunks_in_flight(nodes: int, chunks: int, cuts: list[int]) -> None:
     """In a whole swarm, with blobs checked at each merge and every table after each event
     (`Swarm`).
     """
@@ -91,7 +89,7 @@ def test_links_cut_at_any_chunk_cost_only_what_was_under_way(
 
 
 @pytest.mark.long
-def test_a_model_that_takes_longer_than_its_links_hold_arrives_at_last() -> None:
+def test_model_arrives_although_links_break_faster_than_it_transfers() -> None:
     """Each link breaks after 3 chunks, each model has 16 and is out of date after a second: to
     begin again would never end.
     """
@@ -122,7 +120,7 @@ def have(swarm: Breaking, digest: Digest) -> set[int]:
     return {number for number, mine in swarm.blobs.items() if digest in mine}
 
 
-def test_when_the_author_is_gone_whoever_has_its_model_finishes_it() -> None:
+def test_other_holders_finish_a_model_whose_author_is_gone() -> None:
     swarm, digest = published(3)
     while len(have(swarm, digest)) < 2:
         swarm.run(0.001)
@@ -139,7 +137,7 @@ def test_when_the_author_is_gone_whoever_has_its_model_finishes_it() -> None:
     assert not any("FAULT" in key or "FAILED" in key for key in swarm.counts), swarm.counts
 
 
-def test_a_late_comer_is_served_by_several_who_have_it() -> None:
+def test_late_joiner_fetches_from_several_sources() -> None:
     swarm, digest = published(4)
     swarm.frozen.add(3)
     for number in range(3):

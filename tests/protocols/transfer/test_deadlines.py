@@ -72,7 +72,7 @@ class Slow:
 
 
 @pytest.mark.long
-def test_a_thin_line_gets_a_model_through_that_fixed_deadlines_would_drop() -> None:
+def test_slow_link_completes_a_model_that_fixed_timeouts_would_drop() -> None:
     """One model alone takes 656 s at 64 kbit/s, longer than an offer waits; with three others each
     waits minutes for a chunk.
     """
@@ -119,7 +119,7 @@ def alive(bench: Bench, seconds: float, *numbers: int) -> list[fx.Effect]:
     return effects
 
 
-def test_a_dead_source_on_a_fast_line_is_noticed_in_seconds_and_another_goes_on() -> None:
+def test_dead_source_on_a_fast_link_is_replaced_within_seconds() -> None:
     bench = fast(2)
     alive(bench, 2 * LAPTOP.chunk_gap_s_min + 1, 1, 2)
     assert [(w.first, w.count) for w in bench.said(1, bench.all) if isinstance(w, Want)][-1] == (
@@ -150,7 +150,7 @@ def test_a_source_that_was_only_busy_goes_on_and_is_not_blamed() -> None:
 
 
 @pytest.mark.parametrize("size", [2000, SIZE])
-def test_a_request_that_was_lost_is_said_again(size: int) -> None:
+def test_lost_request_is_repeated(size: int) -> None:
     """The other side had too many, or its queue was full.
 
     Small models aren't waited for as large ones.
@@ -172,7 +172,7 @@ def test_a_request_that_was_lost_is_said_again(size: int) -> None:
     assert (bench.gossip.models_ready, seen.chunks_late, bench.score(1)) == (1, 0, 0)
 
 
-def test_who_says_late_that_a_model_is_gone_has_answered() -> None:
+def test_late_gone_is_not_a_stall() -> None:
     """Its line was held up, and it has published newer ones meanwhile."""
     bench = Bench()
     bench.tick()
@@ -186,7 +186,7 @@ def test_who_says_late_that_a_model_is_gone_has_answered() -> None:
 
 
 @pytest.mark.parametrize("asleep_s", [300.0, 8 * 3600.0])
-def test_time_we_slept_is_nobodys_silence(asleep_s: float) -> None:
+def test_suspended_time_does_not_time_out_sources(asleep_s: float) -> None:
     """A process that was stopped, or a laptop whose lid was closed: the timer rings first, then
     comes what lay in the socket.
     """
@@ -201,7 +201,7 @@ def test_time_we_slept_is_nobodys_silence(asleep_s: float) -> None:
 
 
 @pytest.mark.long
-def test_who_drips_gives_its_place_to_others_in_the_end() -> None:
+def test_trickling_source_eventually_yields_its_slot() -> None:
     bench = Bench(size=SIZE, limits=replace(LAPTOP, fetches_max=1))
     bench.tick()
     bench.befriend(1, 2)
@@ -229,7 +229,7 @@ def test_who_drips_gives_its_place_to_others_in_the_end() -> None:
     assert bench.gossip.models_ready == 2, "and goes on when there is room"
 
 
-def test_one_peer_that_offers_models_of_many_authors_keeps_nobody_else_out() -> None:
+def test_single_source_cannot_occupy_all_slots() -> None:
     bench = Bench()
     bench.tick()
     bench.befriend(1, 2)
@@ -247,7 +247,7 @@ def test_one_peer_that_offers_models_of_many_authors_keeps_nobody_else_out() -> 
     ), "what made room goes on"
 
 
-def test_who_passes_on_a_model_and_drips_does_not_keep_its_author_out() -> None:
+def test_trickling_source_does_not_block_the_returning_author() -> None:
     bench = Bench(size=SIZE)
     bench.tick()
     bench.befriend(1)
@@ -269,7 +269,7 @@ def test_who_passes_on_a_model_and_drips_does_not_keep_its_author_out() -> None:
     ], "its newer one instead"
 
 
-def test_patience_follows_the_line_within_bounds() -> None:
+def test_timeout_follows_link_speed_within_bounds() -> None:
     speed = LinkSpeed(0.0)
     assert speed.timeout_s(LAPTOP) == LAPTOP.chunk_gap_s_max, "nothing is known yet"
     assert speed.timeout_s(LAPTOP, 1000) == pytest.approx(LAPTOP.chunk_gap_s_min, abs=0.3), (

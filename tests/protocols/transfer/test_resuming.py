@@ -30,7 +30,7 @@ from tests.support.transfers import BIG, CHUNKS, DIGEST, asked, chunk, fetching,
 
 
 @pytest.mark.parametrize("how", ["link", "gone", "wrong", "gap"])
-def test_without_a_source_what_is_here_stays_and_goes_on_with_whoever_offers_it(how: str) -> None:
+def test_parked_fetch_resumes_from_a_new_source(how: str) -> None:
     bench = fetching(1)
     assert send(bench, 1, 0)
     match how:
@@ -54,7 +54,7 @@ def test_without_a_source_what_is_here_stays_and_goes_on_with_whoever_offers_it(
     assert bench.gossip.models_ready == 1
 
 
-def test_a_model_of_one_chunk_waits_for_nobody_and_is_fetched_when_it_is_offered_again() -> None:
+def test_single_chunk_model_is_refetched_instead_of_parked() -> None:
     bench = Bench()
     for fetched in range(2):
         bench.befriend(1)
@@ -69,7 +69,7 @@ def test_a_model_of_one_chunk_waits_for_nobody_and_is_fetched_when_it_is_offered
 
 
 @pytest.mark.parametrize("how", ["gone", "wrong"])
-def test_without_a_chunk_there_is_nothing_to_keep(how: str) -> None:
+def test_fetch_without_chunks_is_not_parked(how: str) -> None:
     bench = fetching(1)
     match how:
         case "gone":
@@ -101,7 +101,7 @@ def test_a_source_whose_link_comes_back_goes_on_before_its_newer_model_is_fetche
     assert (bench.gossip.models_ready, bench.gossip.offers_known, seen.parked) == (1, 1, 0)
 
 
-def test_a_source_that_is_back_without_the_model_gives_its_newer_one() -> None:
+def test_returning_source_without_the_model_supplies_its_newer_one() -> None:
     bench = fetching(1)
     assert send(bench, 1, 0)
     bench.down(1)
@@ -120,7 +120,7 @@ def test_a_source_that_is_back_without_the_model_gives_its_newer_one() -> None:
     assert bench.core.status(bench.now).parked == 0
 
 
-def test_two_halves_of_one_author_are_finished_one_after_the_other() -> None:
+def test_two_partial_models_of_one_author_finish_in_turn() -> None:
     bench = fetching(1)
     assert send(bench, 1, 0)
     bench.say(1, Gone(DIGEST))
@@ -145,7 +145,7 @@ def test_two_halves_of_one_author_are_finished_one_after_the_other() -> None:
     ]
 
 
-def test_what_is_parked_counts_and_gives_way_to_what_is_fresh_oldest_first() -> None:
+def test_parked_fetches_count_toward_the_byte_limit_and_are_evicted_oldest_first() -> None:
     bench = Bench(size=BIG, limits=replace(LAPTOP, fetch_bytes_max=3 * BIG))
     bench.tick()
     for number in (1, 2):
@@ -175,7 +175,7 @@ def test_what_is_parked_counts_and_gives_way_to_what_is_fresh_oldest_first() -> 
     assert bench.core.status(bench.now).fetches == 2
 
 
-def test_only_so_many_are_parked_and_not_for_ever() -> None:
+def test_parked_fetches_are_bounded_and_expire() -> None:
     bench = Bench(size=BIG, limits=replace(LAPTOP, parked_fetches_max=2, model_age_s_max=600.0))
     bench.tick()
     for number in (1, 2, 3):
@@ -190,7 +190,7 @@ def test_only_so_many_are_parked_and_not_for_ever() -> None:
     assert len(Bench.of(fx.Discard, bench.all)) == 3
 
 
-def test_no_source_is_asked_for_more_than_it_may_be_however_often_its_link_breaks() -> None:
+def test_requests_respect_the_serving_quota_across_broken_links() -> None:
     bench = fetching(1)
     assert send(bench, 1, 0)
     for _ in range(20):
@@ -210,7 +210,7 @@ def test_no_source_is_asked_for_more_than_it_may_be_however_often_its_link_break
 # --- metered --------------------------------------------------------------------------------------
 
 
-def test_while_metered_nothing_is_fetched_or_served_and_then_all_goes_on() -> None:
+def test_data_cap_suspends_and_resumes_transfers() -> None:
     bench = fetching(1, 2)
     assert send(bench, 1, 0)
     bench.do(ev.BulkAllowed(bulk=False))
@@ -237,7 +237,7 @@ def test_while_metered_nothing_is_fetched_or_served_and_then_all_goes_on() -> No
     assert bench.score(1) == bench.score(2) == 0
 
 
-def test_what_had_hardly_begun_when_the_meter_ran_out_goes_on_too() -> None:
+def test_fetch_without_chunks_resumes_after_the_data_cap() -> None:
     bench = fetching(1)
     bench.do(ev.BulkAllowed(bulk=False))
     seen = bench.core.status(bench.now)
@@ -252,7 +252,7 @@ def test_what_had_hardly_begun_when_the_meter_ran_out_goes_on_too() -> None:
 # --- last exchange --------------------------------------------------------------------------------
 
 
-def test_when_a_peer_was_last_of_use_is_seen() -> None:
+def test_status_reports_last_fetch_serve_and_merge_times() -> None:
     bench = fetching(1)
 
     def ago() -> tuple[float | None, ...]:
@@ -407,7 +407,7 @@ class Sources:
 
 @given(st.integers(1, 40), st.integers(1, 16), st.integers(1, 5), st.randoms(use_true_random=False))
 @settings(max_examples=20, deadline=None)
-def test_any_misfortune_costs_no_more_than_what_was_owed(
+def test_faults_cost_only_the_pending_chunks(
     chunks: int, window: int, peers: int, draw: random.Random
 ) -> None:
     swarm = Sources(chunks, peers, replace(LAPTOP, window_chunks=window, serve_factor_max=1000))
@@ -441,7 +441,7 @@ def test_any_misfortune_costs_no_more_than_what_was_owed(
 @pytest.mark.long
 @given(st.integers(20, 200), st.lists(st.floats(0.002, 20.0), min_size=2, max_size=5))
 @settings(max_examples=30, deadline=None)
-def test_fast_sources_take_more_and_nobody_waits_for_the_slow(
+def test_fast_sources_take_more_chunks_and_slow_ones_delay_nothing(
     chunks: int, paces: list[float]
 ) -> None:
     """Each source needs so many seconds a chunk, one after the other; time is that of a perfect

@@ -71,7 +71,7 @@ def test_a_blob_is_asked_for_by_the_window_and_written_once() -> None:
         ("another's place", 0, {"index": 1}, PENALTY_BAD_CHUNK),
     ],
 )
-def test_chunks_that_are_wrong(
+def test_invalid_chunks_are_penalized(
     name: str, index: int, change: dict[str, object], penalty: float
 ) -> None:
     bench = fetching(1, 2)
@@ -83,13 +83,13 @@ def test_chunks_that_are_wrong(
     )
 
 
-def test_the_last_chunk_too_big() -> None:
+def test_oversized_last_chunk_is_rejected() -> None:
     bench = fetching(1, window=16)
     bench.say(1, chunk(CHUNKS - 1, data=bytes(CHUNK_BYTES)))
     assert bench.score(1) == PENALTY_BAD_CHUNK
 
 
-def test_a_wrong_chunk_of_what_is_parked_is_a_fault_like_any_other() -> None:
+def test_invalid_chunk_of_a_parked_fetch_is_penalized() -> None:
     bench = fetching(1)
     assert send(bench, 1, 0)
     pass_time(bench, 3 * LAPTOP.chunk_gap_s_min, 1)
@@ -98,7 +98,7 @@ def test_a_wrong_chunk_of_what_is_parked_is_a_fault_like_any_other() -> None:
     assert bench.score(1) == PENALTY_BAD_CHUNK
 
 
-def test_what_was_parked_and_is_whole_after_all_takes_no_place_too_many() -> None:
+def test_completed_parked_fetch_respects_the_ready_limit() -> None:
     bench = fetching(1, window=16, models_ready_max=1)
     for index in range(CHUNKS - 1):
         assert send(bench, 1, index)
@@ -114,7 +114,7 @@ def test_what_was_parked_and_is_whole_after_all_takes_no_place_too_many() -> Non
     assert [one.digest for one in merge.inputs] == [DIGEST]
 
 
-def test_duplicates_and_those_of_others() -> None:
+def test_duplicate_and_unrequested_chunks_are_not_stored() -> None:
     bench = fetching(1, 2)
     assert asked(bench, 2) == [4], "little of a source that nobody knows yet"
     send(bench, 1, 0)
@@ -175,7 +175,7 @@ def test_another_source_goes_on_where_the_first_stopped(how: str) -> None:
     assert bench.score(2) == 0
 
 
-def test_a_source_that_drips_is_given_up_in_the_end() -> None:
+def test_trickling_source_is_eventually_abandoned() -> None:
     bench = fetching(1, fetch_s_max=200.0)
     for index in range(3):
         pass_time(bench, LAPTOP.chunk_gap_s_max - 1, 1)
@@ -186,7 +186,7 @@ def test_a_source_that_drips_is_given_up_in_the_end() -> None:
     assert fx.Discard(DIGEST) in bench.all
 
 
-def test_memory_is_reserved_for_a_few_only() -> None:
+def test_concurrent_fetches_are_bounded() -> None:
     bench = Bench(limits=replace(LAPTOP, fetches_max=2))
     bench.tick()
     bench.befriend(1, 2, 3, 4)
@@ -204,7 +204,7 @@ def test_memory_is_reserved_for_a_few_only() -> None:
 # --- several at once ------------------------------------------------------------------------------
 
 
-def test_one_fetch_however_many_offer_and_each_chunk_asked_of_one() -> None:
+def test_sources_share_one_fetch_without_duplicate_requests() -> None:
     bench = fetching(1, 2, 3, window=4)
     assert [asked(bench, number, bench.all) for number in (1, 2, 3)] == [[0, 1, 2, 3], [4], [5]]
     (fetch,) = bench.core.status(bench.now).fetching
@@ -231,7 +231,7 @@ def test_an_offer_of_the_same_digest_by_another_author_is_one_more_source() -> N
 
 @pytest.mark.parametrize("size", [BIG - 1, BIG - CHUNK_BYTES, 1])
 @pytest.mark.parametrize("modes", [(GossipSettings(),), (ModestSettings(),)])
-def test_who_delivers_is_not_at_fault_for_the_size_that_another_signed(
+def test_source_is_not_blamed_for_an_authors_false_size(
     size: int, modes: tuple[object, ...]
 ) -> None:
     """The attacker offers somebody else's model as its own, a little too small.
@@ -257,7 +257,7 @@ def test_who_delivers_is_not_at_fault_for_the_size_that_another_signed(
     assert bench.score(2) == 0
 
 
-def test_who_says_that_it_is_gone_is_not_asked_again_for_another_author() -> None:
+def test_source_that_answered_gone_is_not_asked_again() -> None:
     bench = Bench(size=BIG, limits=replace(LAPTOP, window_chunks=4, fetches_max=2))
     bench.tick()
     bench.befriend(1, 2, 3, 4)
@@ -271,7 +271,7 @@ def test_who_says_that_it_is_gone_is_not_asked_again_for_another_author() -> Non
     assert not asked(bench, 2), "or it would say so again, as fast as the link goes"
 
 
-def test_who_has_fetched_it_says_so_and_serves_it_until_it_is_merged() -> None:
+def test_fetched_model_is_announced_and_served_until_merged() -> None:
     bench = fetching(1, have_chunks_min=CHUNKS)
     bench.befriend(2, 3)
     bench.say(2, Have(DIGEST))
@@ -294,7 +294,7 @@ def test_who_has_fetched_it_says_so_and_serves_it_until_it_is_merged() -> None:
     assert bench.score(3) == 0
 
 
-def test_what_is_only_had_is_not_fetched_but_who_has_it_is_a_source() -> None:
+def test_have_adds_a_source_but_starts_no_fetch() -> None:
     bench = Bench(size=BIG, limits=replace(LAPTOP, window_chunks=4))
     bench.tick()
     bench.befriend(1, 2, 3)
@@ -307,7 +307,7 @@ def test_what_is_only_had_is_not_fetched_but_who_has_it_is_a_source() -> None:
     assert bench.score(2) == 0
 
 
-def test_a_source_that_says_it_has_it_goes_on_with_what_is_parked() -> None:
+def test_have_resumes_a_parked_fetch() -> None:
     bench = fetching(1)
     assert send(bench, 1, 0)
     bench.down(1)
@@ -338,7 +338,7 @@ def test_the_last_chunks_are_not_held_up_by_a_slow_source() -> None:
     assert bench.score(1) == 0
 
 
-def test_who_was_late_and_has_delivered_everything_owes_nothing() -> None:
+def test_late_source_has_nothing_pending_after_delivering() -> None:
     bench = fetching(1, 2, 3)
     assert send(bench, 2, 4)
     bench.wait(LAPTOP.endgame_s)

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pnode.protocols.errors import RemoteError
+from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.ledger import messages as ledger
 from p2pnode.protocols.ledger.messages import COUNT_MAX
 from p2pnode.protocols.wire import messages as m
@@ -30,6 +30,7 @@ from p2pnode.protocols.wire.signatures import check_offer, check_record, sign_of
 from tests import corpus, golden
 from tests.corpus.generated import GENERATED, GENERATED_SEED
 from tests.project.house_rules import ROOT
+from tests.support.errors import raises_violation
 from tests.support.messages import values
 
 
@@ -72,7 +73,7 @@ def test_golden_offers_are_signed() -> None:
     offers += [one.signed for one in brought]
     for offer in offers:
         check_offer(offer, golden.SCOPE)
-        with pytest.raises(RemoteError, match="signature"):
+        with raises_violation(Violation.BAD_SIGNATURE):
             check_offer(offer, b"\x01" * 32)
 
 
@@ -99,7 +100,7 @@ def test_golden_records_are_signed_by_their_makers_for_one_swarm_and_kind() -> N
             (one, maker, other, scope),
             (one, maker, kind, bytes(8)),
         ):
-            with pytest.raises(RemoteError, match="signature"):
+            with raises_violation(Violation.BAD_SIGNATURE):
                 check_record(*wrong)
 
 
@@ -130,7 +131,7 @@ def test_hand_made_malformed_frames_are_refused() -> None:
 
 
 @pytest.mark.parametrize("every", [20, pytest.param(1, marks=pytest.mark.long)], ids=["few", "all"])
-def test_nothing_but_a_message_or_a_fault_and_little_memory(
+def test_decoding_yields_a_message_or_remote_error_in_bounded_memory(
     every: int, record_property: Callable[[str, object], None]
 ) -> None:
     """W2 and W4 over everything: hand-made, the heaviest, and of bit flips and 20,000 generated
@@ -317,12 +318,12 @@ def test_round_trip(message: m.Message) -> None:
 
 @given(st.binary(max_size=300))
 @settings(max_examples=40, deadline=None)
-def test_noise(data: bytes) -> None:
+def test_random_bytes_raise_only_remote_error(data: bytes) -> None:
     for frame in (data, b"\x01" + data, *(bytes((1, kind)) + data for kind in m.MESSAGES)):
         outcome(frame)
 
 
-def test_contacts_that_were_read_once_still_keep_to_the_limits_of_whoever_reads_them_next() -> None:
+def test_cached_contacts_respect_each_readers_limits() -> None:
     far = m.Contact(PeerId(bytes(32)), ("/dns4/" + "a" * 60 + "/tcp/4001",))
     frame = encode(m.Shuffle((far, far), reply=True))
     strict = replace(LAPTOP, address_bytes_max=40)

@@ -102,11 +102,11 @@ def test_text_and_back(raw: bytes) -> None:
         peer_text(KEY.peer) + "\n",
     ],
 )
-def test_texts_that_are_no_peer_id(text: str) -> None:
+def test_invalid_peer_id_texts_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="peer id"):
         peer_from_text(text)
 
 
-def test_a_long_text_costs_no_time() -> None:
+def test_long_peer_id_text_is_rejected_quickly() -> None:
     with pytest.raises(ValueError, match="peer id"):
         peer_from_text("z" * 1_000_000)

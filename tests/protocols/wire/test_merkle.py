@@ -113,7 +113,7 @@ def flipped(data: bytes, bit: int) -> bytes:
     return bytes(changed)
 
 
-def test_proofs_of_another_length() -> None:
+def test_proofs_of_the_wrong_length_are_rejected() -> None:
     data = bytes(3 * CHUNK_BYTES)
     tree = Tree.of(data)
     part = bytes(CHUNK_BYTES)
@@ -148,7 +148,7 @@ def test_an_inner_node_does_not_pass_as_a_chunk() -> None:
     )
 
 
-def test_a_chunk_twice_is_another_blob() -> None:
+def test_repeated_chunk_changes_the_digest() -> None:
     """Bitcoin's CVE-2012-2459: where odd nodes are paired with themselves, a blob and its tail
     doubled have one digest.
     """

@@ -71,7 +71,7 @@ def test_a_field_without_a_cap_is_refused_when_declared(hint: object) -> None:
         RecordDecoder(Loose)
 
 
-def test_a_contact_that_is_named_again_takes_no_more_memory() -> None:
+def test_repeated_contacts_share_memory() -> None:
     contact = Contact(PeerId(b"k" * 32), ("/ip4/192.0.2.7/tcp/4001",))
     first, again = (decode(encode(ForwardJoin(contact, hops)), LAPTOP) for hops in (1, 2))
     assert isinstance(first, ForwardJoin)

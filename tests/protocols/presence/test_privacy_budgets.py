@@ -52,7 +52,7 @@ def trains_after(bench: Bench, steps: int, seconds: float = SETTLE_S + 1) -> boo
     return bool(bench.of(fx.Train, bench.wait(seconds) + bench.do(spent(steps)) + bench.wait(0.6)))
 
 
-def test_a_private_node_trains_only_after_an_answer_and_tells_before_it_offers() -> None:
+def test_private_node_waits_for_an_answer_and_sends_its_record_before_offers() -> None:
     bench = private_bench(100)
     assert not trains_after(bench, 100, 60)
     bench.befriend(1)
@@ -68,7 +68,7 @@ def test_a_private_node_trains_only_after_an_answer_and_tells_before_it_offers()
     assert not [one for one in bench.said(1, later) if isinstance(one, SignedOffer)]
 
 
-def test_steps_that_a_backup_lacks_are_counted_also_when_they_are_heard_late() -> None:
+def test_steps_missing_from_a_backup_are_counted_even_if_reported_late() -> None:
     bench = private_bench(100)
     bench.befriend(1, 2)
     bench.say(1, ANSWERED)
@@ -81,7 +81,7 @@ def test_steps_that_a_backup_lacks_are_counted_also_when_they_are_heard_late() -
     assert not bench.of(fx.Train, effects + bench.do(spent(100, 400, 600)) + bench.wait(5))
 
 
-def test_histories_unite_whichever_starts_they_still_name() -> None:
+def test_histories_merge_regardless_of_compaction() -> None:
     backup = history(100)
     lost = history(150, 350)
     restored = history(100, 0, 600)
@@ -97,7 +97,7 @@ def test_histories_unite_whichever_starts_they_still_name() -> None:
     )
 
 
-def test_a_forged_record_costs_its_sender_and_not_the_budget() -> None:
+def test_forged_record_is_penalized_and_not_counted() -> None:
     bench = private_bench(100)
     bench.befriend(1)
     effects = bench.say(1, Records(KIND, (record(0, 5, 800, signer=1),), b""))

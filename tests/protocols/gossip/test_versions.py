@@ -24,7 +24,7 @@ from tests.support.ledger_swarm import LedgerSwarm
 NUMBERS = 40  # remembered in all
 
 
-def test_two_models_under_one_number_are_noticed_as_long_as_the_first_is_remembered() -> None:
+def test_equivocation_is_detected_while_the_first_version_is_remembered() -> None:
     draw = Random(1)
     versions = MergedVersions(replace(LAPTOP, authors_max=NUMBERS))
     said: dict[tuple[int, int], Digest] = {}
@@ -44,7 +44,7 @@ def test_two_models_under_one_number_are_noticed_as_long_as_the_first_is_remembe
     assert versions.num_rows == len(said) == 25
 
 
-def test_who_was_heard_longest_ago_is_forgotten_first() -> None:
+def test_least_recently_seen_author_is_evicted_first() -> None:
     versions = MergedVersions(replace(LAPTOP, authors_max=NUMBERS))
     first = Digest(b"a" * 32)
     second = Digest(b"b" * 32)
@@ -100,7 +100,7 @@ def test_others_learn_again_from_a_node_whose_clock_went_back(mode: object) -> N
     assert swarm.cores[1].status(swarm.now).sequence > NEW
 
 
-def test_an_author_is_reminded_once_of_what_it_offered_before() -> None:
+def test_outdated_author_is_notified_once() -> None:
     bench = Bench()
     bench.tick()
     bench.befriend(1)
@@ -113,7 +113,7 @@ def test_an_author_is_reminded_once_of_what_it_offered_before() -> None:
         assert newest not in bench.said(1, bench.say(1, offer_of(1, sequence)))
 
 
-def test_only_an_own_offer_that_is_newer_moves_the_numbers_and_copies_do_not_race() -> None:
+def test_sequence_is_raised_only_by_newer_own_offers_and_only_a_few_times() -> None:
     bench = Bench(sequence=NEW)
     bench.tick()
     bench.befriend(1, 2)

@@ -72,7 +72,7 @@ def test_equivocating_author_is_graylisted_and_neither_model_is_merged() -> None
 
 
 @pytest.mark.parametrize("stage", ["known", "fetching", "parked", "merging", "merged"])
-def test_two_models_under_one_number_at_any_stage(stage: str) -> None:
+def test_equivocation_is_detected_at_every_fetch_stage(stage: str) -> None:
     bench = bench_with(5, 9, limits=replace(LAPTOP, fetches_max=1))
     if stage == "known":
         bench.say(5, offer_of(5, 1))
@@ -115,7 +115,7 @@ def test_saved_partial_model_with_forged_signature_is_discarded() -> None:
 BIG = 5 * CHUNK_BYTES + 100
 
 
-def test_a_transfer_goes_on_after_a_restart_with_whoever_has_it() -> None:
+def test_partial_fetch_resumes_from_another_source_after_a_restart() -> None:
     bench = bench_with(1, size=BIG)
     bench.say(1, offer_of(1, 1, "big", size=BIG))
     for index in (0, 2, 3):
@@ -137,7 +137,7 @@ def test_a_transfer_goes_on_after_a_restart_with_whoever_has_it() -> None:
 
 
 @pytest.mark.parametrize("who", ["author", "have", "newer"])
-def test_after_a_restart_its_author_is_asked_first(who: str) -> None:
+def test_partial_fetch_resumes_from_its_author_after_a_restart(who: str) -> None:
     bench = bench_with(1, size=BIG)
     bench.say(1, offer_of(1, 1, "big", size=BIG))
     bench.chunk(1, "big", 0, BIG)
