@@ -33,6 +33,7 @@ nav:
       - docs/reference-cli.md
       - docs/reference-config.md
       - docs/task.md
+      - docs/alerts.md
       - docs/refusals.md
       - docs/fail2ban.md
   - How it works:

@@ -55,8 +55,6 @@ def first_line(error: Exception) -> str:
 class ErrorCode(StrEnum):
     """Identifies the cause of an error. The command line prints it in brackets."""
 
-    UNCLASSIFIED = "unclassified"
-
     # General
     INVALID_VALUE = "invalid-value"  # A setting, flag or argument has a wrong type or range.
     UNKNOWN_NAME = "unknown-name"  # A key, or a name that is chosen from a list, does not exist.
@@ -176,9 +174,7 @@ class P2PNodeError(Exception):
         subject: The setting, flag, field or file that the error is about, if there is one.
     """
 
-    def __init__(
-        self, message: str, *, code: ErrorCode = ErrorCode.UNCLASSIFIED, subject: str | None = None
-    ) -> None:
+    def __init__(self, message: str, *, code: ErrorCode, subject: str | None = None) -> None:
         super().__init__(redact(message))
         self.code = code
         self.subject = None if subject is None else redact(subject)

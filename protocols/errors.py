@@ -8,7 +8,6 @@ from enum import StrEnum
 class Violation(StrEnum):
     """Identifies how a peer broke the protocol."""
 
-    UNCLASSIFIED = "unclassified"
     MALFORMED = "malformed"  # A frame can't be decoded, or a field has an impossible value.
     OVERSIZED = "oversized"
     BAD_SIGNATURE = "bad-signature"
@@ -32,9 +31,7 @@ class RemoteError(Exception):
         code: The kind of violation.
     """
 
-    def __init__(
-        self, reason: str, penalty: float, *, code: Violation = Violation.UNCLASSIFIED
-    ) -> None:
+    def __init__(self, reason: str, penalty: float, *, code: Violation) -> None:
         super().__init__(reason)
         self.reason = reason
         self.penalty = penalty

@@ -1,7 +1,6 @@
-"""Reads handwritten digits with one matrix, trained by numpy alone: an example of a trainer, for
-machines without torch.
+"""Example of a trainer for machines without torch: a linear digit classifier in numpy.
 
-A node starts a trainer as a process of its own, and sends it the requests in
+A node starts its trainer as a separate process, and sends it the requests in
 `p2pnode/training/messages.py`. Models are passed as files.
 
 1. Copy this file to `p2pnode/training/linear.py`.
@@ -12,7 +11,7 @@ A node starts a trainer as a process of its own, and sends it the requests in
 3. Run its contract test: `python -m pytest tests/p2pnode/training/test_trainers.py -k linear`
 4. Use it: `p2pnode run --set trainer=linear`
 
-A program with a training loop of its own keeps it: `LoopTrainer` answers beside it, as in
+A program that has its own training loop can use `LoopTrainer` instead, as in
 `tests/support/custom_loop.py`.
 """
 
@@ -26,17 +25,16 @@ from typing import Any
 import numpy as np
 from safetensors.numpy import load, save
 
-from p2pnode.errors import ConfigError, DiskError
+from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.tasks.task import Shard
 from p2pnode.training import messages as m
 from p2pnode.training.service import Connection, serve
 
-# 64 pixels and a constant, 10 digits; bytes of a model; samples in a step
-SHAPE = (65, 10)
-SIZE = 65 * 10 * 4
-BATCH = 32
-SCHEMA = sha256(b"digits by one matrix").digest()[:16]  # nodes with the same one can merge
+SHAPE = (65, 10)  # 64 pixels and a bias, for 10 digits.
+SIZE = 65 * 10 * 4  # Bytes of a model.
+BATCH_SIZE = 32
+SCHEMA = sha256(b"digits by one matrix").digest()[:16]  # Only equal schemas can merge.
 
 
 class Linear:
@@ -56,8 +54,8 @@ class Linear:
             self.settings.shard_seed,
             self.settings.alpha,
         )
-        mine = shard.split(labels[:1437])
-        self.train = (images[mine], labels[mine])
+        local = shard.split(labels[:1437])
+        self.train = (images[local], labels[local])
         self.test = (images[1437:], labels[1437:])
         self.rng = shard.rng
         self.weights = np.zeros(SHAPE, np.float32)
@@ -73,14 +71,14 @@ class Linear:
     def answer(self, request: m.Request[Any]) -> Any:
         match request:
             case m.Start():
-                digest, size, leaves = self.hand_over()
+                digest, size, leaves = self.write_blob()
                 return m.Ready(
                     schema_digest=SCHEMA,
                     size=size,
                     size_max=SIZE,
                     parameters=SIZE // 4,
                     samples=len(self.train[0]),
-                    batch_size=BATCH,
+                    batch_size=BATCH_SIZE,
                     device="cpu",
                     digest=digest,
                     leaves=leaves,
@@ -90,13 +88,13 @@ class Linear:
                 losses = [self.step()]
                 while len(losses) < steps and not self.connection.interrupt.is_set():
                     losses.append(self.step())
-                digest, size, leaves = self.hand_over()
+                digest, size, leaves = self.write_blob()
                 return m.Trained(digest, size, len(losses), float(np.mean(losses)), leaves=leaves)
             case m.Merge(own_weight, inputs):
                 return self.merge(own_weight, inputs)
             case m.EvaluateModel():
-                loss, right, _ = self.score(*self.test)
-                return m.Evaluation(loss, right, None, len(self.test[0]), seconds=0.0)
+                loss, accuracy, _ = self.score(*self.test)
+                return m.Evaluation(loss, accuracy, None, len(self.test[0]), seconds=0.0)
             case m.SaveModel(path, metadata):
                 self.write(path, metadata, ConfigError)
                 return None
@@ -108,22 +106,22 @@ class Linear:
     def score(self, images: Any, labels: Any) -> tuple[float, float, Any]:
         """Return mean cross-entropy, accuracy and gradient."""
         scores = images @ self.weights
-        chances = np.exp(scores - scores.max(1, keepdims=True))
-        chances /= chances.sum(1, keepdims=True)
-        right = np.eye(10, dtype=np.float32)[labels]
-        loss = -np.log((chances * right).sum(1) + 1e-9).mean()
+        probabilities = np.exp(scores - scores.max(1, keepdims=True))
+        probabilities /= probabilities.sum(1, keepdims=True)
+        one_hot = np.eye(10, dtype=np.float32)[labels]
+        loss = -np.log((probabilities * one_hot).sum(1) + 1e-9).mean()
         return (
             float(loss),
             float((scores.argmax(1) == labels).mean()),
-            images.T @ (chances - right) / len(labels),
+            images.T @ (probabilities - one_hot) / len(labels),
         )
 
     def step(self) -> float:
-        batch = self.rng.integers(len(self.train[0]), size=BATCH)
+        batch = self.rng.integers(len(self.train[0]), size=BATCH_SIZE)
         loss, _, gradient = self.score(self.train[0][batch], self.train[1][batch])
         self.weights = self.weights - np.float32(0.5) * gradient
-        self.steps = self.steps + 1
-        self.connection.heartbeat.beat()  # else long work is taken for a hang
+        self.steps += 1
+        self.connection.heartbeat.beat()  # Otherwise a long round looks like a hang.
         return loss
 
     def merge(self, own_weight: float, inputs: Any) -> m.Merged:
@@ -138,11 +136,11 @@ class Linear:
                 weights = weights + received.weight
                 used.append(received.digest)
             except FileNotFoundError:
-                continue  # nobody's fault
+                continue  # Not the peer's fault.
             except ValueError as error:
                 faults.append((received.digest, str(error)))
         self.weights = (total / weights).astype(np.float32)
-        digest, size, leaves = self.hand_over()
+        digest, size, leaves = self.write_blob()
         return m.Merged(
             digest,
             size,
@@ -154,16 +152,13 @@ class Linear:
         )
 
     def read(self, path: Path) -> Any:
-        """Read a model from a file, which may be a stranger's.
-
-        Raise ValueError if it isn't valid.
-        """
+        """Read a model from a file, which may come from a peer. Raises ValueError if invalid."""
         weights = np.frombuffer(path.read_bytes(), np.float32).reshape(SHAPE)
         if not np.isfinite(weights).all():
             raise ValueError("it has values that aren't finite")
         return weights
 
-    def hand_over(self) -> tuple[Any, int, tuple[bytes, ...]]:
+    def write_blob(self) -> tuple[Any, int, tuple[bytes, ...]]:
         """Write the model to the directory where the node finds it."""
         tree = Tree.of(self.weights.tobytes())
         (self.blobs / tree.digest.hex()).write_bytes(self.weights.tobytes())
@@ -179,7 +174,8 @@ class Linear:
         try:
             path.write_bytes(data)
         except OSError as error:
-            raise failure(f"{path} can't be written: {error}; make room there.") from None
+            message = f"{path} can't be written: {error}; free some space there"
+            raise failure(message, code=ErrorCode.UNWRITABLE_FILE) from None
         return data
 
 

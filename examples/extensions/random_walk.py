@@ -38,7 +38,7 @@ from p2pnode.protocols.api.events import Event, Merged, Trained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.errors import RemoteError
+from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.gossip.versions import MergedVersions
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
@@ -99,7 +99,10 @@ class RandomWalk(LearningMode, Requester):
                     self.deadline = turn.now + self._context.limits.round_s_min
             case Merged(digest, size, kept, _, faults, _) if self._visitor is not None:
                 turn.faults += [
-                    (self._visitor.offer.author, RemoteError(reason, PENALTY_BAD_MODEL))
+                    (
+                        self._visitor.offer.author,
+                        RemoteError(reason, PENALTY_BAD_MODEL, code=Violation.BAD_MODEL),
+                    )
                     for _, reason in faults
                 ]
                 self._merges += kept
@@ -143,7 +146,11 @@ class RandomWalk(LearningMode, Requester):
         context = self._context
         check_offer(message, context.scope)
         if offer.size > context.model_bytes_max:
-            raise RemoteError("offer of a size that no model of this schema has", PENALTY_BAD_MODEL)
+            raise RemoteError(
+                "offer of a size that no model of this schema has",
+                PENALTY_BAD_MODEL,
+                code=Violation.BAD_OFFER,
+            )
         known = offer.digest in context.refs or offer.sequence <= self._merged.newest(offer.author)
         if (
             self._visitor is None

@@ -138,9 +138,9 @@ def test_help_is_cheap() -> None:
 @pytest.mark.parametrize(
     ("error", "status"),
     [
-        (ConfigError("say"), ExitStatus.BAD_INPUT),
+        (ConfigError("say", code=ErrorCode.INVALID_VALUE), ExitStatus.BAD_INPUT),
         (NotRunning("say"), ExitStatus.NOT_RUNNING),
-        (ControlError("say"), ExitStatus.FAILED),
+        (ControlError("say", code=ErrorCode.REQUEST_FAILED), ExitStatus.FAILED),
         (TimeoutError("say"), ExitStatus.TIMED_OUT),
         (KeyboardInterrupt(), ExitStatus.INTERRUPTED),
         (OSError("say"), ExitStatus.FAILED),

@@ -15,7 +15,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError, DiskError
+from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
@@ -157,7 +157,8 @@ def begin(start: Start, connection: Connection) -> Answer:
                     write(path, metadata)
                 except OSError as error:
                     raise ConfigError(
-                        f"{path} can't be written ({error}); give a path that can be written"
+                        f"{path} can't be written ({error}); give a path that can be written",
+                        code=ErrorCode.UNWRITABLE_FILE,
                     ) from None
                 return None
         raise AssertionError(f"{type(request).__name__} is of another mode")

@@ -99,7 +99,9 @@ def test_long_fault_reason_is_truncated_to_a_valid_bye() -> None:
     turn = Turn(bench.now)
     bench.core._penalize(
         identity(1).peer,
-        RemoteError("model refused: " + "ö" * 300, 2 * LAPTOP.penalty_graylist),
+        RemoteError(
+            "model refused: " + "ö" * 300, 2 * LAPTOP.penalty_graylist, code=Violation.BAD_MODEL
+        ),
         turn,
     )
     (bye,) = bench.said(1, turn.effects)
