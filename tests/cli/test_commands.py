@@ -23,7 +23,7 @@ from p2pnode.cli import commands, main, render
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import Invitation, decode, encode
 from p2pnode.config.loading import load
-from p2pnode.errors import ConfigError, ControlError, NotRunning
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.training import PROGRAMS
 from tests.support.commands import command
