@@ -21,7 +21,7 @@ from typing import Any
 from p2pnode.cli.demo import Plan, start
 from p2pnode.cli.demo_nodes import DemoNode, stop
 from p2pnode.cli.demo_targets import SharedModelTarget
-from p2pnode.monitoring.status import LedgerSummary
+from p2pnode.monitoring.status import LedgerProgress
 
 WARM_UP_S = 30.0  # from the first gradients until nobody greets anybody any more
 Figures = dict[str, Any]
@@ -65,7 +65,7 @@ async def measure(
     )
 
 
-async def _look(team: list[DemoNode]) -> list[LedgerSummary]:
+async def _look(team: list[DemoNode]) -> list[LedgerProgress]:
     await asyncio.gather(*(node.refresh() for node in team))
     return [node.figure("ledger") for node in team]
 

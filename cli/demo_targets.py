@@ -16,7 +16,7 @@ from p2pnode.cli.render import Document, number, percent, size
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
-from p2pnode.monitoring.status import LedgerSummary
+from p2pnode.monitoring.status import LedgerProgress
 from p2pnode.protocols.modes import LEARNING_MODES
 
 TARGET_ACCURACY = 0.93  # Every node reaches this with its peers, and none alone.
@@ -303,8 +303,8 @@ def _describe_alone(team: Team) -> str:
     )
 
 
-def _ledger(node: DemoNode) -> LedgerSummary:
-    return (node.status and node.status.ledger) or LedgerSummary()
+def _ledger(node: DemoNode) -> LedgerProgress:
+    return (node.status and node.status.ledger) or LedgerProgress()
 
 
 async def _pause(node: DemoNode) -> None:

@@ -23,7 +23,7 @@ from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
 from p2pnode.monitoring.status import (
     SHORT_ID_LENGTH,
     DownloadStatus,
-    LedgerSummary,
+    LedgerProgress,
     LinkStatus,
     MemberStatus,
     NodeState,
@@ -140,7 +140,7 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
     yield "loss", losses
 
 
-def _ledger_rows(status: NodeStatus, ledger: LedgerSummary) -> Iterator[Row]:
+def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
     parts = [
         f"{count(status.ledger_entries)} of {counted(ledger.authors, 'node')}",
         f"{count(ledger.own_steps)} made here",

@@ -275,7 +275,7 @@ class RoundStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LedgerSummary:
+class LedgerProgress:
     """The ledger of `sparse` and `scalars` mode. Counts are of entries unless noted.
 
     Attributes:
@@ -377,7 +377,7 @@ class NodeStatus:
     evaluated_s: float | None = None
 
     # Ledger; None in the modes that exchange whole models
-    ledger: LedgerSummary | None = None
+    ledger: LedgerProgress | None = None
     ledger_entries: int | None = None
     ledger_digest: str | None = None
     state_digest: str | None = None

@@ -24,7 +24,7 @@ from p2pnode.monitoring.status import (
     BannedPeer,
     DownloadStatus,
     IgnoredMembers,
-    LedgerSummary,
+    LedgerProgress,
     LinkStatus,
     MemberStatus,
     NamedPeer,
@@ -174,7 +174,7 @@ def _with_ledger(status: NodeStatus, parts: Components, ledger: LedgerStatus | N
     wire_bytes = parts.transport.total.wire_bytes
     is_sparse = parts.config.mode_spec.uses_optimizer
     is_bounded = parts.config.byzantine_max > 0
-    summary = LedgerSummary(
+    summary = LedgerProgress(
         authors=ledger.authors,
         own_steps=ledger.own_steps,
         unpublished=ledger.unpublished,

@@ -32,7 +32,7 @@ from p2pnode.storage.ledger_store import (
 )
 
 
-class AccessChange(Protocol):
+class AccessChangeLike(Protocol):
     """A change of who may join the swarm. At most one attribute is not None."""
 
     @property
@@ -135,7 +135,7 @@ class Store:
         """Return the peers that the user has admitted by peer id."""
         return frozenset(peer for peer, _ in rows(self._db, "allowed"))
 
-    def keep(self, change: AccessChange) -> None:
+    def keep(self, change: AccessChangeLike) -> None:
         """Save an access change. Keys are stored elsewhere."""
         with self._db:
             if change.allowed is not None:

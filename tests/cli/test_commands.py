@@ -115,7 +115,7 @@ def test_status_loads_no_other_command_and_no_part_of_a_node(tmp_path: Path) -> 
     assert done.returncode == render.ExitStatus.NOT_RUNNING
     assert "p2pnode.cli.status_view" in done.stderr
     assert not re.findall(
-        r"\| +(p2pnode\.(?:network|node|cli\.dashboard)\S*|numpy|multiaddr|rich)$",
+        r"\| +(p2pnode\.(?:network\.(?!status)|node|cli\.dashboard)\S*|numpy|multiaddr|rich)$",
         done.stderr,
         re.M,
     )

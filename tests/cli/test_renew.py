@@ -14,7 +14,7 @@ from p2pnode.config.config import Config
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask
-from p2pnode.monitoring.status import LedgerSummary, NodeState, NodeStatus
+from p2pnode.monitoring.status import LedgerProgress, NodeState, NodeStatus
 from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import join_or_create
 from p2pnode.node import renewal
@@ -106,7 +106,7 @@ def test_auto_changes_to_modest_when_a_sparse_swarm_has_grown_too_large(
     with closing(Store(old)) as store:
         join_or_create(Config(data_dir=old), store)
     (old / CONFIG_FILE).write_text(f'task = "digits"\nmode = "{mode}"\n')
-    status = NodeStatus(state=NodeState.RUNNING, ledger=LedgerSummary(outgrown=outgrown))
+    status = NodeStatus(state=NodeState.RUNNING, ledger=LedgerProgress(outgrown=outgrown))
     monkeypatch.setattr(renew, "fetch_status", lambda *_: status)
     for module, name in ((renew, "run"), (renewal, "_export"), (renewal, "_begin_with")):
         monkeypatch.setattr(module, name, lambda *_, **__: None)

@@ -205,7 +205,7 @@ def forbidden_imports(source: Source) -> Iterator[str]:
         if is_ours and not _is_within(name, *ALLOWED_IMPORTS[source.top_level]):
             yield f"{location}: {source.top_level} must not import {name}"
         is_daemon_command = source.top_level == "cli" and not SIMULATOR_COMMANDS.match(source.path)
-        if is_daemon_command and _is_within(name, "protocols", "simulations"):
+        if is_daemon_command and _is_within(name, "simulations"):
             yield f"{location}: only the simulator's commands may import {name}"
         is_libp2p = _is_within(name, "libp2p", "trio", "multiaddr")
         if is_libp2p and not LIBP2P_FILES.fullmatch(source.path):

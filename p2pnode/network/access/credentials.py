@@ -74,12 +74,12 @@ def parse_credentials(data: bytes) -> Credentials | None:
     if len(data) > CREDENTIALS_BYTES_MAX:
         return None
     try:
-        return _read_credentials(_Reader(data))
+        return _read_credentials(_ByteReader(data))
     except ValueError:
         return None
 
 
-class _Reader:
+class _ByteReader:
     def __init__(self, data: bytes) -> None:
         self.remaining = data
 
@@ -100,7 +100,7 @@ class _Reader:
         return count
 
 
-def _read_credentials(reader: _Reader) -> Credentials:
+def _read_credentials(reader: _ByteReader) -> Credentials:
     if reader.read_int(1) != VERSION:
         raise ValueError("unsupported version")
     proofs = {}
@@ -115,7 +115,7 @@ def _read_credentials(reader: _Reader) -> Credentials:
     return Credentials(proofs, invitation, keys)
 
 
-def _read_invitation(reader: _Reader) -> InvitationProof:
+def _read_invitation(reader: _ByteReader) -> InvitationProof:
     inviter = PeerId(reader.read(PEER_BYTES))
     key = reader.read(INVITATION_KEY_BYTES)
     uses = reader.read_int(USES_BYTES)
