@@ -85,7 +85,10 @@ class CoreDriver:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def start(self, parts: Components) -> None:
-        """Send events to the core from now on."""
+        """Send events to the core from now on.
+
+        Call `post_early_events` before the next `await`, so that events stay in order.
+        """
         self._parts = parts
 
     def post_early_events(self) -> None:
@@ -315,7 +318,7 @@ class CoreDriver:
         if elsewhere and not self._warned_about_own_address:
             self._warned_about_own_address = True
             log.warning(
-                "%s is to be joined, and is this node's own identity; if a node runs there, %s",
+                "join address %s has this node's own peer id; if a node runs there, %s",
                 min(elsewhere),
                 COPIED_DIRECTORY,
             )
@@ -325,9 +328,7 @@ class CoreDriver:
         """Close all links after system sleep, because peers have timed out. The core redials."""
         while True:
             slept_s = await until_woken()
-            log.info(
-                "this machine slept or stood still for %.0f s; its links are made again", slept_s
-            )
+            log.info("this machine slept or stood still for %.0f s; reconnecting", slept_s)
             for peer in list(self.links):
                 transport.hangup(peer, "this machine slept")
 

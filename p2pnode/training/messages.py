@@ -69,6 +69,7 @@ class TrainerSettings:
 
     Attributes:
         task: A name or path for `p2pnode.tasks.loading`.
+        alpha: Dirichlet concentration of a built-in task's label split, or None for even shards.
         init_seed: Seed of the initial weights, or None for an independent start.
         merge: Name of a merge rule.
         encoding: Name of an encoding, or "auto".
@@ -79,7 +80,8 @@ class TrainerSettings:
         mode: "models", "sparse", "scalars" or "auto". `Ready.mode` reports what "auto" became.
         swarm: The swarm's 16-byte digest. Only the modes with a ledger need it.
         author: This node's peer id. Only the modes with a ledger need it.
-        is_invited: Whether the swarm's initial weights are kept next to the blob directory.
+        is_invited: Whether the swarm admits by invitation. Its initial weights are then kept next
+            to the blob directory.
         has_run: Whether the node was started before.
     """
 

@@ -1,4 +1,8 @@
-"""The node's interface to a trainer."""
+"""The node's interface to a trainer.
+
+In the modes with a ledger, the trainer holds *the sum*: the exact integer sum of all ledger entries
+that it has applied. The shared model is the initial weights plus that sum.
+"""
 
 from __future__ import annotations
 

@@ -75,44 +75,53 @@ class ValidationSet:
         groups = (indices[start : start + size] for start in range(0, len(indices), size))
         self._batches = list(samples.readable(groups))
         self._num_samples = max(1, len(indices))
-        self._max_loss = math.inf
-        self._untrained_loss = self._score().evaluation_loss
+        self._untrained_loss = self._score(max_loss=math.inf).evaluation_loss
         self._max_loss = self._untrained_loss + abs(self._untrained_loss)
 
     def compare(self, other_model: AbstractContextManager[None]) -> ModelComparison:
         """Compare the current model with the one that `other_model` temporarily swaps in."""
-        local = self._score()
+        local = self._score(self._max_loss)
         with other_model:
-            shared = self._score()
+            shared = self._score(self._max_loss)
         regression = min(
-            self._regression(local.evaluation_loss, shared.evaluation_loss),
-            self._regression(local.training_loss, shared.training_loss),
+            self._progress_lost(local.evaluation_loss, shared.evaluation_loss),
+            self._progress_lost(local.training_loss, shared.training_loss),
         )
-        variance = max(0.0, local.accuracy * (1 - local.accuracy))
-        standard_error = math.sqrt(variance / self._num_samples)
-        if shared.accuracy >= local.accuracy - 2 * standard_error:
+        if self._is_as_accurate(shared.accuracy, local.accuracy):
             regression = min(regression, 0.0)  # A model that is right as often loses nothing.
         return ModelComparison(regression, local.accuracy, shared.accuracy)
 
-    def _regression(self, local_loss: float, shared_loss: float) -> float:
+    def _is_as_accurate(self, shared_accuracy: float, local_accuracy: float) -> bool:
+        """Return True if the shared model is at most two standard errors less accurate."""
+        if math.isnan(shared_accuracy) or math.isnan(local_accuracy):
+            return False
+        variance = max(0.0, local_accuracy * (1 - local_accuracy))
+        standard_error = math.sqrt(variance / self._num_samples)
+        return shared_accuracy >= local_accuracy - 2 * standard_error
+
+    def _progress_lost(self, local_loss: float, shared_loss: float) -> float:
+        """Return the fraction of the local model's drop in loss that the shared model lacks.
+
+        If the local model is worse than the untrained one, the untrained loss is the baseline.
+        """
         progress = self._untrained_loss - local_loss
         lost = shared_loss - min(local_loss, self._untrained_loss)
         if not math.isfinite(lost):
             return 0.0
         return lost / max(progress, MIN_PROGRESS * abs(self._untrained_loss), 1e-9)
 
-    def _score(self) -> _Scores:
+    def _score(self, max_loss: float) -> _Scores:
         if not self._batches:
             return _Scores(math.nan, math.nan, math.nan)
         scores = []
         with evaluating(self._model), autocast(self._task, model_device(self._model)):
             for inputs, targets, size in self._batches:
                 outputs = call_model(self._model, inputs)
-                evaluation_loss = self._capped_loss(outputs, targets, size)
+                evaluation_loss = self._capped_loss(outputs, targets, size, max_loss)
                 training_loss = evaluation_loss
                 if isinstance(self._task.loss, BalancedCrossEntropy):
                     with torch.enable_grad():  # This switches the class weights on.
-                        training_loss = self._capped_loss(outputs, targets, size)
+                        training_loss = self._capped_loss(outputs, targets, size, max_loss)
                 scores.append((evaluation_loss, training_loss, self._accuracy(outputs, targets)))
         means = np.average(scores, axis=0, weights=[batch.size for batch in self._batches])
         return _Scores(*map(float, means))
@@ -123,7 +132,7 @@ class ValidationSet:
                 return float(self._metric.function(outputs, targets))
         return math.nan
 
-    def _capped_loss(self, outputs: Any, targets: Any, size: int) -> float:
+    def _capped_loss(self, outputs: Any, targets: Any, size: int, max_loss: float) -> float:
         """Return the mean loss, capped for each sample if possible and else for the whole batch."""
         loss = self._task.loss
         are_tensors = isinstance(outputs, Tensor) and isinstance(targets, Tensor)
@@ -131,6 +140,6 @@ class ValidationSet:
         if is_batched and is_stateless(loss):
             with suppress(Exception):  # Not every loss can be vectorized.
                 losses = per_sample_losses(loss, outputs, targets)
-                return float(losses.nan_to_num(math.inf).clamp(max=self._max_loss).mean())
+                return float(losses.nan_to_num(math.inf).clamp(max=max_loss).mean())
         value = float(loss(outputs, targets))
-        return value if value <= self._max_loss else self._max_loss  # This also caps NaN.
+        return value if value <= max_loss else max_loss  # This also caps NaN.

@@ -13,6 +13,9 @@ the participants seen within `gone_s_max`, and any two checkpoints share a contr
 keeps its entries until they fill half of `ledger_bytes_max`, and then stops publishing. The other
 half is reserved for the rest of the swarm. Above a quarter, a node waits only for the majority.
 
+Each start of a node begins a new log. Compaction also joins an author's older logs into one, which
+the code calls the author's *past* (see `joined_logs`). Log ids of one author sort by start time.
+
 Stable vectors are not signed. An attacker can delay compaction, or end an epoch without a node,
 which must then fetch a checkpoint. By inventing contributors it can make checkpoints cross. It
 cannot take entries from a connected node, because a node compacts only entries that it holds with
