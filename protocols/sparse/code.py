@@ -1,5 +1,4 @@
-"""Encoding of sparse updates: the largest values of a slice of the model, two bits and a place
-each.
+"""Encode the largest values of a slice of the model as a position and two bits each.
 
 An entry decodes to integers in units of 2^-24, without any floating-point operation, so it has the
 same value on every machine.
@@ -9,20 +8,26 @@ equally long, so all entries have one length; the last may begin within the one 
 is divided into blocks of at most 4,096 parameters, the last one shorter. In each block `kept`
 values are sent; each is ±LEVELS[low] or ±LEVELS[high].
 
-**The largest change by one entry** follows from the number of parameters *P* alone, so all nodes
-agree on it: no value is above about 6 / ∛*P*. An author keeps the rest for its next entries. Honest
-entries rarely come near that limit, and an entry whose values are all at the limit costs no
-accuracy (measured: docs/figures/sparse-updates.md).
+The largest allowed value, about 6 / cbrt(P), depends only on the number of parameters P, so all
+nodes agree on it. An author keeps any excess for its next entries. Honest entries rarely come near
+the limit, and an entry whose values are all at the limit costs no accuracy (measured in
+docs/figures/sparse-updates.md).
 
-**An adapter** gets dense entries of shorter slices. They hold 4,096 values at most, as sparse
-entries do, so the same limits fit. Their largest value is lowered until an entry changes no more in
-all than a sparse entry of that model (docs/figures/adapters.md).
+An adapter uses dense entries of shorter slices. Like sparse entries, they hold at most 4,096
+values, so the same limits apply. Their largest value is lowered until an entry's total change is no
+larger than that of a sparse entry of the same model (docs/figures/adapters.md).
 
-In memory, and for hashes: for each block low and high (a byte each), then `kept` places of two
-bytes, little-endian: the place in bits 0 to 11, ascending; bit 12 high; bit 13 negative. On the
-wire: all low and high bytes, then a stream of bits, the most significant first: the gaps between
-places as Rice codes (all quotients in ones and a zero each, then all remainders of `rice` bits),
-negative and high of each, zeros to the next byte. So no bit has to be read before the next can be.
+In memory and in hashes, each block consists of `low` and `high`, one byte each, and `kept`
+little-endian 16-bit words in ascending order of position. Bits 0 to 11 of a word hold the position
+(its *place*), bit 12 selects the high level, and bit 13 is set for a negative value.
+
+On the wire, all `low` and `high` bytes come first. A bit stream follows, most significant bit
+first, grouped so that it can be decoded with vector operations:
+
+1. The Rice quotient of each gap between positions, in unary: ones, then a zero.
+2. The remainder of each gap, in `rice` bits.
+3. The negative bit and the high bit of each value.
+4. Zeros up to the next byte boundary.
 
 Source: SparseLoCo, Sarfi et al. 2025, arXiv 2508.15706; Golomb 1966, Rice 1979.
 """
@@ -38,16 +43,17 @@ from numpy.typing import NDArray
 
 from p2pnode.protocols.spsa.codes import Integers, power_of_two
 
-# Parameters in one entry at most: it fits a frame whatever the model, and two fit a frame as a
-# proof.
+# Parameters per entry, at most. For any model, two entries then fit into a frame, as a proof of
+# equivocation requires.
 SLICE = 1 << 18
-BLOCK = 1 << 12  # parameters with two levels of their own
-# one in so many is sent; more of a small model, whose signatures cost as much as its values
+BLOCK = 1 << 12  # Parameters that share a pair of quantization levels.
+# One value in this many is sent. Small models send more, because their signatures cost as much as
+# their values.
 DENSITY = 64
 DENSITY_SMALL = 16
-SMALL = 10_000  # parameters
-DENSITY_ADAPTER = 4  # measured: docs/figures/adapters.md
-# In a round of entries, about 700 kB: larger adapters are sparser (guess).
+SMALL = 10_000  # Models with fewer parameters use `DENSITY_SMALL`.
+DENSITY_ADAPTER = 4  # Measured in docs/figures/adapters.md.
+# Values per round of entries, about 700 kB. Larger adapters are sparser. Not tuned.
 ADAPTER_VALUES_MAX = 1 << 20
 # 2^(c / 8), in units of 2^-24: 6e-8 to 5.2.
 LEVELS = np.array([power_of_two(eighth) for eighth in range(212)], np.int32)
@@ -56,8 +62,9 @@ NEGATIVE = 1 << 13
 PLACE = BLOCK - 1
 PREFIX = "sparse-"
 NAME = re.compile(PREFIX + r"([1-9]\d{0,11})(?:-([1-9]\d?)|(-1in\d+))?", re.ASCII)
-ROUNDS_MIN = 8  # so many of an author's entries for the whole model always have room (guess)
-MOVED_MIN = 0.0003  # mean change of a parameter that an author may always make: a start (measured)
+ROUNDS_MIN = 8  # The Byzantine bound always admits this many rounds of an author. Not tuned.
+# Mean change per parameter that is always admitted, so that training can start. Measured.
+MOVED_MIN = 0.0003
 
 
 class SparseCode:
@@ -70,7 +77,7 @@ class SparseCode:
             measured with sparse entries.
     """
 
-    # Entries between two links of a log's chain: an author needs minutes for so many.
+    # Entries per link of a log's hash chain. An author produces this many in minutes.
     log_block = 16
     size_max = 0  # Authors scale their entries to fit the Byzantine bound.
 
@@ -89,9 +96,9 @@ class SparseCode:
         self.values = self.blocks * self.kept
         # Number of levels that entries may use: up to 6 / cbrt(P).
         self.levels = len(LEVELS) - 8 * parameters.bit_length() // 3
-        if dense:  # a level less for each 2^(1/8) times as many values
+        if dense:  # Drop one level for each factor of 2^(1/8) more values.
             self.levels -= ((self.values**8 - 1) // SparseCode(parameters).values ** 8).bit_length()
-        self.value_max = int(LEVELS[self.levels - 1])  # of an entry, in units of 2^-24
+        self.value_max = int(LEVELS[self.levels - 1])  # In units of 2^-24.
         self.entry_bytes = self.blocks * (2 + 2 * self.kept)
         self.rice = max(0, int(math.log2(max(1.0, math.log(2) * self.block / self.kept))))
         self.name = f"{PREFIX}{parameters}"
@@ -106,7 +113,7 @@ class SparseCode:
     @staticmethod
     @cache
     def named(name: str) -> SparseCode:
-        """Return the code of that name. Raises ValueError when there is none."""
+        """Return the code with this name, or raise `ValueError`."""
         found = NAME.fullmatch(name)
         code = found and SparseCode(int(found[1]), int(found[2] or 0), adapter=bool(found[3]))
         if not code or code.name != name:
@@ -120,13 +127,11 @@ class SparseCode:
 
     @property
     def payload_bytes_max(self) -> int:
-        """The size of an entry on the wire in the worst case: all values at the ends of their
-        blocks.
-        """
+        """Worst-case size of an entry on the wire, with all values at the ends of their blocks."""
         quotients = self.values + self.blocks * (self.block >> self.rice)
         return 2 * self.blocks + -(-(quotients + self.values * (self.rice + 2)) // 8)
 
-    # Numbers
+    # Conversion to and from integers
 
     def entry(
         self,
@@ -136,8 +141,14 @@ class SparseCode:
         is_high: Integers,
         is_negative: Integers,
     ) -> bytes:
-        """Encode an entry from arrays with a row for each block: `places` in it, ascending, and the
-        bytes of its two levels.
+        """Encode an entry from arrays with one row per block.
+
+        Args:
+            places: Ascending positions within the block, shape (blocks, kept).
+            low: Index of the lower level in `LEVELS`, shape (blocks,).
+            high: Index of the higher level, shape (blocks,).
+            is_high: Whether each value uses the higher level, shape (blocks, kept).
+            is_negative: Whether each value is negative, shape (blocks, kept).
         """
         words = places | is_high * HIGH | is_negative * NEGATIVE
         rows = np.empty((self.blocks, 1 + self.kept), "<u2")
@@ -146,10 +157,12 @@ class SparseCode:
         return rows.tobytes()
 
     def integers(self, codes: bytes, first: int = 0) -> tuple[Integers, NDArray[np.int32]]:
-        """Return the indices and changes, in units of 2^-24, of the entries from step `first`
-        on.
+        """Decode consecutive entries, starting at step `first`.
+
+        Returns:
+            The indices of the changed parameters, and their changes in units of 2^-24.
         """
-        rows = np.frombuffer(codes, "<u2").reshape(-1, 1 + self.kept)  # a block each, of any entry
+        rows = np.frombuffer(codes, "<u2").reshape(-1, 1 + self.kept)  # One row per block.
         entries = len(rows) // self.blocks
         levels = rows[:, 0]
         words = rows[:, 1:]
@@ -167,7 +180,7 @@ class SparseCode:
         values = np.abs(self.integers(codes)[1].astype(np.int64))
         return [int(size) for size in values.reshape(-1, self.values).sum(1)]
 
-    # The wire
+    # Wire format
 
     def pack(self, codes: bytes) -> bytes:
         """Encode one entry for the wire."""

@@ -36,22 +36,24 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
 UNIT = 2.0**-24
-# Each of N authors publishes 2/N of its difference, beyond 16 of them 1/2 sqrt(N) (measured:
-# docs/figures/sparse-updates.md)
+# Each of N authors publishes 2/N of its progress, or 1/(2 sqrt(N)) if N is above 16. Measured in
+# docs/figures/sparse-updates.md.
 AUTHORS_SHARE = 2
-# Except for a single author: four nodes that publish all forget at a high learning rate (0.61 for
-# 0.95).
+# Does not apply to a single author. At a high learning rate, four nodes that published all of their
+# progress reached 0.61 instead of 0.95.
 SHARE_MAX = 0.5
 
-# Scores that `_largest` first judges by their maximum: the square root of the usual density.
+# `_largest` first compares groups of this many scores by their maximum. This is the square root of
+# the usual density.
 GROUP = 8
-# of the bound: above the first an entry is shrunk, to the second; a level may be 9 % more
+# An entry above the threshold is scaled down to the target. Both are fractions of the size limit.
+# The margin allows for rounding to a level, which can add 9%.
 SHRINK_THRESHOLD = 0.99
 SHRINK_TARGET = 0.9
 # Names of the second moments in Adam and its variants, RMSprop and Adagrad.
 SECOND_MOMENTS = ("exp_avg_sq", "square_avg", "sum")
 
-OptimizerState = Mapping[Any, Any]  # by parameter, as torch's optimizers have it
+OptimizerState = Mapping[Any, Any]  # Keyed by parameter, as in torch's optimizers.
 
 
 class SparseModel(EntrySum):
@@ -86,15 +88,14 @@ class SparseModel(EntrySum):
         self.model = model
         self.log = log
         self.device = next(iter(self.live.values())).device
-        # Largest value wanted in the last entry, as a multiple of the largest allowed in a sparse
-        # entry.
+        # The last entry's largest value before clipping, relative to the limit for sparse entries.
         self.excess = 0.0
         self.sums = Sums(self.code.parameters, self.device)
         self.local = torch.cat([value.reshape(-1) for value in self.live.values()])
         self.base = self.local.clone()
         # Ignored members, and how many entries of their logs still count here.
         self.ignored: dict[PeerId, dict[LogId, int]] = {}
-        self.ignored_sum: Tensor | None = None  # the sum of the other entries of ignored members
+        self.ignored_sum: Tensor | None = None  # Sum of their remaining entries.
         self.on_update: Callable[[EntryRange, Tensor, Tensor], None] = (
             lambda entries, indices, changes: None
         )
@@ -174,8 +175,9 @@ class SparseModel(EntrySum):
 
     @contextmanager
     def shown(self, values: Tensor | None = None) -> Iterator[None]:
-        """Temporarily load the shared model, or `values`, which then hold the local model
-        meanwhile.
+        """Temporarily load the shared model, or `values`, into the module.
+
+        Inside the context, `values` holds the local model.
         """
         other = self.shared_parameters() if values is None else values
         self._swap(other)
@@ -193,8 +195,9 @@ class SparseModel(EntrySum):
 
     @contextmanager
     def replacing_sum(self) -> Iterator[None]:
-        """Preserve local progress while the sum is replaced; with ignored members, the local
-        model.
+        """Preserve local progress while the sum is replaced.
+
+        If members are ignored, the whole local model is preserved instead.
         """
         local = self.local.clone()
         progress = self.local - self.shared_parameters()
@@ -266,14 +269,12 @@ class SparseModel(EntrySum):
         changed, published = (
             torch.from_numpy(array).to(self.device) for array in code.integers(entry.codes, step)
         )
-        # The rest remains a difference.
+        # What was not selected remains local progress.
         self.local.index_add_(0, changed, published * (-UNIT / share))
         return entry
 
     def _encode(self, indices: Tensor, values: Tensor) -> bytes:
-        """Encode an entry that approximates `values`, in units of 2^-24, at each block's
-        `indices`.
-        """
+        """Quantize `values`, in units of 2^-24, and encode them with each block's `indices`."""
         sizes = values.abs()
         is_high = sizes > sizes.mean(1, keepdim=True)
         low, high = (_level(sizes, chosen) for chosen in (~is_high, is_high))
@@ -284,8 +285,9 @@ class SparseModel(EntrySum):
         return self.code.entry(*arrays)
 
     def _sensitivity(self, first: int, last: int, state: OptimizerState) -> Tensor | None:
-        """Estimate the loss's sensitivity to a range of parameters, or return None without
-        moments.
+        """Estimate the loss's sensitivity to a range of parameters.
+
+        Returns None if the optimizer has no second moments for them.
         """
         result = []
         offset = 0
@@ -314,18 +316,17 @@ def published_share(authors: int) -> float:
 
 
 def _largest(scores: Tensor, code: SparseCode) -> Integers:
-    """Return for each block the places of its `kept` largest scores, ascending.
+    """Return the ascending positions of the `kept` largest scores in each block.
 
-    `scores`: float32 of a slice, not negative.
-
-    Such floats have the order of their bits, so a score with its place in the lowest 12 bits is one
-    integer. The largest scores lie in the groups with the largest maxima: searching only those
-    takes a fifth of the time.
+    `scores` holds one non-negative float32 per parameter of a slice. Such floats sort like their
+    bit patterns, so a score and its position, in the lowest 12 bits, fit into one integer. The
+    largest scores lie in the groups with the largest maxima, and searching only those groups takes
+    a fifth of the time.
     """
     size = min(GROUP, code.block // code.kept)
     kept = code.kept
     groups = -(-code.block // size)
-    bits = np.full(code.blocks * code.block, -1, np.int32)  # padding is never chosen
+    bits = np.full(code.blocks * code.block, -1, np.int32)  # Padding is never chosen.
     np.bitwise_and(scores.cpu().numpy().view(np.int32), 0x7FFFFFFF - PLACE, out=bits[: code.length])
     keys = np.full((code.blocks, size * groups), -1, np.int32)
     np.bitwise_or(
@@ -340,8 +341,6 @@ def _largest(scores: Tensor, code: SparseCode) -> Integers:
 
 
 def _level(sizes: Tensor, chosen: Tensor) -> Tensor:
-    """Return for each row the byte of the level nearest to the mean of the `chosen` sizes; 0 for
-    none.
-    """
+    """Return the level nearest to each row's mean `chosen` size, or 0 if none is chosen."""
     mean = (sizes * chosen).sum(1) / chosen.sum(1).clamp(min=1)
     return (8 * mean.clamp(min=1.0).log2()).round()

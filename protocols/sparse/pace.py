@@ -13,15 +13,13 @@ from statistics import median
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
-# Between two entries of a slice: shorter rounds bring nothing (measured:
-# docs/figures/sparse-updates.md).
+# Steps between two entries of a slice. Shorter rounds don't help. This value, `STEPS` and
+# `FIRST_STEPS` were measured in docs/figures/sparse-updates.md.
 STEPS_MIN = 10
-STEPS = 30  # at most; with more than 15 authors, two for each of them (measured, as above)
-# Bytes of entries, as in memory, that a node receives for each of its steps; then rounds get longer
-# (guess).
+STEPS = 30  # The maximum, up to 15 authors. Beyond that, it is two steps per author.
+# Rounds get longer if a node would receive more bytes of decoded entries per step. Not tuned.
 RECEIVED_MAX = 1200
-# For an author's first round; each second round takes one more, up to the usual number (measured,
-# as above).
+# Steps in an author's first round. Every second round adds a step, up to the usual number.
 FIRST_STEPS = 5
 
 
@@ -68,11 +66,10 @@ def swarm_age(code: SparseCode, counts: Mapping[LogId, int], local_steps: int) -
 
 
 def _bounds(code: SparseCode, authors: int) -> tuple[int, int]:
-    """Return the steps of the first round and of later ones: the larger all authors' entries are,
-    the more.
+    """Return the number of steps in the first round and in later rounds.
 
-    With `byzantine_max` all rounds are long: those swarms have many members, though a new member
-    doesn't know it yet.
+    Rounds grow with the total size of all authors' entries. With `byzantine_max`, even the first
+    round is long: such swarms have many members, although a new member has not seen them yet.
     """
     received = authors * code.slices * code.entry_bytes
     usual = min(_max_steps(authors), max(STEPS_MIN, received // RECEIVED_MAX))

@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 from p2pnode.protocols.spsa.codes import Integers
 from p2pnode.protocols.spsa.directions import Directions, rows_of_bits, signed
 
-COLUMNS = 31  # column 31 would count 2 · 2^31, which is 0
-GROUP = 16  # entries read together
+COLUMNS = 31  # Column 31 would contribute 2 * 2^31, which is 0 modulo 2^32.
+GROUP = 16  # Entries whose keystreams are in memory together.
 # Bytes per row. From 4 KiB to 128 KiB, the throughput is 2.2, 3.5, 4.4, 5.6, 6.4 and 5.7 parameters
 # times entries per nanosecond. Longer rows leave the cache; shorter ones add call overhead.
 BLOCK_BYTES = 1 << 16
@@ -35,7 +35,7 @@ def add(
 ) -> None:
     """Add weight times direction of all entries to `values`, in place, modulo 2^32.
 
-    Weights: int32 range.
+    The weights must be in the int32 range.
     """
     plus, minus, constant = digits(weights)
     used = min(COLUMNS, constant.bit_length())
@@ -77,17 +77,18 @@ def digits(weights: Integers) -> tuple[Integers, Integers, int]:
 
 
 def _columns(plus: Integers, minus: Integers, group: int) -> list[list[int]]:
-    """Return the rows to add to each column: `entry` for its direction, `group + entry` for the
-    complement.
+    """Return the rows to add to each column.
+
+    Row `entry` holds that entry's direction, and row `group + entry` holds its complement.
     """
     masks = [*enumerate(plus.tolist()), *enumerate(minus.tolist(), group)]
     return [[row for row, word in masks if word >> column & 1] for column in range(COLUMNS)]
 
 
 def _fold(planes: Words, rows: Words, columns: Sequence[Sequence[int]], spare: list[Words]) -> None:
-    """Add the rows that each column names to its bit-plane.
+    """Add each column's rows to its bit plane.
 
-    `spare`: buffers for carries; the last used are in the cache.
+    `spare` is a stack of buffers for carries, so that those still in the cache are reused first.
     """
     carried: list[Words] = []
     either, both = np.empty_like(planes[:2])
@@ -99,7 +100,7 @@ def _fold(planes: Words, rows: Words, columns: Sequence[Sequence[int]], spare: l
             carry = spare.pop() if spare else np.empty_like(plane)
             left = inputs.pop()
             carried.append(carry)
-            if inputs:  # a full adder
+            if inputs:  # Use a full adder.
                 right = inputs.pop()
                 np.bitwise_xor(left, right, out=either)
                 np.bitwise_and(left, right, out=carry)
@@ -119,7 +120,7 @@ def _spread(planes: Words, values: NDArray[np.int32], constant: int) -> None:
         part = planes[:, first // 64 : (first + SPREAD) // 64]
         sums = np.zeros((64 * part.shape[1], 4), np.uint8)
         for byte in range(-(-len(part) // 8)):
-            # Of eight parameters each: few shifts, within bytes.
+            # Each word holds one byte for each of eight parameters, so one shift moves all eight.
             eight = np.zeros(8 * part.shape[1], np.uint64)
             for bit, plane in enumerate(part[8 * byte : 8 * byte + 8]):
                 eight |= np.unpackbits(plane.view(np.uint8), bitorder="little").view(

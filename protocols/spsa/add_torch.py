@@ -17,11 +17,11 @@ from torch import Tensor
 
 from p2pnode.protocols.spsa.directions import Directions, ones, rows_of_bits, signed
 
-ENTRIES_MAX = (1 << 24) // 255  # in one product, so that its sums are exact in float32
-# Bits unpacked at a time: 4 MiB of float32. Of 2^16 to 2^22 the best for 64 to 2048 entries
-# together.
+ENTRIES_MAX = (1 << 24) // 255  # Entries per product, so that its sums are exact in float32.
+# Bits unpacked at a time: 4 MiB of float32. Of the sizes from 2^16 to 2^22, this was the fastest
+# overall for 64 to 2048 entries.
 UNPACKED_CPU = 1 << 20
-UNPACKED_DEVICE = 1 << 26  # the same on a GPU, where few large steps cost least: 256 MiB (guess)
+UNPACKED_DEVICE = 1 << 26  # 256 MiB, since a GPU prefers a few large steps. Not tuned.
 
 
 def add(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> None:

@@ -39,11 +39,12 @@ UNIT = 1 << UNIT_BITS
 LINEAR_STEPS = 127
 LOG_STEPS_PER_OCTAVE = 8
 LOG_EXPONENT_MAX = 127
-NEGATIVE = 0x80  # the sign bit of `log`
+NEGATIVE = 0x80  # The sign bit of `log`.
 SIZE_BITS = 7  # An entry's size is 1 for a negligible gradient, and 129 at the recipe's scale.
 FREE_ENTRIES = 128  # Full-size entries that are always admitted: a few seconds' worth. Not tuned.
 BOUNDED = re.compile(r"(.+)-([1-9]\d?)", re.ASCII)
-# Entries between two links of a log's chain: an eighth of a byte each; part of the protocol.
+# Entries per link of a log's hash chain, which then costs an eighth of a byte per entry. This value
+# is part of the protocol.
 LOG_BLOCK = 256
 
 
@@ -52,7 +53,7 @@ class Code(EntryCode):
 
     log_block = LOG_BLOCK
     byzantine_max = 0
-    count_min = 1 << 48  # there is always room: the sum of sizes limits small entries, too
+    count_min = 1 << 48  # Effectively unlimited: the total size limits small entries too.
     size_max = 1 + (1 << SIZE_BITS)
     size_min = FREE_ENTRIES * size_max
 
@@ -60,7 +61,8 @@ class Code(EntryCode):
     def encode(self, gradient: float, scale: float) -> bytes:
         """Return the entry nearest to `gradient`, which is clipped to `scale`.
 
-        Raises ValueError unless it is finite.
+        Raises:
+            ValueError: The gradient is not finite.
         """
 
     @abstractmethod
@@ -71,17 +73,17 @@ class Code(EntryCode):
         """
 
     def pack(self, codes: bytes) -> bytes:
-        """Return the entries as they are; only `sign` packs them closer."""
+        """Encode entries for the wire. Only `sign` changes them."""
         return codes
 
     def sizes(self, codes: bytes) -> list[int]:
-        """Return 1 and the |gradient| of each entry, in 128ths of the scale."""
+        """Return each entry's size: 1 plus the gradient's magnitude, in 128ths of the scale."""
         sizes: list[int] = (1 + (np.abs(self.integers(codes)) >> UNIT_BITS - SIZE_BITS)).tolist()
         return sizes
 
 
 class _Bytewise(Code):
-    """Code of one byte, of which some values are invalid: the common part of `linear` and `log`."""
+    """Base class of `linear` and `log`: one byte per entry, with some invalid values."""
 
     entry_bytes = 1
 
@@ -101,7 +103,7 @@ class _Bytewise(Code):
 
 
 class Linear(_Bytewise):
-    """Code with gradient = q * scale / 127, q a signed byte; -128 is invalid."""
+    """Encodes q * scale / 127 as the signed byte q. -128 is invalid."""
 
     def __init__(self) -> None:
         values = {
@@ -116,9 +118,9 @@ class Linear(_Bytewise):
 
 
 class Logarithmic(_Bytewise):
-    """Code with gradient = ±scale * 2^((k - 127) / 8), k the lower seven bits; 0 for k = 0.
+    """Encodes ±scale * 2^((k - 127) / 8), or zero if k is 0.
 
-    The upper bit is the sign.
+    The lower seven bits hold k, and the top bit holds the sign.
     """
 
     def __init__(self) -> None:
@@ -138,10 +140,9 @@ class Logarithmic(_Bytewise):
 
 
 class Sign(Code):
-    """Code with gradient = ±scale: one bit, 1 for +, eight entries a byte, the first in the lowest
-    bit.
+    """Encodes ±scale as one bit, which is 1 for a positive or zero gradient.
 
-    Of zero the sign is +.
+    On the wire, a byte holds eight entries, starting at the lowest bit.
     """
 
     name = "sign"
@@ -164,7 +165,7 @@ class Sign(Code):
 
 
 class Float32(Code):
-    """Code with gradient / scale as four bytes, big-endian, from -1 to 1; zero has no sign."""
+    """Encodes gradient / scale as a big-endian float32 from -1 to 1. Negative zero is invalid."""
 
     name = "float32"
     entry_bytes = 4
@@ -173,13 +174,13 @@ class Float32(Code):
         return struct.pack(">f", np.float32(_relative(gradient, scale)) + 0.0)  # -0.0 + 0.0 is 0.0
 
     def integers(self, codes: bytes) -> Integers:
-        # Exact product, half to even.
+        # The product is exact, and ties round to even.
         return np.rint(np.frombuffer(codes, ">f4").astype(np.float64) * UNIT).astype(np.int64)
 
     def unpack(self, payload: bytes, count: int) -> bytes:
         _check_length(self.name, payload, count, 4 * count)
         values = np.frombuffer(payload, ">f4")
-        if not (np.abs(values) <= 1).all():  # false for NaN too
+        if not (np.abs(values) <= 1).all():  # This also rejects NaN.
             raise ValueError("a value of 'float32' that isn't finite or exceeds the scale")
         if ((values == 0) & np.signbit(values)).any():
             raise ValueError("a zero of 'float32' with a sign")
@@ -201,9 +202,10 @@ def code_named(name: str) -> Code:
 
 
 def _relative(gradient: float, scale: float) -> float:
-    """Return `gradient` in units of `scale`, clipped to -1 to 1.
+    """Return `gradient` in units of `scale`, clipped to [-1, 1].
 
-    Raises ValueError unless it is finite.
+    Raises:
+        ValueError: The gradient is not finite.
     """
     if not math.isfinite(gradient):
         raise ValueError(f"a gradient of {gradient} can't be written down")

@@ -1,5 +1,4 @@
-"""Directions: ±1 for each parameter, the same bits on every machine, from (swarm, author, step)
-alone.
+"""Derive a random direction, ±1 per parameter, from a swarm, a log and a step.
 
 The key of a direction is a hash, so an author cannot choose its direction. The bits are a
 counter-based keystream, so any part of a direction can be generated on its own, at one bit per
@@ -10,8 +9,8 @@ to parameter i; a 1 means +1, a 0 means -1.
 
 Sources: Rademacher directions, Spall, SPSA, IEEE TAC 37(3) 1992; the direction from a seed, MeZO,
 Malladi et al. 2023, arXiv 2305.17333; a counter-based generator for it, Salmon et al., "Parallel
-random numbers: as easy as 1, 2, 3", SC 2011. AES, where the CPU has instructions for it, makes 10
-GB/s a core, ChaCha20 3, numpy's Philox 0.25.
+random numbers: as easy as 1, 2, 3", SC 2011. With hardware support, AES generates 10 GB/s per core,
+compared with 3 GB/s for ChaCha20 and 0.25 GB/s for numpy's Philox.
 """
 
 from __future__ import annotations
@@ -30,24 +29,29 @@ from torch import Tensor
 from p2pnode.protocols.wire.identity import LogId
 
 KEY_BYTES = 16  # AES-128
-ALIGNMENT = 128  # parameters; one counter block, so that a piece begins with a block
+ALIGNMENT = 128  # Parameters per AES block. A piece of a direction starts at a block boundary.
 CONTEXT = b"p2pnode/1 direction"
-_SLACK = KEY_BYTES - 1  # bytes that older versions of `cryptography` need after their output
+_SLACK = KEY_BYTES - 1  # Older versions of `cryptography` need this much room after their output.
 
 
 def direction_key(swarm: bytes, log: LogId, step: int) -> bytes:
-    """Return the 16-byte key of the direction of a log's `step`.
+    """Return the 16-byte key of a direction.
 
-    `swarm`: the swarm's 16-byte digest; 0 <= step < 2^64.
+    Args:
+        swarm: The swarm's 16-byte digest.
+        log: The log to which the entry belongs.
+        step: The entry's position in the log, from 0 to 2^64 - 1.
     """
     return sha256(CONTEXT + swarm + log + step.to_bytes(8, "big")).digest()[:KEY_BYTES]
 
 
 def direction_bits(key: bytes, first: int, count: int) -> NDArray[np.uint8]:
-    """Return the direction of parameters `first` to `first + count - 1`, eight a byte,
-    little-endian; bits beyond the last are 0.
+    """Return the packed direction bits of `count` parameters, starting at `first`.
 
-    Raises ValueError unless `first` is a multiple of 128.
+    Each byte holds eight bits, in little-endian order. Padding bits are 0.
+
+    Raises:
+        ValueError: `first` is not a multiple of `ALIGNMENT`.
     """
     bits = np.frombuffer(bytearray(_keystream(key, first).update(bytes(-(-count // 8)))), np.uint8)
     if count % 8:
@@ -62,25 +66,29 @@ class Directions:
         self._streams = [_keystream(key, 0).update_into for key in keys]
 
     def read(self, zeros: bytes, rows: Sequence[memoryview]) -> None:
-        """Write the bits of the next `8 * len(zeros)` parameters to the start of each direction's
-        row; more rows do no harm.
+        """Write each direction's next `8 * len(zeros)` bits to the start of its row.
+
+        Extra rows are left unchanged.
         """
         for stream, row in zip(self._streams, rows, strict=False):
             stream(zeros, row)
 
 
 def rows_of_bits(count: int, size: int) -> tuple[NDArray[np.uint8], list[memoryview]]:
-    """Return a buffer of `count` rows of `size` bytes, a multiple of 8: as an array (count, size),
-    and for `Directions.read`.
+    """Allocate `count` rows of `size` bytes, which must be a multiple of 8.
+
+    Returns:
+        The buffer as an array of shape (count, size), and as views for `Directions.read`.
     """
-    # 64: rows a power of two apart would fall into the same lines of the cache.
+    # Rows are padded, because rows a power of two apart would compete for the same cache lines.
     buffer = np.zeros((count, size + 64), np.uint8)
     return buffer[:, :size], [row.data[: size + _SLACK] for row in buffer]
 
 
 def ones(bits: NDArray[np.uint8], count: int, device: torch.device) -> Tensor:
-    """Return packed bits (…, bytes) as a uint8 tensor (…, count) of 0 and 1 on `device`, to which
-    they are copied packed.
+    """Unpack bits of shape (..., bytes) to a uint8 tensor of shape (..., count) on `device`.
+
+    The bits are copied to the device before they are unpacked.
     """
     if device.type == "cpu":
         return torch.from_numpy(np.unpackbits(bits, axis=-1, count=count, bitorder="little"))
@@ -89,9 +97,7 @@ def ones(bits: NDArray[np.uint8], count: int, device: torch.device) -> Tensor:
 
 
 def unpacked(packed: Tensor) -> Tensor:
-    """Return the bits of a uint8 tensor (…, n) as 0 and 1, uint8 (…, 8n), by operations that every
-    device has.
-    """
+    """Unpack a uint8 tensor from shape (..., n) to (..., 8n), with operations all devices have."""
     shifts = torch.arange(8, dtype=torch.uint8, device=packed.device)
     return (packed[..., None] >> shifts & 1).flatten(-2)
 
@@ -111,7 +117,7 @@ def perturbed(values: Tensor, key: bytes, amount: int, first: int, count: int) -
 
 
 def signed(weight: int) -> int:
-    """Return `weight` modulo 2^32, as an int32 holds it."""
+    """Wrap `weight` into the int32 range, modulo 2^32."""
     return (weight + (1 << 31)) % (1 << 32) - (1 << 31)
 
 

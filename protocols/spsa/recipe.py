@@ -1,5 +1,4 @@
-"""The recipe that turns a ledger into parameters: step sizes, code and schedule, as integers that
-all nodes of a swarm share.
+"""The hyperparameters that turn a ledger into model parameters, as integers shared by all nodes.
 
 Learning rate, probe distance and schedule are converted to integers once. No float decides what is
 added to a sum, so two nodes with the same recipe digest always add the same integers.
@@ -10,8 +9,8 @@ In units of 2^-shift, the unit of the sum, an entry of the largest code moves ea
     -round(integer(code) * pace(step) / 2^(UNIT_BITS + PACE_BITS))
     pace(step) = round(step * schedule(step) * 2^PACE_BITS)
 
-with halves away from zero: code (24 bits) and pace (up to 31 + 8 bits) are multiplied exactly
-before anything is rounded, so the only resolution that is lost is that of the sum itself. With the
+Halves round away from zero. Code (24 bits) and pace (up to 31 + 8 bits) are multiplied exactly
+before anything is rounded, so precision is limited only by the resolution of the sum. With the
 usual shift of 24 a unit is 6e-8, about the resolution of float32 at 1 and far finer than bfloat16;
 parameters can move by up to 128 before the sum wraps.
 
@@ -32,13 +31,13 @@ import numpy as np
 
 from p2pnode.protocols.spsa.codes import UNIT_BITS, Code, Integers, code_named
 
-SHIFT_MAX = 30  # so that 1.0 is within the sum's 31 bits
-HORIZON_MAX = 1 << 32  # entries of one author: a century at one a second
-PACE_BITS = 8  # beyond the sum's resolution, for small learning rates that change smoothly
-WEIGHT_MAX = (1 << 31) - 1  # the largest int32
-LEVEL_BITS = 16  # of a schedule, from 0 to 1
-FLOOR = (1 << LEVEL_BITS) // 10  # the final level of schedules
-COSINE_POINTS = 256  # linear between them: off by less than 2e-5, about one level
+SHIFT_MAX = 30  # 1.0 must fit into the sum's 31 bits.
+HORIZON_MAX = 1 << 32  # Entries of one author: a century at one per second.
+PACE_BITS = 8  # Extra fractional bits, so that small learning rates change smoothly.
+WEIGHT_MAX = (1 << 31) - 1  # The largest int32.
+LEVEL_BITS = 16  # Fractional bits of a schedule's level, which ranges from 0 to 1.
+FLOOR = (1 << LEVEL_BITS) // 10  # The final level of a schedule.
+COSINE_POINTS = 256  # Linear interpolation errs by less than 2e-5, about one level.
 
 N = TypeVar("N", int, Integers)
 
@@ -136,7 +135,7 @@ class Recipe:
 
     @property
     def rule(self) -> Code:
-        """Code that entries are written in."""
+        """The code in which entries are written."""
         return code_named(self.code)
 
     def bounded(self, byzantine_max: int) -> Recipe:
@@ -153,15 +152,13 @@ class Recipe:
 
     @property
     def digest(self) -> bytes:
-        """SHA-256 over the integers (32 bytes): equal for recipes with equal effect, whatever their
-        floats.
-        """
+        """SHA-256 of the derived integers. Recipes with the same effect have the same digest."""
         horizon = 0 if self.schedule == "constant" else self.horizon
         numbers = struct.pack(">QQQQd", self.peak, self.amount, horizon, self.shift, self.scale)
         return sha256(f"p2pnode/1 recipe {self.code} {self.schedule} ".encode() + numbers).digest()
 
     def encode(self, gradient: float) -> bytes:
-        """Return the entry for `gradient`. Raises ValueError unless it is finite."""
+        """Return the entry for `gradient`, or raise `ValueError` if it is not finite."""
         return self.rule.encode(gradient, self.scale)
 
     def weights(self, first: int, codes: bytes) -> Integers:
@@ -182,10 +179,11 @@ class Recipe:
 
 
 def _levels(schedule: str, steps: Integers, horizon: int) -> Integers:
-    """Return the share of the peak at each step, times 2^LEVEL_BITS, from 1 at step 0 to the floor
-    at the horizon.
+    """Return each step's fraction of the peak, times 2^LEVEL_BITS.
+
+    The fraction falls from 1 at step 0 to the floor at the horizon.
     """
-    along = (steps << LEVEL_BITS) * COSINE_POINTS // horizon  # in points, times 2^LEVEL_BITS
+    along = (steps << LEVEL_BITS) * COSINE_POINTS // horizon  # In points, times 2^LEVEL_BITS.
     if schedule == "linear":
         height = (1 << LEVEL_BITS) - along // COSINE_POINTS
     else:
@@ -198,8 +196,9 @@ def _levels(schedule: str, steps: Integers, horizon: int) -> Integers:
 
 
 def _rounded(number: N, bits: int) -> N:
-    """Return `number`, not negative, over 2^bits, halves up: of a Python integer or of an int64
-    array that has room for it.
+    """Divide a non-negative `number` by 2^bits, rounding halves up.
+
+    An int64 array must leave room for adding the half.
     """
     return number + (1 << bits - 1) >> bits
 

@@ -80,9 +80,7 @@ class Sums:
                 self.values = self.values.to(torch.int64)
 
     def narrow(self) -> Tensor:
-        """Return the values, as int32 if they fit, so that their type depends only on the
-        numbers.
-        """
+        """Return the values, as int32 if they fit, so that equal sums have the same dtype."""
         if self.values.dtype == torch.int64 and fits_int32(self.values):
             self.values = self.values.to(torch.int32)
         return self.values
@@ -137,19 +135,19 @@ class Sums:
 
 
 def fits_int32(values: Tensor) -> bool:
-    """Return True if an int32 holds each value, and its opposite."""
+    """Return True if every value and its negation fit into an int32."""
     return _largest(values) <= INT32_MAX
 
 
 def _largest(values: Tensor) -> int:
-    """Return the largest distance from zero."""
+    """Return the largest absolute value."""
     lowest, highest = values.aminmax()
     return max(-int(lowest), int(highest))
 
 
 @cache
 def load_compiled() -> Compiled | None:
-    """Return `add_numba.add`; None where it can't be loaded."""
+    """Return `add_numba.add`, or None if it cannot be loaded."""
     try:
         from p2pnode.protocols.spsa import add_numba
     except ImportError:

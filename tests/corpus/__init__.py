@@ -1,8 +1,7 @@
-"""Malformed frames, built by hand and by rule; nothing here is read from a file, so that every
-frame's reason can be read.
+"""Malformed frames, built in code so that the purpose of each frame is visible.
 
-`malformed` are frames that no decoder may accept; `hostile` may mean something, or not; `mutations`
-are drawn from a seed.
+Every decoder must reject the `malformed` frames. The `hostile` frames may or may not decode.
+`mutations` are generated from a seed.
 """
 
 from __future__ import annotations
@@ -64,15 +63,15 @@ BODY = msgpack.packb([KEY, 1, 2, 3, KEY, 4])
 # as in p2pnode.protocols.ledger.messages
 RUN = struct.Struct(">40sHIHH")
 OFFER = struct.Struct(">32sQQ")
-# Of the golden frame of three: shorter by whole runs it is another message.
+# In the golden frame of three batches. Truncating at a batch boundary gives a valid message.
 _RUN_ENDS = (3 + 114 + 1, 3 + 2 * 114 + 1 + 2)
 
-# A good array of each message that travels as one, and the annotations of its fields.
+# For each message that is encoded as an array: valid values and the fields' annotations.
 Fields = tuple[list[Any], list[Any]]
 
 
 def fields_of(kind: type[Message]) -> Fields:
-    """Good fields for any message that has no bytes of its own making."""
+    """Return valid fields for a message that has no custom encoding."""
     return msgpack.unpackb(pack(example(kind))), hints_of(kind)
 
 
@@ -120,21 +119,19 @@ STRANGE: list[Any] = [
 
 
 def frame(kind: int, payload: bytes, version: int = VERSION) -> bytes:
-    """A frame of any bytes."""
+    """Build a frame from arbitrary bytes."""
     return bytes((version, kind)) + payload
 
 
 def packed(kind: type[Message], fields: Any) -> bytes:
-    """A control frame of any value."""
+    """Build a control frame from an arbitrary value."""
     return frame(kind.TYPE, msgpack.packb(fields))
 
 
 def strange_fields(
     kind: type[Message], fields: list[Any], hints: list[Any]
 ) -> Iterator[tuple[str, bytes]]:
-    """A good frame with each field in turn replaced by what can't be there, and arrays that are too
-    long, too short or none.
-    """
+    """Yield frames with one invalid field each, with a wrong array length, or without an array."""
     for at, hint in enumerate(hints):
         for number, value in enumerate(STRANGE):
             if not fits(hint, value):
@@ -212,16 +209,16 @@ def _lies() -> Iterator[tuple[str, bytes]]:
                 frame(kind.TYPE, b"\x93" + head + b"\xc0\xc0"),
             )
     for depth in (10, 100, 1_000, 1_023, 1_024, 1_025, 5_000, 16_000, 100_000):
-        for name, one in (
+        for name, opener in (
             ("array", b"\x91"),
             ("wide array", b"\xdc\x00\x10"),
             ("map", b"\x81\x01"),
             ("arrays of 15", b"\x9f"),
         ):
-            yield f"{depth} nested: {name}", frame(Ping.TYPE, one * depth + b"\xc0")
+            yield f"{depth} nested: {name}", frame(Ping.TYPE, opener * depth + b"\xc0")
             yield (
                 f"{depth} nested in a shuffle: {name}",
-                frame(Shuffle.TYPE, b"\x92" + one * depth + b"\xc0\xc2"),
+                frame(Shuffle.TYPE, b"\x92" + opener * depth + b"\xc0\xc2"),
             )
 
 
@@ -350,7 +347,7 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
         "ask 255": (2, 32),
         "prune": (2, 20),
         "floor": (10 + 3 * 20, 42),
-    }  # shorter by whole items it is another message
+    }  # Truncating at an item boundary gives a valid message.
     for name in (
         "standing",
         "vector",
@@ -417,7 +414,7 @@ def _wrong_runs() -> Iterator[tuple[str, bytes]]:
 
 
 def malformed() -> dict[str, bytes]:
-    """Frames by name, none of which is a message."""
+    """Return named frames that every decoder must reject."""
     parts = (
         _headers(),
         _truncated(),
@@ -433,7 +430,7 @@ def malformed() -> dict[str, bytes]:
 
 
 def heaviest() -> dict[str, bytes]:
-    """Frames that try to make the decoder allocate as much as it will."""
+    """Return frames that maximize the decoder's memory use."""
     room = LAPTOP.frame_bytes_max - 8
     found = {}
     for wide, slots in (
@@ -459,14 +456,14 @@ def heaviest() -> dict[str, bytes]:
     chains = b"\x98" + (b"\x91" * 1000 + b"\xc0") * 8
     found["chains in two levels"] = frame(Shuffle.TYPE, (b"\x92" + chains + chains)[:room])
     for size in (LAPTOP.frame_bytes_max, 64 << 10, 256 << 10, 1 << 20):
-        for name, one in (
+        for name, opener in (
             ("arrays", b"\x91"),
             ("wide arrays", b"\xdd\x00\x00\x00\x20"),
             ("lying arrays", b"\xdd\xff\xff\xff\xff"),
         ):
             for kind in (Shuffle, Chunk):
                 found[f"{size} of {name} as {kind.__name__}"] = frame(
-                    kind.TYPE, (one * size)[: size - 2]
+                    kind.TYPE, (opener * size)[: size - 2]
                 )
     found["vector of the most rows"] = frame(VersionVector.TYPE, bytes(1 + 250 * 48))
     found["runs of one entry"] = frame(
@@ -480,9 +477,7 @@ def heaviest() -> dict[str, bytes]:
 
 
 def hostile() -> dict[str, bytes]:
-    """Every single bit of some good frames flipped, signatures and bodies swapped, numbers written
-    the long way.
-    """
+    """Return frames with a flipped bit, swapped signatures, or non-minimal number encodings."""
     found: dict[str, bytes] = {}
     good = {name: encode(message) for name, message in frames().items()}
     plain = (
@@ -510,19 +505,17 @@ def hostile() -> dict[str, bytes]:
             flipped = bytearray(good[name])
             flipped[bit // 8] ^= 1 << bit % 8
             found[f"{name} bit {bit}"] = bytes(flipped)
-    one = good["offer 1"]
+    offer_frame = good["offer 1"]
     other = good["offer 127"]
-    cut = len(one) - SIGNATURE_BYTES - 1
-    found["swapped signatures"] = one[:cut] + other[cut:]
+    cut = len(offer_frame) - SIGNATURE_BYTES - 1
+    found["swapped signatures"] = offer_frame[:cut] + other[cut:]
     found["ping the long way"] = frame(Ping.TYPE, b"\x91\xcf" + bytes(7) + b"\x07")
     found["array the long way"] = frame(Ping.TYPE, b"\xdd\x00\x00\x00\x01\x07")
     return found
 
 
 def mutations(count: int, seed: int) -> Iterator[bytes]:
-    """`count` frames made from good ones by cutting, splicing, flipping and inserting; some are
-    just noise.
-    """
+    """Generate `count` frames by truncation, splicing, bit flips and insertion, or as noise."""
     draw = random.Random(seed)
     good = [encode(message) for name, message in frames().items() if "largest" not in name]
     bad = [data for data in malformed().values() if len(data) < 2000]

@@ -1,6 +1,4 @@
-"""Good values for the fields of any message, and whether a value is one: from the declaration
-alone, apart from the decoder.
-"""
+"""Generate and check field values from a message's declaration, independently of the decoder."""
 
 from __future__ import annotations
 
@@ -14,12 +12,12 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 
-TEXT = "/ip4/1.2.3.4/tcp/1"  # good for an address and for any other text
+TEXT = "/ip4/1.2.3.4/tcp/1"  # Valid as an address and as any other text.
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """What a field is: its bare type, its bounds, and what its characters must be."""
+    """A field's base type, bounds and allowed characters."""
 
     bare: Any
     least: int
@@ -28,7 +26,7 @@ class Kind:
 
 
 def describe_type(hint: Any) -> Kind:
-    """What a type annotation of a message's field says."""
+    """Parse the type annotation of a message field."""
     bare, *notes = get_args(hint) if get_origin(hint) is Annotated else (hint,)
     cap = next(
         (note for note in notes if isinstance(note, Cap)),
@@ -46,7 +44,7 @@ def hints_of(record: Any) -> list[Any]:
 
 
 def example(hint: Any) -> Any:
-    """A good value: what a constructor takes."""
+    """Return a valid constructor argument for a field."""
     kind = describe_type(hint)
     if kind.bare is int:
         return min(7, kind.most)
@@ -62,7 +60,7 @@ def example(hint: Any) -> Any:
 
 
 def fits(hint: Any, value: Any) -> bool:
-    """Whether a field may hold this, as msgpack made it."""
+    """Return True if a value decoded by msgpack is valid for a field."""
     kind = describe_type(hint)
     if kind.bare is int:
         return type(value) is int and kind.least <= value <= kind.most
@@ -78,7 +76,7 @@ def fits(hint: Any, value: Any) -> bool:
         return (
             type(value) is list
             and kind.least <= len(value) <= kind.most
-            and all(fits(item, one) for one in value)
+            and all(fits(item, element) for element in value)
         )
     if issubclass(kind.bare, IntEnum):
         return type(value) is int and value in set(kind.bare)

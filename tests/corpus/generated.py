@@ -1,4 +1,4 @@
-"""How many malformed frames are made by rule, and from which seed."""
+"""The number of generated malformed frames, and their seed."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Frames that must never change: names and messages here, their bytes in `frames.txt`.
+"""Messages whose encoding must never change. Their bytes are in `frames.txt`.
 
-`python -m tests.golden` writes that file again; a difference in an existing line is another
-protocol version, not an update.
+`python -m tests.golden` regenerates that file. Changing an existing line requires a new protocol
+version.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ DIGEST = Digest(bytes(range(32, 64)))
 
 
 def frames() -> dict[str, Message]:
-    """Every type of message, with the edges of every field."""
+    """Return messages of every type, with boundary values for every field."""
     contacts = tuple(Contact(PeerId(bytes([i]) * 32), ADDRESSES[: i % 5]) for i in range(8))
     named: dict[str, Message] = {
         "hello nowhere": Hello(bytes(16), b"\xff" * 16, ()),
@@ -153,7 +153,7 @@ def frames() -> dict[str, Message]:
 
 
 def _members() -> dict[str, Message]:
-    """What members say of who is one."""
+    """Return the messages that carry membership records."""
     swarm = SWARM_ID
     ban = RecordKind.BAN
     seed = bytes(range(16))
@@ -185,7 +185,7 @@ def _members() -> dict[str, Message]:
         "ban largest": Records(ban, (sign_record(KEY, ban, swarm, most),), b""),
         "renewal": Records(
             RecordKind.RENEWAL,
-            tuple(sign_record(KEY, RecordKind.RENEWAL, swarm, one) for one in renewals),
+            tuple(sign_record(KEY, RecordKind.RENEWAL, swarm, renewal) for renewal in renewals),
             b"",
         ),
         "records wanted": Records(RecordKind.ADMISSION, (), bytes(RECORD_VECTOR_BYTES_MAX)),
@@ -197,7 +197,7 @@ def _members() -> dict[str, Message]:
 
 
 def _rounds() -> dict[str, Message]:
-    """What MoDeST says of rounds."""
+    """Return the messages of MoDeST rounds."""
     first = Round(KEY.peer, 1, 0, 1, DIGEST, 1, 0, (Branch(b"abcd", 1),))
     last = Round(
         PEER,
@@ -223,8 +223,8 @@ def _rounds() -> dict[str, Message]:
 
 
 def _presence() -> dict[str, Message]:
-    """What members say of themselves."""
-    said = Presence(
+    """Return the messages that carry presence records."""
+    typical = Presence(
         KEY.peer,
         7,
         540,
@@ -242,8 +242,8 @@ def _presence() -> dict[str, Message]:
     kind = RecordKind.PRESENCE
     ages = (0, 7, 86_400)
     signed = tuple(
-        replace(sign_record(KEY, kind, SCOPE, one), age_s=age_s)
-        for one, age_s in zip((said, most, least), ages, strict=True)
+        replace(sign_record(KEY, kind, SCOPE, presence), age_s=age_s)
+        for presence, age_s in zip((typical, most, least), ages, strict=True)
     )
     return {
         "presence digest": RecordVersionVector(kind, b"abcd\x00\x00\x00\x07efgh\xff\xff\xff\xff"),
@@ -304,7 +304,7 @@ def _scalars() -> dict[str, Message]:
 
 
 def write() -> None:
-    """Write the file again."""
+    """Regenerate `frames.txt`."""
     FILE.write_text(
         "".join(f"{name}\t{encode(message).hex()}\n" for name, message in frames().items()), "utf-8"
     )

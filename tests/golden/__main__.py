@@ -1,4 +1,4 @@
-"""Writes the golden frames, directions, state and data directories again."""
+"""Regenerate the golden frames, directions, state and data directories."""
 
 import asyncio
 

@@ -1,7 +1,6 @@
-"""Directions and a state that must never change, in `directions.txt`: what a name stands for is
-made here, as all nodes make it.
+"""Directions and a sum that must never change. Their bytes are in `directions.txt`.
 
-A difference in an existing line means models that drift apart, not an update.
+If an existing line changes, the models of nodes with different versions drift apart.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ STATE_ENTRIES = 1_000
 
 
 def keys() -> dict[str, bytes]:
-    """Keys by what they are made of, with the edges of a step."""
+    """Return direction keys by name, including those of boundary steps."""
     steps = (0, 1, 255, 256, 1 << 32, (1 << 64) - 1)
     made = {f"key {step}": direction_key(SWARM, AUTHOR, step) for step in steps}
     return made | {
@@ -30,7 +29,7 @@ def keys() -> dict[str, bytes]:
 
 
 def bits() -> dict[str, bytes]:
-    """Pieces of the direction of step 0: first parameter and count."""
+    """Return pieces of the direction of step 0, named by first parameter and count."""
     pieces = (
         (0, 256),
         (128, 128),
@@ -47,7 +46,7 @@ def bits() -> dict[str, bytes]:
 
 
 def entries() -> list[tuple[bytes, int]]:
-    """1,000 entries of two authors, whose weights take all of int32."""
+    """Return 1,000 entries of two authors, with weights that span the int32 range."""
     found = []
     for step in range(STATE_ENTRIES // 2):
         for author in (AUTHOR, OTHER):
@@ -59,7 +58,7 @@ def entries() -> list[tuple[bytes, int]]:
 
 
 def state_digest() -> bytes:
-    """The digest of the sum of these entries over 10,007 parameters."""
+    """Return the digest of the sum of `entries()` over 10,007 parameters."""
     from p2pnode.protocols.spsa.sums import Sums
 
     sums = Sums(STATE_PARAMETERS)
@@ -68,6 +67,6 @@ def state_digest() -> bytes:
 
 
 def write() -> None:
-    """Write the file again."""
+    """Regenerate `directions.txt`."""
     named = keys() | bits() | {"state": state_digest()}
     FILE.write_text("".join(f"{name}\t{value.hex()}\n" for name, value in named.items()), "utf-8")

@@ -1,9 +1,8 @@
-"""Data directories as nodes of each release left them, one for each way of learning: every later
-version must go on from them.
+"""Data directories of each release and mode, from which every later version must resume.
 
-Owns how they are made and what was true of them (`facts.json`). `python -m tests.golden` writes
-those of this version again; do it only while that isn't released. Afterwards a change of format
-comes with code that reads these.
+Each directory's `facts.json` records the node's status. `python -m tests.golden` regenerates the
+directories of the current version. Do that only before the version is released: afterward, a format
+change needs code that still reads them.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from tests.support.tasks import make_task
 from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
-DIRECTORIES = Path(__file__).with_name("directories")  # in it a directory for each release
+DIRECTORIES = Path(__file__).with_name("directories")  # One subdirectory per release.
 FACTS = "facts.json"
 LEARNING_MODES = ("models", "sparse", "scalars")
 KEPT = ("peer_id", "swarm", "age", "sequence", "ledger_entries")
@@ -37,7 +36,7 @@ SETTINGS: dict[str, Any] = {
 
 
 def make_node(directory: Path, mode: str, network: MemoryNetwork, **more: Any) -> Node:
-    """A node as those that made the directories."""
+    """Create a node with the settings that produced the golden directories."""
     own = {
         "ledger": {"local_steps": 5, "batch_entries": 16, "batch_wait_s": 0.3},
         "models": {"local_steps": 5},
@@ -52,9 +51,7 @@ def make_node(directory: Path, mode: str, network: MemoryNetwork, **more: Any) -
 
 
 async def write() -> None:
-    """Write this version's directories again: of creators, whom another member has taught
-    something.
-    """
+    """Regenerate this version's directories, each from a creator that learned from a peer."""
     release = DIRECTORIES / version("p2pnode")
     shutil.rmtree(release, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix="p2pnode-golden-") as place:
@@ -70,14 +67,14 @@ async def write() -> None:
                 )
                 async with other:
                     await other.join(node.addresses[0])
-                    await until(partial(_taught, node))
+                    await until(partial(_has_learned_from_peer, node))
             facts = {key: getattr(node.status(), key) for key in KEPT}
             shutil.copytree(directory, release / mode, ignore=shutil.ignore_patterns("lock"))
             (release / mode / FACTS).write_text(json.dumps(facts, indent=1) + "\n", "utf-8")
 
 
-def _taught(node: Node) -> bool:
-    """Whether it has something from another member."""
+def _has_learned_from_peer(node: Node) -> bool:
+    """Return True if the node has learned from another member."""
     status = node.status()
     scalars = status.ledger
     return bool(scalars.authors > 1 and scalars.own_steps > 20 if scalars else status.merges)

@@ -1,9 +1,8 @@
-"""What every learning mode promises the core that it lives in (`p2pnode.protocols.learning_mode`),
-for each in the registry.
+"""The contract of `p2pnode.protocols.learning_mode`, tested for every registered mode.
 
-The nodes are whole cores with this one mode; `LedgerSwarm` trains, merges, probes and stores for
-them, with random bytes for models. On the way it holds what a driver may rely on: a deadline lies
-ahead, tables keep to their limits, one job at a time.
+The nodes are whole cores with a single mode. `LedgerSwarm` simulates their jobs and storage, with
+random bytes as models. It also checks what a driver relies on: deadlines are in the future, tables
+stay within their limits, and only one job runs at a time.
 """
 
 from __future__ import annotations
@@ -30,16 +29,13 @@ from tests.support.core import Bench, identity, make_core, roster_of
 from tests.support.ledger_swarm import LedgerSwarm
 
 JOBS = (fx.Train, fx.Merge, fx.TrainLocally, fx.Apply, fx.Fingerprint, fx.Compact, fx.Adopt)
-# Sparse updates are a mode that is here already, with entries of another size:
-# `tests/simulations/test_ledger_runs.py` has them.
+# `sparse` is the ledger mode with larger entries. `tests/simulations/test_ledger_runs.py` covers
+# it.
 each_mode = pytest.mark.parametrize("mode", [name for name in MODES if name != "sparse"])
 
 
 def swarm_in(mode: str, invited: bool = False) -> LedgerSwarm:
-    """Four nodes that learn in this mode alone, and know each other.
-
-    `invited`: others don't count.
-    """
+    """Create four connected nodes that use only this mode. With `invited`, the swarm is closed."""
     cores = {
         number: make_core(
             number, modes=(make_settings(mode, {}),), roster=roster_of(1, 2, 3) if invited else None
@@ -62,11 +58,11 @@ def trace_of_a_run(mode: str) -> str:
 
 
 @each_mode
-def test_nodes_learn_together_and_nobody_is_at_fault(mode: str) -> None:
+def test_nodes_learn_together_without_penalties(mode: str) -> None:
     swarm = swarm_in(mode)
     swarm.run(8)
     learns = any(isinstance(effect, JOBS) for _, _, effect in swarm.trace or ())
-    assert learns == (mode in LEARNING_MODES), "somebody learns, unless the mode isn't for that"
+    assert learns == (mode in LEARNING_MODES), "some node learns, if the mode trains at all"
     swarm.cut(0, 1)
     swarm.run(4)
     assert not any("FAULT" in key for key in swarm.counts), swarm.counts
@@ -82,7 +78,7 @@ def test_declared_messages_and_events_exist(mode: str) -> None:
 
 @each_mode
 def test_no_message_of_any_peer_raises(mode: str) -> None:
-    """The core makes a penalty of a `RemoteError`; any other exception would end the node (S5)."""
+    """The core turns a `RemoteError` into a penalty. Any other exception stops the node (S5)."""
     bench = Bench(modes=(make_settings(mode, {}),))
     bench.tick()
     for message in golden.frames().values():
@@ -103,18 +99,18 @@ def test_banned_peer_receives_nothing_more(mode: str) -> None:
     out = identity(1).peer
     swarm.at(swarm.now, 0, ev.BanPeers((out,), b""))
     swarm.run(1)
-    swarm.frozen.add(1)  # else it is told why, as often as it calls
-    swarm.run(0.1)  # as it is now, if it has just called
+    swarm.frozen.add(1)  # Otherwise it would receive the reason each time it dials.
+    swarm.run(0.1)  # It may have just dialed.
     assert swarm.trace is not None
     swarm.trace.clear()
     swarm.run(8)
-    said = [
+    sent = [
         effect
         for _, number, effect in swarm.trace
         if number != 1 and isinstance(effect, fx.Send | fx.SendBlob)
     ]
-    assert said, "the others go on"
-    assert not [effect for effect in said if effect.peer == out]
+    assert sent, "the other nodes continue"
+    assert not [effect for effect in sent if effect.peer == out]
 
 
 @each_mode
@@ -129,7 +125,7 @@ def test_leaving_node_starts_no_new_work(mode: str) -> None:
 
 @each_mode
 def test_mode_resumes_after_a_restart(mode: str) -> None:
-    """What it saves survives as bytes, and is rolled back."""
+    """The saved state is encoded to bytes and restored."""
     swarm = swarm_in(mode)
     swarm.run(5)
     saved = swarm.cores[0].saved_state(swarm.now)
@@ -179,4 +175,4 @@ def test_modes_have_unique_names_and_require_their_own_settings() -> None:
         with pytest.raises(ValueError, match="distinct, known modes"):
             make_core(0, modes=wrong)
     settings: Any = make_settings("models", {"local_steps": 7, "nodes": 3})
-    assert settings.local_steps == 7, "and what no mode asks for is left out"
+    assert settings.local_steps == 7, "a mode that is not requested is left out"

@@ -1,4 +1,4 @@
-"""Token buckets: a burst, then the rate, for each key by itself."""
+"""Token buckets allow a burst and then a steady rate, separately for each key."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ def test_allows_a_burst_and_then_the_steady_rate() -> None:
     assert [bucket.take(100.0) for _ in range(4)] == [True, True, True, False]
     assert [bucket.take(now) for now in (100.4, 100.5, 100.6, 101.0)] == [False, True, False, True]
     assert [bucket.take(1000.0) for _ in range(4)] == [True, True, True, False], (
-        "a long quiet time is worth one burst"
+        "a long idle time refills only one burst"
     )
 
 
@@ -25,4 +25,4 @@ def test_each_key_has_a_bucket_and_the_table_a_limit() -> None:
     assert buckets.take("c", 0.0)
     assert len(buckets) == 2
     assert not buckets.take("b", 0.0)
-    assert buckets.take("a", 0.0), "it was forgotten, and its bucket counts as full"
+    assert buckets.take("a", 0.0), "an evicted key has a full bucket"

@@ -1,6 +1,4 @@
-"""The composed core: determinism, deadlines that never spin, a driver's promises, and a swarm that
-learns.
-"""
+"""The composed core: determinism, deadlines, the driver contract, and learning in a swarm."""
 
 from __future__ import annotations
 
@@ -66,7 +64,7 @@ print(trace_of_a_run(7))
 
 
 def trace_of_a_run(seed: int) -> str:
-    """A hash over every effect of a small swarm with a freeze, a cut and a leave."""
+    """Hash every effect of a small swarm with a frozen node, a partition and a departure."""
     draw = random.Random(seed)
     swarm = Swarm({i: make_core(i) for i in range(8)})
     swarm.trace = []
@@ -94,9 +92,9 @@ def test_effects_do_not_depend_on_the_hash_seed() -> None:
         )
         return done.stdout.strip()
 
-    here = trace_of_a_run(7)  # with a hash seed of its own
+    here = trace_of_a_run(7)  # The subprocess has a different hash seed.
     assert run("4242") == here
-    assert here != trace_of_a_run(8), "the trace says something"
+    assert here != trace_of_a_run(8), "the trace is not trivial"
 
 
 def test_swarm_learns_without_violations() -> None:
@@ -115,7 +113,7 @@ def test_swarm_learns_without_violations() -> None:
     assert not any("FAULT" in key or "FAILED" in key for key in swarm.counts), swarm.counts
 
 
-def test_a_node_alone_trains_on() -> None:
+def test_lone_node_keeps_training() -> None:
     bench = Bench()
     bench.tick()
     for sequence in range(1, 5):
@@ -147,7 +145,7 @@ def test_second_link_to_a_peer_is_an_assertion_error() -> None:
 def test_duplicate_identity_is_reported_to_the_connected_copy() -> None:
     bench = Bench()
     bench.do(ev.IdentityShared(identity(1).peer))
-    assert bench.said(1) == [], "nobody is there"
+    assert bench.said(1) == [], "no peer is connected"
     bench.befriend(1)
     bench.do(ev.IdentityShared(identity(1).peer))
     assert bench.said(1) == [IdentityInUse()]
@@ -206,7 +204,7 @@ MESSAGES = st.sampled_from(
 
 
 class Anything(RuleBasedStateMachine):
-    """One core, every event in any order that a truthful driver may send, at any time."""
+    """Feeds one core any event that a correct driver may send, in any order and at any time."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,6 +1,4 @@
-"""Bad input against a whole core: every malformed frame in every state of a link, and a flood that
-knows the protocol.
-"""
+"""A whole core tolerates malformed frames in every link state, and floods of valid messages."""
 
 from __future__ import annotations
 
@@ -88,7 +86,7 @@ def state(core: Core, number: int) -> LinkState | None:
 
 
 def restore(bench: Bench) -> None:
-    """Everybody in his state again, whatever the last frame did; guilt is forgotten."""
+    """Restore every link's state and clear all penalties."""
     bench.core._scores = PeerScores(bench.limits)
     if state(bench.core, GREETING) is not LinkState.GREETING:
         bench.down(GREETING)
@@ -106,22 +104,22 @@ def restore(bench: Bench) -> None:
 
 
 def feed(frames: Iterable[bytes], *, refused: bool, **options: Any) -> int:
-    """Send every frame on a link of every state. Returns how many were blamed on the sender."""
+    """Send every frame on a link in every state, and return how many were penalized."""
     bench = Bench(**options)
     blamed = 0
     bench.tick()
     for data in frames:
         bench.tick(0.02)
         restore(bench)
-        assert not bench.raw(CLOSING, data), "a closing link isn't listened to"
-        assert not bench.raw(UNKNOWN, data), "nor is somebody without a link"
+        assert not bench.raw(CLOSING, data), "a closing link is ignored"
+        assert not bench.raw(UNKNOWN, data), "a peer without a link is ignored"
         for number in (GREETING, OPEN, ACTIVE):
             before = bench.score(number)
             effects = bench.raw(number, data)
             assert all(isinstance(effect, KINDS) for effect in effects)
-            said = {effect.kind for effect in effects if isinstance(effect, fx.Report)}
+            reported = {effect.kind for effect in effects if isinstance(effect, fx.Report)}
             # A hello of another version is refused.
-            fault = bench.score(number) > before or fx.ReportKind.REFUSED in said
+            fault = bench.score(number) > before or fx.ReportKind.REFUSED in reported
             blamed += fault
             assert fault or not refused, data[:40].hex()
             if refused:
@@ -157,11 +155,11 @@ def test_generated_frames_never_raise(scalars: ScalarsSettings | None, every: in
     assert feed(frames, refused=False, scalars=scalars) > len(frames)
 
 
-# --- a flood that knows the protocol --------------------------------------------------------------
+# --- floods of well-formed messages ---------------------------------------------------------------
 
 
 class Flood:
-    """Peers who say whatever is well formed, and some of what isn't."""
+    """Peers that send arbitrary well-formed messages, and some malformed frames."""
 
     def __init__(self, seed: int, peers: int) -> None:
         self.draw = random.Random(seed)
@@ -256,9 +254,7 @@ class Flood:
 
 
 def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
-    """What a driver does, with delays left out: the disk and the trainer answer, links that are
-    hung up go down.
-    """
+    """Act as a driver without delays: complete disk and training jobs, and close links."""
     for effect in list(effects):
         match effect:
             case fx.Dial(peer, addresses):
@@ -276,8 +272,10 @@ def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
                 for name in names:
                     answer(bench, bench.chunk(number, name), draw)
             case fx.Merge(_, inputs):
-                faults = tuple((one.digest, "not finite") for one in inputs if draw.random() < 0.2)
-                used = tuple(one.digest for one in inputs)
+                faults = tuple(
+                    (model.digest, "not finite") for model in inputs if draw.random() < 0.2
+                )
+                used = tuple(model.digest for model in inputs)
                 answer(
                     bench,
                     bench.do(ev.Merged(digest_of("own"), SIZE, draw.random() < 0.5, used, faults)),
@@ -317,7 +315,9 @@ def test_every_table_stays_within_its_limit_under_a_flood(
             answer(bench, bench.tick(max(0.0, bench.core.deadline - bench.now)), draw)
             assert bench.core.deadline > bench.now
         faults += sum(1 for r in Bench.of(fx.Report, effects) if r.kind is fx.ReportKind.PEER_FAULT)
-        merged.update(one.digest for merge in Bench.of(fx.Merge, bench.all) for one in merge.inputs)
+        merged.update(
+            model.digest for merge in Bench.of(fx.Merge, bench.all) for model in merge.inputs
+        )
         bench.all.clear()
         if step % 5 == 0:
             check_tables(bench.core)

@@ -1,6 +1,4 @@
-"""What a core hands to the next: as bytes and back, damaged, too long for today's limits; and what
-it is good for.
-"""
+"""A core's saved state: encoding, damaged data, size limits, and its effect after a restart."""
 
 from __future__ import annotations
 
@@ -68,8 +66,8 @@ def test_overlong_tables_keep_their_newest_rows() -> None:
         encode_saved_state(SavedState(merged=heard, partials=partials)),
         replace(LAPTOP, authors_max=3, parked_fetches_max=2),
     )
-    assert [one.offer.sequence for one in seen.merged] == [6, 7, 8]
-    assert [one.age_s for one in seen.partials] == [7.0, 8.0]
+    assert [row.offer.sequence for row in seen.merged] == [6, 7, 8]
+    assert [row.age_s for row in seen.partials] == [7.0, 8.0]
 
 
 @given(memories, st.data())
@@ -124,15 +122,17 @@ def test_oversized_saved_state_is_rejected() -> None:
         decode_saved_state(bytes(SAVED_STATE_BYTES_MAX + 1), LAPTOP)
 
 
-# --- what it is good for --------------------------------------------------------------------------
+# --- restarts -------------------------------------------------------------------------------------
 
 
 def merged(bench: Bench, name: object) -> list[Digest]:
-    """What goes into a merge in one whole round."""
-    return [one.digest for merge in Bench.of(fx.Merge, bench.round(name)) for one in merge.inputs]
+    """Run one round and return the digests of the merged models."""
+    return [
+        model.digest for merge in Bench.of(fx.Merge, bench.round(name)) for model in merge.inputs
+    ]
 
 
-def test_what_was_merged_before_a_restart_is_not_merged_after_it() -> None:
+def test_model_is_not_merged_again_after_a_restart() -> None:
     bench = Bench()
     bench.tick()
     bench.befriend(1, 2)
@@ -149,7 +149,7 @@ def test_what_was_merged_before_a_restart_is_not_merged_after_it() -> None:
     assert not merged(bench, "b")
     bench.say(1, offer_of(1, 6))
     bench.chunk(1, (1, 6))
-    assert merged(bench, "c") == [digest_of((1, 6))], "what is new is"
+    assert merged(bench, "c") == [digest_of((1, 6))], "a new model is merged"
 
 
 def test_graylist_survives_a_restart_and_then_decays() -> None:

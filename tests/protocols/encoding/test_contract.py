@@ -1,4 +1,4 @@
-"""What every encoding in the registry promises, whatever the model and whoever made the bytes."""
+"""The contract of every registered encoding, for any model and for untrusted bytes."""
 
 from __future__ import annotations
 
@@ -37,10 +37,7 @@ def sent(encoding: Encoding, schema: Schema, model: Model) -> bytes:
 
 
 def received(encoding: Encoding, schema: Schema, data: bytes) -> dict[str, Tensor] | None:
-    """What comes of `data`: a model in the schema's form, or None where it is refused.
-
-    Any other exception is a failure.
-    """
+    """Decode `data`, or return None if it is rejected. Any other exception fails the test."""
     try:
         model = dict(encoding.decode(schema, data))
     except ModelError:
@@ -64,16 +61,16 @@ def test_round_trip_stays_within_the_declared_error(
     if encoding.error == 0:
         assert same(there, model)
     for spec in schema.tensors:
-        mine = model[spec.name]
-        theirs = there[spec.name]
+        original = model[spec.name]
+        decoded = there[spec.name]
         if spec.dtype not in FLOATS:
-            assert torch.equal(mine, theirs), (
+            assert torch.equal(original, decoded), (
                 "integers are counters and indices: these arrive exactly"
             )
         elif spec.numel:
-            assert float((theirs.double() - mine.double()).abs().max()) <= encoding.error * float(
-                mine.double().abs().max()
-            )
+            assert float(
+                (decoded.double() - original.double()).abs().max()
+            ) <= encoding.error * float(original.double().abs().max())
 
 
 @each_encoding
@@ -101,7 +98,7 @@ def test_inputs_are_not_modified(
     data = sent(encoding, schema, model)
     kept = bytes(bytearray(data))
     for value in dict(encoding.decode(schema, data)).values():
-        value.fill_(1)  # who merges may do that
+        value.fill_(1)  # A merge rule may do this.
     assert same(model, before)
     assert data == kept
 
@@ -126,7 +123,7 @@ def test_truncated_or_extended_data_is_refused(
 def test_damaged_data_is_refused_or_decodes(
     encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]], data: st.DataObject
 ) -> None:
-    """Whose values may be anything: who merges looks at these."""
+    """The decoded values may be arbitrary; they are checked before a merge."""
     schema, model = drawn
     whole = bytearray(sent(encoding, schema, model))
     assume(whole)
@@ -146,9 +143,7 @@ def test_arbitrary_bytes_are_refused_or_decode(encoding: Encoding, data: bytes) 
 @each_encoding
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
 def test_non_finite_values_are_detected(encoding: Encoding, value: float) -> None:
-    """By the encoding, or by the check that every model passes before it is merged; never made into
-    a number.
-    """
+    """Either the encoding or the check before a merge detects them. They never become finite."""
     schema, model = LINEAR
     poisoned = {**model, "bias": torch.tensor([1.0, value])}
     with pytest.raises(ModelError):
@@ -184,7 +179,7 @@ def test_memory_layout_does_not_affect_the_bytes(encoding: Encoding) -> None:
 
 @pytest.mark.parametrize("name", ["bf16", "int8", "int4"])
 def test_half_precision_is_no_larger_than_full_precision(name: str) -> None:
-    """As many pretrained models are loaded."""
+    """Many pretrained models are loaded in half precision."""
     module = nn.Linear(64, 64)
     encoding = encoding_named(name)
     whole = len(sent(encoding, schema_of(module), state_of(module)))

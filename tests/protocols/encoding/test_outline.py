@@ -1,4 +1,4 @@
-"""Two people are told where their models differ."""
+"""Outlines show users where two models differ."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PREFIX = "base_model.model.distilbert.transformer.layer."
 
 
 def outline(*sizes: int, frozen: int | None = None) -> tuple[str, ...]:
-    """Of linear layers of these sizes; `frozen`: the seed of a frozen one before them."""
+    """Outline linear layers of these sizes. `frozen` seeds a frozen layer before them."""
     layers: list[nn.Module] = [nn.Linear(fan_in, two) for fan_in, two in itertools.pairwise(sizes)]
     if frozen is None:
         return schema_of(nn.Sequential(*layers)).outline
@@ -33,7 +33,7 @@ def outline(*sizes: int, frozen: int | None = None) -> tuple[str, ...]:
 
 
 def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
-    """Of a pretrained model with LoRA: what differs stands before the head, under long names."""
+    """Outline a pretrained model with LoRA, whose differing layers have long names."""
     prefix = PREFIX.replace("distilbert", name)
     adapters = [
         f"{prefix}{block}.attention.{part}.{line}"
@@ -110,9 +110,9 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
 def test_the_first_difference_is_named(
     ours: tuple[str, ...], theirs: tuple[str, ...], says: str
 ) -> None:
-    told = difference(ours, outline_text(theirs, LAPTOP.text_bytes_max))
-    assert told.startswith(says)
-    assert bool(told) == bool(says)
+    description = difference(ours, outline_text(theirs, LAPTOP.text_bytes_max))
+    assert description.startswith(says)
+    assert bool(description) == bool(says)
 
 
 @given(text=st.text(letters.ANY, max_size=200))

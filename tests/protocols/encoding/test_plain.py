@@ -1,6 +1,6 @@
-"""The plain encoding: its layout, and whose memory a decoded model is in.
+"""The plain encoding: its byte layout, and which memory a decoded model uses.
 
-What all encodings promise is in `test_contract.py`.
+`test_contract.py` covers the properties of all encodings.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ examples = settings(deadline=None, max_examples=40)
 
 
 def filled(schema: Schema, seed: int) -> dict[str, Tensor]:
-    """Any bits at all, NaN and denormals too; bools are 0 or 1."""
+    """Fill tensors with arbitrary bits, including NaN and denormals. Bools are 0 or 1."""
     rng = torch.Generator().manual_seed(seed)
     state = {}
     for spec in schema.tensors:
@@ -85,9 +85,9 @@ def test_writable_buffers_are_viewed_and_others_copied(tmp_path: Path) -> None:
     ours = bytearray(data)
     PLAIN.decode(schema, ours)["bias"].fill_(7)
     assert ours != data
-    theirs = bytes(data)
-    PLAIN.decode(schema, theirs)["bias"].fill_(7)
-    assert theirs == data
+    read_only = bytes(data)
+    PLAIN.decode(schema, read_only)["bias"].fill_(7)
+    assert read_only == data
     path = tmp_path / "blob"
     path.write_bytes(data)
     for access in (mmap.ACCESS_READ, mmap.ACCESS_COPY):
@@ -106,9 +106,7 @@ def test_tensors_keep_their_buffer_alive() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16], ids=str)
 def test_large_tensors_round_trip_exactly(dtype: torch.dtype) -> None:
-    """hivemind's `test_compression.py` bounds the error of its 16 bit codec on this tensor; ours
-    has none.
-    """
+    """hivemind's `test_compression.py` bounds its codec's error on this tensor. Ours is exact."""
     tensor = torch.randn(128, 128, 64, generator=torch.Generator().manual_seed(0)).to(dtype)
     schema = Schema(
         (

@@ -1,4 +1,4 @@
-"""Models as named tensors: the schema of a module, and the refusal of what can't be exchanged."""
+"""The schema of a module, and the rejection of tensors that cannot be exchanged."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ examples = settings(deadline=None, max_examples=40)
 
 
 class Everything(nn.Module):
-    """A layer of each kind that has a role of its own."""
+    """A model with one layer for each tensor role."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -80,7 +80,7 @@ def test_schema_follows_the_state_dict() -> None:
 
 
 def test_tolerates_a_replaced_state_dict_method() -> None:
-    """As LoRA scripts do, so that checkpoints hold the adapter alone."""
+    """LoRA scripts replace it, so that checkpoints hold only the adapter."""
     model = nn.Linear(2, 1)
     names = [name for name, _ in named_tensors(model)]
     model.state_dict = dict  # type: ignore[assignment]
@@ -97,7 +97,7 @@ def test_tied_tensors_count_once() -> None:
     twice = nn.ModuleList([block := nn.Linear(2, 2), block])
     assert [spec.name for spec in schema_of(tied).tensors] == ["0.weight"]
     assert [spec.name for spec in schema_of(twice).tensors] == ["0.weight", "0.bias"]
-    # These share an address, and are two all the same.
+    # These share an address but are distinct tensors.
     empty = nn.ParameterList([torch.empty(0, 2), torch.empty(0, 2)])
     assert len(schema_of(empty).tensors) == 2
 
@@ -190,7 +190,7 @@ def test_digest_distinguishes_schemas(schema: Schema, data: st.DataObject) -> No
 
 
 def test_raw_bytes_handles_a_single_element() -> None:
-    """torch calls it contiguous, and won't show its bytes."""
+    """torch considers it contiguous, but refuses to view it as bytes."""
     matrix = torch.arange(12.0).reshape(4, 3)
     assert bytes(raw_bytes(matrix[:1, 1])) == struct.pack("f", 1.0)
     assert bytes(raw_bytes(matrix[:, 0])) == struct.pack("4f", 0, 3, 6, 9)
@@ -198,9 +198,7 @@ def test_raw_bytes_handles_a_single_element() -> None:
 
 @pytest.mark.long
 def test_retrained_head_does_not_change_frozen_digest() -> None:
-    """PEFT keeps, frozen, what the head was before it is trained: drawn at random, where a
-    pretrained model has none.
-    """
+    """PEFT keeps a frozen copy of the initial head, which is random if none was pretrained."""
     peft = pytest.importorskip(
         "peft", reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
     )

@@ -23,7 +23,7 @@ HONEST = 2
 
 
 def merged(effects: list[fx.Effect]) -> set[Digest]:
-    return {one.digest for merge in Bench.of(fx.Merge, effects) for one in merge.inputs}
+    return {model.digest for merge in Bench.of(fx.Merge, effects) for model in merge.inputs}
 
 
 def test_offer_from_allowed_non_member_is_ignored_until_its_admission() -> None:
@@ -63,7 +63,9 @@ def test_repeatedly_harmful_author_is_reported() -> None:
         bench.do(ev.Merged(digest_of(-number), SIZE, True, (good,), harmful=(bad,)))
     assert bench.gossip.harmful == (identity(ATTACKER).peer,)
     assert [
-        one.peer for one in Bench.of(fx.Report, bench.all) if one.kind is fx.ReportKind.HARMFUL
+        report.peer
+        for report in Bench.of(fx.Report, bench.all)
+        if report.kind is fx.ReportKind.HARMFUL
     ] == [identity(ATTACKER).peer], "once"
     bench.do(ev.BanPeers((identity(ATTACKER).peer,), b""))
     assert not bench.gossip.harmful

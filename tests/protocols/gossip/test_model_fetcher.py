@@ -29,7 +29,7 @@ from tests.support.core import (
 HOUR_S = 3600.0
 
 
-# --- who is trusted with what ---------------------------------------------------------------------
+# --- penalties ------------------------------------------------------------------------------------
 
 
 def test_forged_offer_oversized_offer_and_invalid_model_are_penalized() -> None:
@@ -100,7 +100,7 @@ def test_equivocation_is_detected_at_every_fetch_stage(stage: str) -> None:
         }
 
 
-# --- over restarts --------------------------------------------------------------------------------
+# --- restarts -------------------------------------------------------------------------------------
 
 
 def test_saved_partial_model_with_forged_signature_is_discarded() -> None:

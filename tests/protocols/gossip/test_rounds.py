@@ -1,4 +1,4 @@
-"""When to train, offer, fetch and merge: one core fed by hand, and a thousand rounds of three."""
+"""When a node trains, offers, fetches and merges, for a single core and for small swarms."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def wants(bench: Bench, number: int) -> list[Want]:
 
 
 def receive(bench: Bench, author: int, sequence: int, name: object = None, **more: object) -> None:
-    """An offer of `author`, and the model it names."""
+    """Deliver an offer of `author` and its model."""
     bench.say(author, offer_of(author, sequence, name, **more))
     if wants(bench, author):
         bench.chunk(author, (author, sequence) if name is None else name)
@@ -92,7 +92,7 @@ def test_distance_is_reported_after_a_merge() -> None:
     assert found == {identity(1).peer: 0.25, identity(2).peer: None}
 
 
-def test_an_older_number_is_ignored_and_the_newest_wins() -> None:
+def test_only_the_newest_sequence_number_is_merged() -> None:
     bench = bench_with(1, limits=replace(LAPTOP, fetches_max=1))
     bench.say(1, offer_of(1, 5))
     bench.say(1, offer_of(1, 9))
@@ -112,9 +112,9 @@ def test_an_older_number_is_ignored_and_the_newest_wins() -> None:
 def test_returned_own_offer_is_ignored() -> None:
     bench = bench_with(1)
     bench.round("a")
-    mine = [m for m in bench.said(1, bench.all) if isinstance(m, SignedOffer)][-1]
+    local_offer = [m for m in bench.said(1, bench.all) if isinstance(m, SignedOffer)][-1]
     held = bench.core.status(0).blobs_held
-    bench.offer(1, mine)
+    bench.offer(1, local_offer)
     assert bench.gossip.offers_known == 0
     assert not merges(bench.round("b"))
     assert bench.score(1) == 0
@@ -129,7 +129,7 @@ def test_model_that_is_already_stored_is_not_fetched() -> None:
     effects = bench.train("b")
     assert not merges(effects), "the very same model"
     bench.say(1, offer_of(1, 2, "a"))
-    assert not wants(bench, 1), "no need to fetch what we hold"
+    assert not wants(bench, 1), "a stored model is not fetched"
     assert [i.digest for i in merges(bench.train("c"))[0].inputs] == [digest_of("a")]
 
 
@@ -151,9 +151,9 @@ def test_identical_models_of_two_authors_are_merged_once() -> None:
 def test_paused_node_neither_trains_nor_fetches_until_resumed() -> None:
     bench = bench_with(1, 2)
     bench.do(ev.PauseModels(True))
-    bench.train("a")  # it was in the middle of it
+    bench.train("a")  # Training was in progress.
     assert offers(bench, 1, bench.all) or offers(bench, 2, bench.all), (
-        "what it has learned is for the others"
+        "the trained model is still offered"
     )
     assert bench.gossip.paused
     assert not Bench.of(fx.Train, bench.wait(5.0))
@@ -171,7 +171,7 @@ def test_paused_node_neither_trains_nor_fetches_until_resumed() -> None:
 @pytest.mark.parametrize(
     "change", [{"size": SIZE + 1}, {"size": 0}, {"age": (1 << 48) + 1}, {"samples": 1 << 50}]
 )
-def test_impossible_offers_are_penalised(change: dict[str, int]) -> None:
+def test_impossible_offers_are_penalized(change: dict[str, int]) -> None:
     bench = bench_with(1)
     offer = replace(offer_of(1, 1).offer, **change)
     bench.say(1, sign_offer(identity(1), SCOPE, offer, True))
@@ -180,7 +180,7 @@ def test_impossible_offers_are_penalised(change: dict[str, int]) -> None:
 
 
 def test_a_model_may_be_smaller_than_the_largest() -> None:
-    """Encodings that compress make blobs of any size up to their `size_max`."""
+    """Compressing encodings produce blobs of any size up to their `size_max`."""
     bench = bench_with(1)
     bench.say(1, offer_of(1, 1, size=SIZE // 2))
     assert wants(bench, 1)
@@ -188,7 +188,7 @@ def test_a_model_may_be_smaller_than_the_largest() -> None:
 
 
 @pytest.mark.parametrize("kind", ["swarm", "schema", "body", "author", "signature", "context"])
-def test_forged_offers_are_penalised_and_never_fetched(kind: str) -> None:
+def test_forged_offers_are_penalized_and_never_fetched(kind: str) -> None:
     bench = bench_with(1)
     good = offer_of(1, 1)
     other = offer_of(1, 2)
@@ -221,28 +221,30 @@ def test_a_bad_model_is_blamed_on_its_author() -> None:
     bench.do(ev.Merged(digest_of("b"), SIZE, True, (digest_of((2, 1)),), faults))
     assert (bench.score(1), bench.score(2)) == (PENALTY_BAD_MODEL, 0)
     bench.say(1, offer_of(1, 1))
-    assert not wants(bench, 1), "and isn't asked for again"
+    assert not wants(bench, 1), "the model is not requested again"
     assert len(merge.inputs) == 2
 
 
 # --- the round ------------------------------------------------------------------------------------
 
 
-def test_each_model_is_offered_at_once_under_a_number_of_its_own() -> None:
+def test_each_model_is_offered_at_once_with_a_new_sequence_number() -> None:
     bench = bench_with(1, 2, 3)
     for sequence in range(1, 20):
         bench.say(1, offer_of(1, sequence, pull=True))
         effects = bench.train(sequence)
         fresh = [o for n in range(130) for o in offers(bench, n, effects)]
         assert len(fresh) in (GossipSettings().fan_out, GossipSettings().fan_out + 1), (
-            "and to whoever asked"
+            "the requesting peer gets an offer too"
         )
         assert {(o.sequence, o.digest) for o in fresh} == {(sequence, digest_of(sequence))}
         bench.open(100 + sequence)
         bench.say(100 + sequence, Neighbor(True, True))
         bench.down(100 + sequence)
     pairs = {(o.sequence, o.digest) for n in range(130) for o in offers(bench, n, bench.all)}
-    assert len({sequence for sequence, _ in pairs}) == len(pairs), "two things under one number"
+    assert len({sequence for sequence, _ in pairs}) == len(pairs), (
+        "two models share a sequence number"
+    )
 
 
 def test_trained_model_is_offered_rather_than_the_merged_one() -> None:
@@ -259,20 +261,20 @@ def test_trained_model_is_offered_rather_than_the_merged_one() -> None:
 
 
 def test_pull_request_is_answered_once_with_the_next_model() -> None:
-    """By the time that it merges again, what we have now would be a round older."""
+    """The current model would be a round older by the time the peer merges again."""
     bench = bench_with(1, 2, 3, 4)
     bench.round("a")
     quiet = next(n for n in (1, 2, 3, 4) if not offers(bench, n, bench.all))
     for sequence in (1, 2):
         bench.say(quiet, offer_of(quiet, sequence, pull=True))
         assert not offers(bench, quiet)
-    told = [[o.digest for o in offers(bench, quiet, bench.round(name))] for name in "bcdefgh"]
-    assert told[0] == [digest_of("b")]
-    assert [] in told[1:], "later only when it is drawn"
+    offered = [[o.digest for o in offers(bench, quiet, bench.round(name))] for name in "bcdefgh"]
+    assert offered[0] == [digest_of("b")]
+    assert [] in offered[1:], "later offers go only to sampled peers"
 
 
 def test_paused_node_answers_a_pull_request_at_once() -> None:
-    """Nobody knows when there will be a next model."""
+    """A paused node may not produce another model for a long time."""
     bench = bench_with(1, 2, 3, 4)
     bench.round("a")
     quiet = next(n for n in (1, 2, 3, 4) if not offers(bench, n, bench.all))
@@ -307,7 +309,7 @@ def test_self_weight_is_our_share_of_the_whole(share: float) -> None:
 
 
 def test_only_models_for_the_next_merge_are_fetched() -> None:
-    """Each would wait longer than the one before, and be old when it is merged."""
+    """Otherwise a backlog would grow, and models would be stale when they are merged."""
     bench = bench_with(1, 2, 3, 4, gossip=GossipSettings(merge_inputs_max=1))
     for number in (1, 2, 3, 4):
         bench.offer(number, offer_of(number, 1, f"model {number}"))
@@ -316,7 +318,7 @@ def test_only_models_for_the_next_merge_are_fetched() -> None:
     assert (bench.gossip.models_ready, bench.gossip.offers_known) == (1, 3)
 
 
-def test_a_merge_that_is_not_kept_changes_nothing() -> None:
+def test_rejected_merge_changes_nothing() -> None:
     bench = bench_with(1)
     receive(bench, 1, 1, age=1000)
     assert merges(bench.train("a"))
@@ -329,7 +331,7 @@ def test_a_merge_that_is_not_kept_changes_nothing() -> None:
         1,
     )
     assert [d.digest for d in Bench.of(fx.Discard, effects)] == [digest_of((1, 1))]
-    assert Bench.of(fx.Train, effects), "and it learns on"
+    assert Bench.of(fx.Train, effects), "training continues"
 
 
 def test_stale_models_are_not_merged() -> None:
@@ -372,7 +374,7 @@ def test_rounds_respect_the_cycle_time_and_settings_are_validated() -> None:
     bench = Bench(gossip=GossipSettings(cycle_s=3.0))
     assert Bench.of(fx.Train, bench.tick())
     assert not Bench.of(fx.Train, bench.round("a"))
-    assert 0 < bench.core.deadline < 3.0, "who starts together mustn't go on in step"
+    assert 0 < bench.core.deadline < 3.0, "nodes that start together must not stay in lockstep"
     assert Bench.of(fx.Train, bench.tick(bench.core.deadline - bench.now))
     began = bench.now
     assert not Bench.of(fx.Train, bench.round("b"))
@@ -395,9 +397,7 @@ def test_rounds_respect_the_cycle_time_and_settings_are_validated() -> None:
 
 
 def steps_asked_for(step_s: float, settings: GossipSettings, age: int) -> list[int]:
-    """The local steps of each round until the model has that age, where one takes so many
-    seconds.
-    """
+    """Return the local steps of each round until the model reaches the given age."""
     bench = Bench(gossip=settings)
     asked = list[int]()
     [train] = Bench.of(fx.Train, bench.tick())
@@ -417,7 +417,7 @@ def test_round_length_grows_with_age_and_fills_the_cycle() -> None:
     assert slow[-1] == 20
     assert max(steps_asked_for(0.3, GossipSettings(local_steps=5), 300)) == 5
     paced = steps_asked_for(0.1, GossipSettings(cycle_s=1.0), 100)
-    assert set(paced[1:]) == {10}, "in a second there is time for ten"
+    assert set(paced[1:]) == {10}, "ten steps fit into a second"
     assert set(steps_asked_for(0.001, GossipSettings(cycle_s=1.0), 100)[1:]) == {20}
 
 
@@ -430,7 +430,7 @@ def test_offer_table_is_bounded_and_forgets_offers_of_lost_peers() -> None:
     assert bench.gossip.offers_known == 2
 
 
-def test_a_fetch_that_fails_by_a_bad_chunk_frees_its_place_at_once() -> None:
+def test_bad_chunk_frees_the_fetch_slot_at_once() -> None:
     bench = bench_with(1, 2, limits=replace(LAPTOP, fetches_max=1))
     bench.say(1, offer_of(1, 1))
     bench.raw(1, b"\x01\x0c" + digest_of((1, 1)) + bytes(5) + bytes(SIZE))
@@ -450,7 +450,7 @@ def resting(**settings: object) -> Bench:
 
 
 def test_merge_follows_the_idle_time() -> None:
-    """So what others know goes on with our next offer, a round earlier."""
+    """What peers learned then spreads with the next offer, a round earlier."""
     bench = resting()
     receive(bench, 1, 1)
     assert not merges(bench.wait(9.0))
@@ -461,7 +461,7 @@ def test_merge_follows_the_idle_time() -> None:
 
 
 def test_continuous_training_merges_at_once() -> None:
-    """It has gone on by the end of the rest, and the copy that is merged would be old."""
+    """Training continues during the idle time, so a later merge would use a stale copy."""
     bench = resting(trains_continuously=True)
     assert Bench.of(fx.Train, bench.wait(10.0))
     receive(bench, 1, 1)
@@ -480,7 +480,7 @@ def test_offers_from_before_the_last_merge_are_fetched_late() -> None:
     for after_s, fetches in ((6.0, 0), (2.0, 1)):
         bench.wait(after_s)
         assert bench.core.status(bench.now).fetches == fetches, (
-            "the next merge is near, and nobody else has spoken"
+            "the next merge is near, and there is no newer offer"
         )
 
 
@@ -529,10 +529,10 @@ def test_hundreds_of_rounds_leak_nothing_and_discard_nothing_twice() -> None:
         assert seen.sequence >= 250
         assert gossip_mode(core).status().merges >= 125
         assert seen.blobs_held <= bound
-        assert held[number] <= bound + 1, "the one that is being made is not the core's yet"
+        assert held[number] <= bound + 1, "the core does not own the blob in progress yet"
         discards = [
             e.digest for _, i, e in swarm.trace if i == number and isinstance(e, fx.Discard)
         ]
-        assert len(set(discards)) == len(discards), "every model is random, so each goes once"
+        assert len(set(discards)) == len(discards), "models are random, so each is discarded once"
     assert set(merged.values()) == {1}
     assert not any("PEER_FAULT" in key for key in swarm.counts), swarm.counts

@@ -1,6 +1,4 @@
-"""Whoever signs two models under one number is found out; a node whose clock went back gives its
-models higher numbers.
-"""
+"""Equivocation is detected, and a node whose clock went back raises its sequence number."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ NUMBERS = 40  # remembered in all
 def test_equivocation_is_detected_while_the_first_version_is_remembered() -> None:
     draw = Random(1)
     versions = MergedVersions(replace(LAPTOP, authors_max=NUMBERS))
-    said: dict[tuple[int, int], Digest] = {}
+    first_digests: dict[tuple[int, int], Digest] = {}
     for _ in range(3000):
         author = draw.randrange(5)
         sequence = draw.choice([0, 1, 255, 256, 2**63])
@@ -35,13 +33,15 @@ def test_equivocation_is_detected_while_the_first_version_is_remembered() -> Non
         digest = Digest(bytes([draw.randrange(2)]) + bytes(23) + (256).to_bytes(8, "big"))
         offer = Offer(identity(author).peer, sequence, 1, 1, digest, 1)
         who = author, sequence
-        assert versions.equivocates(offer) == (who in said and said[who] != digest)
+        assert versions.equivocates(offer) == (
+            who in first_digests and first_digests[who] != digest
+        )
         if versions.equivocates(offer):
             versions.record_equivocation(SignedOffer(offer, b"", b"", False))
-            assert not versions.equivocates(offer), "that was said once and for all"
+            assert not versions.equivocates(offer), "the equivocation is reported only once"
         versions.record_signed(offer)
-        said[who] = digest
-    assert versions.num_rows == len(said) == 25
+        first_digests[who] = digest
+    assert versions.num_rows == len(first_digests) == 25
 
 
 def test_least_recently_seen_author_is_evicted_first() -> None:
@@ -65,7 +65,7 @@ def test_least_recently_seen_author_is_evicted_first() -> None:
 
 # --- a clock that went back -----------------------------------------------------------------------
 
-# numbers of two starts
+# Sequence numbers of two starts.
 NEW = 2000 << 21
 OLD = 1000 << 21
 
@@ -91,10 +91,10 @@ def test_others_learn_again_from_a_node_whose_clock_went_back(mode: object) -> N
     swarm.at(swarm.now + 0.01, 1, ev.Join((address(0),)))
     swarm.run(30)
     merged = {
-        one.digest
+        model.digest
         for _, who, e in swarm.trace
         if who != 1 and isinstance(e, fx.Merge)
-        for one in e.inputs
+        for model in e.inputs
     }
     assert merged & swarm.learned[1]
     assert swarm.cores[1].status(swarm.now).sequence > NEW
@@ -118,7 +118,7 @@ def test_sequence_is_raised_only_by_newer_own_offers_and_only_a_few_times() -> N
     bench.tick()
     bench.befriend(1, 2)
     bench.say(1, offer_of(0, OLD))
-    assert bench.core.status(0).sequence == NEW, "one that is replayed"
+    assert bench.core.status(0).sequence == NEW, "a replayed offer is ignored"
     bench.say(2, replace(offer_of(0, 2 * NEW), signature=bytes(64)))
     assert (bench.core.status(0).sequence, bench.score(2)) == (NEW, PENALTY_SIGNATURE)
     for _ in range(RAISES_MAX):
@@ -131,6 +131,6 @@ def test_sequence_is_raised_only_by_newer_own_offers_and_only_a_few_times() -> N
     last = bench.core.status(0).sequence
     [report] = Bench.of(fx.Report, bench.say(1, offer_of(0, last + 5)))
     assert (report.kind, bench.core.status(0).sequence) == (fx.ReportKind.COPIED, last), (
-        "somebody else uses this identity"
+        "another node uses this identity"
     )
     assert bench.score(1) == 0

@@ -1,6 +1,4 @@
-"""What each model counts in a merge, and how old it makes ours: by age, and by no single voice's
-claim of it.
-"""
+"""Merge weights and the merged age follow model ages, and resist a single peer's false claim."""
 
 from __future__ import annotations
 
@@ -30,18 +28,25 @@ LIE = 1 << 48
 def share(
     own: int, *received: int, usual: int | None = None, self_weight: float | None = None
 ) -> float:
-    """The share in a merge of an own model of this age, where peers say of theirs what `usual` is,
-    or those received.
+    """Return the local model's share in a merge.
+
+    `usual` is the median age that peers claim. It defaults to the median of `received`.
     """
-    said = claims_of(*received).median(own) if usual is None else usual
-    mine, weights = merge_weights(
-        own, received, said, own, ratio_max=RATIO, own_share_min=SHARE, self_weight=self_weight
+    median_age = claims_of(*received).median(own) if usual is None else usual
+    local_weight, weights = merge_weights(
+        own,
+        received,
+        median_age,
+        own,
+        ratio_max=RATIO,
+        own_share_min=SHARE,
+        self_weight=self_weight,
     )
-    return mine / (mine + math.fsum(weights))
+    return local_weight / (local_weight + math.fsum(weights))
 
 
 def claims_of(*ages: int) -> ClaimedAges:
-    """Peers have said that their models are of these ages."""
+    """Return the claims of peers whose models have these ages."""
     found = ClaimedAges()
     for number, age in enumerate(ages):
         found.record(PeerId(str(number).encode()), age)
@@ -53,13 +58,15 @@ def test_weight_follows_age_up_to_the_local_weight() -> None:
         1000, [1500, 500, 10, LIE], 1000, 1000, ratio_max=RATIO, own_share_min=SHARE
     )
     assert found == (1, [1, 0.5, 0.01, 1])
-    assert share(0, 0) == 0.5  # nobody has seen anything
+    assert share(0, 0) == 0.5  # No model has been trained.
 
 
 def test_returning_node_keeps_a_minimum_share() -> None:
-    assert share(1000, 200) == pytest.approx(1 / 1.2), "by as much as was learned since"
+    assert share(1000, 200) == pytest.approx(1 / 1.2), (
+        "the share depends on the progress since then"
+    )
     assert share(200, *[1000] * 4) == pytest.approx(SHARE)
-    assert share(1000, *[1000] * 4) == pytest.approx(0.2)  # among equals there is nothing to keep
+    assert share(1000, *[1000] * 4) == pytest.approx(0.2)  # Equal ages need no minimum share.
     assert share(int(1000 / MUCH_OLDER), *[1000] * 4) == pytest.approx(0.2)
 
 
@@ -72,25 +79,21 @@ def test_newcomer_follows_the_majority_but_not_a_single_claim() -> None:
     _, weights = merge_weights(
         newcomer, [LIE, old, old], old, newcomer, ratio_max=RATIO, own_share_min=SHARE
     )
-    assert weights[0] == weights[1], "an attacker among them counts as one of them"
+    assert weights[0] == weights[1], "an attacker counts like any other peer"
     assert share(
         newcomer, LIE, LIE, usual=claims_of(LIE, LIE, 99, 99, 99).median(99)
     ) == pytest.approx(1 / 3)
 
 
 def test_inflated_local_age_does_not_suppress_honest_models() -> None:
-    """Four of five neighbors lie, so our own age is what they say; but no honest model is staler
-    for that.
-    """
+    """Four of five neighbors inflate the local age, but honest models don't count as staler."""
     found = merge_weights(LIE, [300, LIE, 30], LIE, 300, ratio_max=RATIO, own_share_min=SHARE)
     assert found == (1, [1, 1, 0.1])
     _, [newcomer] = merge_weights(100_000, [10], 100_000, 20, ratio_max=RATIO, own_share_min=SHARE)
-    assert newcomer == 10 / NEWCOMER_AGE, (
-        "and who has just taken over an old model isn't spoiled by a fresh one"
-    )
+    assert newcomer == 10 / NEWCOMER_AGE, "a fresh model does not spoil a newly adopted old model"
 
 
-def test_a_fixed_share_is_kept_whatever_ages_are() -> None:
+def test_fixed_share_ignores_ages() -> None:
     assert share(500, 10_000, 3, self_weight=0.5) == pytest.approx(0.5)
 
 
@@ -98,7 +101,7 @@ def test_merged_age_follows_the_median_claim() -> None:
     assert claims_of(900, 1010, 1100).merged_age(1000, [900, 1010, 1100], 20, 0) == 1020
     assert claims_of(1200, 1300, 1100).merged_age(1000, [1200, 1300], 20, 0) == 1100
     assert claims_of(5000, LIE, 5010).merged_age(20, [5000, LIE], 20, 0) == 5000, (
-        "who is new, or was away"
+        "a new or returning node"
     )
     assert claims_of(1010).merged_age(1000, [1010], 20, 0) == 1010
     assert claims_of(LIE).merged_age(1000, [LIE], 20, 0) == 1000 + CATCH_UP * 20
@@ -106,9 +109,7 @@ def test_merged_age_follows_the_median_claim() -> None:
 
 
 def test_minority_of_attackers_cannot_inflate_the_age() -> None:
-    """They can only double the pace, and what goes by age, as learning rates do, comes twice as
-    soon at most.
-    """
+    """Attackers can at most double the rate of aging, and so of learning-rate schedules."""
     ages = claims_of(LIE, LIE, 100, 100, 100)
     own = 100
     for _ in range(10):
@@ -122,7 +123,7 @@ def test_inflated_age_recovers_after_honest_claims() -> None:
     deceived = attackers.merged_age(20, [LIE, LIE], 20, 20)
     assert deceived == LIE
     assert all_.merged_age(deceived + 20, [100], 20, 40) == MUCH_OLDER * 100
-    assert all_.merged_age(5000, [100], 20, 4000) == 4000, "what it did itself it knows"
+    assert all_.merged_age(5000, [100], 20, 4000) == 4000, "the node's local steps always count"
 
 
 def test_only_the_latest_claims_of_recent_peers_count() -> None:
@@ -140,10 +141,10 @@ def test_only_the_latest_claims_of_recent_peers_count() -> None:
 def test_weights_are_usable_and_bounded(
     own: int, received: list[int], usual: int, done: int, fixed: float | None
 ) -> None:
-    mine, weights = merge_weights(
+    local_weight, weights = merge_weights(
         own, received, usual, done, ratio_max=RATIO, own_share_min=SHARE, self_weight=fixed
     )
-    assert all(math.isfinite(weight) and weight > 0 for weight in (mine, *weights))
+    assert all(math.isfinite(weight) and weight > 0 for weight in (local_weight, *weights))
     assert max(weights) <= (RATIO if usual > own < NEWCOMER_AGE else 1)
     if fixed is None:
-        assert mine >= 1  # nobody's claim makes ours smaller
+        assert local_weight >= 1  # No claim reduces the local age.

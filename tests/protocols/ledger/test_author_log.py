@@ -26,12 +26,12 @@ CODES = codes_of(1, 0, 1200)
 
 
 def sizes(codes: bytes) -> bytes:
-    """An entry of one byte has that size here."""
+    """Use each one-byte entry's value as its size."""
     return codes
 
 
 def linked(link: bytes, codes: bytes) -> bytes:
-    """The link of a chain after these entries."""
+    """Return the chain's hash after these entries."""
     for code in codes:
         total = total_size(link) + code
         link = sha256(link + bytes([code])).digest()[:-SIZE_BYTES] + total.to_bytes(
@@ -41,9 +41,7 @@ def linked(link: bytes, codes: bytes) -> bytes:
 
 
 def log_of(*batches: tuple[int, int], width: int = 1) -> AuthorLog:
-    """A log of CODES (each repeated `width` times) in these runs, each from `first` to before
-    `last`.
-    """
+    """Build a log of CODES, each repeated `width` times, from half-open ranges of steps."""
     log = AuthorLog(SCOPE, ME, width, BLOCK, sizes)
     for first, last in batches:
         log.extend(first, wide(first, last, width), b"%064d" % last)
@@ -112,7 +110,7 @@ def test_first_difference_finds_the_earliest_step(example: tuple[bytes, list[int
     assert first_difference(wide_one, wide_other, 7, 4) == (7 + min(places) if places else None)
 
 
-# --- runs -----------------------------------------------------------------------------------------
+# --- batches --------------------------------------------------------------------------------------
 
 
 def test_keeps_only_batches_needed_to_cover_the_entries() -> None:
@@ -159,7 +157,7 @@ def test_finds_differences_anywhere_in_the_overlap() -> None:
         assert log.difference(50, bytes(codes)) == step
 
 
-# --- endings --------------------------------------------------------------------------------------
+# --- forks and adoption ---------------------------------------------------------------------------
 
 
 def test_fork_voids_entries_from_its_block() -> None:

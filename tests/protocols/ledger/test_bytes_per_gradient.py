@@ -1,4 +1,4 @@
-"""What a gradient costs on the wire, and models and scalars side by side."""
+"""The wire cost of a gradient, and running `models` and `scalars` mode together."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from tests.support.ledger_swarm import LedgerSwarm, ledger_core
 def test_wire_cost_per_gradient_is_bounded(
     nodes: int, size: int, seconds: int, record_property: Callable[[str, object], None]
 ) -> None:
-    """All control frames and 40 bytes for each, by new entries and active links, once trees have
-    been found.
+    """Measure the bytes per new entry and active link, after the broadcast trees have formed.
 
-    `python -m pytest -s tests/protocols/ledger/test_bytes_per_gradient.py` prints the figures.
+    All control frames count, plus 40 bytes of overhead each. Run pytest with `-s` to print the
+    figures.
     """
     swarm = LedgerSwarm(
         {i: ledger_core(i, batch_entries=size, batch_wait_s=60.0) for i in range(nodes)}
@@ -60,7 +60,7 @@ def test_wire_cost_per_gradient_is_bounded(
 
 
 def test_models_and_scalars_modes_run_together() -> None:
-    """Two jobs may be under way then, one of each; neither disturbs the other."""
+    """Each mode may have a job in progress, without disturbing the other."""
     swarm = LedgerSwarm({i: ledger_core(i, models=True) for i in range(4)}, train=True)
     swarm.join()
     swarm.run(15)
@@ -82,5 +82,5 @@ def test_node_without_models_mode_ignores_offers() -> None:
     assert [status.sequence > 0 for status in seen] == [False, False, True]
     assert seen[0].of(GossipStatus) is None
     assert not any(status.faults or status.fetches for status in seen), (
-        "an offer of a model is nobody's fault"
+        "a model offer is not penalized"
     )

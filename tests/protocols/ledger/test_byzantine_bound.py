@@ -24,15 +24,15 @@ from tests.support.ledgers import RECIPE, SCOPE, SWARM
 
 CODE = SparseCode(2000, byzantine_max=2)
 LIMITS = adapt_limits(CODE, LAPTOP)
-# One entry of a lower level counts whatever others do.
+# One entry of a lower level is always admitted.
 FIRST = int(np.searchsorted(LEVELS, CODE.size_min // CODE.values))
 HIGHEST = CODE.levels - 1
 SMALL = FIRST - 1 - 8 * 6  # 64 of this level move the model as far as one of level FIRST - 1
-LATER = 1e9  # seconds: nothing comes too fast
+LATER = 1e9  # In seconds: long enough to avoid the rate limit.
 
 
 def entry(level: int) -> bytes:
-    """One whose values are all of that level."""
+    """Return an entry whose values all have this level."""
     places = np.tile(np.arange(CODE.kept), (CODE.blocks, 1))
     levels = np.full(CODE.blocks, level)
     nothing = np.zeros_like(places)
@@ -54,7 +54,7 @@ def ledger(*batches: SignedBatch) -> Ledger:
 
 
 def fill(made: Ledger, batches: Iterable[SignedBatch]) -> None:
-    """As repair does: again and again until nothing is new."""
+    """Deliver the batches repeatedly until nothing is new, as repair does."""
     left = list(batches)
     now = LATER
     while True:
@@ -66,7 +66,7 @@ def fill(made: Ledger, batches: Iterable[SignedBatch]) -> None:
 
 
 def counted(made: Ledger) -> list[int]:
-    """Of authors 1, 2, …"""
+    """Return the numbers of admitted entries of authors 1, 2, and so on."""
     found = made.admitted_counts()
     return [found.get(log_of(author), 0) for author in range(1, 7)]
 
@@ -86,14 +86,14 @@ def test_author_with_too_many_entries_waits(monkeypatch: pytest.MonkeyPatch) -> 
     assert counted(ledger(*many))[0] == 8
     assert counted(ledger(*many, *few[0], *few[1])) == [28, 16, 16, 0, 0, 0]
     endless = ledger(*batches(1, [SMALL] * 150))
-    assert endless.entries == 8 + 100, "no more is kept of it"
+    assert endless.entries == 8 + 100, "no further entries of the author are stored"
 
 
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 3))]
 )
 def test_admission_is_independent_of_order_and_compaction(seed: int) -> None:
-    """Six authors, of whom two try everything, one of them with two logs."""
+    """Two of six authors are attackers, and one of those has two logs."""
     draw = random.Random(seed)
     honest = [
         batches(
@@ -107,8 +107,8 @@ def test_admission_is_independent_of_order_and_compaction(seed: int) -> None:
     other = sign_batch(identity(6), SCOPE, 17, 1, CODE.pack(entry(draw.randrange(1, 200))))
     proof = EquivocationProof(attackers[1][17], other)
 
-    def said() -> list[SignedBatch]:
-        """All of it: each author's entries in order, and authors at random."""
+    def interleaved() -> list[SignedBatch]:
+        """Return all batches: each author's in order, with authors interleaved at random."""
         left = [list(log) for log in (*honest, *attackers)]
         turns = [log for log in left for _ in log]
         draw.shuffle(turns)
@@ -116,9 +116,9 @@ def test_admission_is_independent_of_order_and_compaction(seed: int) -> None:
 
     ledgers = [ledger() for _ in range(3)]
     for made in ledgers:
-        fill(made, said()[: draw.randrange(200)])
+        fill(made, interleaved()[: draw.randrange(200)])
         made.add_proof(proof)
-        fill(made, said())
+        fill(made, interleaved())
     found = [counted(made) for made in ledgers]
     assert found[0] == found[1] == found[2]
     assert found[0][:4] == [len(log) for log in honest]
@@ -126,10 +126,10 @@ def test_admission_is_independent_of_order_and_compaction(seed: int) -> None:
     vector = ledgers[0].vector_at({identity(author).peer: 16 for author in (1, 2, 3, 4)})
     ledgers[0].compact(vector)
     again = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS, prefixes=ledgers[0].checkpoint_vector)
-    fill(again, said())
+    fill(again, interleaved())
     again.add_proof(proof)
     assert counted(ledgers[0]) == counted(again) == found[0], (
-        "a cut tells how large entries below it were"
+        "a checkpoint records the sizes of compacted entries"
     )
 
 
@@ -139,7 +139,7 @@ def test_proof_never_lowers_the_bound() -> None:
     made = ledger(*logs[0], *logs[1], *logs[2])
     assert counted(made) == [1, 1, 1, 0, 0, 0]
     made.add_proof(EquivocationProof(logs[2][0], batches(3, [FIRST])[0]))
-    assert counted(made) == [1, 1, 0, 0, 0, 0], "what it let through stays"
+    assert counted(made) == [1, 1, 0, 0, 0, 0], "admitted entries stay admitted"
     fill(made, batches(4, [HIGHEST]))
     assert counted(made) == [1, 1, 0, 0, 0, 0], "a second attacker is still kept out"
 
@@ -172,7 +172,7 @@ def test_bound_applies_to_local_entries() -> None:
     assert made.allowance() == (8, CODE.size_min)
     made.append_own(made.own_log, 0, entry(SMALL) * 8)
     left, spare = made.allowance()
-    assert left == 0, "in the sum, unsigned ones too"
+    assert left == 0, "unsigned entries count in the sum too"
     assert spare == CODE.size_min - sum(CODE.sizes(entry(SMALL) * 8))
     made.sign(me, 8, 1)
     fill(made, [batch for author in (1, 2) for batch in batches(author, [SMALL] * 4)])
@@ -180,15 +180,13 @@ def test_bound_applies_to_local_entries() -> None:
 
 
 def test_author_at_the_size_bound_waits() -> None:
-    """An attacker could else take the largest entry of a young model for ever, while those of
-    others become small.
-    """
+    """Otherwise an attacker could keep sending large entries while honest entries shrink."""
     honest = [batches(author, [FIRST - 1, *[SMALL] * 16]) for author in (1, 2, 3)]
     attacker = batches(4, [FIRST - 1] * 17)
     assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [17, 17, 17, 2, 0, 0]
     made = Ledger(identity(9).peer, SCOPE, CODE, LIMITS)
     made.append_own(made.own_log, 0, entry(FIRST - 1))
-    assert made.allowance()[0] == 0, "what there is room for would say nearly nothing"
+    assert made.allowance()[0] == 0, "an entry that fits would be negligible"
 
 
 @pytest.mark.parametrize(
@@ -196,9 +194,9 @@ def test_author_at_the_size_bound_waits() -> None:
     [(TOTAL_SIZE_MAX, False), (TOTAL_SIZE_MAX + 1, True), ((1 << 64) - 1, True)],
 )
 def test_refuses_checkpoint_whose_total_size_could_overflow(gone: int, refused: bool) -> None:
-    """Nobody can check that number.
+    """The claimed size cannot be verified.
 
-    Entries that came later raised an error, after each restart again.
+    Regression test: later entries raised an error, even after a restart.
     """
     made = ledger()
     (author, *others) = (log_of(number) for number in range(1, 5))
@@ -221,13 +219,15 @@ def test_refuses_checkpoint_whose_total_size_could_overflow(gone: int, refused: 
         assert made.admitted_counts()[author] == CODE.log_block
 
 
-# --- scalars: what an author's entries are together is looked at ----------------------------------
+# --- scalars: the bound applies to an author's total size -----------------------------------------
 
 SCALARS = RECIPE.bounded(2)
 FEW = 50 * SCALARS.rule.size_max  # type: ignore[attr-defined]
 
 
-def said(author: int, gradients: Sequence[float], draw: random.Random) -> list[SignedBatch]:
+def scalar_batches(
+    author: int, gradients: Sequence[float], draw: random.Random
+) -> list[SignedBatch]:
     """A log of these gradients in batches of any length."""
     codes = b"".join(map(SCALARS.encode, gradients))
     found = []
@@ -240,9 +240,7 @@ def said(author: int, gradients: Sequence[float], draw: random.Random) -> list[S
 
 
 class Node:
-    """A ledger of scalars with the model that follows it, run by run, as a training process
-    does.
-    """
+    """A scalar ledger and a model that follows it batch by batch, as a training process does."""
 
     def __init__(self, *batches: SignedBatch, proofs: Sequence[EquivocationProof] = ()) -> None:
         self.ledger = Ledger(
@@ -257,7 +255,7 @@ class Node:
         return bool(change.batches)
 
     def receive(self, batches: Iterable[SignedBatch]) -> None:
-        """Again and again until nothing is new."""
+        """Deliver the batches repeatedly until nothing is new."""
         left = list(batches)
         while len(
             rest := [batch for batch in left if not self.take(self.ledger.add(batch, 0.0))]
@@ -272,14 +270,14 @@ def test_bound_limits_the_total_size_of_scalars(
     draw = random.Random(0)
     attacker = log_of(4)
     node = Node()
-    node.receive(said(4, [1.0] * 2000, draw))
+    node.receive(scalar_batches(4, [1.0] * 2000, draw))
     assert node.model.counts == {attacker: 50}
     for author in (1, 2):
-        node.receive(said(author, [0.25] * 1000, draw))
+        node.receive(scalar_batches(author, [0.25] * 1000, draw))
     assert node.model.counts[attacker] == 50 + 5 * (1000 * 33) // 4 // 129, (
-        "as far as the third of them has gone, and a quarter more"
+        "the limit is the third-largest total, plus a quarter"
     )
-    node.receive(said(3, [0.25, -0.25] * 600, draw))
+    node.receive(scalar_batches(3, [0.25, -0.25] * 600, draw))
     assert [node.model.counts[log_of(author)] for author in (1, 2, 3)] == [1000, 1000, 1200]
 
 
@@ -293,11 +291,11 @@ def test_scalar_sums_are_independent_of_order_and_restarts(
     monkeypatch.setattr(SCALARS.rule, "size_min", FEW)
     draw = random.Random(seed)
     honest = [
-        said(author, [draw.gauss(0, 0.5) for _ in range(draw.randrange(260, 500))], draw)
+        scalar_batches(author, [draw.gauss(0, 0.5) for _ in range(draw.randrange(260, 500))], draw)
         for author in (1, 2, 3, 4)
     ]
     attackers = [
-        said(author, [draw.choice([0.0, 1.0, -1.0]) for _ in range(1500)], draw)
+        scalar_batches(author, [draw.choice([0.0, 1.0, -1.0]) for _ in range(1500)], draw)
         for author in (5, 6)
     ]
     forked = draw.choice(attackers[1][3:])
@@ -338,5 +336,5 @@ def test_scalar_sums_are_independent_of_order_and_restarts(
     first.ledger.compact(first.ledger.vector_at(blocks))
     first.take(LedgerChange())
     assert first.ledger.admitted_counts() == nodes[1].ledger.admitted_counts(), (
-        "a cut tells how far authors had gone below it"
+        "a checkpoint records each author's total size"
     )

@@ -48,19 +48,21 @@ def ledger(swarm: LedgerSwarm, number: int) -> Any:
 def test_compacts_stable_entries_without_forcing_adoption() -> None:
     swarm = make_swarm(5)
     swarm.run(5)
-    swarm.loss = 0.2  # once all have met: who is heard of by nobody is a newcomer
+    swarm.loss = 0.2  # Wait until all nodes have met; an unseen author counts as a newcomer.
     held = []
     for _ in range(6):
         swarm.run(10)
         held.append(max(status.memory_bytes for status in swarm.statuses()))
     assert all(status.compacted_entries > 3000 for status in swarm.statuses()), swarm.statuses()
     assert max(held[3:]) < 2 * max(held[:3]), "memory is bounded"
-    assert all(len(disk.batches) < 2000 for disk in swarm.disks.values()), "and so is the disk"
+    assert all(len(disk.batches) < 2000 for disk in swarm.disks.values()), "disk usage is bounded"
     assert swarm.counts["Adopt"] == 0
     swarm.pause()
     swarm.settle(60)
     digests = {disk.checkpoint for disk in swarm.disks.values()}
-    assert len(digests) <= 2, "all cut alike, but for one who may be a cut behind"
+    assert len(digests) <= 2, (
+        "all checkpoints are equal, except that one node may be a compaction behind"
+    )
     assert not any("DIVERGED" in key or "FAILED" in key for key in swarm.counts), swarm.counts
 
 
@@ -76,19 +78,19 @@ def test_long_absent_node_adopts_checkpoint_and_keeps_its_entries() -> None:
     swarm.run(50)
     assert all(swarm.status(i).compacted_entries > 1000 for i in (0, 1, 2))
     own = swarm.status(3).own_steps
-    assert own > ledger(swarm, 0).counts()[log_of(3)] + 500, "nobody has heard it"
+    assert own > ledger(swarm, 0).counts()[log_of(3)] + 500, "no peer has received its entries"
     swarm.heal()
     swarm.run(30)
     swarm.pause()
     swarm.settle(60)
     assert swarm.counts["Adopt"] == 1
     assert swarm.status(3).own_steps >= own
-    assert ledger(swarm, 0).counts()[log_of(3)] >= own, "nothing of it is lost"
+    assert ledger(swarm, 0).counts()[log_of(3)] >= own, "none of its entries is lost"
     assert swarm.status(0).entries == len(swarm.said)
 
 
 def test_applies_local_entries_after_adoption_before_training() -> None:
-    """A node that learned alone after a restart has a log of which no checkpoint holds anything."""
+    """A node that trained alone after a restart has a log that no checkpoint covers."""
     mode = ledger_mode(ledger_core(0))
     jobs = mode.jobs
     code = some_codes(8, "ours")
@@ -166,7 +168,7 @@ def test_forged_stable_vectors_lose_no_entries() -> None:
     swarm.run(30)
     swarm.pause()
     swarm.settle(60)
-    assert swarm.status(0).entries == len(swarm.said), "everything that was ever said is in the sum"
+    assert swarm.status(0).entries == len(swarm.said), "every published entry is in the sum"
 
 
 @pytest.mark.long
@@ -200,7 +202,7 @@ def test_long_partition_loses_no_entries(full: bool) -> None:
     swarm.part((0, 1), (2, 3))
     swarm.run(50)
     assert [status.compacted_entries for status in swarm.statuses()] == before, (
-        "neither half is more than half"
+        "neither half has a majority"
     )
     swarm.heal()
     swarm.run(40)
@@ -208,11 +210,9 @@ def test_long_partition_loses_no_entries(full: bool) -> None:
     swarm.settle(60)
     assert len({status.ledger for status in swarm.statuses()}) == 1
     assert swarm.status(0).entries == len(swarm.said), (
-        "what either half has learned is in the sum of all"
+        "every node's sum includes the entries of both halves"
     )
-    assert all(status.compacted_entries > 0 for status in swarm.statuses()), (
-        "and together they cut again"
-    )
+    assert all(status.compacted_entries > 0 for status in swarm.statuses()), "compaction resumes"
 
 
 @pytest.mark.long
@@ -229,14 +229,12 @@ def test_unusable_checkpoint_is_not_fetched_again() -> None:
     assert len(digests) == len(set(digests))
     assert 1 <= swarm.counts["Adopt"] <= 6
     swarm.run(30)
-    assert swarm.status(3).own_steps > 0, "it goes on rather than wait for ever"
+    assert swarm.status(3).own_steps > 0, "the node continues instead of waiting forever"
 
 
 @pytest.mark.long
 def test_full_disk_does_not_stop_training() -> None:
-    """Neither one's own, nor one that is to be adopted: both are asked for again, now and then,
-    until there is room.
-    """
+    """Writing and adopting a checkpoint are both retried until there is room."""
     limits = replace(LIMITS, away_s_max=20.0, checkpoint_retry_s=15.0)
     swarm = LedgerSwarm(
         {i: ledger_core(i, limits=limits, batch_entries=32, batch_wait_s=1.0) for i in range(4)}
@@ -271,7 +269,7 @@ def test_full_disk_does_not_stop_training() -> None:
     steps = swarm.status(0).own_steps
     swarm.run(90)
     assert 3 <= asked[0] - before <= 7, "every 15 s"
-    assert swarm.status(0).own_steps > steps + 500, "and it measures meanwhile"
+    assert swarm.status(0).own_steps > steps + 500, "training continues meanwhile"
     assert (swarm.status(0).compacted_entries, swarm.status(1).compacted_entries > 1000) == (
         0,
         True,
@@ -284,7 +282,9 @@ def test_full_disk_does_not_stop_training() -> None:
     swarm.run(40)
     assert asked[3] >= 1
     assert swarm.status(3).compacted_entries == 0
-    assert swarm.status(3).own_steps > steps, "who can't adopt a checkpoint yet goes on too"
+    assert swarm.status(3).own_steps > steps, (
+        "a node that cannot adopt a checkpoint yet keeps training"
+    )
     full.clear()
     swarm.run(40)
     assert all(status.compacted_entries > 1000 for status in swarm.statuses())
@@ -297,9 +297,7 @@ def test_full_disk_does_not_stop_training() -> None:
 
 
 def test_abandons_unavailable_checkpoint_for_a_newer_one() -> None:
-    """Its sources have made the next checkpoint, as they do when our link to them breaks for a
-    while.
-    """
+    """The sources create the next checkpoint, as happens while the link to them is down."""
     size = 3 * CHUNK_BYTES
     bench = Bench(scalars=ScalarsSettings("log"), models=False)
     bench.tick()
@@ -333,7 +331,7 @@ def test_abandons_unavailable_checkpoint_for_a_newer_one() -> None:
 
 
 def test_resumes_checkpoint_fetch_alongside_models_mode() -> None:
-    """Both ways of learning fetch blobs; each goes on with its own."""
+    """Both modes fetch blobs, and each resumes only its own fetches."""
     size = 3 * CHUNK_BYTES
     bench = Bench(scalars=ScalarsSettings("log"), models=True)
     bench.tick()
@@ -350,7 +348,7 @@ def test_resumes_checkpoint_fetch_alongside_models_mode() -> None:
     before = len(bench.all)
     bench.befriend(1)
     assert any(isinstance(status, Want) for status in bench.said(1, bench.all[before:])), (
-        "it goes on with what is missing"
+        "only the missing chunks are fetched"
     )
     bench.chunk(1, "cut", 1, size)
     bench.chunk(1, "cut", 2, size)
@@ -370,9 +368,7 @@ def offer_checkpoint(bench: Bench, name: str, size: int) -> None:
 
 
 def test_partial_checkpoint_is_not_merged_as_a_model() -> None:
-    """Whoever offers a checkpoint as a model, while it is on its way here, must not have us merge
-    what isn't whole.
-    """
+    """Offering a partly fetched checkpoint as a model must not cause an incomplete merge."""
     size = 3 * CHUNK_BYTES
     bench = Bench(scalars=ScalarsSettings("log"), size=size)
     bench.tick()
@@ -384,7 +380,7 @@ def test_partial_checkpoint_is_not_merged_as_a_model() -> None:
 
 
 def test_partial_model_is_not_adopted_as_a_checkpoint() -> None:
-    """The same the other way round."""
+    """The reverse of the previous test."""
     size = 3 * CHUNK_BYTES
     bench = Bench(scalars=ScalarsSettings("log"), size=size)
     bench.tick()
@@ -397,8 +393,9 @@ def test_partial_model_is_not_adopted_as_a_checkpoint() -> None:
 
 @pytest.mark.long
 def test_disk_from_before_last_compaction_causes_no_fork() -> None:
-    """Peers hold what the node has signed since, the first of it in a checkpoint; until it has
-    that, it signs nothing.
+    """Peers hold the node's later entries, some of them in a checkpoint.
+
+    The node signs nothing until it has fetched that checkpoint.
     """
     options = {"limits": LIMITS, "batch_entries": 32, "batch_wait_s": 1.0}
     swarm = make_swarm(4)
@@ -422,9 +419,7 @@ def test_disk_from_before_last_compaction_causes_no_fork() -> None:
 
 @pytest.mark.long
 def test_checkpoint_fetch_may_take_over_an_hour() -> None:
-    """Over 64 kbit/s 32 MB take more than an hour; what was begun again after that would never be
-    here.
-    """
+    """32 MB take over an hour at 64 kbit/s, so a fetch that restarted hourly would never end."""
     data = bytes(130 * CHUNK_BYTES)
     tree = Tree.of(data)
     bench = Bench(scalars=ScalarsSettings("log"), models=False)

@@ -18,16 +18,16 @@ BATCH = 600  # bytes
 def carried(
     window: CongestionWindow, bytes_per_s: float, trip_s: float, seconds: float
 ) -> tuple[float, float]:
-    """Send all that may be sent for so long.
+    """Send as much as the window allows for the given time.
 
-    The bytes a second, and the longest queue in seconds, of the last half.
+    Returns the bytes per second and the longest queue in seconds, over the second half.
     """
     now = 0.0
     free = 0.0
     sent = 0
     longest_s = 0.0
     pongs: list[tuple[float, int]] = []
-    window.tick(float("inf"))  # nothing of an earlier time is waited for
+    window.tick(float("inf"))  # Nothing from an earlier call is outstanding.
     while now < seconds:
         while pongs and pongs[0][0] <= now:
             window.on_pong(pongs.pop(0)[1], now)

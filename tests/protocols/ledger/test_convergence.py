@@ -1,7 +1,6 @@
-"""The promise of the ledger mode: the same entries give the same ledger and the same bits, whatever
-happened on the way.
+"""The same entries give the same ledger and the same bits, however they were delivered.
 
-Examples are short programs of bytes, which Hypothesis makes and shrinks. The full form:
+Examples are short byte programs that Hypothesis generates and shrinks. For the full test, run
 `LEDGER_EXAMPLES=10000 pytest --timeout 0`.
 """
 
@@ -38,7 +37,7 @@ ATTACKERS = (7, 8)
 
 
 class Program:
-    """Bytes as choices; when they are used up, there are no more steps."""
+    """Interprets bytes as choices. The program ends when they are used up."""
 
     def __init__(self, data: bytes) -> None:
         self._bytes: Iterator[int] = iter(data)
@@ -63,7 +62,7 @@ def splits(number: int, length: int, program: Program) -> list[SignedBatch]:
 
 
 def stable_counts(replicas: list[Replica]) -> dict[LogId, int]:
-    """What all of them have of each log, and the same."""
+    """Return the length of the prefix of each log on which all replicas agree."""
     counts = {}
     for log in {log for replica in replicas for log in replica.ledger.logs}:
         count = min(replica.ledger.counts().get(log, 0) for replica in replicas)
@@ -73,8 +72,9 @@ def stable_counts(replicas: list[Replica]) -> dict[LogId, int]:
 
 
 def is_comparable(vector: tuple[PrefixHash, ...], vectors: list[tuple[PrefixHash, ...]]) -> bool:
-    """Whether of this cut and any other one is ahead, and both are of the same logs: what a swarm
-    has to hold.
+    """Return True if this checkpoint is ordered with, and on the same branches as, all others.
+
+    A swarm must maintain this invariant.
     """
     here = {prefix.log: prefix for prefix in vector}
     for other in vectors:
@@ -146,9 +146,7 @@ def test_sum_is_independent_of_order_batching_and_repetition(data: bytes) -> Non
 
 
 def lie(replica: Replica, number: int, program: Program) -> SignedBatch:
-    """A batch of an attacker that goes on where a replica has ended, or goes back; one of a few
-    versions from some step on.
-    """
+    """Return an attacker's batch that extends or overlaps a replica's log on one of a few forks."""
     length = LENGTHS[program.choose(len(LENGTHS))]
     version = max(0, program.choose(12) - 8)
     end = replica.ledger.counts().get(log_of(number), 0)
@@ -167,12 +165,12 @@ def test_converges_without_losing_honest_entries_under_equivocation(
 ) -> None:
     program = Program(data)
     replicas = [Replica(number) for number in REPLICAS]
-    said: dict[PeerId, list[SignedBatch]] = {replica.peer: [] for replica in replicas}
+    published: dict[PeerId, list[SignedBatch]] = {replica.peer: [] for replica in replicas}
     signed: defaultdict[LogId, bytes] = defaultdict(bytes)
 
-    def say(replica: Replica, upto: int, entries_max: int) -> None:
+    def publish(replica: Replica, upto: int, entries_max: int) -> None:
         batches = replica.publish(upto, entries_max)
-        said[replica.peer] += batches
+        published[replica.peer] += batches
         for batch in batches:
             signed[batch.log] += RECIPE.rule.unpack(batch.payload, batch.count)
 
@@ -197,14 +195,16 @@ def test_converges_without_losing_honest_entries_under_equivocation(
                     codes_of(9, 0, LENGTHS[program.choose(len(LENGTHS))], program.choose(8))
                 )
             case 4:
-                say(replica, replica.ledger.next_step - program.choose(3), 1 + program.choose(300))
+                publish(
+                    replica, replica.ledger.next_step - program.choose(3), 1 + program.choose(300)
+                )
             case 5:
                 other = replicas[program.choose(len(replicas))]
-                replica.receive(*said[other.peer][-3:])
+                replica.receive(*published[other.peer][-3:])
             case _:
                 replica.receive(lie(replica, ATTACKERS[program.choose(len(ATTACKERS))], program))
     for replica in replicas:
-        say(replica, replica.ledger.next_step, 256)
+        publish(replica, replica.ledger.next_step, 256)
     meet_until_quiet(replicas)
     check_equal(replicas)
     for log, codes in signed.items():

@@ -35,7 +35,8 @@ def test_conflicting_entries_void_the_log_from_their_block(lie: SignedBatch, cou
     other_node = ledger_of(batch(2, 0, 600), batch(3, 0, 50))
     assert other_node.add_proof(change.proof).retract == change.retract
     assert (other_node.digest, other_node.proofs_digest) == (ledger.digest, ledger.proofs_digest)
-    stranger = ledger_of(batch(3, 0, 50))  # who has nothing of her takes no more than that later
+    # A node without her entries accepts only that prefix later.
+    stranger = ledger_of(batch(3, 0, 50))
     assert stranger.add_proof(change.proof) == LedgerChange(proof=change.proof)
     stranger.add(batch(2, 0, 300), 0.0)
     stranger.add(batch(2, 300, 600), 0.0)
@@ -61,12 +62,12 @@ def test_void_entries_stay_void_and_are_not_served() -> None:
     assert ledger.batches_from(ALICE, 256, FULL) == ()
     assert ledger.add(batch(2, 300, 600), 0.0) is NO_CHANGE
     assert ledger.add(batch(2, 200, 600), 0.0) is NO_CHANGE
-    assert ledger.add(other(0, 600, 300), 0.0) is NO_CHANGE  # known to have lied earlier
+    assert ledger.add(other(0, 600, 300), 0.0) is NO_CHANGE  # An earlier fork is already known.
     assert ledger.ranges_after({}) == (EntryRange(ALICE, 0, codes_of(2, 0, 256)),)
 
 
 def test_attacker_causes_at_most_one_rollback_per_block() -> None:
-    """Else an author could have every node roll back one entry at a time."""
+    """Otherwise an author could make every node roll back one entry at a time."""
     ledger = ledger_of(batch(2, 0, 1000))
     changes = [ledger.add(other(0, 1000, step), 0.0) for step in range(999, -1, -1)]
     assert sum(change.proof is not None for change in changes) == 4

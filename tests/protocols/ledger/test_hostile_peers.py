@@ -53,7 +53,7 @@ def make_bench(limits: Limits = LAPTOP) -> Bench:
 
 
 class Attackers:
-    """Says anything that has the right form."""
+    """Peers that send arbitrary well-formed messages."""
 
     def __init__(self, bench: Bench, seed: int) -> None:
         self.bench = bench
@@ -191,7 +191,7 @@ def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
     bench = make_bench(tight)
     attackers = Attackers(bench, 1)
     draw = random.Random(2)
-    said = 0
+    sent_count = 0
     for step in range(1600):
         number = 1 + draw.randrange(6)
         link = bench.core._links.get(identity(number).peer)
@@ -200,7 +200,7 @@ def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
             bench.open(number)
             bench.say(number, Neighbor(urgent=True, newcomer=False))
             continue
-        said += 1
+        sent_count += 1
         answer(
             bench,
             bench.raw(number, encode(attackers.message()), after=draw.choice((0.0, 0.01, 0.2))),
@@ -214,7 +214,7 @@ def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
             check_tables(bench.core)
     status = bench.ledger.status()
     assert status is not None
-    assert said > 600
+    assert sent_count > 600
     assert status.entries > 200
     assert status.forked
 
@@ -254,13 +254,13 @@ def test_proofs_beyond_the_rate_limit_are_sent_after_the_next_summaries() -> Non
         )
     bench.befriend(3)
     nothing = LedgerSummary(bytes(16), 0, bytes(16), bytes(16), bytes(16), graft=False)
-    told = [
+    sent_proofs = [
         status
         for _ in range(5)
         for status in bench.said(3, bench.say(3, nothing, after=10.0))
         if isinstance(status, Equivocation)
     ]
-    assert len({message.proof.first.log for message in told}) == len(told) == 3
+    assert len({message.proof.first.log for message in sent_proofs}) == len(sent_proofs) == 3
 
 
 def test_requests_a_gap_and_keeps_later_batches() -> None:
@@ -269,7 +269,7 @@ def test_requests_a_gap_and_keeps_later_batches() -> None:
     batches = [signed(9, 16 * i, some_codes(16, i)) for i in range(4)]
     bench.say(1, SignedBatches((batches[0],), BatchesKind.PUSH))
     assert [type(message) for message in bench.said(2)] == [VersionVector], (
-        "it is told of a new author, and may ask"
+        "the peer is notified of a new author, and may request it"
     )
     bench.say(2, SignedBatches((batches[0],), BatchesKind.PUSH))
     assert [type(message) for message in bench.said(2)] == [Prune]
@@ -331,8 +331,8 @@ def test_answer_fits_the_window_and_resubscribes_the_peer() -> None:
         assert parts == [BatchesKind.ANSWER] * (len(parts) - 1) + [BatchesKind.FULL]
         frames.append(len(parts))
         pong(after=20.0)
-    assert 8 <= frames[0] <= LAPTOP.answer_frames_max, "as much as a quick line carries"
-    assert frames[-1] == 1, "and less where it stands in a queue"
+    assert 8 <= frames[0] <= LAPTOP.answer_frames_max, "a fast link gets a full window"
+    assert frames[-1] == 1, "a congested link gets less"
     for _ in range(12):
         bench.say(2, BatchRequest(((tag, 0, 1),)), after=1.0)
         pong()
@@ -341,7 +341,9 @@ def test_answer_fits_the_window_and_resubscribes_the_peer() -> None:
     )
     assert [type(message) for message in bench.said(2)] == [SignedBatches]
     effects = [bench.say(2, BatchRequest(((tag, 0, COUNT_MAX),))) for _ in range(100)]
-    assert sum(map(len, effects)) < 60 * LAPTOP.answer_frames_max, "nobody makes us talk all day"
+    assert sum(map(len, effects)) < 60 * LAPTOP.answer_frames_max, (
+        "requests cannot cause unlimited traffic"
+    )
 
 
 def test_forgets_claims_that_a_peer_cannot_serve() -> None:
@@ -376,7 +378,7 @@ def test_forgets_claims_that_a_peer_cannot_serve() -> None:
 def test_false_claim_about_the_local_log_does_not_stop_training(
     answer: Message,
 ) -> None:
-    """It may be true: our disk may have been put back. But not for ever."""
+    """The claim is plausible after a restored backup, but the node waits only for a while."""
     bench = make_bench()
     bench.befriend(1)
     claim = VersionVector(
@@ -414,9 +416,7 @@ def test_slow_answer_does_not_block_other_peers() -> None:
 
 
 def test_requests_and_claims_cost_little_cpu_time() -> None:
-    """A frame that named authors again and again made us pack all their batches, or hash them, as
-    often: for 2 s.
-    """
+    """Regression test: a frame that repeated authors took 2 s to pack or hash their batches."""
     code = SparseCode(2000)
     bench = Bench(scalars=SparseSettings(code.name))
     bench.tick()
@@ -428,7 +428,7 @@ def test_requests_and_claims_cost_little_cpu_time() -> None:
     for group in split_into_frames(batches, LAPTOP):
         bench.say(1, SignedBatches(group, BatchesKind.PUSH), after=0.02)
     tag = bench.ledger.ledger.tag(identity(9).peer)
-    for _ in range(30):  # it answers quickly, so it may be sent much at a time
+    for _ in range(30):  # The peer answers quickly, so its window is large.
         bench.say(2, BatchRequest(((tag, 0, COUNT_MAX),)), after=0.1)
         for ping in [message for message in bench.said(2) if isinstance(message, Ping)]:
             bench.say(2, Pong(ping.token), after=0.001)

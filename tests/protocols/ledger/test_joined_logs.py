@@ -64,7 +64,7 @@ def test_joining_preserves_the_digest_and_retires_the_logs() -> None:
     )
     for ledger, rows in ((joined, other.rows()), (other, joined.rows())):
         assert {ledger.compare(row).kind.value for row in rows} <= {"same", "ahead"}, (
-            "nobody asks for anything"
+            "nothing is requested"
         )
     late = batch(2, 0, 50)
     assert other.add(late, 0.0).batches, "it isn't joined there yet"
@@ -77,14 +77,14 @@ def test_joining_preserves_the_digest_and_retires_the_logs() -> None:
     assert other.refusal(vector) is None
     other.adopt(vector)
     assert (other.digest, other.entries) == (joined.digest, joined.entries)
-    assert joined.joinable_prefixes(joined.counts()) == pasts, "and nothing more is to be joined"
+    assert joined.joinable_prefixes(joined.counts()) == pasts, "nothing is left to join"
 
 
 def run_with_restarts(seed: int, starts: int, *, disasters: bool) -> LedgerSwarm:
-    """One node of three starts again and again.
+    """Restart one of three nodes repeatedly.
 
-    `disasters`: disks are lost or come from a backup, clocks are of 1970 or 2038, and now and then
-    somebody is cut off.
+    With `disasters`, disks are lost or restored from backups, clocks jump to 1970 or 2038, and
+    nodes are sometimes disconnected.
     """
     draw = random.Random(seed)
     newest = Counter[int]()
@@ -131,7 +131,7 @@ def logs_of_the_board(swarm: LedgerSwarm) -> list[LogId]:
 def test_frequent_restarts_fill_no_table_and_lose_nothing() -> None:
     swarm = run_with_restarts(1, 30, disasters=False)
     assert swarm.status(0).entries == len(swarm.said)
-    assert len(logs_of_the_board(swarm)) <= LOGS_KEPT + 4, "and those since the last cut"
+    assert len(logs_of_the_board(swarm)) <= LOGS_KEPT + 4, "plus the logs since the last checkpoint"
 
 
 @pytest.mark.long
@@ -139,6 +139,6 @@ def test_frequent_restarts_fill_no_table_and_lose_nothing() -> None:
 def test_converges_despite_lost_disks_backups_and_wrong_clocks(seed: int) -> None:
     swarm = run_with_restarts(seed, 60, disasters=True)
     assert len(swarm.said) - swarm.status(0).entries <= 300, (
-        "of a lost disk only what was on its way"
+        "a lost disk loses only entries in transit"
     )
     assert len(logs_of_the_board(swarm)) <= LOGS_KEPT + 4

@@ -39,7 +39,7 @@ from tests.support.ledgers import (
     other,
 )
 
-# --- what is taken --------------------------------------------------------------------------------
+# --- adding batches -------------------------------------------------------------------------------
 
 
 def test_adds_only_the_new_part_of_a_batch() -> None:
@@ -72,9 +72,7 @@ def test_early_batch_is_added_with_its_predecessor() -> None:
 
 
 def test_overtaken_early_batch_leaves_no_gap() -> None:
-    """Else a peer would be asked for an end that we have already, and at once for all that is under
-    way.
-    """
+    """Otherwise the node would request a range that it already has, and all entries in transit."""
     ledger = ledger_of()
     ledger.add(batch(2, 10, 20), 0.0)
     assert ledger.next_early_step(ALICE) == 10
@@ -90,7 +88,7 @@ def test_early_batches_are_verified_and_bounded() -> None:
     )
     for at in (10, 20, 30):
         ledger.add(batch(2, at, at + 10), 0.0)
-    assert len(ledger.add(batch(2, 0, 10), 0.0).batches) == 1, "the oldest had to go"
+    assert len(ledger.add(batch(2, 0, 10), 0.0).batches) == 1, "the oldest batch was evicted"
     assert len(ledger.add(batch(2, 10, 20), 0.0).batches) == 3
 
 
@@ -131,9 +129,7 @@ def test_signature_covers_author_position_entries_and_swarm(bad: SignedBatch) ->
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf"), 1.5, -0.0])
 def test_invalid_float_ends_the_log_on_every_node(value: float) -> None:
-    """Signed nonsense is refused by all in the same way, so all end where the author last made
-    sense.
-    """
+    """All nodes reject a signed invalid entry alike, so their logs end at the same step."""
     good = struct.pack(">ff", 0.5, -1.0)
     sound = sign_batch(identity(2), SCOPE, 0, 2, good)
     nonsense = sign_batch(identity(2), SCOPE, 2, 1, struct.pack(">f", value))
@@ -151,8 +147,8 @@ def test_invalid_float_ends_the_log_on_every_node(value: float) -> None:
     assert ledgers[0].digest == ledgers[1].digest
     assert (
         fault(ledgers[0].add_proof, EquivocationProof(sound, nonsense)).penalty == PENALTY_MALFORMED
-    )  # nonsense is no second opinion
-    # It may come to its senses.
+    )  # An invalid entry does not prove a fork.
+    # The author may still send a valid entry.
     assert ledgers[0].add(sign_batch(identity(2), SCOPE, 2, 1, struct.pack(">f", 0.25)), 0.0).add
 
 
@@ -186,12 +182,13 @@ def test_rate_limits_each_author() -> None:
     ledger = ledger_of(limits=replace(LAPTOP, entries_per_s_max=10.0, entries_burst_max=50))
     assert ledger.add(batch(2, 0, 50), 100.0).add
     assert ledger.add(batch(2, 50, 60), 100.0) is NO_CHANGE
-    assert ledger.add(batch(3, 0, 10), 100.0).add  # somebody else's is another
+    assert ledger.add(batch(3, 0, 10), 100.0).add  # Each author has its own limit.
     assert ledger.add(batch(2, 50, 60), 100.9) is NO_CHANGE
     assert ledger.add(batch(2, 50, 60), 101.0).add
     assert ledger.add(batch(2, 60, 110), 1000.0).add  # never more than the burst
     assert ledger.add(batch(2, 110, 111), 1000.0) is NO_CHANGE
-    assert ledger.add(batch(2, 110, 111), 0.0) is NO_CHANGE  # a clock that goes back gives nothing
+    # A clock that goes back adds no tokens.
+    assert ledger.add(batch(2, 110, 111), 0.0) is NO_CHANGE
 
 
 def test_limits_authors_and_memory() -> None:
@@ -216,7 +213,7 @@ def test_limits_authors_and_memory() -> None:
     assert full.add(batch(2, 1000, 1010), 0.0) is NO_CHANGE
     full.compact((full.prefix_at(ALICE, 768),))
     assert full.add(batch(2, 1000, 1010), 0.0).add
-    # Our own have been measured, and are never refused.
+    # Local entries are never refused.
     assert not full.append_own(full.own_log, 0, b"\1" * 9000).retract
 
 
@@ -259,11 +256,11 @@ def test_rows_show_which_node_lacks_entries() -> None:
     forked = ledger_of(other(0, 300, 20))
     assert seen(short, forked) == (LogRelation.FORKED, 0)
     assert seen(long, forked) == (LogRelation.FORKED, 0)
-    assert seen(forked, long) == (LogRelation.MISSING, 300)  # what comes will tell
+    assert seen(forked, long) == (LogRelation.MISSING, 300)  # Later batches will decide.
     long.compact(long.vector_at({ALICE: 512}))
     assert seen(short, long) == (LogRelation.BELOW, 0)
     assert seen(none, long) == (LogRelation.BELOW, 0)
-    assert seen(long, short) == (LogRelation.AHEAD, 0)  # it has to come to us
+    assert seen(long, short) == (LogRelation.AHEAD, 0)  # The peer must catch up with this node.
     assert seen(ledger_of(batch(2, 0, 512)), long) == (LogRelation.MISSING, 512)
     assert seen(ledger_of(batch(2, 0, 600)), long) == (LogRelation.SAME, 0)
 

@@ -23,7 +23,7 @@ NEWCOMER = 4
 
 
 def make_swarm(rosters: list[Roster]) -> LedgerSwarm:
-    """Nodes that learn from scalars, each with what it knows of the members."""
+    """Create nodes in `scalars` mode, each with its own roster."""
     settings = ScalarsSettings(CODE, cycle_s=2.0)
     swarm = LedgerSwarm(
         {
@@ -75,7 +75,7 @@ def test_first_ban_decides_how_many_entries_count() -> None:
 
 
 def test_lifted_ban_restores_all_entries() -> None:
-    """As its maker was banned by an earlier member."""
+    """The ban is lifted because a more senior member banned its signer."""
     swarm = make_swarm([roster_of(1, 2, 3) for _ in range(4)])
     swarm.join()
     swarm.run(8)
@@ -106,7 +106,7 @@ def test_entries_of_a_new_member_count_everywhere() -> None:
 
 
 def test_node_with_empty_ledger_fetches_entries_from_before_a_ban() -> None:
-    """As after a damaged disk: records of members are taken over, entries come from peers."""
+    """After disk damage, membership records are recovered, and entries come from peers."""
     swarm = make_swarm([roster_of(1, 2, 3, NEWCOMER) for _ in range(5)])
     swarm.frozen.add(NEWCOMER)
     for number in (1, 2, 3):

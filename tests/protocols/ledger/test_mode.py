@@ -62,9 +62,9 @@ def test_partitions_merge_without_losing_entries() -> None:
     swarm.run(10)
     swarm.pause()
     swarm.settle(90)
-    said = {key for key in swarm.said if key[0] == log_of(0)}
+    published = {key for key in swarm.said if key[0] == log_of(0)}
     assert swarm.status(0).entries == len(swarm.said) > max(before) + 1000
-    assert len(said) == swarm.status(0).own_steps
+    assert len(published) == swarm.status(0).own_steps
 
 
 TRACE = """
@@ -74,9 +74,7 @@ print(trace_of_a_run())
 
 
 def trace_of_a_run() -> str:
-    """A hash over every effect of a small swarm that loses frames, is cut in two, and has an
-    attacker.
-    """
+    """Hash every effect of a small swarm with frame loss, a partition and an attacker."""
     swarm = make_swarm(5, loss=0.1, batch_entries=16, batch_wait_s=0.5)
     swarm.trace = []
     swarm.run(5)
@@ -110,7 +108,7 @@ def test_effects_do_not_depend_on_the_hash_seed() -> None:
         )
         return done.stdout.strip()
 
-    assert trace_with("4242") == trace_of_a_run()  # which has a hash seed of its own
+    assert trace_with("4242") == trace_of_a_run()  # The subprocess has a different hash seed.
 
 
 def test_pause_stops_training_and_publishes_everything() -> None:
@@ -124,9 +122,7 @@ def test_pause_stops_training_and_publishes_everything() -> None:
     swarm.run(120)
     assert swarm.counts["TrainLocally"] == rounds
     assert swarm.counts["Vector"] == 0
-    assert swarm.counts["Send"] - jobs < 3 * 120, (
-        "a settled swarm says hardly more than it is alive"
-    )
+    assert swarm.counts["Send"] - jobs < 3 * 120, "an idle swarm sends little more than pings"
     swarm.pause(False)
     swarm.run(5)
     assert swarm.counts["TrainLocally"] > rounds
@@ -135,12 +131,12 @@ def test_pause_stops_training_and_publishes_everything() -> None:
 def test_publishes_before_leaving() -> None:
     swarm = make_swarm(3, batch_wait_s=1000.0, batch_entries=100_000)
     swarm.run(10)
-    mine = swarm.status(2).own_steps
+    local_steps = swarm.status(2).own_steps
     swarm.at(swarm.now, 2, ev.Leave())
     swarm.run(2)
     swarm.stopped.add(2)
     ledger = ledger_mode(swarm.cores[0]).ledger
-    assert mine - 20 <= ledger.counts()[log_of(2)]
+    assert local_steps - 20 <= ledger.counts()[log_of(2)]
 
 
 @pytest.mark.long
@@ -197,7 +193,7 @@ def test_crash_looping_node_holds_back_only_itself(monkeypatch: pytest.MonkeyPat
 
 
 def restore_old_disk(swarm: LedgerSwarm) -> None:
-    """Node 2 is off, and its disk is of ten seconds before it went."""
+    """Stop node 2, and restore its disk from ten seconds earlier."""
     swarm.run(10)
     old = list(swarm.disks[2].batches)
     swarm.run(10)
@@ -206,7 +202,7 @@ def restore_old_disk(swarm: LedgerSwarm) -> None:
 
 
 def test_rolled_back_disk_causes_no_fork() -> None:
-    """Each start begins a new log; the harness watches for a second byte."""
+    """Each start begins a new log. The harness checks that no step is signed twice."""
     swarm = make_swarm(4, batch_entries=16, batch_wait_s=0.5)
     restore_old_disk(swarm)
     swarm.run(1)
@@ -219,7 +215,7 @@ def test_rolled_back_disk_causes_no_fork() -> None:
 
 @pytest.mark.long
 def test_training_alone_from_an_old_disk_causes_no_fork() -> None:
-    """Peers that are away have later entries of it, from before it was put back."""
+    """Absent peers hold entries that the node signed before its disk was restored."""
     swarm = make_swarm(3, batch_entries=16, batch_wait_s=0.5)
     restore_old_disk(swarm)
     swarm.part((0, 1), (2,))
@@ -237,7 +233,7 @@ def test_training_alone_from_an_old_disk_causes_no_fork() -> None:
 
 
 def test_training_respects_the_peers_rate_limit() -> None:
-    """Else they lag ever further behind, though all that each has is a bound on attackers."""
+    """Otherwise peers would fall ever further behind, because of a limit meant for attackers."""
     swarm = make_swarm(2, limits=replace(LAPTOP, entries_per_s_max=20.0, entries_burst_max=500))
     swarm.run(60)
     swarm.pause()
@@ -284,7 +280,7 @@ def test_catching_up_on_a_lossy_link_is_not_a_flood() -> None:
 
 
 def test_returning_node_spreads_requests_over_authors() -> None:
-    """Once all it lacked came from the first that it met."""
+    """Regression test: it fetched everything from the first peer that it met."""
     swarm = make_swarm(4, batch_entries=16, batch_wait_s=0.5)
     swarm.run(5)
     swarm.crash(3)
@@ -298,7 +294,7 @@ def test_returning_node_spreads_requests_over_authors() -> None:
 
 
 class SlowLinkSwarm(LedgerSwarm):
-    """64 kbit/s each way, and 0.8 s to the other side."""
+    """Links with 64 kbit/s in each direction and a latency of 0.8 s."""
 
     free = 0.0
     bytes = 0
@@ -306,7 +302,7 @@ class SlowLinkSwarm(LedgerSwarm):
     def _deliver(self, number: int, peer: PeerId, data: bytes) -> None:
         other = self._number[peer]
         self.bytes += len(data)
-        if number:  # questions are small
+        if number:  # Requests are small.
             self.at(self.now + 0.8, other, ev.Frame(identity(number).peer, data))
             return
         self.free = max(self.free, self.now) + len(data) / 8000
@@ -326,7 +322,7 @@ def test_catching_up_on_a_slow_link_avoids_duplicates() -> None:
     swarm.join()
     while swarm.status(1).entries < 122_880 and swarm.now < 60:
         swarm.run(1.0)
-    assert swarm.now < 55, "all of it takes 22 s"
+    assert swarm.now < 55, "the whole transfer takes 22 s"
     assert swarm.bytes < 3 * 175_000
 
 
@@ -341,7 +337,7 @@ def test_forked_log_ends_on_all_nodes() -> None:
     left, other = (signed(9, 0, some_codes(700, name)) for name in "ab")
     swarm.attackers.add(9)
     swarm._number[identity(9).peer] = 9
-    for number, batch in ((0, left), (1, other)):  # node 5 passes on what node 9 has said
+    for number, batch in ((0, left), (1, other)):  # Node 5 forwards the entries of node 9.
         swarm.at(
             swarm.now,
             number,
@@ -370,10 +366,7 @@ def test_forked_log_ends_on_all_nodes() -> None:
 
 
 def test_node_begins_a_new_log_after_a_fork() -> None:
-    """A machine that is put back while it runs can't notice that.
-
-    Only who forks again and again is shut out.
-    """
+    """A running machine cannot detect a rollback, so only repeated forks exclude an author."""
     swarm = make_swarm(3, batch_entries=16, batch_wait_s=0.5)
     swarm.run(10)
     swarm.attackers.add(2)
@@ -406,7 +399,7 @@ def test_node_begins_a_new_log_after_a_fork() -> None:
 def test_reports_a_diverged_sum() -> None:
     swarm = make_swarm(3)
     swarm.run(10)
-    swarm.trainers[1].sum[log_of(1), 0] ^= 1  # a bit flips in somebody's memory
+    swarm.trainers[1].sum[log_of(1), 0] ^= 1  # Simulate a bit flip in one node's memory.
     swarm.trace = []
     swarm.pause()
     swarm.run(20)

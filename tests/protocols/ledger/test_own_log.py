@@ -33,14 +33,14 @@ from tests.support.ledgers import (
     run_of,
 )
 
-# --- our own --------------------------------------------------------------------------------------
+# --- the local log --------------------------------------------------------------------------------
 
 
 def test_unsigned_entries_are_invisible_to_peers() -> None:
     ledger = ledger_of()
     codes = codes_of(1, 0, 2500)
-    mine = ledger.own_log
-    assert ledger.append_own(mine, 0, codes) == LedgerChange()
+    local_log = ledger.own_log
+    assert ledger.append_own(local_log, 0, codes) == LedgerChange()
     assert (ledger.next_step, ledger.unpublished, ledger.entries, ledger.rows()) == (
         2500,
         2500,
@@ -48,8 +48,8 @@ def test_unsigned_entries_are_invisible_to_peers() -> None:
         (),
     )
     assert ledger.digest == ledger_of().digest
-    assert ledger.batches_from(mine, 0, FULL) == ()
-    assert ledger.ranges_after({}) == (EntryRange(mine, 0, codes),)
+    assert ledger.batches_from(local_log, 0, FULL) == ()
+    assert ledger.ranges_after({}) == (EntryRange(local_log, 0, codes),)
     batches = ledger.sign(identity(1), 600, 256)
     assert [(signed_batch.first, signed_batch.count) for signed_batch in batches] == [
         (0, 256),
@@ -59,7 +59,7 @@ def test_unsigned_entries_are_invisible_to_peers() -> None:
     assert (ledger.next_step, ledger.unpublished, ledger.entries) == (2500, 1900, 600)
     assert ledger_of(*batches, author=9).digest == ledger.digest
     assert ledger.sign(identity(1), 600, 256) == ()
-    # No run above batch_entries_max.
+    # No batch exceeds batch_entries_max.
     assert sum(signed_batch.count for signed_batch in ledger.sign(identity(1), 9999, 5000)) == 1900
 
 
@@ -74,9 +74,7 @@ def restored(
 
 
 def test_restored_backup_causes_no_fork() -> None:
-    """Each start begins a new log, so a node needn't know what it signed after the backup was
-    made.
-    """
+    """Each start begins a new log, so a node need not know what it signed after the backup."""
     node = Replica(1)
     friend = Replica(5)
     node.train(codes_of(1, 0, 100))
@@ -97,14 +95,14 @@ def test_restored_backup_causes_no_fork() -> None:
 
 
 def test_rolled_back_process_begins_a_new_log() -> None:
-    """As a virtual machine that is put back while it runs: it can't notice that by itself."""
+    """A running virtual machine cannot detect that it was restored from a snapshot."""
     node = Replica(1)
     friend = Replica(5)
     node.train(codes_of(1, 0, 300))
     node.publish(280, 256)
     log = node.ledger.own_log
     friend.ask(node)
-    # Of the other future.
+    # From the other branch.
     friend.receive(
         sign_batch(identity(1), SCOPE, 280, 30, codes_of(1, 280, 310, seed=1), start_of(log))
     )
@@ -154,9 +152,7 @@ def test_clones_of_a_process_choose_different_logs() -> None:
 
 
 def test_incremental_digest_equals_a_fresh_digest() -> None:
-    """It is kept while authors come, grow and go; one that heard all in another order, and never
-    looked, has the same.
-    """
+    """The digest is updated as logs are added, extended and removed, in any order."""
     ledger = ledger_of()
     seen = set()
     batches = [batch(number, 0, 20 + number) for number in (9, 2, 7, 5, 3, 8, 4, 6)]
@@ -181,10 +177,10 @@ def test_incremental_digest_equals_a_fresh_digest() -> None:
 
 
 def test_handles_an_inconsistent_saved_ledger() -> None:
-    # The rest can be had again.
+    # The rest can be fetched again.
     assert restored((batch(2, 0, 10), batch(2, 20, 30))).counts() == {ALICE: 10}
     assert restored((replace(batch(2, 0, 10), payload=b"\x01" * 10),)).counts() == {}, (
-        "what the disk has altered is left out"
+        "corrupted entries are left out"
     )
     with pytest.raises(ValueError, match="saved ledger") as caught:
         restored((sign_batch(identity(2), SCOPE, 0, 10, b"\x80" * 10),))
@@ -253,7 +249,7 @@ def test_adopts_newer_checkpoints_and_refuses_older_or_malformed_ones() -> None:
     assert node.refusal((replace(far.checkpoint_vector[0], chain=b""),))
     attacker = ledger_of(other(0, 1000, 100), batch(3, 0, 256))
     assert attacker.refusal(far.checkpoint_vector) is None
-    # The swarm has settled on the other log; what was said after that is the same.
+    # The swarm has settled on the other branch; the later entries are identical.
     attacker.adopt(far.checkpoint_vector)
     meet = ledger_of(batch(2, 0, 1000), batch(3, 0, 256))
     assert attacker.digest == meet.digest
@@ -270,8 +266,9 @@ def test_checkpoint_ahead_of_the_local_log_begins_a_new_log() -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_converges_after_a_fork_below_some_checkpoints(seed: int) -> None:
-    """One has compacted what another then learns to be a lie, a third knows neither: all end with
-    the checkpoint's.
+    """One node compacts a branch, a second learns of the fork, and a third knows of neither.
+
+    All nodes converge on the checkpoint's branch.
     """
     replicas = [Replica(number) for number in (5, 6, 7)]
     for replica in replicas[:2]:

@@ -20,7 +20,7 @@ from p2pnode.protocols.wire.limits import EDGE, LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from tests.support.core import LATENCY_S, Swarm, address, identity, ledger_mode, log_of, make_core
 
-# of the last an entry is larger than the initial congestion window
+# At the last size, an entry exceeds the initial congestion window.
 SMALL = SparseCode(16)
 LARGE = SparseCode(100_000)
 ROUND_S = 0.05
@@ -28,16 +28,16 @@ CYCLE_S = 0.25
 
 
 def entry_of(code: SparseCode) -> bytes:
-    """The smallest step of the first parameters of each block."""
+    """Return an entry that changes the first parameters of each block by the smallest level."""
     places = np.tile(np.arange(code.kept), (code.blocks, 1))
     none = np.zeros(code.blocks, np.int64)
     return code.entry(places, none, none, np.zeros_like(places), np.zeros_like(places))
 
 
 class SparseSwarm(Swarm):
-    """Cores that learn by sparse updates, all the same one; jobs are done at once.
+    """Cores in `sparse` mode that all publish the same update, and complete jobs at once.
 
-    `mute`: who says nothing of its ledger. `stalled_until`: before that time nothing arrives.
+    Nodes in `mute` report nothing about their ledgers. No frame arrives before `stalled_until`.
     """
 
     code = SMALL
@@ -84,7 +84,7 @@ class SparseSwarm(Swarm):
 def swarm_that_learned(
     count: int, code: SparseCode = SMALL, cycle_s: float = CYCLE_S
 ) -> SparseSwarm:
-    """All are linked, have one ledger and rest."""
+    """Return an idle, connected swarm whose nodes have the same ledger."""
     settings = SparseSettings(code.name, cycle_s=cycle_s)
     swarm = SparseSwarm(
         {number: make_core(number, models=False, scalars=settings) for number in range(count)}
@@ -101,9 +101,7 @@ def swarm_that_learned(
 
 @pytest.mark.parametrize("count", [2, 4])
 def test_publishing_resumes_after_links_break(count: int) -> None:
-    """Nobody tells of what all have, so nobody heard that its entries had arrived: all waited for
-    that for ever.
-    """
+    """Regression test: entries that all nodes had were never acknowledged, so all nodes waited."""
     swarm = swarm_that_learned(count)
     for number in range(count):
         for other in range(number):
@@ -140,9 +138,9 @@ def test_peer_that_never_requests_delays_publishing_only_briefly() -> None:
 
 
 def test_single_peers_claim_does_not_block_training() -> None:
-    """Of our own log, of others', or in a checkpoint.
+    """The claim may concern the local log, other logs or a checkpoint.
 
-    A claim took a node a minute, and answers in drops hours.
+    Regression test: a claim blocked a node for a minute, and trickled answers for hours.
     """
     swarm = swarm_that_learned(4)
     swarm.pause(False)
@@ -162,12 +160,12 @@ def test_single_peers_claim_does_not_block_training() -> None:
 
 
 def test_publishing_resumes_soon_after_a_network_stall() -> None:
-    """The pongs of that time came late, and there are no others until more is published."""
+    """The pongs sent during the stall are late, and none follow until more is published."""
     cycle_s = 10.0
     swarm = swarm_that_learned(3, LARGE, cycle_s)
     swarm.pause(False)
     swarm.run(cycle_s)
-    swarm.stalled_until = swarm.now + 1.4 * cycle_s  # an entry of each is made in that time
+    swarm.stalled_until = swarm.now + 1.4 * cycle_s  # Each node produces one entry in this time.
     swarm.run(1.4 * cycle_s)
     before = swarm.own_entries()
     swarm.run(3 * cycle_s)

@@ -28,7 +28,7 @@ DAY_S = 86_400.0
 
 
 def entry(level: int) -> bytes:
-    """One whose values are all of that level."""
+    """Return an entry whose values all have this level."""
     places = np.tile(np.arange(CODE.kept), (CODE.blocks, 1))
     levels = np.full(CODE.blocks, level)
     nothing = np.zeros_like(places)
@@ -36,9 +36,7 @@ def entry(level: int) -> bytes:
 
 
 def filled(made_up_entries: int) -> tuple[Ledger, Participants]:
-    """20 ordinary entries of each honest author, and so many of each made-up name that say next to
-    nothing.
-    """
+    """Fill a ledger with 20 entries per honest author, and negligible entries of Sybils."""
     ledger = Ledger(identity(ME).peer, SCOPE, CODE, LIMITS)
     for authors, level, count in ((HONEST, 150, 20), (MADE_UP, 0, made_up_entries)):
         for author in authors:
@@ -58,15 +56,16 @@ def test_negligible_authors_are_not_participants() -> None:
     assert participants.within(DAY_S, 1.0) == peers(HONEST)
     newcomer = Participants(ledger, identity(9).peer, 1, 0.0)
     assert newcomer.within(DAY_S, 1.0) == peers([*HONEST, 9]), (
-        "who has no entries yet knows as much"
+        "a node without entries reaches the same result"
     )
     participants.on_entries(identity(2).peer, 2 * DAY_S)
     assert participants.within(DAY_S, 2 * DAY_S) == peers([ME, 2])
 
 
 def test_negligible_authors_affect_neither_pace_nor_compaction() -> None:
-    """Five names with 15 MB of such entries stopped a swarm of four for a week: they were its
-    majority, and never agreed.
+    """Regression test: five Sybils with 15 MB of such entries stalled four nodes for a week.
+
+    The Sybils formed a majority that never agreed to compact.
     """
     ledger, participants = filled(100)
     jobs = SumJobs(
@@ -96,9 +95,7 @@ def test_negligible_authors_affect_neither_pace_nor_compaction() -> None:
     )
     compaction.tick(Turn(LIMITS.compaction_s_min))
     assert compaction.epoch == 1
-    # They say so in frames, which need cores.
+    # Sending these frames requires cores.
     compaction._contributors |= dict.fromkeys(map(ledger.tag, peers(HONEST)))
     vector = compaction.tick(Turn(2 * LIMITS.compaction_s_min))
-    assert sum(prefix.count for prefix in vector) > 400, (
-        "entries of made-up names are forgotten too"
-    )
+    assert sum(prefix.count for prefix in vector) > 400, "the Sybils' entries are compacted too"

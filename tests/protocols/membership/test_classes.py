@@ -1,4 +1,4 @@
-"""Two nodes that number their classes differently refuse each other, and both are told why."""
+"""Nodes that number their classes differently refuse each other, and both report the reason."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def greeted(ours: tuple[str, ...], theirs: tuple[str, ...]) -> list[fx.Effect]:
 
 
 def reports(effects: list[fx.Effect]) -> list[fx.Report]:
-    return [one for one in effects if isinstance(one, fx.Report)]
+    return [effect for effect in effects if isinstance(effect, fx.Report)]
 
 
 def test_reordered_classes_are_refused_on_both_sides() -> None:
@@ -28,7 +28,7 @@ def test_reordered_classes_are_refused_on_both_sides() -> None:
     [report] = reports(effects)
     assert report.kind is fx.ReportKind.REFUSED
     assert "'pear' is 1 here and 2 there" in report.text
-    assert any(isinstance(one, fx.Hangup) for one in effects)
+    assert any(isinstance(effect, fx.Hangup) for effect in effects)
 
 
 @pytest.mark.parametrize("theirs", [(), FRUIT])
@@ -49,7 +49,7 @@ def test_a_name_may_stand_for_several_classes() -> None:
     assert reports(greeted(birds, ("heron", "crane", "crane", "lorry")))
 
 
-def test_of_very_many_classes_some_are_compared() -> None:
+def test_large_class_lists_are_partly_compared() -> None:
     many = tuple(map(str, range(21_843)))
     assert len(class_hashes(many)) <= CLASSES_BYTES_MAX
     assert moved_class(many, class_hashes(many)) is None

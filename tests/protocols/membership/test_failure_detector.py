@@ -1,8 +1,6 @@
-"""When a peer counts as dead: deadlines that follow its earlier answers, suspicion first, and our
-own slowness kept out of it.
+"""Failure detection: adaptive timeouts, suspicion, and allowance for a slow local node.
 
-The figures are counted in virtual time; `P2PNODE_GRAY_HOURS` runs more of them (node-hours of a
-swarm of twenty).
+All times are virtual. `P2PNODE_GRAY_HOURS` sets the node-hours simulated in a swarm of twenty.
 """
 
 from __future__ import annotations
@@ -30,15 +28,16 @@ from tests.project.tally import tally
 from tests.support.core import Bench, identity
 from tests.support.overlay import Overlay
 
-GRAY_HOURS = float(os.environ.get("P2PNODE_GRAY_HOURS", "0.05"))  # of each of twenty nodes
+# Simulated hours for each of twenty nodes.
+GRAY_HOURS = float(os.environ.get("P2PNODE_GRAY_HOURS", "0.05"))
 GRAY_SHARE = 0.1
-STALL_S = (5.0, 20.0)  # how long a gray node stands still, as when it trains and swaps …
-STALL_EACH_S = 60.0  # … about so often
-# What it took until a peer that had died counted as dead, when deadlines were fixed: 5 + 5 + 2 · 5.
+STALL_S = (5.0, 20.0)  # How long a gray node stalls, as when it trains and swaps.
+STALL_EACH_S = 60.0  # The typical interval between stalls.
+# The detection time with the former fixed timeouts: 5 + 5 + 2 * 5.
 DEAD_BEFORE_S = 20.0
 
 
-# --- what was measured ----------------------------------------------------------------------------
+# --- round-trip estimates -------------------------------------------------------------------------
 
 
 def test_the_estimate_is_that_of_rfc_6298() -> None:
@@ -97,7 +96,7 @@ def test_round_trip_estimate_survives_a_reconnect() -> None:
     assert bench.core.status(bench.now).peers[0].round_trip_s == pytest.approx(0.2)
     assert not [
         m for m in bench.said(1, bench.wait(LAPTOP.ping_interval_s - 0.1)) if isinstance(m, Ping)
-    ], "no need to ask at once"
+    ], "no immediate ping is needed"
 
 
 def test_suspended_time_does_not_count_as_silence() -> None:
@@ -105,13 +104,11 @@ def test_suspended_time_does_not_count_as_silence() -> None:
     bench.befriend(1, 2)
     bench.wait(LAPTOP.ping_interval_s + 0.1)
     bench.tick(3600.0)
-    assert len(bench.active) == 2, (
-        "asked, and nobody answered for an hour in which we did not listen"
-    )
+    assert len(bench.active) == 2, "the ping went unanswered only while this node was suspended"
     health = bench.core.status(bench.now).health
     assert health > 0
     bench.wait(1000.0)
-    assert bench.active == set(), "but they had their chance"
+    assert bench.active == set(), "the peers have now had time to answer"
 
 
 # --- suspicion ------------------------------------------------------------------------------------
@@ -119,9 +116,7 @@ def test_suspended_time_does_not_count_as_silence() -> None:
 
 @dataclass
 class Watch:
-    """One node's probing of a few links, by hand: those in `silent` don't answer, the others do at
-    once.
-    """
+    """Drives one failure detector. Peers in `silent` never answer; the others answer at once."""
 
     failure_detector: FailureDetector
     links: dict[PeerId, Link]
@@ -129,7 +124,7 @@ class Watch:
     now: float = 0.0
 
     def run(self, until: float, step_s: float = 0.1) -> PeerId | None:
-        """The first peer given up for dead, if any is."""
+        """Run the detector, and return the first peer that it declares dead, if any."""
         while self.now < until:
             self.now += step_s
             self.failure_detector.regain_health(self.now)
@@ -154,9 +149,9 @@ def watch(count: int = 3) -> Watch:
 
 
 def test_silence_of_the_only_peer_does_not_affect_health() -> None:
-    """Nobody else could be heard.
+    """There is no other peer to compare with.
 
-    It was waited for with all the patience that a slow node has: 50 s (seed 974 of `swarm`).
+    Regression test: the node waited 50 s, as if it were slow itself (seed 974 of `swarm`).
     """
     alone = watch(1)
     dead = identity(1).peer
@@ -191,7 +186,7 @@ def test_nearby_dead_peer_is_detected_faster_than_with_fixed_timeouts() -> None:
         <= LAPTOP.ping_interval_s + LAPTOP.ping_retries_max * LAPTOP.ping_timeout_s_min + 0.5
     )
     assert dead_s < DEAD_BEFORE_S
-    assert near.failure_detector.health == 0, "others were heard meanwhile: it isn't us"
+    assert near.failure_detector.health == 0, "other peers answered, so this node is healthy"
 
 
 def test_silence_of_all_peers_worsens_health() -> None:
@@ -202,7 +197,7 @@ def test_silence_of_all_peers_worsens_health() -> None:
     assert lonely.run(1000.0) is not None
     assert lonely.failure_detector.health == SILENCE_HEALTH_MAX
     assert DEAD_BEFORE_S < lonely.now - began < 2 * DEAD_BEFORE_S, (
-        "or they are dead, all of them (seed 1179 of `swarm`)"
+        "all peers may be dead instead (seed 1179 of `swarm`)"
     )
 
 
@@ -217,13 +212,11 @@ def test_suspected_peer_can_refute() -> None:
     assert near.run(near.now + LAPTOP.suspect_s / 2) is None
     link.last_frame_at = near.now
     assert not near.failure_detector.suspected(link)
-    assert near.run(near.now + LAPTOP.ping_interval_s) is None, "it is asked again, from the start"
+    assert near.run(near.now + LAPTOP.ping_interval_s) is None, "probing starts over"
 
 
 def test_suspected_peer_is_replaced_only_when_needed() -> None:
-    """Of five, one silent peer is waited for; with three silent, a known contact is dialed long
-    before any of them is dead.
-    """
+    """With one of five peers silent, the node waits. With three, it dials a contact early."""
     for silent, sought in (((1,), False), ((1, 2, 3), True)):
         bench = Bench(contacts=[8])
         bench.do(DialFailed(identity(8).peer, (), "not yet"))
@@ -235,13 +228,13 @@ def test_suspected_peer_is_replaced_only_when_needed() -> None:
             for n in silent
         ):
             bench.tick(max(0.0, bench.core.deadline - bench.now))
-            dialed |= {one.peer for one in Bench.of(Dial, bench.last)}
+            dialed |= {dial.peer for dial in Bench.of(Dial, bench.last)}
             for number in {1, 2, 3, 4, 5}.difference(silent):
                 bench.say(number, Ping(1))
         effects = bench.wait(LAPTOP.suspect_s / 2)
-        assert len(bench.active) == 5, "nobody is dropped yet"
+        assert len(bench.active) == 5, "no peer is dropped yet"
         assert (
-            identity(8).peer in dialed | {one.peer for one in Bench.of(Dial, effects)}
+            identity(8).peer in dialed | {dial.peer for dial in Bench.of(Dial, effects)}
         ) == sought
 
 
@@ -273,7 +266,7 @@ def test_satellite_link_detects_real_deaths_but_no_false_ones() -> None:
 
 
 def gray(seed: int, hours: float) -> tuple[Overlay, set[int]]:
-    """A swarm of twenty, two of which stand still again and again."""
+    """Simulate a swarm of twenty in which two nodes stall repeatedly."""
     overlay = Overlay(20, seed)
     drawn = overlay.world.randomness("gray")
     stalled = set(drawn.sample(range(1, overlay.count), round(GRAY_SHARE * overlay.count)))
@@ -313,22 +306,20 @@ def test_stalling_nodes_declare_no_peer_dead(how: str, monkeypatch: pytest.Monke
         **facts,
     )
     if how == "as it is":
-        assert healthy == [], "who stands still must not blame the others"
+        assert healthy == [], "a stalling node must not blame its peers"
         assert overlay.alone() == []
 
 
 @pytest.mark.parametrize("shape", ["one_way", "bridge"])
 def test_indirect_pings_would_keep_useless_links(shape: str) -> None:
-    """Why there is no ping-req: whoever is given up can't be talked to, and that a third node can
-    is no use to the two of us.
-    """
+    """SWIM's ping-req is not used: a peer that only a third node can reach is still useless."""
     overlay = Overlay(10, seed=2)
     overlay.run(60)
     lift = overlay.rules.add(partition_of_shape(shape, list(range(10))))
     overlay.run(120)
     saved = [death for death in overlay.deaths if death.others_reach]
-    assert overlay.deaths, "they notice"
+    assert overlay.deaths, "the failure is detected"
     assert all(death.really == "healthy" for death in overlay.deaths)
     assert not any(overlay.talk(death.by, death.peer) for death in overlay.deaths)
-    assert bool(saved) == (shape == "bridge"), "one way, nobody gets an answer for us"
+    assert bool(saved) == (shape == "bridge"), "no indirect answer arrives over a one-way link"
     lift()

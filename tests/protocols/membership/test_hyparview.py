@@ -1,6 +1,4 @@
-"""Views, dials, probes and refusals: tables of events in and effects out, and small swarms in
-virtual time.
-"""
+"""HyParView's views, dials, pings and refusals, for a single core and for small swarms."""
 
 from __future__ import annotations
 
@@ -43,7 +41,7 @@ def hung_up(effects: list[fx.Effect]) -> set[bytes]:
 
 
 def overlay(swarm: Swarm) -> nx.DiGraph:
-    """Who has whom as an active peer, among those that aren't frozen."""
+    """Return the graph of active views among the nodes that are not frozen."""
     graph = nx.DiGraph()
     number = {identity(i).peer: i for i in swarm.cores}
     for i, core in swarm.cores.items():
@@ -63,8 +61,8 @@ def test_dialed_peer_without_hello_frees_its_dial_slot() -> None:
     bench.do(ev.Join((address(1),)))
     bench.up(1, dialed=True)
     assert identity(1).peer in hung_up(bench.wait(LAPTOP.hello_s_max + 0.1))
-    assert not dials(bench.down(1)), "it is left alone for a while"
-    assert dials(bench.wait(LAPTOP.redial_s_max)), "and asked again"
+    assert not dials(bench.down(1)), "the peer is in backoff"
+    assert dials(bench.wait(LAPTOP.redial_s_max)), "the peer is dialed again"
 
 
 def test_a_graylisted_seed_is_redialed_with_backoff_and_does_not_keep_a_dial() -> None:
@@ -73,12 +71,12 @@ def test_a_graylisted_seed_is_redialed_with_backoff_and_does_not_keep_a_dial() -
     bench.core._scores.penalize(identity(1).peer, 1e6, 0.0)
     for _ in range(6):
         asked = dials(bench.last) or dials(bench.wait(LAPTOP.redial_s_max))
-        assert asked, "seeds are asked for ever"
+        assert asked, "seeds are redialed indefinitely"
         assert identity(1).peer in hung_up(bench.up(1, dialed=True))
         assert not dials(bench.down(1)), "no busy loop"
 
 
-def test_joins_keep_every_address_of_a_seed_and_ignore_what_names_no_peer() -> None:
+def test_join_keeps_all_seed_addresses_and_ignores_those_without_a_peer_id() -> None:
     bench = Bench()
     bench.do(ev.DialFailed(None, ("/ip4/1.2.3.4/tcp/1",), "the core never asked for this"))
     other = address(1).replace("/sim/1", "/sim/99")
@@ -107,7 +105,7 @@ def test_links_over_the_limit_are_refused_without_state_and_dialed_ones_still_ge
         check_tables(bench.core)
     bench.do(ev.Join((address(100),)))
     assert identity(100).peer not in hung_up(bench.up(100, dialed=True)), (
-        "strangers can't shut us in"
+        "strangers cannot block outgoing dials"
     )
     bench.down(59)
     check_tables(bench.core)
@@ -125,13 +123,13 @@ def test_concurrent_shuffles_are_accepted_and_unsolicited_replies_are_limited() 
     for number in range(7, 11):
         bench.say(1, Shuffle((contact(number),), reply=True))
     assert bench.score(1) == 0
-    known = {one.peer for one in bench.core.status(bench.now).known}
+    known = {known_peer.peer for known_peer in bench.core.status(bench.now).known}
     assert [identity(number).peer in known for number in range(7, 11)] == [
         True,
         True,
         True,
         False,
-    ], "two were asked for"
+    ], "two replies were requested"
 
 
 def test_shuffles_that_come_too_often_are_not_answered() -> None:
@@ -141,28 +139,25 @@ def test_shuffles_that_come_too_often_are_not_answered() -> None:
     for _ in range(100):
         bench.say(1, Shuffle((), reply=False), after=0.05)
         answers += sum(isinstance(m, Shuffle) for m in bench.said(1))
-    assert 1 <= answers <= 5, "six bytes must not buy eight KiB, a hundred times a second"
+    assert 1 <= answers <= 5, "a 6-byte request must not trigger 8 KiB a hundred times per second"
 
 
 def test_repeated_neighbor_requests_get_contacts_at_a_limited_rate() -> None:
     bench = Bench()
     bench.befriend(1, 2, 3, 4, 5)
     bench.open(6)
-    told = 0
+    replies = 0
     for _ in range(100):
         bench.say(6, Neighbor(urgent=False, newcomer=False), after=0.05)
-        told += sum(isinstance(m, Shuffle) for m in bench.said(6))
-    assert 1 <= told <= 3
+        replies += sum(isinstance(m, Shuffle) for m in bench.said(6))
+    assert 1 <= replies <= 3
 
 
 @pytest.mark.parametrize("up", [True, False])
 def test_dials_match_the_missing_peers_and_overlap_slow_ones(
     up: bool,
 ) -> None:
-    """Others dial it too, and whoever is one too many is pushed out again.
-
-    A dial to nowhere takes a driver 20 s.
-    """
+    """Surplus peers would be evicted again, but a dial to a dead address takes 20 s."""
     bench = Bench(contacts=range(1, 9))
     first = [dial.peer for dial in dials(bench.tick())]
     assert len(first) == LAPTOP.active_view_min
@@ -177,7 +172,7 @@ def test_shuffles_with_new_peers_are_limited_on_slow_links(trip_s: float, asked:
     bench = Bench()
     bench.befriend(1)
     bench.tick(LAPTOP.ping_interval_s)
-    (ping,) = [one for one in bench.said(1) if isinstance(one, Ping)]
+    (ping,) = [message for message in bench.said(1) if isinstance(message, Ping)]
     bench.wait(trip_s)
     bench.say(1, Pong(ping.token))
     before = len(bench.all)
@@ -187,10 +182,10 @@ def test_shuffles_with_new_peers_are_limited_on_slow_links(trip_s: float, asked:
     assert (
         len(
             [
-                one
+                message
                 for number in (2, 3)
-                for one in bench.said(number, bench.all[before:])
-                if isinstance(one, Shuffle)
+                for message in bench.said(number, bench.all[before:])
+                if isinstance(message, Shuffle)
             ]
         )
         == asked
@@ -205,10 +200,10 @@ def test_address_change_reaches_active_peers() -> None:
     )
     bench.do(ev.Reachable(through_a_relay))
     for number in (1, 2):
-        (told,) = bench.said(number)
-        assert isinstance(told, Shuffle)
-        assert Contact(identity(0).peer, through_a_relay) in told.contacts
-    assert not bench.do(ev.Reachable(through_a_relay)), "that is no news"
+        (message,) = bench.said(number)
+        assert isinstance(message, Shuffle)
+        assert Contact(identity(0).peer, through_a_relay) in message.contacts
+    assert not bench.do(ev.Reachable(through_a_relay)), "an unchanged address is not announced"
     moved = Contact(identity(1).peer, ("/ip4/192.0.2.1/tcp/1",))
     bench.say(1, Shuffle((moved,), reply=True))
     assert bench.score(1) == 0
@@ -224,8 +219,8 @@ def test_reported_address_does_not_replace_a_working_one() -> None:
     assert contact(5) in bench.core.status(bench.now).known
 
 
-def test_an_honest_relay_of_introductions_is_never_taken_for_a_flood() -> None:
-    """Many attackers at once must not make us talk to our friends faster than these allow."""
+def test_forwarded_joins_stay_within_peers_rate_limits() -> None:
+    """Many attackers together must not push a node over its peers' rate limits."""
     bench = Bench()
     bench.befriend(1)
     attackers = range(10, 30)
@@ -247,7 +242,7 @@ def test_health_recovers_without_pings_on_busy_links() -> None:
         bench.tick(max(0.0, bench.core.deadline - bench.now) + 2 * LAPTOP.late_tick_s)
         bench.say(1, Pong(1))
     slow = bench.core.status(bench.now).health
-    assert slow > 3, "late timers say that we are slow"
+    assert slow > 3, "late timers indicate a slow node"
     for _ in range(800):
         bench.say(1, Pong(1), after=0.5)
         if bench.core.deadline <= bench.now:
@@ -266,7 +261,7 @@ def test_silent_peer_is_pinged_evicted_and_replaced() -> None:
         for number in (2, 3, 4, 5):
             bench.say(number, Ping(1))
     bound = LAPTOP.measure_s + LAPTOP.ping_timeout_s * LAPTOP.ping_retries_max + LAPTOP.suspect_s
-    assert bench.now <= bound + 0.01, "others were heard meanwhile, so it isn't us who are slow"
+    assert bench.now <= bound + 0.01, "other peers answered, so this node is healthy"
     assert (
         len([m for m in bench.said(1, effects) if isinstance(m, Ping)])
         == LAPTOP.ping_retries_max + 1
@@ -274,7 +269,7 @@ def test_silent_peer_is_pinged_evicted_and_replaced() -> None:
     assert dials(bench.all) == [fx.Dial(identity(6).peer, (address(6),))]
 
 
-def test_a_node_that_is_slow_itself_gives_a_silent_peer_more_time() -> None:
+def test_slow_node_waits_longer_for_a_silent_peer() -> None:
     took = []
     for late in (0, 6):
         bench = Bench()
@@ -317,8 +312,8 @@ def test_bye_closes_the_link_and_sets_the_backoff(reason: CloseReason) -> None:
     assert (fx.ReportKind.REFUSED in reports) == (reason in (*REFUSALS, CloseReason.FAULT))
     known = contact(1) in bench.core.status(bench.now).known
     assert known == (reason not in (*REFUSALS, CloseReason.LEAVING))
-    assert not bench.say(1, Ping(1)), "a closing link isn't listened to"
-    assert not dials(bench.down(1)), "others first"
+    assert not bench.say(1, Ping(1)), "a closing link is ignored"
+    assert not dials(bench.down(1)), "other contacts are dialed first"
 
 
 @pytest.mark.parametrize(("swarm", "schema"), [("another", SCHEMA), (SWARM, b"another schema!!")])
@@ -329,30 +324,30 @@ def test_nodes_of_different_swarms_refuse_each_other_once(swarm: str, schema: by
     world.trace = []
     world.run(LAPTOP.refused_s - 1)
     for number in cores:
-        told = [
+        reports = [
             e
             for _, i, e in world.trace
             if i == number and isinstance(e, fx.Report) and e.kind is fx.ReportKind.REFUSED
         ]
-        assert len(told) == 1, "one sentence on each side"
+        assert len(reports) == 1, "each side reports the refusal once"
     assert world.counts["Dial"] == 1
     world.run(LAPTOP.redial_s_max)
-    assert world.counts["Dial"] == 2, "but not for ever: people fix their configs"
+    assert world.counts["Dial"] == 2, "the backoff expires, since users fix their configs"
 
 
 def test_encoding_mismatch_is_reported_on_both_sides() -> None:
-    """Only digests travel, and these say enough."""
+    """The digests in the hello suffice to identify the cause."""
     world = Swarm({0: make_core(0), 1: make_core(1, schema=with_encoding(SCHEMA, "bf16"))})
     world.at(0.0, 1, ev.Join((address(0),)))
     world.trace = []
     world.run(10)
-    said = {
+    reported = {
         i: e.text
         for _, i, e in world.trace
         if isinstance(e, fx.Report) and e.kind is fx.ReportKind.REFUSED
     }
-    assert "'bf16', ours is 'plain'; set the same `encoding`" in said[0]
-    assert "'plain', ours is 'bf16'; set the same `encoding`" in said[1]
+    assert "'bf16', ours is 'plain'; set the same `encoding`" in reported[0]
+    assert "'plain', ours is 'bf16'; set the same `encoding`" in reported[1]
 
 
 def test_backoff_grows_unless_the_node_is_alone() -> None:
@@ -386,7 +381,9 @@ def test_seeds_are_redialed_indefinitely() -> None:
     gaps = [b - a for a, b in pairwise(asked)]
     assert max(gaps) <= LAPTOP.redial_alone_s_max + 0.001
     assert min(gaps[20:]) >= LAPTOP.redial_alone_s_max / 2
-    assert not any(d.peer == identity(0).peer for d in dials(bench.all)), "never ourselves"
+    assert not any(d.peer == identity(0).peer for d in dials(bench.all)), (
+        "a node never dials itself"
+    )
 
 
 def test_fixed_neighbors_are_the_whole_active_view() -> None:
@@ -428,13 +425,13 @@ def test_full_view_declines_all_but_urgent_requests() -> None:
     bench.open(6)
     bench.say(6, Neighbor(urgent=False, newcomer=False))
     assert [m for m in bench.said(6) if not isinstance(m, Shuffle)] == [NeighborReply(False)]
-    assert any(isinstance(m, Shuffle) for m in bench.said(6)), "but tells of others"
+    assert any(isinstance(m, Shuffle) for m in bench.said(6)), "the refusal includes other contacts"
     effects = bench.say(6, Neighbor(urgent=True, newcomer=False))
     assert NeighborReply(True) in bench.said(6)
     assert len(bench.active) == 5
     assert len(hung_up(effects)) == 1
     bench.say(6, NeighborReply(True))
-    assert bench.score(6) == PENALTY_DUPLICATE, "nobody asked"
+    assert bench.score(6) == PENALTY_DUPLICATE, "the reply was not requested"
 
 
 def test_urgent_strangers_cannot_eclipse_a_node() -> None:
@@ -444,7 +441,7 @@ def test_urgent_strangers_cannot_eclipse_a_node() -> None:
     for number in range(100, 120):
         bench.open(number)
         bench.say(number, Neighbor(urgent=True, newcomer=True))
-        assert identity(number).peer in bench.active, "the lonely are let in"
+        assert identity(number).peer in bench.active, "isolated nodes are accepted"
     assert len(bench.active & {identity(n).peer for n in friends}) == LAPTOP.active_view_min
 
 
@@ -459,7 +456,7 @@ def test_idle_links_are_closed() -> None:
 
 
 def newcomers(count: int, train: bool = False) -> Swarm:
-    """A swarm in which everybody is told of node 0 only."""
+    """Return a swarm in which node 0 is every node's only seed."""
     cores: dict[int, Core] = {i: make_core(i) for i in range(count)}
     swarm = Swarm(cores, train=train)
     for i in range(1, count):
@@ -481,7 +478,7 @@ def test_one_contact_suffices_to_join_and_dead_peers_are_replaced() -> None:
     frozen = {identity(i).peer for i in swarm.frozen}
     for i in graph:
         assert not frozen & {p.peer for p in swarm.cores[i].status(swarm.now).peers if p.active}, (
-            "the frozen are noticed"
+            "frozen nodes are detected"
         )
     assert nx.is_weakly_connected(graph)
     assert min(degree for _, degree in graph.out_degree()) >= 1
@@ -516,5 +513,5 @@ def test_leaving_sends_bye_and_nothing_after_it() -> None:
     assert {m.reason for m in (bench.up(3), bench.said(3))[1] if isinstance(m, Bye)} == {
         CloseReason.LEAVING
     }
-    assert not bench.raw(3, b"\x01\x01"), "not even to be blamed"
+    assert not bench.raw(3, b"\x01\x01"), "not even a penalty is reported"
     assert not bench.hello(3)

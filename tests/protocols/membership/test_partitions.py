@@ -1,9 +1,8 @@
-"""Swarms that fall apart come together again, whatever the shape and however long: a promise,
-counted over shapes and seeds.
+"""Partitioned swarms heal, whatever the shape and duration of the partition.
 
-The parts learn of nothing: links fall silent, dials come to nothing, and what a node knows is what
-it remembers. Short forms by default; `P2PNODE_PARTITION_SEEDS` (of each shape and span) and
-`P2PNODE_PARTITION_SPANS` (seconds, as "10,300,3600,86400") run more.
+Nodes are not notified of a partition: links fall silent and dials time out. For longer runs, set
+`P2PNODE_PARTITION_SEEDS` (seeds per shape and duration) and `P2PNODE_PARTITION_SPANS` (durations in
+seconds, such as "10,300,3600,86400").
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ SEEDS = int(os.environ.get("P2PNODE_PARTITION_SEEDS", "1"))
 SPANS = [float(span) for span in os.environ.get("P2PNODE_PARTITION_SPANS", "40,120").split(",")]
 NODES = int(os.environ.get("P2PNODE_PARTITION_NODES", "12"))
 SETTLE_S = 60.0  # before anything goes wrong
-TOGETHER_S = 2 * LAPTOP.shuffle_s  # within which the overlay has to be one again
+TOGETHER_S = 2 * LAPTOP.shuffle_s  # The overlay must be connected again within this time.
 STEP_S = 0.5
 FLAP_S = 10.0
 
@@ -41,7 +40,7 @@ def whole(overlay: Overlay) -> bool:
 
 
 def together_s(overlay: Overlay, at_most_s: float = 300.0) -> float:
-    """How long until the overlay is one; infinite when it takes longer than `at_most_s`."""
+    """Return the time until the overlay is connected, or infinity after `at_most_s`."""
     began = overlay.world.now
     while not whole(overlay):
         if overlay.world.now - began >= at_most_s:
@@ -51,9 +50,7 @@ def together_s(overlay: Overlay, at_most_s: float = 300.0) -> float:
 
 
 def fall_apart(overlay: Overlay, shape: str, span_s: float) -> None:
-    """The overlay is in parts of `shape` for so long; they can reach each other again when this
-    returns.
-    """
+    """Partition the overlay into `shape` for the given time, then restore the network."""
     order = list(range(overlay.count))
     overlay.world.randomness("parts").shuffle(order)
     end = overlay.world.now + span_s
@@ -66,7 +63,7 @@ def fall_apart(overlay: Overlay, shape: str, span_s: float) -> None:
 
 
 def healings_s(span_s: float, seed: int) -> dict[tuple[str, int], float]:
-    """A swarm that falls apart in every shape, one after the other; how long each took to heal."""
+    """Partition a swarm into each shape in turn, and return the times that it took to heal."""
     overlay = Overlay(NODES, seed)
     took = {}
     overlay.run(SETTLE_S)
@@ -105,8 +102,9 @@ def test_partitions_of_any_shape_heal_within_two_shuffle_intervals(span_s: float
 
 
 def links_across_halves(seed: int) -> int:
-    """Between the halves of eight nodes with three places each, a minute after they could meet
-    again.
+    """Count the links between two halves, a minute after a partition ends.
+
+    The swarm has eight nodes with three active slots each.
     """
     overlay = Overlay(8, seed, limits=replace(LAPTOP, active_view_min=3, active_view_max=3))
     overlay.run(SETTLE_S)
@@ -118,22 +116,23 @@ def links_across_halves(seed: int) -> int:
     lift()
     assert together_s(overlay) <= TOGETHER_S
     overlay.run(60)
-    return sum((one in half) != (other in half) for one, other in overlay.edges())
+    return sum((node in half) != (other in half) for node, other in overlay.edges())
 
 
 @pytest.mark.long
-def test_halves_whose_views_are_full_look_for_each_other() -> None:
-    """Nobody is missing on either side, and who doesn't look stays apart for ever."""
+def test_halves_with_full_views_reconnect() -> None:
+    """Neither half has a free slot, so without periodic redials they would stay apart forever."""
     across = [links_across_halves(seed) for seed in range(24)]
     assert sum(across) / len(across) >= 3, (
-        "one link is luck, several are an overlay: 3.7 in the mean of 120 seeds"
+        "a single link would be luck; the mean over 120 seeds is 3.7"
     )
 
 
 @pytest.mark.parametrize("count", [12, pytest.param(50, marks=pytest.mark.long)])
 def test_stable_swarm_rarely_dials(count: int) -> None:
-    """Each eviction once made two nodes dial urgently, which evicted two more: about one dial a
-    node and second, for ever.
+    """Regression test: each eviction caused two urgent dials, which evicted two more peers.
+
+    That sustained about one dial per node and second.
     """
     overlay = Overlay(count, seed=0)
     overlay.run(SETTLE_S)
@@ -158,7 +157,7 @@ def test_a_bridge_keeps_both_sides_in_one_overlay_or_finds_them_again() -> None:
     assert together_s(overlay) <= TOGETHER_S
 
 
-def test_a_swarm_whose_bootstrap_is_dead_heals_all_the_same() -> None:
+def test_partition_heals_without_the_bootstrap_node() -> None:
     overlay = Overlay(10, seed=5)
     overlay.run(SETTLE_S)
     overlay.vanish(0)
@@ -184,7 +183,7 @@ def test_node_with_a_new_address_rejoins_through_saved_contacts() -> None:
 
 
 def test_two_full_overlays_merge_after_one_introduction() -> None:
-    """As when multicast DNS hears them at last: a seed is dialed though nobody is missing."""
+    """A late seed, such as one from multicast DNS, is dialed even if the view is full."""
     overlay = Overlay(
         16, seed=7, bootstraps=0, contacts=lambda index: {0 if index < 8 else 8} - {index}
     )
@@ -211,7 +210,7 @@ def test_a_link_that_dies_before_its_hello_does_not_end_the_search() -> None:
     bench.do(Join((address(9),)))
     for _ in range(3):
         dialed: list[Dial] = []
-        while identity(9).peer not in {one.peer for one in dialed}:
+        while identity(9).peer not in {dial.peer for dial in dialed}:
             assert bench.now < 600
             dialed = Bench.of(Dial, bench.tick(max(0.0, bench.core.deadline - bench.now)))
             for number in (1, 2, 3):
@@ -221,7 +220,7 @@ def test_a_link_that_dies_before_its_hello_does_not_end_the_search() -> None:
         bench.down(9)
 
 
-# --- the room of the lost -------------------------------------------------------------------------
+# --- the table of lost peers ----------------------------------------------------------------------
 
 
 def rooms() -> tuple[AddressBook, DialBackoff]:
@@ -232,17 +231,19 @@ def rooms() -> tuple[AddressBook, DialBackoff]:
 def test_live_contacts_do_not_evict_lost_peers() -> None:
     contacts, dialer = rooms()
     lost = [contact(number) for number in range(1, 6)]
-    for one in lost:
-        contacts.on_active(one.peer)
-        contacts.add_lost_peer(one, 0.0)
-        dialer.failed(one.peer, 0.0)
+    for lost_contact in lost:
+        contacts.on_active(lost_contact.peer)
+        contacts.add_lost_peer(lost_contact, 0.0)
+        dialer.failed(lost_contact.peer, 0.0)
     for number in range(100, 1000):
         contacts.add_unverified(contact(number), 1.0)
-    assert not any(one.peer in contacts.passive for one in lost)
+    assert not any(lost_contact.peer in contacts.passive for lost_contact in lost)
     tried = {contacts.next_lost_peer({}, 2.0) for _ in range(50)}
-    assert tried == {one.peer for one in lost}
-    assert set(lost) <= set(contacts.known), "over a restart too"
-    assert contacts.next_lost_peer({}, 1.0 + LAPTOP.lost_s_max) is None, "not for ever"
+    assert tried == {lost_contact.peer for lost_contact in lost}
+    assert set(lost) <= set(contacts.known), "lost peers survive a restart"
+    assert contacts.next_lost_peer({}, 1.0 + LAPTOP.lost_s_max) is None, (
+        "lost peers eventually expire"
+    )
 
 
 def test_strangers_never_enter_the_lost_table() -> None:
@@ -266,7 +267,7 @@ def test_mass_failure_keeps_some_early_lost_peers() -> None:
         kept += sum(
             contact(number).peer in contacts.lost for number in range(1, LAPTOP.lost_max + 1)
         )
-    assert 20 <= kept <= 120, "a tenth each, about: 64"
+    assert 20 <= kept <= 120, "each survives with a chance of about a tenth, so 64 are expected"
 
 
 def test_lost_peer_is_dialed_at_old_and_reported_addresses() -> None:

@@ -1,4 +1,4 @@
-"""Penalty points: added, forgotten slowly, remembered across links, bounded."""
+"""Penalty points accumulate, decay slowly, outlive links, and take bounded memory."""
 
 from __future__ import annotations
 
@@ -55,10 +55,10 @@ def test_bounded_table_keeps_the_highest_scores() -> None:
     assert scores.graylisted(A, 0.0)
     for number in range(2000, 2011):
         scores.penalize(identity(number).peer, 5.0, 100 * LAPTOP.penalty_half_life_s)
-    assert scores.points(A, 0.0) == 0.0, "whoever is as good as new is forgotten"
+    assert scores.points(A, 0.0) == 0.0, "fully decayed scores are evicted"
 
 
-def test_points_outlive_the_link_and_the_graylisted_are_not_let_in() -> None:
+def test_points_outlive_the_link_and_graylisted_peers_are_refused() -> None:
     bench = Bench()
     for _ in range(2):
         bench.open(1)
@@ -70,7 +70,7 @@ def test_points_outlive_the_link_and_the_graylisted_are_not_let_in() -> None:
     assert A in {h.peer for h in Bench.of(fx.Hangup, effects)}
     faults = [r for r in Bench.of(fx.Report, effects) if r.kind is fx.ReportKind.PEER_FAULT]
     assert [(r.peer, r.penalty) for r in faults] == [(A, PENALTY_MALFORMED)]
-    assert not bench.raw(1, b"junk"), "nobody listens any more"
+    assert not bench.raw(1, b"junk"), "the peer's frames are ignored"
     bench.down(1)
     bench.up(1)
     assert A in {h.peer for h in Bench.of(fx.Hangup, bench.last)}
@@ -82,18 +82,14 @@ def test_points_outlive_the_link_and_the_graylisted_are_not_let_in() -> None:
 
 @pytest.mark.parametrize("penalty", [PENALTY_SIGNATURE, PENALTY_EQUIVOCATED, PENALTY_FORK])
 def test_forgery_and_equivocation_graylist_for_minutes(penalty: float) -> None:
-    """Points fall from the moment on in which they are given: those that only reach the line keep
-    nobody out.
-    """
+    """Points decay at once, so a penalty that only reached the threshold would have no effect."""
     scores = PeerScores(LAPTOP)
     scores.penalize(A, penalty, 0.0)
     assert scores.graylisted(A, 0.9 * LAPTOP.penalty_half_life_s)
 
 
 def test_long_fault_reason_is_truncated_to_a_valid_bye() -> None:
-    """A reason may name a layer of the user's model, and a peer would blame us for a frame beyond
-    its limits.
-    """
+    """A reason may contain a long layer name, and the peer would penalize an oversized frame."""
     bench = Bench()
     bench.befriend(1)
     turn = Turn(bench.now)
@@ -125,7 +121,7 @@ def test_early_message_and_second_hello_are_penalized() -> None:
     assert list(bench.core.status(0).faults.values()) == [1, 1]
 
 
-def test_a_flood_is_penalised_and_an_honest_burst_is_not() -> None:
+def test_flood_is_penalized_but_honest_burst_is_not() -> None:
     bench = Bench()
     bench.open(1)
     bench.befriend(2)
@@ -183,7 +179,7 @@ def test_inconsistent_limits_are_rejected() -> None:
 
 
 class Stuttering(Swarm):
-    """Two frames of five arrive twice, the second time up to two seconds later."""
+    """Duplicates two of five frames, with a delay of up to two seconds."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -199,12 +195,12 @@ class Stuttering(Swarm):
 
 @pytest.mark.long
 def test_duplicated_frames_disconnect_no_peer() -> None:
-    """Hellos, answers, offers and chunks: in a minute not a fifth of the points with which a node
-    is hung up on.
-    """
+    """A minute of duplicated traffic earns less than a fifth of the graylist threshold."""
     swarm = Stuttering({number: make_core(number, contacts=range(4)) for number in range(4)})
     swarm.run(60)
-    worst = max(one.score for core in swarm.cores.values() for one in core.status(swarm.now).peers)
+    worst = max(
+        peer.score for core in swarm.cores.values() for peer in core.status(swarm.now).peers
+    )
     faults = Counter[str]()
     for core in swarm.cores.values():
         faults.update(core.status(swarm.now).faults)

@@ -1,6 +1,4 @@
-"""Who is a member: what follows from admission records and bans, whatever the order in which they
-come.
-"""
+"""Membership follows from admission records and bans, in whatever order they arrive."""
 
 from __future__ import annotations
 
@@ -41,32 +39,32 @@ SEEDS = dict[bytes, bytes]()  # of all invitations, by their keys
 
 
 def invitation(by: Identity, uses: int, number: int = 0, expires: int = EXPIRY_MAX) -> Invite:
-    """One that a node has signed."""
+    """Return an invitation signed by a node."""
     seed = by.peer + number.to_bytes(4, "big")
-    one = sign_invite(by, SWARM_ID, seed, uses, expires)
-    SEEDS[one.key] = seed
-    return one
+    signed_invite = sign_invite(by, SWARM_ID, seed, uses, expires)
+    SEEDS[signed_invite.key] = seed
+    return signed_invite
 
 
 def ticket(member: PeerId, invite: Invite, by: Identity) -> bytes:
-    """The proof for `by` that somebody has an invitation."""
+    """Return the proof, for `by`, that a peer holds an invitation."""
     return sign_ticket(SEEDS[invite.key], SWARM_ID, member, by.peer)
 
 
 def admission(
     member: PeerId, invite: Invite, by: Identity, at: int, proof: bytes | None = None
 ) -> SignedRecord:
-    """The record that `by` has let somebody in."""
-    said = Admission(
+    """Return the record that `by` has admitted a peer."""
+    content = Admission(
         member, invite, by.peer, at, ticket(member, invite, by) if proof is None else proof
     )
-    return sign_record(by, ADMISSION, SWARM_ID, said)
+    return sign_record(by, ADMISSION, SWARM_ID, content)
 
 
 def ban_record(by: int, *members: int) -> list[SignedRecord]:
-    """Bans that keep nobody."""
-    said = [Ban(identity(member).peer, identity(by).peer, b"", b"", b"") for member in members]
-    return [sign_record(identity(by), BAN, SWARM_ID, one) for one in said]
+    """Return bans that keep none of the banned members' invitees."""
+    contents = [Ban(identity(member).peer, identity(by).peer, b"", b"", b"") for member in members]
+    return [sign_record(identity(by), BAN, SWARM_ID, content) for content in contents]
 
 
 class Swarm:
@@ -118,10 +116,10 @@ def test_members_are_the_creator_and_invited_peers() -> None:
     invite = swarm.invite(0)
     assert swarm.admit(1, invite)
     assert not swarm.admit(1, invite), "it is a member"
-    assert swarm.admit(2, invite, by=1), "any member lets others in"
+    assert swarm.admit(2, invite, by=1), "any member can admit others"
     assert swarm.admit(3, swarm.invite(2), by=1)
     assert swarm.members == {0, 1, 2, 3}
-    assert not swarm.admit(4, swarm.invite(9)), "a stranger invites nobody"
+    assert not swarm.admit(4, swarm.invite(9)), "a stranger cannot invite"
     assert not swarm.admit(4, invite, by=9)
     assert identity(4).peer not in swarm.roster
     assert swarm.roster.members[identity(3).peer].invite.by == identity(2).peer
@@ -133,7 +131,7 @@ def test_invitation_uses_include_indirect_invitees() -> None:
     assert swarm.admit(1, invite)
     wide = swarm.invite(1, uses=1000)
     assert all(swarm.admit(member, wide, by=1) for member in (2, 3))
-    assert not swarm.admit(4, wide, by=1), "whatever it says itself"
+    assert not swarm.admit(4, wide, by=1), "the invitation's own limit does not override this"
     assert not swarm.admit(4, invite)
     assert swarm.admit(4, swarm.invite(0))
 
@@ -177,12 +175,12 @@ def test_senior_member_wins_a_mutual_ban() -> None:
     for first, second in ((1, 2), (2, 1)):
         swarm = Swarm()
         apart = Swarm()
-        for one in (swarm, apart):
-            one.admit(1, one.invite(0), at=10)
-            one.admit(2, one.invite(0), at=20)
+        for view in (swarm, apart):
+            view.admit(1, view.invite(0), at=10)
+            view.admit(2, view.invite(0), at=20)
         swarm.ban(first, second)
         apart.ban(second, first)
-        assert apart.members == {0, second}, "as long as it hasn't heard of the other ban"
+        assert apart.members == {0, second}, "until it receives the other ban"
         for kind, record in apart.records:
             swarm.roster.add(kind, [record])
         assert swarm.members == {0, 1}
@@ -207,7 +205,7 @@ def test_ban_keeps_listed_members_and_voids_backdated_admissions() -> None:
     assert swarm.members == {0, 2}
     swarm.put(ADMISSION, admission(identity(3).peer, invite, identity(1), 15))
     assert swarm.members == {0, 2}
-    assert swarm.admit(3, swarm.invite(0)), "by an invitation of somebody else"
+    assert swarm.admit(3, swarm.invite(0)), "admitted by another member's invitation"
     assert swarm.members == {0, 2, 3}
 
 
@@ -251,7 +249,7 @@ def test_displaced_member_returns_when_the_sybils_sponsor_is_banned() -> None:
     swarm.admit(3, invite, by=2)
     for name in (30, 31, 32):
         swarm.put(ADMISSION, admission(identity(name).peer, invite, identity(1), 101))
-    assert 3 not in swarm.members, "the member that let it in came later"
+    assert 3 not in swarm.members, "its sponsor joined later"
     swarm.ban(0, 1, 30, 31, 32)
     assert swarm.members == {0, 2, 3}
 
@@ -277,8 +275,8 @@ def test_effective_bans_are_kept_before_bans_of_unknown_peers() -> None:
     swarm.ban(0, *range(21, 41))
     for by in range(1, 21):
         nobodies = [Identity(bytes([7, number, by, 0]) * 8).peer for number in range(14)]
-        said = [Ban(peer, identity(by).peer, b"", b"", b"") for peer in nobodies]
-        swarm.put(BAN, *(sign_record(identity(by), BAN, SWARM_ID, one) for one in said))
+        contents = [Ban(peer, identity(by).peer, b"", b"", b"") for peer in nobodies]
+        swarm.put(BAN, *(sign_record(identity(by), BAN, SWARM_ID, content) for content in contents))
     assert swarm.members == {*range(21)}
     swarm.ban(0, *range(1, 21))
     assert swarm.members == {0}
@@ -311,7 +309,7 @@ def test_ban_limits_the_valid_entries_of_each_log() -> None:
     assert swarm.roster.end_of(log_id(peer, 5)) is None
     swarm.ban(0, 1, ends={5: 40, 6: 7})
     assert [swarm.roster.end_of(log_id(peer, start)) for start in (4, 5, 6, 7)] == [0, 40, 7, 0]
-    assert swarm.roster.end_of(log_id(identity(9).peer, 5)) == 0, "of somebody whom nobody let in"
+    assert swarm.roster.end_of(log_id(identity(9).peer, 5)) == 0, "the author was never admitted"
 
 
 def test_latest_renewal_wins_in_any_order() -> None:
@@ -322,7 +320,7 @@ def test_latest_renewal_wins_in_any_order() -> None:
     )
     for record in (old, new, old):
         swarm.put(RecordKind.RENEWAL, record)
-    assert [one.invitation for one in swarm.roster.renewals] == ["new"]
+    assert [renewal.invitation for renewal in swarm.roster.renewals] == ["new"]
     swarm.ban(0, 1)
     assert not swarm.roster.renewals
 
@@ -376,7 +374,9 @@ def test_a_false_record_is_refused(how: str) -> None:
     good = admission(identity(3).peer, invite, CREATOR, at)
     fresh, fault = swarm.roster.add(ADMISSION, [good, bad, record])
     assert fault is not None
-    assert [said.member for _, said in fresh] == [identity(3).peer], "what came before it counts"
+    assert [content.member for _, content in fresh] == [identity(3).peer], (
+        "earlier records are kept"
+    )
 
 
 def test_the_tables_are_bounded() -> None:
@@ -389,12 +389,12 @@ def test_the_tables_are_bounded() -> None:
     assert len(known.members) <= small.roster_max
     assert sum(map(len, known.banned.values())) <= small.bans_max
     strangers = [Identity(bytes([9, number]) * 16) for number in range(100)]
-    for one in strangers:
-        known.add(ADMISSION, [admission(one.peer, invitation(one, 5), identity(50), 1)])
+    for stranger in strangers:
+        known.add(ADMISSION, [admission(stranger.peer, invitation(stranger, 5), identity(50), 1)])
     assert len(known.members) <= small.roster_max
 
 
-def test_in_an_open_swarm_everybody_counts() -> None:
+def test_every_author_counts_in_an_open_swarm() -> None:
     roster = Roster()
     assert roster.is_open
     assert identity(5).peer in roster

@@ -1,6 +1,4 @@
-"""A closed swarm: who learns of newcomers and bans, who must not, and what attackers can do with
-it.
-"""
+"""Admissions and bans reach the members of a closed swarm, and no other peer."""
 
 from __future__ import annotations
 
@@ -57,27 +55,27 @@ VICTIM = 9
 OUT = identity(VICTIM).peer
 
 
-def told(
+def sent_records(
     bench: Bench, number: int, kind: RecordKind, effects: list[fx.Effect] | None = None
 ) -> list[SignedRecord]:
     """Records sent to a node, in the last call by default."""
     return [
-        one
+        record
         for m in bench.said(number, effects)
         if isinstance(m, Records) and m.kind is kind
-        for one in m.records
+        for record in m.records
     ]
 
 
 def recorded(effects: list[fx.Effect]) -> list[tuple[PeerId, bool]]:
-    """Whom the records concern that are to be kept, and whether this node has made them."""
-    return [(one.content.member, one.by_us) for one in Bench.of(fx.StoreRecord, effects)]
+    """Return (member, signed locally) for each stored record."""
+    return [(stored.content.member, stored.by_us) for stored in Bench.of(fx.StoreRecord, effects)]
 
 
 def bench_with(
     *friends: int, members: tuple[int, ...] = (1, 2, 3, VICTIM), **options: object
 ) -> Bench:
-    """The creator, which knows these members, and has some of them as active peers."""
+    """Return a bench for the creator, with these members, some of which are active peers."""
     bench = Bench(roster=roster_of(*members), **options)
     bench.tick()
     bench.befriend(*friends)
@@ -94,27 +92,27 @@ def members_of(bench: Bench) -> set[PeerId]:
 def test_banned_peer_is_disconnected_and_the_ban_is_broadcast() -> None:
     bench = bench_with(1, 2, VICTIM)
     effects = bench.do(ev.BanPeers((OUT,), SECRET))
-    (record,) = told(bench, 1, BAN)
-    assert told(bench, 2, BAN) == [record]
+    (record,) = sent_records(bench, 1, BAN)
+    assert sent_records(bench, 2, BAN) == [record]
     assert SECRET in record.body
     assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, BANNED_TEXT)], (
-        "it learns no more than that"
+        "the banned peer receives nothing else"
     )
-    assert [one.peer for one in Bench.of(fx.Hangup, effects)] == [OUT]
+    assert [hangup.peer for hangup in Bench.of(fx.Hangup, effects)] == [OUT]
     assert recorded(effects) == [(OUT, True)]
     assert bench.core.status(0).banned == (OUT,)
     assert bench.score(VICTIM) == 0
     assert SECRET not in b"".join(
-        one.data for one in Bench.of(fx.Send, bench.all) if one.peer == OUT
+        send.data for send in Bench.of(fx.Send, bench.all) if send.peer == OUT
     )
 
 
-def test_several_are_banned_at_once() -> None:
+def test_several_members_can_be_banned_at_once() -> None:
     bench = bench_with(1, 2, 3)
     bench.do(ev.BanPeers((identity(2).peer, identity(3).peer), SECRET))
-    assert len(told(bench, 1, BAN)) == 2
-    assert not told(bench, 2, BAN)
-    assert not told(bench, 3, BAN)
+    assert len(sent_records(bench, 1, BAN)) == 2
+    assert not sent_records(bench, 2, BAN)
+    assert not sent_records(bench, 3, BAN)
     assert members_of(bench) == {identity(number).peer for number in (0, 1, VICTIM)}
 
 
@@ -123,8 +121,8 @@ def test_received_records_are_stored_and_forwarded_once() -> None:
     record = ban(VICTIM, by=1, secret=SECRET)
     effects = bench.say(1, Records(BAN, (record,), b""))
     assert recorded(effects) == [(OUT, False)]
-    assert told(bench, 2, BAN) == [record]
-    assert not told(bench, 1, BAN)
+    assert sent_records(bench, 2, BAN) == [record]
+    assert not sent_records(bench, 1, BAN)
     assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, BANNED_TEXT)]
     for number in (1, 2):
         assert not bench.say(number, Records(BAN, (record,), b""))
@@ -177,9 +175,9 @@ def test_allowed_peer_connects_but_its_models_are_ignored() -> None:
     assert bench.gossip.offers_known == bench.core.status(bench.now).fetches == 0
     bench.say(VICTIM, RecordVersionVector(BAN, b""))
     bench.say(1, Records(BAN, (ban(3, by=1),), b""))
-    assert not told(bench, VICTIM, BAN, bench.all), "nor does it learn a secret"
+    assert not sent_records(bench, VICTIM, BAN, bench.all), "nor does it learn a secret"
     bench.do(ev.BanPeers((OUT,), b"mine"))
-    assert OUT not in bench.active, "what a person said last counts"
+    assert OUT not in bench.active, "the user's latest decision applies"
 
 
 def test_the_secret_is_in_no_repr_and_no_report() -> None:
@@ -191,15 +189,17 @@ def test_the_secret_is_in_no_repr_and_no_report() -> None:
     kept = Bench.of(fx.StoreRecord, bench.all)
     reports = Bench.of(fx.Report, bench.all)
     assert len(kept) == 2
-    assert any(one.kind is fx.ReportKind.PEER_FAULT for one in reports)
+    assert any(report.kind is fx.ReportKind.PEER_FAULT for report in reports)
     shown = [event, good, Records(BAN, (good,), b""), *kept, *reports, bench.core.status(0)]
     assert not any(
-        text in repr(one) for one in shown for text in (SECRET.decode(), SECRET.hex(), repr(SECRET))
+        text in repr(item)
+        for item in shown
+        for text in (SECRET.decode(), SECRET.hex(), repr(SECRET))
     )
 
 
 def test_node_survives_its_own_ban() -> None:
-    """Nobody tells it, but for an attacker."""
+    """Only an attacker would send a node its own ban."""
     bench = Bench(roster=roster_of(1, 2))
     core = make_core(1, roster=roster_of(1, 2))
     bench.core = core
@@ -219,8 +219,8 @@ def test_admission_reaches_all_members() -> None:
     event = arrival(20, by=1, at=0)
     effects = bench.do(event)
     assert recorded(effects) == [(newcomer, True)]
-    (record,) = told(bench, 1, ADMISSION)
-    assert told(bench, 2, ADMISSION) == [record]
+    (record,) = sent_records(bench, 1, ADMISSION)
+    assert sent_records(bench, 2, ADMISSION) == [record]
     assert not bench.do(event), "once"
     other = bench_with(5, members=(1, 5))
     assert recorded(other.say(5, Records(ADMISSION, (record,), b""))) == [(newcomer, False)]
@@ -232,34 +232,34 @@ def test_link_with_an_uninvited_peer_is_closed() -> None:
     for number in (20, 21):
         bench.open(number)
         bench.say(number, Neighbor(urgent=True, newcomer=True))
-        assert {type(one) for one in bench.said(number, bench.all)} == {
+        assert {type(message) for message in bench.said(number, bench.all)} == {
             Hello,
             RecordVersionVector,
-        }, "it learns no more of us"
+        }, "the peer receives nothing else"
     assert bench.active == {identity(1).peer}
     bench.say(1, Records(ADMISSION, (admission(21, at=50),), b""))
-    assert identity(21).peer in bench.active, "as it has asked for"
+    assert identity(21).peer in bench.active, "the peer receives what it requested"
     bench.wait(LAPTOP.hello_s_max + 1)
     assert bench.said(20, bench.all)[-1] == Bye(CloseReason.FAULT, UNINVITED_TEXT)
 
 
 def test_uninvited_peer_receives_no_secret_before_its_admission() -> None:
-    """It may be somebody banned, under another name."""
+    """The peer may be a banned member with a new identity."""
     bench = bench_with(1)
     bench.open(20)
     bench.do(ev.BanPeers((OUT,), SECRET))
     bench.say(20, RecordVersionVector(BAN, b""))
-    assert not told(bench, 20, BAN, bench.all)
+    assert not sent_records(bench, 20, BAN, bench.all)
     bench.say(1, Records(ADMISSION, (admission(20, at=50),), b""))
-    assert len(told(bench, 20, BAN)) == 1
+    assert len(sent_records(bench, 20, BAN)) == 1
 
 
 def test_banned_senior_member_can_appeal() -> None:
     swarm = Swarm(
         {number: make_core(number, roster=roster_of(1, 2, 3)) for number in range(4)}, train=False
     )
-    for one, other in ((1, 0), (2, 0), (3, 0), (2, 1), (3, 1)):
-        swarm.at(0.0, one, ev.Join((address(other),)))
+    for first, other in ((1, 0), (2, 0), (3, 0), (2, 1), (3, 1)):
+        swarm.at(0.0, first, ev.Join((address(other),)))
     swarm.run(3)
     swarm.at(swarm.now, 2, ev.BanPeers((identity(1).peer,), SECRET))
     swarm.run(3)
@@ -269,12 +269,12 @@ def test_banned_senior_member_can_appeal() -> None:
     swarm.run(30)
     for number in (0, 1, 3):
         assert set(swarm.cores[number]._roster.roster.members) == {
-            identity(one).peer for one in (0, 1, 3)
+            identity(member).peer for member in (0, 1, 3)
         }
     assert identity(0).peer in swarm.cores[1]._membership.active
 
 
-# --- a swarm created again ------------------------------------------------------------------------
+# --- renewal --------------------------------------------------------------------------------------
 
 
 def test_renewal_reaches_all_but_the_excluded_members() -> None:
@@ -283,62 +283,68 @@ def test_renewal_reaches_all_but_the_excluded_members() -> None:
     bench.open(20)
     event = ev.Renew(secret, (identity(2).peer,), 1e9)
     bench.do(event)
-    assert [len(told(bench, number, RENEWAL)) for number in (1, 2, 20)] == [1, 0, 0], (
-        "nor somebody uninvited"
+    assert [len(sent_records(bench, number, RENEWAL)) for number in (1, 2, 20)] == [1, 0, 0], (
+        "an uninvited peer is excluded too"
     )
     bench.befriend(3)
     bench.say(3, RecordVersionVector(RENEWAL, b""))
-    assert len(told(bench, 3, RENEWAL)) == 1
+    assert len(sent_records(bench, 3, RENEWAL)) == 1
     bench.say(2, RecordVersionVector(RENEWAL, b""))
-    assert not told(bench, 2, RENEWAL)
+    assert not sent_records(bench, 2, RENEWAL)
     assert not any(
-        secret in repr(one)
-        for one in (event, *Bench.of(fx.StoreRecord, bench.all), bench.core._roster.roster.renewals)
+        secret in repr(item)
+        for item in (
+            event,
+            *Bench.of(fx.StoreRecord, bench.all),
+            bench.core._roster.roster.renewals,
+        )
     )
 
 
-# --- those who were away --------------------------------------------------------------------------
+# --- returning members ----------------------------------------------------------------------------
 
 
 def exchanged(its: Roster, others: Roster) -> list[Records]:
-    """Have nodes 0 and 1 meet, each with what it knows. Returns what they said."""
+    """Connect nodes 0 and 1, each with its own roster, and return the messages that they sent."""
     swarm = Swarm({0: make_core(0, roster=its), 1: make_core(1, roster=others)}, train=False)
     swarm.trace = []
     swarm.at(0.0, 1, ev.Join((address(0),)))
     swarm.run(5)
     assert not any("FAULT" in key for key in swarm.counts), swarm.counts
-    said = [decode(one.data, LAPTOP) for _, _, one in swarm.trace if isinstance(one, fx.Send)]
-    return [message for message in said if isinstance(message, Records)]
+    messages = [
+        decode(effect.data, LAPTOP) for _, _, effect in swarm.trace if isinstance(effect, fx.Send)
+    ]
+    return [message for message in messages if isinstance(message, Records)]
 
 
 def test_connecting_peers_reconcile_their_records() -> None:
-    one = roster_of(1, 2, 3)
+    first = roster_of(1, 2, 3)
     other = roster_of(1, 2)
-    one.add(BAN, [ban(2, by=1)])
+    first.add(BAN, [ban(2, by=1)])
     other.add(ADMISSION, [admission(number, at=number) for number in range(30, 33)])
-    said = exchanged(one, other)
-    assert one.members == other.members
-    assert one.banned == other.banned
-    assert set(one.members) == {identity(number).peer for number in (0, 1, 3, 30, 31, 32)}
-    assert sum(len(message.records) for message in said) == 5, "each record once"
+    messages = exchanged(first, other)
+    assert first.members == other.members
+    assert first.banned == other.banned
+    assert set(first.members) == {identity(number).peer for number in (0, 1, 3, 30, 31, 32)}
+    assert sum(len(message.records) for message in messages) == 5, "each record once"
 
 
 @pytest.mark.parametrize("count", [3 * RECORDS_MAX, LAPTOP.roster_max - 1])
 def test_new_member_learns_the_whole_roster_without_penalties(count: int) -> None:
     every = roster_of(*range(1, count + 1))
     newcomer = Roster(SWARM_ID)
-    said = exchanged(every, newcomer)
+    messages = exchanged(every, newcomer)
     assert newcomer.members == every.members
     assert len(every.members) == count + 1
-    assert sum(len(message.records) for message in said) == count + 1
-    assert len(said) > count / RECORDS_MAX
+    assert sum(len(message.records) for message in messages) == count + 1
+    assert len(messages) > count / RECORDS_MAX
 
 
 def test_a_link_is_given_all_records_once() -> None:
     bench = bench_with()
     bench.open(1)
     bench.say(1, RecordVersionVector(ADMISSION, b""))
-    assert len(told(bench, 1, ADMISSION)) == 5
+    assert len(sent_records(bench, 1, ADMISSION)) == 5
     keys = b"".join(bench.core._roster.roster.records_for(ADMISSION, identity(1).peer))
     for message in (RecordVersionVector(ADMISSION, b""), Records(ADMISSION, (), keys)):
         assert not bench.say(1, message)
@@ -355,7 +361,7 @@ def test_forged_record_is_penalized_and_earlier_records_are_kept() -> None:
     bench.say(1, Records(BAN, (good, replace(forged, signature=good.signature), late), b""))
     assert bench.score(1) == PENALTY_SIGNATURE
     assert bench.core.status(0).banned == (OUT,)
-    assert told(bench, 2, BAN) == [good]
+    assert sent_records(bench, 2, BAN) == [good]
 
 
 def test_flood_of_records_is_penalized() -> None:
@@ -411,7 +417,7 @@ def test_ban_reaches_absent_members_and_isolates_its_target() -> None:
         if node.core.status(42.0).banned == (victim,)
     ]
     assert knows == [number for number in sorted(nodes) if number not in (AWAY, BANNED)], (
-        "in seconds, but for who is away"
+        "the ban reaches all online members within seconds"
     )
     world.run(60.0)
     back()
@@ -424,5 +430,5 @@ def test_ban_reaches_absent_members_and_isolates_its_target() -> None:
     assert result.faults == {}
     for number, node in nodes.items():
         seen = node.core.status(150.0)
-        assert number == BANNED or victim not in {one.peer for one in seen.known}
+        assert number == BANNED or victim not in {known_peer.peer for known_peer in seen.known}
         assert seen.banned == (() if number == BANNED else (victim,))

@@ -40,7 +40,7 @@ def agreement(schema: Schema, first: Model, other: Model) -> float:
 
 
 def near(state: State, seed: int, noise: float = 0.02) -> State:
-    """The same with a little noise on every float."""
+    """Return a copy with a little noise added to every float."""
     rng = torch.Generator().manual_seed(seed)
     floats = [name for name, value in state.items() if value.is_floating_point()]
     return state | {
@@ -51,7 +51,7 @@ def near(state: State, seed: int, noise: float = 0.02) -> State:
 
 
 def mixed(schema: Schema, state: State, seed: int) -> State:
-    """The same with its hidden units in another order."""
+    """Return a copy with permuted hidden units."""
     chain = chain_of(schema)
     rng = torch.Generator().manual_seed(seed)
     return dict(
@@ -62,7 +62,7 @@ def mixed(schema: Schema, state: State, seed: int) -> State:
 @examples
 @given(st.integers(0, 4), st.integers(0, 2**32), st.integers(1, 4))
 def test_equals_variance_corrected_if_models_agree(kind: int, seed: int, count: int) -> None:
-    """To the bit, but for vectors, which are averaged."""
+    """The results are bit-identical, except for vectors, which are averaged."""
     module, _ = network(kind, seed)
     schema = schema_of(module)
     local = state_of(module)
@@ -81,10 +81,9 @@ def test_equals_variance_corrected_if_models_agree(kind: int, seed: int, count: 
 @examples
 @given(st.integers(0, 2), st.integers(0, 2**32), st.integers(0, 2**32))
 def test_permuted_models_converge_to_one_order(kind: int, seed: int, shuffle: int) -> None:
-    """Two parts that agree but for that: after one merge each way both have the same order, and
-    what they compute is kept.
+    """One merge in each direction gives both models the same order and preserves their outputs.
 
-    Unless the two orders rank alike: then both stay as they are.
+    If both orders rank equally, neither model is permuted.
     """
     module, inputs = network(kind, seed)
     schema = schema_of(module)
@@ -93,14 +92,16 @@ def test_permuted_models_converge_to_one_order(kind: int, seed: int, shuffle: in
     # With a few units exchanged of many, models agree as they are.
     assume(agreement(schema, local, other) < MIN_AGREEMENT)
     ours = Adaptive().merge(schema, local, 1, [(1, other)])
-    theirs = Adaptive().merge(schema, other, 1, [(1, local)])
-    first = all(torch.allclose(ours[name], theirs[name], rtol=1e-9, atol=1e-9) for name in local)
+    remote_result = Adaptive().merge(schema, other, 1, [(1, local)])
+    first = all(
+        torch.allclose(ours[name], remote_result[name], rtol=1e-9, atol=1e-9) for name in local
+    )
     assert first or (
-        agreement(schema, ours, local) > 0.999 and agreement(schema, theirs, other) > 0.999
+        agreement(schema, ours, local) > 0.999 and agreement(schema, remote_result, other) > 0.999
     )
     event("one order" if first else "rank alike")
     expected = make_forward(module, inputs, local)
-    for state in (ours, theirs):
+    for state in (ours, remote_result):
         assert torch.allclose(
             make_forward(module, inputs, state),
             expected,
@@ -110,9 +111,7 @@ def test_permuted_models_converge_to_one_order(kind: int, seed: int, shuffle: in
 
 
 def test_keeps_local_order_if_ranks_are_close() -> None:
-    """Units of equal length rank alike in any order; what differs is noise, and nodes would go from
-    one to the other for ever.
-    """
+    """Units of equal norm rank equally up to noise, so nodes would switch orders forever."""
     schema = schema_of(mlp(20, 8, 3).double())
     local = state_of(made(mlp(20, 8, 3), 1))
     local["0.weight"] /= local["0.weight"].norm(dim=1, keepdim=True)
@@ -152,7 +151,7 @@ def test_step_toward_distant_models_is_bounded() -> None:
     plain = FedAvg().merge(schema, local, 1, [(1, near(friend, 3)), (1, stranger)])
     for name in ("0.weight", "2.weight"):
         assert float((plain[name] - close[name]).norm()) > 10
-        # The step, and what putting the variance back moves.
+        # Allow for the step and for the variance correction.
         assert float((merged[name] - close[name]).norm()) < 3
         assert float(merged[name].var()) == pytest.approx(float(local[name].var()), rel=0.05)
 
@@ -160,7 +159,7 @@ def test_step_toward_distant_models_is_bounded() -> None:
 @pytest.mark.parametrize("value", [0.0, 0.3])
 @pytest.mark.parametrize("layers", ["all", "one"])
 def test_ignores_blank_model(value: float, layers: str) -> None:
-    """Alone it leaves ours as it is, to the bit; beside others it is as if it weren't there."""
+    """A blank model has no effect on the result, whether it is merged alone or with others."""
     schema = schema_of(mlp(50, 40, 30, 5).double())
     local, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     blank = local | {
@@ -213,8 +212,9 @@ def test_distant_model_does_not_set_the_scale() -> None:
 
 @pytest.mark.parametrize("alone", [True, False])
 def test_huge_biases_do_not_set_the_scale(alone: bool) -> None:
-    """An attacker of small weight did so in `simulate attacks --set attack=ipm --seed 3`: one merge
-    took a node from 93 % to 82 %.
+    """Regression test: a low-weight attacker cut a node's accuracy from 93% to 82% in one merge.
+
+    Found with `simulate attacks --set attack=ipm --seed 3`.
     """
     schema = schema_of(mlp(50, 40, 30, 5).double())
     local, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
@@ -228,9 +228,9 @@ def test_huge_biases_do_not_set_the_scale(alone: bool) -> None:
 
 @pytest.mark.parametrize("honest", [0, 1, 2])
 def test_growing_weights_of_a_peer_do_not_spread(honest: int) -> None:
-    """Validation misses it, because a tripled model predicts the same.
+    """Validation misses this, because a tripled model makes the same predictions.
 
-    A node of `simulate attacks` had grown a thousandfold in the end.
+    Regression test: a node's weights grew a thousandfold in `simulate attacks`.
     """
     schema = schema_of(mlp(50, 40, 30, 5).double())
     local = model = state_of(made(mlp(50, 40, 30, 5), 1))
@@ -246,9 +246,9 @@ def test_growing_weights_of_a_peer_do_not_spread(honest: int) -> None:
 
 
 def test_equals_variance_corrected_if_no_models_agree() -> None:
-    """As among fresh initialisations.
+    """Fresh initializations are an example.
 
-    Several who agree with each other are approached carefully, also by one who is alone.
+    If several received models agree with each other, the node approaches them gradually instead.
     """
     schema = schema_of(mlp(20, 16, 8, 3).double())
     local, *others = (state_of(made(mlp(20, 16, 8, 3), seed)) for seed in (1, 2, 3, 4))
@@ -268,7 +268,7 @@ def test_equals_variance_corrected_if_no_models_agree() -> None:
 
 
 def test_unrelated_models_converge() -> None:
-    """Nodes that only ever merge: apart at first, in the end of one mind, and in one order."""
+    """Nodes that only merge end with similar weights and the same order of units."""
     schema = schema_of(mlp(20, 16, 8, 3).double())
     models = [state_of(made(mlp(20, 16, 8, 3), seed)) for seed in (1, 2)]
     assert agreement(schema, models[0], models[1]) < MIN_AGREEMENT
@@ -355,9 +355,7 @@ def test_alignment_is_disabled_for_unsuitable_architectures() -> None:
 def test_all_layers_move_the_same_fraction(
     seed: int, distances: list[float], near_ones: int, strangers: int
 ) -> None:
-    """However far each is from the strangers: the weights by about their share of `STEP`, all
-    others by as large a part.
-    """
+    """Weights move by about their share of `STEP`, and other tensors by the same fraction."""
     names = [f"norm{index}" for index in range(len(distances))]
     weight = TensorSpec("weight", (40, 50), torch.float64, Role.WEIGHT)
     schema = Schema((weight, *(TensorSpec(name, (8,), torch.float64, Role.NORM) for name in names)))
@@ -384,9 +382,7 @@ def test_all_layers_move_the_same_fraction(
 
 
 def test_distant_models_that_agree_share_one_matching(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Once, by the first of them: each alone would match a little otherwise, and their mean be a
-    blur.
-    """
+    """The first model's matching is reused. Separate matchings would differ and blur the mean."""
     schema = schema_of(mlp(50, 40, 30, 5).double())
     local, first, other = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2, 3))
     matched: list[object] = []
@@ -402,9 +398,7 @@ def test_distant_models_that_agree_share_one_matching(monkeypatch: pytest.Monkey
 
 
 def test_newcomer_adopts_the_swarms_model_at_once() -> None:
-    """A model that counts next to nothing, of another initialisation: there is nothing of it to
-    keep.
-    """
+    """A newcomer's model has another initialization and almost no weight, so it is discarded."""
     schema = schema_of(mlp(50, 40, 30, 5).double())
     local, other = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     swarm = [(100.0, near(other, seed)) for seed in (3, 4, 5)]

@@ -1,5 +1,6 @@
-"""Weight matching: assignments, chains told from a schema, models brought into our order; what
-isn't understood is left alone.
+"""Weight matching: assignment, detection of layer chains, and permutation into the local order.
+
+Models with an unrecognized architecture are not permuted.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def test_assignment_is_optimal(size: int, seed: int, kind: str) -> None:
 
 
 def test_assignment_time_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Scores that make every path long: still each column once, though not the best sum."""
+    """On worst-case scores, the result is still a permutation, although not the optimal one."""
     scores = -np.outer(np.arange(1.0, 200), np.arange(1.0, 200))
     best = assign(scores)
     monkeypatch.setattr("p2pnode.protocols.merging.assignment.STEPS_PER_ROW_MAX", 1)
@@ -76,7 +77,7 @@ def test_assignment_time_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert STEPS_PER_ROW_MAX > 1
 
 
-# --- what is a chain
+# --- chain detection ------------------------------------------------------------------------------
 
 
 def test_chain_is_recognized_from_names_and_shapes() -> None:
@@ -166,9 +167,7 @@ def test_sample_inputs_reveal_what_shapes_hide() -> None:
 def test_permuted_copy_is_equivalent_and_is_matched_back(
     kind: int, seed: int, shuffle: int
 ) -> None:
-    """Exactly: every tensor to the bit, running statistics too; the function up to the order of
-    sums in float64.
-    """
+    """All tensors are restored exactly. Outputs are equal up to float64 summation order."""
     module, inputs = network(kind, seed)
     schema = schema_of(module)
     local = state_of(module)
@@ -196,7 +195,7 @@ def test_permuted_copy_is_equivalent_and_is_matched_back(
 @examples
 @given(st.integers(0, 3), st.integers(0, 2**32), st.integers(0, 2**32))
 def test_result_is_independent_of_received_unit_order(kind: int, seed: int, shuffle: int) -> None:
-    """A model that is near ours, and the same with its units exchanged, come to the same merge."""
+    """A nearby model and its permuted copy give the same merge."""
     module, _ = network(kind, seed)
     schema = schema_of(module)
     local = state_of(module)

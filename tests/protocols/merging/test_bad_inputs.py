@@ -1,6 +1,4 @@
-"""What isn't a model of the schema, or can't be averaged, is refused by name and changes nothing,
-whichever way it comes.
-"""
+"""Invalid models are rejected with the name of the bad tensor, and change nothing."""
 
 from __future__ import annotations
 
@@ -45,7 +43,7 @@ Change = Callable[[Tensor], object]
 
 @cache
 def made(seed: int) -> tuple[dict[str, Tensor], bytes]:
-    """A model that nobody may write to, and its bytes, which would tell."""
+    """Return a model that must not be modified, and its bytes for checking that."""
     rng = torch.Generator().manual_seed(seed)
     state = {
         spec.name: torch.randn(spec.shape, generator=rng).mul(2).to(spec.dtype)
@@ -93,7 +91,8 @@ BAD_FORMS: list[tuple[str, Change]] = [
     ("row", lambda tensor: tensor[0]),
     ("norm", lambda tensor: tensor[:1]),  # would broadcast
     ("double", lambda tensor: tensor.reshape(1)),
-    ("big", lambda tensor: torch.zeros(1 << 40, device="meta")),  # 4 TiB that nobody must ask for
+    # 4 TiB, which must not be allocated.
+    ("big", lambda tensor: torch.zeros(1 << 40, device="meta")),
     ("w", lambda tensor: tensor.double()),
     ("w", lambda tensor: tensor.half()),
     ("half", lambda tensor: tensor.bfloat16()),
@@ -195,7 +194,7 @@ def test_invalid_local_model_is_not_blamed_on_a_peer(rule: MergeRule) -> None:
 
 @each_rule
 def test_unusual_but_valid_models_are_merged(rule: MergeRule) -> None:
-    """Denormals, zeros, large but averageable values, stretched views, gradients."""
+    """Covers denormals, zeros, large values, expanded views and tensors with gradients."""
     local = model(0)
     other = model(1)
     other["w"] = torch.full((4, 3), 1e-44)

@@ -21,7 +21,7 @@ def test_evaluates_only_when_a_merge_undoes_progress() -> None:
         "a node that has learned nothing has nothing to lose"
     )
     assert not LossWeighting(math.nan).should_evaluate(5.0, 0.01), (
-        "who doesn't know where it began can't tell"
+        "without an initial loss, progress is unknown"
     )
 
 
@@ -47,7 +47,7 @@ def test_tolerates_higher_loss_while_no_model_is_good() -> None:
 
 
 def test_models_regain_full_weight_if_all_look_bad() -> None:
-    """A node that alone knows a class: nobody has learned what its data say."""
+    """If only this node has a class, all other models do badly on its data."""
     losses = LossWeighting(UNTRAINED)
     losses.weight_factors([0.1])
     found = [losses.weight_factors([12.0, 8.0]) for _ in range(HISTORY_LENGTH)]

@@ -1,6 +1,4 @@
-"""Whole models: what each kind of tensor comes to, models read from a disk, the memory a merge
-takes, a rule of one's own.
-"""
+"""Merging whole models: tensor roles, models on disk, peak memory, and custom rules."""
 
 from __future__ import annotations
 
@@ -30,12 +28,12 @@ from tests.support.merging import refuses
 from tests.support.schemas import plain_bytes
 
 ROOT = Path(__file__).resolve().parents[3]
-# Of models that are no plain chain, and as unlike as these.
+# These models are not plain chains, and differ widely.
 MEANS = ("FedAvg", "VarianceCorrected", "Aligned")
 reads_peak = pytest.mark.skipif(
     not Path("/proc/self/status").exists(), reason="reads a process's peak memory from /proc"
 )
-# Whole models, before it merges any.
+# These rules examine whole models before merging.
 COMPARES = ("NearestNeighbors", "MultiKrum", "ClippedGossip", "FlagAggregator", "WFAgg")
 each_rule = pytest.mark.parametrize("rule", [rule_named(name) for name in RULES], ids=list(RULES))
 
@@ -98,7 +96,7 @@ def test_inputs_are_neither_changed_nor_shared(rule: MergeRule) -> None:
     assert [plain_bytes(schema, model) for model in models] == before
 
 
-# --- what comes from a disk
+# --- models on disk -------------------------------------------------------------------------------
 
 
 class Counted(Mapping[str, Tensor]):
@@ -121,9 +119,9 @@ class Counted(Mapping[str, Tensor]):
 
 @each_rule
 def test_each_tensor_is_loaded_once(rule: MergeRule) -> None:
-    """Once to merge it.
+    """Each tensor is loaded once for merging.
 
-    A rule that compares models first looks into their weights some times more, a few pages of each.
+    A rule that compares models first also reads a few pages of their weights.
     """
     modules = [network(seed) for seed in (1, 2, 3)]
     schema = schema_of(modules[0])
@@ -145,14 +143,14 @@ def test_each_tensor_is_loaded_once(rule: MergeRule) -> None:
 
 @pytest.fixture(scope="module")
 def risen(request: pytest.FixtureRequest) -> dict[str, float]:
-    """MiB by which a process rises while it merges, by each rule that was chosen."""
+    """Return the increase in process memory during a merge, in MiB, for each selected rule."""
     chosen = [
         item.callspec.params["name"]
         for item in request.session.items
         if "risen" in getattr(item, "fixturenames", ())
     ]
     command = [sys.executable, "-m", "tests.support.merge_memory", *chosen]
-    # Glibc else keeps some freed tensors, now more and now fewer.
+    # Otherwise glibc retains a varying number of freed tensors.
     env = {**os.environ, "MALLOC_MMAP_THRESHOLD_": str(1 << 20)}
     done = subprocess.run(
         command, cwd=ROOT, env=env, capture_output=True, check=True, text=True, timeout=120
@@ -165,11 +163,9 @@ ALL_AT_ONCE = {"TrimmedMean", "ClippedGossip", "FlagAggregator"}
 
 
 def bound(name: str) -> float:
-    """MiB that a merge may take: the result, one tensor at a time or that of all models, and a
-    bit.
-    """
+    """Return the MiB allowed for a merge: the result, one tensor (or one per model), and slack."""
     at_once = merge_memory.RECEIVED if name in ALL_AT_ONCE else 1
-    # 0.2 to 8.4 are taken of these.
+    # Measured use of the slack: 0.2 to 8.4 MiB.
     return (merge_memory.TENSORS + 1 + at_once) * merge_memory.TENSOR_MIB + 24
 
 
@@ -177,20 +173,18 @@ def bound(name: str) -> float:
 @reads_peak
 @pytest.mark.parametrize("name", [*RULES, "Stacked"])
 def test_peak_memory_is_the_result_plus_one_tensor(risen: dict[str, float], name: str) -> None:
-    """And more would be noticed: a control stacks all models."""
+    """A control that stacks all models shows that excess memory would be detected."""
     if name == "Stacked":
         assert risen[name] > bound(name) + merge_memory.TENSORS * merge_memory.TENSOR_MIB
     else:
         assert risen[name] < bound(name)
 
 
-# --- the list of rules
+# --- the rule registry ----------------------------------------------------------------------------
 
 
 def test_example_rule_works() -> None:
-    """The median of each coordinate; of an even number of models, the mean of the two in the
-    middle.
-    """
+    """The example is the coordinate-wise median, averaging the middle two of an even count."""
     example = ROOT / "examples" / "extensions" / "median.py"
     rule: MergeRule = runpy.run_path(str(example), run_name="median")["Median"]()
     schema = schema_of(network(1))

@@ -1,6 +1,4 @@
-"""Rules that bear attackers against byzfl, an independent implementation, and what no rule may let
-a single model do.
-"""
+"""Byzantine-robust rules match byzfl, an independent implementation, and bound one attacker."""
 
 from __future__ import annotations
 
@@ -31,10 +29,11 @@ SCHEMA = Schema((TensorSpec("t", (60, 9), torch.float32, Role.WEIGHT),))
 
 @pytest.fixture(scope="module")
 def byzfl() -> Iterator[Any]:
-    """Its rules alone: the package itself would import plotting, and a server."""
+    """Load only byzfl's rules; the whole package would import plotting and a server."""
     found = find_spec("byzfl")
     assert found is not None, "pip install --no-deps -r constraints.txt"
-    without = ModuleType("scipy.spatial")  # for arrays of numpy, which we don't give it
+    # Needed only for numpy inputs, which these tests don't use.
+    without = ModuleType("scipy.spatial")
     without.distance = None  # type: ignore[attr-defined]
     with pytest.MonkeyPatch.context() as patch:
         for name, module in (
@@ -88,7 +87,7 @@ def test_one_attacker_of_four_has_bounded_effect(name: str, attack: str) -> None
 def test_flag_aggregator_projects_on_the_least_squares_subspace(
     count: int,
 ) -> None:
-    """The authors' program in a few lines: singular vectors of weighted directions, written out."""
+    """The reference is a short version of the authors' code: an SVD of weighted directions."""
     local, *others = (value.double().flatten() for value in models(count, count))
     others[0] = local - 5 * (others[0] - local)
     away = torch.stack([other - local for other in others], 1)
@@ -103,9 +102,7 @@ def test_flag_aggregator_projects_on_the_least_squares_subspace(
 
 
 def test_wfagg_merges_models_near_and_aligned_with_the_median() -> None:
-    """By hand, on two weights: the median of all is (2, 1); one is too far from it, another points
-    elsewhere.
-    """
+    """The median is (2, 1). One model is too far from it, and another points elsewhere."""
     schema = Schema((TensorSpec("t", (2,), torch.float32, Role.WEIGHT),))
     local, *others = (
         torch.tensor(value)

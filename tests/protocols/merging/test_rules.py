@@ -1,6 +1,4 @@
-"""Merge rules against an independent float64 implementation, and what must hold whatever is
-merged.
-"""
+"""Merge rules match an independent float64 implementation, and keep their invariants."""
 
 from __future__ import annotations
 
@@ -57,11 +55,10 @@ def single(
 
 @st.composite
 def situations(draw: st.DrawFn) -> tuple[list[Tensor], list[float]]:
-    """Two to seven tensors of one dtype, each with a scale and an offset of its own, and their
-    weights; the first is the local one.
+    """Draw two to seven tensors of one dtype, with different scales and offsets, and weights.
 
-    Weights span all of float's range, but are given with a common factor, so that no model is
-    without any influence.
+    The first tensor is the local one. Weights span the range of floats, but share a common factor,
+    so that every model has some influence.
     """
     dtype = draw(st.sampled_from(FLOATS))
     count = draw(st.integers(2, 7))
@@ -81,13 +78,13 @@ def situations(draw: st.DrawFn) -> tuple[list[Tensor], list[float]]:
 
 
 def mean_of(tensors: Sequence[Tensor], amounts: Sequence[float]) -> np.ndarray:
-    """The weighted mean as one would write it down."""
+    """Reference implementation of the weighted mean."""
     values = np.stack([tensor.double().numpy() for tensor in tensors])
     return np.average(values, axis=0, weights=np.asarray(amounts) / max(amounts))
 
 
 def corrected(tensors: Sequence[Tensor], amounts: Sequence[float], target: str) -> np.ndarray:
-    """The paper's rule as one would write it down."""
+    """Reference implementation of the paper's rule."""
     chosen = slice(1, None) if target == "received" else slice(None)
     variances = [tensor.double().numpy().var() for tensor in tensors]
     goal = np.average(variances[chosen], weights=np.asarray(amounts[chosen]) / max(amounts))
@@ -114,7 +111,7 @@ def tolerance(dtype: torch.dtype, expected: np.ndarray, tensors: Sequence[Tensor
     )
 
 
-# --- what is computed
+# --- results --------------------------------------------------------------------------------------
 
 
 @each_mean
@@ -147,7 +144,7 @@ def test_variance_corrected_matches_the_paper(
 ) -> None:
     tensors, amounts = situation
     if mean_of(tensors, amounts).var() < 1e-4 * corrected(tensors, amounts, target).var():
-        return  # nearly cancelled: how much of it is rounding has a test of its own
+        return  # Nearly canceled. Rounding in this case has a separate test.
     expected = corrected(tensors, amounts, target)
     merged = single(VarianceCorrected(target), tensors[0], tensors[1:], amounts[0], amounts[1:])
     grown = max(1.0, math.sqrt(expected.var() / mean_of(tensors, amounts).var()))
@@ -171,9 +168,7 @@ def test_result_has_the_target_variance(dtype: torch.dtype, target: str) -> None
 
 @pytest.mark.parametrize("count", [2, 8, 32])
 def test_correction_restores_vanishing_variance(count: int) -> None:
-    """The paper's point: of N independent Xavier tensors the mean keeps s²/N, the corrected mean
-    s².
-    """
+    """For N independent Xavier tensors, the mean has variance s²/N, and the corrected mean s²."""
     rng = torch.Generator().manual_seed(count)
     models = [nn.init.xavier_uniform_(torch.empty(256, 128), generator=rng) for _ in range(count)]
     xavier = 2 / (256 + 128)
@@ -208,8 +203,9 @@ def test_scale_holds_for_1000_merges(dtype: torch.dtype) -> None:
     [(0, 1), (3, 1e-2), (1000, 1e-3), (0, 1e-25), (1, 1e25), (0.1, 0), (0, 0), (-1e30, 0)],
 )
 def test_variance_is_measured_at_any_scale(offset: float, scale: float, dtype: torch.dtype) -> None:
-    """Where float32 sums of squares vanish, overflow or drown in the mean; a constant has exactly
-    none.
+    """Covers scales at which float32 sums of squares underflow, overflow or lose precision.
+
+    A constant tensor must have a variance of exactly zero.
     """
     value = (
         torch.randn(150_000, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -296,7 +292,7 @@ def test_valid_inputs_give_finite_results_within_the_target(
 
 
 def test_half_precision_does_not_overflow() -> None:
-    """A common spike near the dtype's end would be stretched beyond it."""
+    """A shared spike near the dtype's maximum would be stretched beyond it."""
     rng = torch.Generator().manual_seed(0)
     tensors = [
         torch.cat([torch.full((1,), 60_000.0), torch.randn(1000, generator=rng) * 8000]).half()
@@ -310,7 +306,7 @@ def test_half_precision_does_not_overflow() -> None:
     )
 
 
-# --- what must hold whatever is merged
+# --- invariants -----------------------------------------------------------------------------------
 
 
 @each_rule
@@ -331,7 +327,7 @@ def test_order_does_not_matter(
     shrunk = max(1.0, math.sqrt(expected.var() / max(mean_of(tensors, amounts).var(), 1e-300)))
     limit = 2 * min(shrunk, 1e4) * tolerance(one_way.dtype, expected, tensors)
     if rule.name == "FlagAggregator":
-        # Rounding turns eigenvectors that count nearly alike.
+        # Rounding rotates eigenvectors with nearly equal eigenvalues.
         limit = max(limit, 1e-9 * float(np.abs(expected).max()))
     assert np.abs(expected - other_way.double().numpy()).max() <= limit
 
@@ -382,7 +378,7 @@ def test_accepts_weights_of_any_scale(rule: MergeRule) -> None:
     rng = torch.Generator().manual_seed(0)
     a, b, c = torch.randn(3, 50, generator=rng)
     expected = single(rule, a, [b, c], 1, [1, 3])
-    # The smallest there is; three times the largest is close to the end.
+    # The smallest float, and a weight whose triple is close to the largest float.
     for factor in (2.0**-1074, 2.0**-30, 2.0**1022):
         assert torch.equal(single(rule, a, [b, c], factor, [factor, 3 * factor]), expected)
     assert torch.allclose(single(FedAvg(), a, [b, c], 1e-300, [1e-300, 1e300]), c)

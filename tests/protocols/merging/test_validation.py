@@ -28,7 +28,7 @@ LOCAL = state_of(made(mlp(6, 5, 4, 2), 1))
 
 
 def shifted(by: float) -> State:
-    """Our model, so far away."""
+    """Return the local model, shifted by a distance."""
     return {name: value + by for name, value in LOCAL.items()}
 
 
@@ -41,21 +41,19 @@ def after(*losses: float) -> ValidationCheck:
 
 
 def test_refuses_untrained_loss_once_merges_are_good() -> None:
-    assert after().accepts(UNTRAINED, 0.01), "at first nobody knows what merges bring"
+    assert after().accepts(UNTRAINED, 0.01), "without a history, any merge is accepted"
     assert not after(*[0.4] * 12).accepts(UNTRAINED, 0.01)
 
 
 def test_accepts_higher_loss_under_data_skew() -> None:
-    """What honest merges did to nodes' local losses at Dirichlet 0.1, with no attacker about
-    (digits, seed 1).
-    """
+    """The losses come from honest merges at Dirichlet alpha 0.1 (digits, seed 1)."""
     check = after(2.4, 1.4, 0.9, 0.3, 1.1, 0.2, 0.55, 0.01)
     assert all(check.accepts(loss, 0.001) for loss in (1.1, 0.2, 0.8, 0.02, 1.0))
 
 
 @pytest.mark.parametrize("loss", [UNTRAINED, 1.4 * UNTRAINED])
 def test_refusals_are_not_permanent(loss: float) -> None:
-    """The swarm has become what this node's data don't like: refused for a while, then taken."""
+    """If the swarm's model gets worse on local data, it is refused for a while, then accepted."""
     check = after(*[0.001] * 50)
     refused = next(count for count in range(100) if check.accepts(loss, 0.001))
     assert 2 <= refused <= 12
@@ -71,7 +69,7 @@ def test_refuses_non_finite_loss_and_tolerates_unknown_losses() -> None:
 
 
 def test_losses_may_be_negative() -> None:
-    """Half of what was learned may go, wherever zero lies."""
+    """A merge may lose half of the progress, whatever the sign of the loss."""
     check = ValidationCheck(5.0, TOLERANCE)
     for _ in range(50):
         check.accepts(-100.0, -100.0)
@@ -183,16 +181,16 @@ def test_invalid_model_is_excluded_from_every_attempt() -> None:
     )
 
 
-# --- what is farther away than usual --------------------------------------------------------------
+# --- distance weighting ---------------------------------------------------------------------------
 
 
 def weight_factors(weighting: DistanceWeighting, *models: State) -> list[float]:
-    """How much each of them counts of its weight."""
+    """Return the factor applied to each model's weight."""
     return weighting.assess(SCHEMA, LOCAL, models)[1]
 
 
 def apart(by: float, seed: int) -> State:
-    """Our model and noise of this length in each tensor: nobody else's is like it."""
+    """Return the local model plus independent noise of this norm in each tensor."""
     rng = torch.Generator().manual_seed(seed)
     noise = {
         name: torch.randn(value.shape, generator=rng, dtype=value.dtype)
@@ -220,12 +218,12 @@ def test_repeated_distance_becomes_typical() -> None:
     assert found[0] < 0.01
     assert found[-1] == 1
     assert weight_factors(DistanceWeighting(), apart(10.0, 1)) == [1], (
-        "who knows nothing yet takes what there is"
+        "without a history, any distance is accepted"
     )
 
 
 def test_distant_models_keep_full_weight_only_if_they_agree() -> None:
-    """Parts of a swarm that meet; an attacker alone has nobody who agrees with it."""
+    """Models from a rejoining partition agree with each other, but a lone attacker's does not."""
     weighting = DistanceWeighting()
     for seed in range(HISTORY_LENGTH):
         weight_factors(weighting, apart(0.01, seed))
@@ -236,7 +234,7 @@ def test_distant_models_keep_full_weight_only_if_they_agree() -> None:
     assert weight_factors(weighting, stranger, friend)[0] < 0.01
     large = [{name: 3 * value for name, value in apart(0.01, seed).items()} for seed in (4, 5)]
     assert max(weight_factors(weighting, *large, friend)[:2]) < 0.01, (
-        "nor do models that are only too large"
+        "models that are merely too large do not agree"
     )
 
 

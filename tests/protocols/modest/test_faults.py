@@ -45,7 +45,7 @@ ME = identity(0).peer
 
 
 def signed_round(author: int = ATTACKER, **fields: object) -> SignedRound:
-    """A round of the attacker, or of another one."""
+    """Return a round signed by the attacker, or by another author."""
     usual = {
         "number": 5,
         "attempt": 0,
@@ -78,7 +78,7 @@ class ModestBench(Bench):
         return mode.current_round
 
     def answers(self, effects: list[fx.Effect]) -> None:
-        """What the trainer and the peers answer to these."""
+        """Feed the trainer's and the peers' responses to these effects into the core."""
         for effect in effects:
             match effect:
                 case fx.Train(steps):
@@ -107,10 +107,7 @@ class ModestBench(Bench):
                     self.answers(self.say(number, Pong(message.token)))
 
     def run_for(self, seconds: float, heartbeat: RoundHeartbeat | None = None) -> list[Round]:
-        """Time passes, while the attacker gives heartbeats.
-
-        Returns the rounds that this node has begun.
-        """
+        """Advance time while the attacker sends heartbeats, and return the rounds begun locally."""
         end = self.now + seconds
         seen = len(self.all)
         while self.now < end:
@@ -136,7 +133,7 @@ class ModestBench(Bench):
         ]
 
     def contribute(self, *names: str, age: int) -> list[fx.Merge]:
-        """The friend takes part in this node's next round with these models, all of one number.
+        """Contribute these models, under one sequence number, to this node's next round.
 
         Returns what is merged.
         """
@@ -160,7 +157,7 @@ class ModestBench(Bench):
     ],
 )
 def test_round_numbers_and_attempts_cannot_be_exhausted(fields: dict[str, int]) -> None:
-    """What this node says next is still a round that others can read, and that counts for more."""
+    """The node's next round must still be decodable, and must take precedence."""
     bench = ModestBench()
     bench.say(ATTACKER, signed_round(**fields))
     begun = bench.run_for(10)
@@ -169,7 +166,7 @@ def test_round_numbers_and_attempts_cannot_be_exhausted(fields: dict[str, int]) 
 
 
 def test_peer_cannot_start_rounds_faster_than_cycle_s() -> None:
-    """It claims a later one ten times a second, where a round is to take ten seconds."""
+    """The peer announces ten rounds per second, although a round should take ten seconds."""
     bench = ModestBench(cycle_s=10.0)
     bench.say(ATTACKER, signed_round())
     followed = set[int]()
@@ -183,7 +180,7 @@ def test_peer_cannot_start_rounds_faster_than_cycle_s() -> None:
 
 
 def test_ignores_round_half_the_number_space_ahead() -> None:
-    """After two such steps nobody would know which round is the later one."""
+    """After two such jumps, the order of rounds would be ambiguous."""
     bench = ModestBench()
     bench.say(ATTACKER, signed_round())
     bench.say(ATTACKER, signed_round(number=ROUND_MODULUS // 2), after=5)
@@ -194,7 +191,7 @@ def test_ignores_round_half_the_number_space_ahead() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("ahead", [1, 1000])
 def test_flood_of_announcements_does_not_stop_honest_rounds(ahead: int) -> None:
-    """Five times a second it claims to be ahead, with a model that nobody has."""
+    """The attacker announces five later rounds per second, each with an unavailable model."""
     attacker = 7
     modes = (ModestSettings(trainers=3),)
     swarm = LedgerSwarm({number: make_core(number, modes=modes) for number in range(8)}, train=True)
@@ -243,7 +240,7 @@ def test_lone_node_follows_a_much_later_round() -> None:
     ids=["base", "result", "of others"],
 )
 def test_heartbeats_without_progress_do_not_keep_a_round_alive(model: bytes, author: int) -> None:
-    """Nobody has the model that the round begins from, or its result."""
+    """No node has the round's base model or its result."""
     bench = ModestBench()
     signed = signed_round()
     bench.say(ATTACKER, signed)
@@ -254,7 +251,7 @@ def test_heartbeats_without_progress_do_not_keep_a_round_alive(model: bytes, aut
 
 
 def test_tries_another_route_before_taking_over() -> None:
-    """Whoever was on the way to the aggregator may be gone, and the aggregator live."""
+    """A node on the route may have failed while the aggregator is alive."""
     bench = ModestBench()
     signed = signed_round()
     for neighbor in (ATTACKER, FRIEND):
@@ -264,7 +261,7 @@ def test_tries_another_route_before_taking_over() -> None:
     ]
     for beat in range(1, 5):
         begun = bench.run_for(MAX_MISSED_HEARTBEATS * LAPTOP.beat_s + 0.25)
-        assert not begun, "it hears of the aggregator in time"
+        assert not begun, "a heartbeat arrives in time"
         bench.say(
             FRIEND,
             sign_heartbeat(
@@ -273,13 +270,13 @@ def test_tries_another_route_before_taking_over() -> None:
         )
     assert JoinRound(signed.id, ME) in bench.said(FRIEND, bench.all)
     assert OfferRequest(digest_of("base")) in bench.said(FRIEND, bench.all), (
-        "models take the new way, too"
+        "models take the new route too"
     )
-    assert bench.run_for(2 * LAPTOP.silence_s), "nobody hears anything any more"
+    assert bench.run_for(2 * LAPTOP.silence_s), "no route delivers heartbeats"
 
 
 def test_late_joiner_receives_the_latest_heartbeat() -> None:
-    """It had no heartbeat for a while."""
+    """The joiner has not received a heartbeat for a while."""
     bench = ModestBench()
     signed = signed_round()
     bench.say(ATTACKER, signed)
@@ -293,10 +290,7 @@ def test_late_joiner_receives_the_latest_heartbeat() -> None:
 
 
 def test_late_joiner_receives_the_inputs_of_the_result() -> None:
-    """Else it doesn't know that it is its turn to begin the next round.
-
-    Later heartbeats don't say so again.
-    """
+    """It needs them to know that it starts the next round. Later heartbeats omit them."""
     bench = ModestBench(cycle_s=30.0)
     assert bench.contribute("one", age=1000)
     assert bench.state is not None
@@ -314,7 +308,7 @@ def test_late_joiner_receives_the_inputs_of_the_result() -> None:
 
 
 def test_children_are_tried_last_as_a_new_route() -> None:
-    """It hears of the aggregator from here."""
+    """A child receives its heartbeats through this node."""
     bench = ModestBench()
     signed = signed_round()
     bench.befriend(3)
@@ -331,13 +325,11 @@ def test_children_are_tried_last_as_a_new_route() -> None:
 
 
 def test_breaks_a_routing_loop() -> None:
-    """Heartbeats come from elsewhere, so neither misses any, and no model ever leaves the
-    two.
-    """
+    """Both nodes get heartbeats from elsewhere, while models circulate between the two."""
     bench = ModestBench()
     signed = signed_round()
-    for said in (signed, JoinRound(signed.id, identity(FRIEND).peer)):
-        bench.say(FRIEND, said)
+    for message in (signed, JoinRound(signed.id, identity(FRIEND).peer)):
+        bench.say(FRIEND, message)
     for beat in range(1, 4):
         alive = RoundHeartbeat(signed.id, beat, b"", NUM_POSITIONS, ())
         bench.say(ATTACKER, sign_heartbeat(identity(ATTACKER), SCOPE, alive), after=LAPTOP.beat_s)
@@ -345,7 +337,7 @@ def test_breaks_a_routing_loop() -> None:
 
 
 def test_validation_is_suspended_only_after_rejecting_several_authors() -> None:
-    """Local data of a single class are a poor judge, but one attacker must not disable them."""
+    """Single-class local data validates poorly, but one attacker must not disable validation."""
     backoff = ValidationBackoff()
     attacker = identity(ATTACKER).peer
     friend = identity(FRIEND).peer
@@ -368,9 +360,9 @@ def test_validation_is_suspended_only_after_rejecting_several_authors() -> None:
 
 @pytest.mark.parametrize("comes", [True, False])
 def test_aggregator_prefers_sample_order_to_arrival_order(comes: bool) -> None:
-    """Else the quickest two of a small swarm train for ever.
+    """Otherwise the fastest two nodes of a small swarm would always train.
 
-    But nobody waits long for who said that it takes part.
+    The aggregator waits only briefly for a member that has joined.
     """
     bench = ModestBench(trainers=2)
     while (
@@ -400,9 +392,7 @@ def test_aggregator_prefers_sample_order_to_arrival_order(comes: bool) -> None:
 
 
 def test_aggregator_steps_down_after_a_rejected_merge() -> None:
-    """Before, it was the first to begin the round again, and nothing but its own model came of
-    that.
-    """
+    """Regression test: it restarted the round first, and the result was only its own model."""
     bench = ModestBench(trainers=2)
     bench.accepts_merges = False
     while (
@@ -417,11 +407,11 @@ def test_aggregator_steps_down_after_a_rejected_merge() -> None:
     bench.answers(bench.chunk(FRIEND, "some"))
     assert not bench.state.is_aggregator
     assert not bench.run_for(LAPTOP.silence_s - 0.25)
-    assert bench.run_for(LAPTOP.answer_s + 0.5), "but nobody waits for ever"
+    assert bench.run_for(LAPTOP.answer_s + 0.5), "the wait is bounded"
 
 
 def fake_joins(state: RoundState, count: int, seed: int = 1) -> list[JoinRound]:
-    """So many names that are drawn for this round, which nobody has."""
+    """Return Sybil identities that are sampled for this round."""
     names = (
         PeerId(random.Random(f"{seed} {number}").randbytes(32)) for number in itertools.count()
     )
@@ -434,7 +424,7 @@ def fake_joins(state: RoundState, count: int, seed: int = 1) -> list[JoinRound]:
 
 
 def test_fake_joins_neither_displace_trainers_nor_shrink_the_share() -> None:
-    """Anybody can say that so many take part that nobody else is called."""
+    """An attacker can claim so many participants that no honest member would be sampled."""
     bench = ModestBench()
     while (
         bench.state is None
@@ -450,7 +440,7 @@ def test_fake_joins_neither_displace_trainers_nor_shrink_the_share() -> None:
 
 
 def test_fake_join_does_not_divert_a_trainers_heartbeats() -> None:
-    """It would take the aggregator for dead, and begin the round again."""
+    """The trainer would consider the aggregator dead and restart the round."""
     bench = ModestBench()
     while (
         bench.state is None
@@ -523,15 +513,13 @@ def test_cache_holds_the_models_of_all_trainers(trainers: int) -> None:
 
 
 def test_obsolete_deferred_round_sets_no_deadline() -> None:
-    """This node calls more members for its own, which then counts for more; its deadline was in the
-    past.
-    """
+    """Regression test: the local round overtook a deferred round, whose deadline then expired."""
     swarm = LedgerSwarm(
         {number: make_core(number, modes=(ModestSettings(trainers=16),)) for number in range(48)},
         train=True,
     )
     swarm.join()
-    swarm.run(2.5)  # it looks at each deadline
+    swarm.run(2.5)  # This checks every deadline.
 
 
 def test_sequence_number_signed_twice_is_merged_once() -> None:
@@ -540,7 +528,7 @@ def test_sequence_number_signed_twice_is_merged_once() -> None:
 
 
 def test_models_are_merged_at_the_maximum_age() -> None:
-    """Ages end at a limit, and no model can be older than one that has reached it."""
+    """Ages are capped, so no model can be older than a model at the cap."""
     bench = ModestBench()
     bench.say(ATTACKER, signed_round(age=LAPTOP.age_max))
     bench.offer(ATTACKER, offer_of(ATTACKER, 3, "base", age=LAPTOP.age_max))
@@ -644,7 +632,8 @@ def test_fuzzed_messages_raise_nothing_and_overflow_no_table() -> None:
                 )
 
     for step in range(1500):
-        bench.core._scores = type(bench.core._scores)(bench.limits)  # its guilt is forgotten
+        # Clear the attacker's penalties.
+        bench.core._scores = type(bench.core._scores)(bench.limits)
         if identity(ATTACKER).peer not in bench.active:
             bench.down(ATTACKER)
             bench.befriend(ATTACKER)
@@ -655,4 +644,4 @@ def test_fuzzed_messages_raise_nothing_and_overflow_no_table() -> None:
             bench.answers(bench.tick())
             assert bench.core.deadline > bench.now, "a deadline that has passed is a busy loop"
             check_tables(bench.core)
-    assert bench.run_for(3 * LAPTOP.rest_silence_s), "and when it is over, rounds go on"
+    assert bench.run_for(3 * LAPTOP.rest_silence_s), "rounds continue after the attack"

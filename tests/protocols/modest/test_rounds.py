@@ -1,7 +1,7 @@
-"""Rounds of MoDeST: who is drawn, and how a swarm goes on when those who were drawn are gone.
+"""MoDeST rounds: sampling, and recovery when sampled members fail.
 
-The nodes are whole cores; `LedgerSwarm` trains, merges and stores for them, with random bytes for
-models.
+The nodes are whole cores. `LedgerSwarm` simulates training, merging and storage, with random bytes
+as models.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ TRAINERS = 4
 
 
 def make_swarm(count: int, *, cycle_s: float = 0.0) -> LedgerSwarm:
-    """Nodes of whom four train in a round."""
+    """Create a swarm in which four nodes train per round."""
     modes = (ModestSettings(trainers=TRAINERS, cycle_s=cycle_s),)
     swarm = LedgerSwarm(
         {number: make_core(number, modes=modes) for number in range(count)}, train=True
@@ -64,7 +64,7 @@ def status(swarm: LedgerSwarm, number: int) -> Participation:
 
 
 def rounds(swarm: LedgerSwarm, numbers: range | None = None) -> list[int]:
-    """The round that each is in."""
+    """Return each node's current round."""
     return [
         status(swarm, number).round
         for number in (numbers or swarm.cores)
@@ -73,7 +73,7 @@ def rounds(swarm: LedgerSwarm, numbers: range | None = None) -> list[int]:
 
 
 def aggregator(swarm: LedgerSwarm) -> int:
-    """Who aggregates, as soon as somebody does."""
+    """Wait until a node aggregates, and return it."""
     for _ in range(100):
         swarm.run(0.05)
         for number in swarm.cores:
@@ -92,11 +92,11 @@ def restart(swarm: LedgerSwarm, number: int, by: int, *, cycle_s: float = 0.0) -
     swarm.at(swarm.now + 0.01, number, ev.Join((address(by),)))
 
 
-# --- the order ------------------------------------------------------------------------------------
+# --- sampling -------------------------------------------------------------------------------------
 
 
 def test_sampling_is_uniform_even_for_a_chosen_key() -> None:
-    """A key that has the first place in one round has any in the next."""
+    """A key that ranks first in one round has a uniform rank in the next."""
     models = [digest_of(("model", number), 8) for number in range(300)]
     peers = [identity(number).peer for number in range(20)]
     drawn = {
@@ -109,13 +109,13 @@ def test_sampling_is_uniform_even_for_a_chosen_key() -> None:
         key=lambda key: sample_position(PeerId(key), models[0]),
     )
     assert sample_position(PeerId(ground), models[0]) < NUM_POSITIONS // 500, (
-        "it was made for that round"
+        "the key was chosen for this round"
     )
     assert (
         45
         < sum(sample_position(PeerId(ground), model) < NUM_POSITIONS // 4 for model in models)
         < 105
-    ), "and has nothing of it in others"
+    ), "the key has no advantage in other rounds"
 
 
 def test_share_converges_to_the_target_sample_size() -> None:
@@ -129,7 +129,7 @@ def test_share_converges_to_the_target_sample_size() -> None:
 
 
 def test_history_records_which_branches_a_model_descends_from() -> None:
-    """Parts of a swarm that was cut have histories of their own from there on."""
+    """The histories of a swarm's parts diverge at a partition."""
     shared = extend_history(extend_history((), 1, b"aaaa"), 7, None)
     ours = extend_history(shared, 9, None)
     other_side = extend_history(shared, 8, b"bbbb")
@@ -160,19 +160,19 @@ def test_only_sampled_members_train() -> None:
     number = max(participation.round for participation in every)
     assert number >= 8
     assert sum(participation.trained for participation in every) < 8 * number, (
-        "four are wanted, some more are called"
+        "the target is four, and a few more are sampled"
     )
     assert len([participation for participation in every if participation.trained]) >= 10, (
         "every node has its turn"
     )
     assert len([participation for participation in every if participation.aggregated]) >= 4, (
-        "and aggregates"
+        "every node aggregates"
     )
     assert not any("FAULT" in key for key in swarm.counts), swarm.counts
 
 
 def test_counts_offers_and_merges_per_peer() -> None:
-    """`p2pnode peers` and the page show it."""
+    """`p2pnode peers` and the status page show these counts."""
     swarm = make_swarm(2)
     swarm.run(10)
     for core in swarm.cores.values():
@@ -182,7 +182,7 @@ def test_counts_offers_and_merges_per_peer() -> None:
 
 
 def test_rejects_fewer_than_two_trainers() -> None:
-    """It would lead all rounds, and nobody else's data would count."""
+    """A single trainer would lead all rounds, and no other node's data would count."""
     with pytest.raises(ValueError, match="trainers"):
         ModestSettings(trainers=1)
 
@@ -202,39 +202,37 @@ def test_replaces_a_failed_aggregator_within_seconds() -> None:
 def test_aggregator_on_slow_links_is_not_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its first heartbeat comes when it has heard who takes part: after 1.5 s nobody can have
-    one here.
-    """
+    """The first heartbeat follows the joins, which take more than 1.5 s on these links."""
     monkeypatch.setattr("tests.support.core.LATENCY_S", 1.0)
     monkeypatch.setattr("tests.support.core.TRAIN_S", 10.0)
     begun = 0
     for count in (6, 10):
         swarm = make_swarm(count)
-        swarm.run(40)  # they know by then how slow their lines are
+        swarm.run(40)  # By then, the nodes have measured their links.
         assert swarm.trace is not None
         swarm.trace.clear()
         before = max(rounds(swarm))
         swarm.run(120)
-        said = [
+        sent = [
             decode(effect.data, LAPTOP)
             for _, _, effect in swarm.trace
             if isinstance(effect, fx.Send)
         ]
         found = {
             ROUND_DECODER.unpack(message.body, LAPTOP)
-            for message in said
+            for message in sent
             if isinstance(message, SignedRound)
         }
         assert max(rounds(swarm)) - before >= 3
         assert len({round_.aggregator for round_ in found}) >= 3, (
-            "who aggregated last isn't always the first to go on"
+            "the last aggregator does not always start the next round"
         )
         begun += len(found)
     assert begun <= 20, "one each, and a few again"
 
 
 def in_a_new_round(cycle_s: float) -> tuple[LedgerSwarm, float]:
-    """Twelve nodes that have just begun a round, and when that was."""
+    """Return twelve nodes that have just begun a round, and the start time."""
     swarm = make_swarm(12, cycle_s=cycle_s)
     swarm.run(2.5 * cycle_s)
     before = max(rounds(swarm))
@@ -261,7 +259,7 @@ def test_restarted_round_keeps_its_schedule(announced: bool) -> None:
     while announced and mode.current_round.result is None:
         swarm.run(0.001)
     if announced:
-        swarm.run(0.015)  # it has said so, and nobody has fetched it
+        swarm.run(0.015)  # The result is announced, but not fetched yet.
     swarm.frozen.add(dead)
     swarm.stopped.add(dead)
     while max(rounds(swarm)) == number:
@@ -270,9 +268,7 @@ def test_restarted_round_keeps_its_schedule(announced: bool) -> None:
 
 
 def test_result_survives_aggregator_and_first_successor() -> None:
-    """Both are gone while the others wait for the next round: the second in the order has the
-    model, too.
-    """
+    """Both fail between rounds, but the second successor also has the model."""
     swarm, began = in_a_new_round(cycle_s := 12.0)
     number = max(rounds(swarm))
     dead = aggregator(swarm)
@@ -311,8 +307,8 @@ def test_partitions_continue_and_merge_after_healing() -> None:
         if isinstance(effect, fx.Merge) and len(effect.inputs) == 1
     ]
     brought = {number for number, merge in merges if 0.1 < merge.own_weight <= 1}  # not aggregates
-    assert brought, "somebody merges its own model into the other part's"
-    assert brought <= {*small} or brought <= {*large}, "which is the one that was further"
+    assert brought, "a node merges its local model into the other part's model"
+    assert brought <= {*small} or brought <= {*large}, "the part that was ahead provides the base"
     assert any(merge.own_weight == SUPERSEDED_WEIGHT for _, merge in merges), "once each"
 
 
@@ -329,9 +325,7 @@ def test_restarted_node_takes_part() -> None:
 
 
 def test_restarted_aggregator_resumes_rounds() -> None:
-    """Others tell it of the round that it led before, and know of no other: two nodes, one of them
-    stopped for a moment.
-    """
+    """One of two nodes restarts, and its peer knows only the round that it led before."""
     swarm = make_swarm(2)
     swarm.run(10)
     lead = aggregator(swarm)
@@ -361,7 +355,7 @@ def test_resumed_node_trains_and_leads_if_alone() -> None:
 
 
 def test_reports_resting_when_paused_during_training() -> None:
-    """Its hours are over, and the job waits until they come again."""
+    """The node's training hours are over, and the job waits for the next window."""
     swarm = make_swarm(1)
     while status(swarm, 0).activity != "training":
         swarm.run(0.05)
@@ -380,9 +374,7 @@ def test_single_node_aggregates_its_own_rounds() -> None:
 
 
 def test_node_that_joins_between_rounds_catches_up() -> None:
-    """Else it would hear of each as late as of the first one, and the aggregator would go on
-    without it for ever.
-    """
+    """Otherwise it would learn of every round too late, and never take part."""
     cycle_s = 10.0
     swarm = make_swarm(2, cycle_s=cycle_s)
     swarm.run(cycle_s)
@@ -400,7 +392,7 @@ def test_node_that_joins_between_rounds_catches_up() -> None:
 
 
 def merges(swarm: LedgerSwarm, number: int) -> int:
-    """How often what others learned came into the model of this node."""
+    """Count the merges of other nodes' models into this node's model."""
     found = swarm.cores[number].status(swarm.now).of(GossipStatus)
     assert found is not None
     return found.merges
@@ -408,16 +400,16 @@ def merges(swarm: LedgerSwarm, number: int) -> int:
 
 @pytest.mark.parametrize(
     ("count", "cycle_s"), [(1, 4.0), (2, 15.0), pytest.param(8, 60.0, marks=pytest.mark.long)]
-)  # in the last, links change meanwhile
+)  # In the last case, links change during the test.
 def test_rounds_start_no_faster_than_cycle_s(count: int, cycle_s: float) -> None:
-    """Whoever has a battery wants no more of them, alone too."""
+    """The limit saves battery power, so it also applies to a lone node."""
     swarm = make_swarm(count, cycle_s=cycle_s)
     swarm.run(5 * cycle_s)
     newest = max(rounds(swarm))
     assert 4 <= newest <= 6
 
 
-# --- what peers may say ---------------------------------------------------------------------------
+# --- messages from peers --------------------------------------------------------------------------
 
 
 def signed_round(author: int = 1, **fields: object) -> SignedRound:
@@ -461,7 +453,7 @@ def test_penalizes_an_impossible_or_forged_round(signed: SignedRound, penalty: f
 
 
 def test_answers_an_old_round_with_the_current_round() -> None:
-    """Who was away learns where the others are."""
+    """This is how a returning node catches up."""
     swarm = bench()
     swarm.say(2, signed_round())
     swarm.say(1, signed_round(2, number=3))
@@ -483,4 +475,4 @@ def test_trainer_table_is_bounded_and_holds_only_sampled_members() -> None:
     assert len(joined) == LAPTOP.trainers_max
     assert all(
         sample_position(peer, Digest(digest_of("base"))) < NUM_POSITIONS // 2 for peer in joined
-    ), "who isn't drawn isn't listened to"
+    ), "members that are not sampled are ignored"

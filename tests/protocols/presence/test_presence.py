@@ -1,6 +1,4 @@
-"""What members tell each other of themselves: who learns it, what it costs, and what attackers can
-do with it.
-"""
+"""Presence records: how they spread, what they cost, and how attackers are limited."""
 
 from __future__ import annotations
 
@@ -37,15 +35,15 @@ from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core
 from tests.support.core_tables import check_tables
 
 
-def told(core: Core, now: float) -> dict[str, Member]:
+def known_members(core: Core, now: float) -> dict[str, Member]:
     """The other members, by name."""
     status = core.status(now).of(PresenceStatus)
     assert status is not None
-    return {one.name: one for one in status.members}
+    return {member.name: member for member in status.members}
 
 
 def swarm_of(count: int) -> Swarm:
-    """Members who only tell of themselves."""
+    """Return a swarm whose members exchange only presence records."""
     swarm = Swarm(
         {
             number: make_core(
@@ -60,7 +58,7 @@ def swarm_of(count: int) -> Swarm:
 
 
 def record(author: int, number: int = 1, scope: bytes = SCOPE, **fields: Any) -> SignedRecord:
-    one = Presence(
+    presence = Presence(
         identity(author).peer,
         number,
         600,
@@ -71,7 +69,7 @@ def record(author: int, number: int = 1, scope: bytes = SCOPE, **fields: Any) ->
         "1.2",
         b"",
     )
-    return sign_record(identity(author), RecordKind.PRESENCE, scope, replace(one, **fields))
+    return sign_record(identity(author), RecordKind.PRESENCE, scope, replace(presence, **fields))
 
 
 def news(*records: SignedRecord, wanted: bytes = b"") -> Records:
@@ -97,10 +95,10 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
     swarm.at(swarm.now, 3, ev.ModelEvaluated(1234, 0.875))
     swarm.run(100)
     for number, core in swarm.cores.items():
-        seen = told(core, swarm.now)
+        seen = known_members(core, swarm.now)
         assert set(seen) == {f"node {other}" for other in range(count)} - {f"node {number}"}
         for other in seen.values():
-            assert set(other.links) <= {identity(one).peer for one in range(count)}
+            assert set(other.links) <= {identity(index).peer for index in range(count)}
             assert 0 < len(other.links) <= LINKS_MAX
             assert swarm.now - other.since < 250
         if number != 3:
@@ -118,7 +116,7 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
         / 200
     )
     print(f"{cost:.1f} bytes a second")
-    assert cost < 30, "bytes a second that an idle node sends"
+    assert cost < 30, "bytes per second sent by an idle node"
 
 
 def test_absent_member_expires_and_reappears() -> None:
@@ -126,37 +124,37 @@ def test_absent_member_expires_and_reappears() -> None:
     swarm.run(60)
     swarm.frozen.add(3)
     swarm.run(400)
-    assert set(told(swarm.cores[0], swarm.now)) == {"node 1", "node 2"}
+    assert set(known_members(swarm.cores[0], swarm.now)) == {"node 1", "node 2"}
     bench = bench_with(1)
     bench.say(1, news(record(0, 41, name="me, before")))
     bench.say(1, marks(), after=5)
-    (told_now,) = [one for one in bench.said(1) if isinstance(one, Records)]
-    assert b"\xa2me" in told_now.records[0].body, (
-        "our new record counts for more than the one of our last life"
+    (records,) = [message for message in bench.said(1) if isinstance(message, Records)]
+    assert b"\xa2me" in records.records[0].body, (
+        "the new record supersedes the record from before the restart"
     )
-    assert b"before" not in told_now.records[0].body
+    assert b"before" not in records.records[0].body
 
 
-def test_a_record_that_its_author_did_not_sign_for_this_swarm_is_a_fault() -> None:
+def test_record_with_an_invalid_signature_is_penalized() -> None:
     good = record(5)
     altered = replace(good, body=good.body.replace(b"node", b"mode"))
     forged = replace(good, signature=record(6).signature)
-    for one in (altered, forged, record(5, scope=bytes(32))):
+    for bad_record in (altered, forged, record(5, scope=bytes(32))):
         bench = bench_with(1)
-        bench.say(1, news(one))
+        bench.say(1, news(bad_record))
         assert bench.score(1) == PENALTY_SIGNATURE
-        assert not told(bench.core, bench.now)
+        assert not known_members(bench.core, bench.now)
 
 
 def test_records_of_non_members_are_ignored() -> None:
     bench = bench_with(1, roster=roster_of(1, 5))
     bench.say(1, news(record(5), record(6)))
-    assert list(told(bench.core, bench.now)) == ["node 5"]
+    assert list(known_members(bench.core, bench.now)) == ["node 5"]
     bench.say(1, news(record(5, 1, name="older")))
-    assert list(told(bench.core, bench.now)) == ["node 5"]
+    assert list(known_members(bench.core, bench.now)) == ["node 5"]
     bench.do(ev.BanPeers((identity(5).peer,), b""))
     bench.say(1, news(record(5, 9)))
-    assert not told(bench.core, bench.now)
+    assert not known_members(bench.core, bench.now)
 
 
 def test_sybils_fill_a_bounded_table_without_displacing_neighbors() -> None:
@@ -166,9 +164,9 @@ def test_sybils_fill_a_bounded_table_without_displacing_neighbors() -> None:
             1, news(*(record(number) for number in range(start, start + RECORDS_MAX))), after=1
         )
         check_tables(bench.core)
-    assert len(told(bench.core, bench.now)) == 19
+    assert len(known_members(bench.core, bench.now)) == 19
     bench.say(2, news(record(2)))
-    assert "node 2" in told(bench.core, bench.now)
+    assert "node 2" in known_members(bench.core, bench.now)
     check_tables(bench.core)
 
 
@@ -176,19 +174,23 @@ def test_small_requests_are_not_amplified() -> None:
     bench = bench_with(1, 2)
     bench.say(1, news(*(record(number) for number in range(100, 120))))
     assert any(
-        isinstance(one, Records) for _ in [bench.say(2, marks(), after=5)] for one in bench.said(2)
+        isinstance(message, Records)
+        for _ in [bench.say(2, marks(), after=5)]
+        for message in bench.said(2)
     )
-    assert not [one for _ in [bench.say(2, marks())] for one in bench.said(2)], (
-        "nor twice in a moment"
+    assert not [message for _ in [bench.say(2, marks())] for message in bench.said(2)], (
+        "a repeated request is ignored"
     )
     bench.say(2, news(wanted=identity(100).peer[:4]), after=0.1)
-    assert not bench.said(2), "nobody asked for that"
+    assert not bench.said(2), "the records were not requested"
 
 
 def test_peer_without_presence_is_no_longer_asked() -> None:
     bench = bench_with(1)
     sent = [
-        one for one in bench.of(fx.Send, bench.wait(600)) if one.data[1] == RecordVersionVector.TYPE
+        send
+        for send in bench.of(fx.Send, bench.wait(600))
+        if send.data[1] == RecordVersionVector.TYPE
     ]
     assert 0 < len(sent) < 10
 
@@ -202,19 +204,19 @@ def test_names_are_cut_between_characters() -> None:
 def test_non_finite_metric_value_is_unknown(value: bytes) -> None:
     bench = bench_with(1)
     bench.say(1, news(record(1, value=value)))
-    assert told(bench.core, bench.now)["node 1"].value is None
+    assert known_members(bench.core, bench.now)["node 1"].value is None
 
 
 def test_truncated_version_vector_is_answered() -> None:
     bench = bench_with(1)
     bench.say(1, marks(b"abcd\x00\x00\x00\x07ab"), after=5)
-    (told_now,) = [one for one in bench.said(1) if isinstance(one, Records)]
-    assert told_now.wanted == b"abcd"
+    (records,) = [message for message in bench.said(1) if isinstance(message, Records)]
+    assert records.wanted == b"abcd"
 
 
 @pytest.mark.long
 def test_members_know_each_other_again_after_a_partition() -> None:
-    """In the simulator, where nodes learn beside it."""
+    """This runs in the simulator, while the nodes also train."""
     scenario = build(
         {
             "name": "presence",
@@ -234,11 +236,11 @@ def test_members_know_each_other_again_after_a_partition() -> None:
         lambda packet: DROP if 5 in (packet.source, packet.target) else PASS
     )
     world.run(40.0)
-    assert not told(nodes[5].core, world.now)  # type: ignore[arg-type]
+    assert not known_members(nodes[5].core, world.now)  # type: ignore[arg-type]
     apart()
     simulation.run()
     names = {f"node {number}" for number in range(6)}
     for number, node in nodes.items():
-        seen = told(node.core, world.now)  # type: ignore[arg-type]
+        seen = known_members(node.core, world.now)  # type: ignore[arg-type]
         assert set(seen) == names - {f"node {number}"}
         assert all(other.age > 0 for other in seen.values())

@@ -26,7 +26,7 @@ ANSWERED = Records(KIND, (), b"")
 
 
 def history(*steps: int, first: int = 1) -> tuple[NoisySteps, ...]:
-    """The steps of some starts in a row."""
+    """Return a history with the steps of consecutive starts."""
     return tuple(
         NoisySteps(10**8, 2000, count, start) for start, count in enumerate(steps, first) if count
     )
@@ -37,8 +37,8 @@ def spent(*steps: int) -> PrivacySpent:
 
 
 def record(author: int, start: int, *steps: int, signer: int | None = None) -> SignedRecord:
-    one = PrivacyBudgetRecord(identity(author).peer, start, 10 * sum(steps), history(*steps))
-    return sign_record(identity(author if signer is None else signer), KIND, SCOPE, one)
+    content = PrivacyBudgetRecord(identity(author).peer, start, 10 * sum(steps), history(*steps))
+    return sign_record(identity(author if signer is None else signer), KIND, SCOPE, content)
 
 
 def private_bench(steps: int) -> Bench:
@@ -48,7 +48,7 @@ def private_bench(steps: int) -> Bench:
 
 
 def trains_after(bench: Bench, steps: int, seconds: float = SETTLE_S + 1) -> bool:
-    """Answer the open request to count, after so long."""
+    """Answer the pending accounting request after a delay."""
     return bool(bench.of(fx.Train, bench.wait(seconds) + bench.do(spent(steps)) + bench.wait(0.6)))
 
 
@@ -59,13 +59,13 @@ def test_private_node_waits_for_an_answer_and_sends_its_record_before_offers() -
     assert not trains_after(bench, 100), "a link is no answer"
     bench.say(1, ANSWERED)
     assert trains_after(bench, 100)
-    told, offered = bench.said(
+    budget_message, offered = bench.said(
         1, bench.do(ev.Trained(digest_of("last"), SIZE, 700, 1.0, spent=spent(800)))
     )
-    assert (told.records, type(offered)) == ((record(0, 9, 800),), SignedOffer)
+    assert (budget_message.records, type(offered)) == ((record(0, 9, 800),), SignedOffer)
     later = bench.wait(20)
     assert not bench.of(fx.Train, later)
-    assert not [one for one in bench.said(1, later) if isinstance(one, SignedOffer)]
+    assert not [message for message in bench.said(1, later) if isinstance(message, SignedOffer)]
 
 
 def test_steps_missing_from_a_backup_are_counted_even_if_reported_late() -> None:
@@ -101,9 +101,10 @@ def test_forged_record_is_penalized_and_not_counted() -> None:
     bench = private_bench(100)
     bench.befriend(1)
     effects = bench.say(1, Records(KIND, (record(0, 5, 800, signer=1),), b""))
-    assert PENALTY_SIGNATURE in [one.penalty for one in bench.of(fx.Report, effects)]
+    assert PENALTY_SIGNATURE in [report.penalty for report in bench.of(fx.Report, effects)]
     assert not any(
-        one.reported for one in bench.of(fx.AccountPrivacy, bench.do(spent(100)) + bench.wait(2))
+        effect.reported
+        for effect in bench.of(fx.AccountPrivacy, bench.do(spent(100)) + bench.wait(2))
     )
 
 
@@ -111,9 +112,9 @@ def test_a_member_keeps_the_two_highest_records_of_members_over_a_restart() -> N
     bench = Bench(modes=(PrivacyBudgetSettings(),), roster=roster_of(0, 1, 2))
     bench.befriend(1)
     assert not [
-        one
-        for one in bench.said(1, bench.all + bench.wait(8))
-        if getattr(one, "kind", None) is KIND
+        message
+        for message in bench.said(1, bench.all + bench.wait(8))
+        if getattr(message, "kind", None) is KIND
     ]
     kept = {record(2, 5, 500), record(2, 6, 150)}
     bench.say(1, Records(KIND, (record(2, 4, 100), *kept, record(2, 5, 499), record(7, 1, 1)), b""))
@@ -122,7 +123,7 @@ def test_a_member_keeps_the_two_highest_records_of_members_over_a_restart() -> N
     answer, own, end = bench.said(2, bench.say(2, RecordVersionVector(KIND, b"")))
     assert (set(answer.records), set(own.records), end) == (kept, kept, ANSWERED)
     assert not bench.said(2, bench.say(2, RecordVersionVector(KIND, b""))), (
-        "few bytes don't buy many"
+        "small requests are not amplified"
     )
     wanted = Records(KIND, (), PrivacyBudgetRecord(identity(2).peer, 5, 0, ()).key)
     assert [len(bench.said(2, bench.say(2, wanted))) for _ in range(2)] == [1, 0]

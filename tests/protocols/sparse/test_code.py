@@ -1,6 +1,4 @@
-"""Sparse updates as bytes: one form each, the same everywhere, and nothing else is taken for
-one.
-"""
+"""The encoding of sparse updates is canonical and portable, and rejects anything else."""
 
 from __future__ import annotations
 
@@ -18,13 +16,13 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.training.entry_ranges import PART_BYTES_MAX
 
 SIZES = [1, 17, 4096, 4097, 9_999, 10_000, 25_450, SLICE, SLICE + 1, 1_775_234]
-# of the entry that `drawn` makes of 25,450 parameters with seed 0: two machines that disagree about
-# it end with other models
+# Digest of the entry that `drawn` returns for 25,450 parameters and seed 0. Machines that disagree
+# on it end up with different models.
 GOLDEN = "154bc1bcaf1ab8c76cd80684e3476ed0ae7aeac4ac28e0af4be66852da5d6d12"
 
 
 def drawn(code: SparseCode, seed: int) -> bytes:
-    """Any entry."""
+    """Return a random entry."""
     rng = np.random.default_rng(seed)
     lengths = [min(code.block, code.length - first) for first in range(0, code.length, code.block)]
     places = np.array([np.sort(rng.choice(length, code.kept, replace=False)) for length in lengths])
@@ -53,7 +51,7 @@ def test_entries_round_trip(parameters: int) -> None:
 def test_entry_size_fits_a_proof_in_one_frame() -> None:
     code = SparseCode(SLICE)
     assert LAPTOP.frame_bytes_max > 2 * (ENTRY_BYTES_MAX + BATCH_OVERHEAD_BYTES), (
-        "as a proof against who says two things"
+        "a proof of equivocation holds two entries"
     )
     assert 8 * len(code.pack(drawn(code, 0))) / SLICE < 0.153
 
@@ -101,7 +99,7 @@ def test_arbitrary_payload_is_canonical_or_rejected(data: st.DataObject) -> None
         entry = code.unpack(cut, 1)
     except ValueError:
         return
-    assert code.pack(entry) == cut, "one form each"
+    assert code.pack(entry) == cut, "the encoding is canonical"
     places, _ = code.integers(entry)
     assert 0 <= places.min() <= places.max() < 9_000
 

@@ -1,6 +1,4 @@
-"""The shared model is a function of the set of entries; the local model keeps what it hasn't
-published.
-"""
+"""The shared model depends only on the entries, and the local model keeps unpublished progress."""
 
 from __future__ import annotations
 
@@ -28,7 +26,7 @@ def network() -> nn.Module:
 
 
 def learned(author: PeerId, entries: int) -> list[EntryRange]:
-    """What a node that hears nobody publishes."""
+    """Return the entries that a node publishes when it trains alone."""
     sparse_model = SparseModel(network(), author)
     random_numbers = torch.Generator().manual_seed(author[0])
     found = []
@@ -60,7 +58,7 @@ def test_sum_is_order_independent_and_retraction_is_exact() -> None:
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
 def test_gpu_gives_the_same_bits() -> None:
-    """Whoever made an entry, and wherever it is added or rolled back."""
+    """This holds for any device that creates, adds or rolls back an entry."""
     there = SparseModel(network().cuda(), AUTHORS[0])
     there.local += (
         0.01 * torch.randn(there.local.shape, generator=torch.Generator().manual_seed(0)).cuda()
@@ -98,7 +96,7 @@ def test_publishing_moves_progress_into_the_shared_model() -> None:
     other.add(entry)
     assert torch.equal(other.shared_parameters(), node.shared_parameters())
     assert torch.equal(other.local, other.shared_parameters()), (
-        "who has learned nothing has the shared model"
+        "without local progress, the local model equals the shared model"
     )
 
 
@@ -148,10 +146,7 @@ def test_published_share_falls_with_more_authors() -> None:
 
 
 def test_sum_does_not_overflow() -> None:
-    """An int32 holds 128 in units of 2^-24.
-
-    What is beyond is the same in any order, and comes back exactly.
-    """
+    """An int32 overflows at 128, in units of 2^-24. Larger sums stay exact in any order."""
     code = SparseModel(network(), AUTHORS[0]).code
     places = np.tile(np.arange(code.kept), (code.blocks, 1))
     levels = np.full(code.blocks, code.levels - 1)
@@ -163,7 +158,7 @@ def test_sum_does_not_overflow() -> None:
     start = sparse_model.digest
     sparse_model.add(far)
     assert (sparse_model.shared_parameters() - other.shared_parameters()).max() > 200
-    assert sparse_model.shared_parameters().min() > -1, "and not on the other side"
+    assert sparse_model.shared_parameters().min() > -1, "the sum does not wrap around"
     sparse_model.add(back)
     other.add(back)
     other.add(far)
@@ -193,7 +188,7 @@ def test_adapter_code_ignores_the_frozen_part() -> None:
 @pytest.mark.parametrize("parameters", [1, 7, 100, 4810, 10_001, 300_007])
 def test_selects_the_largest_scores_of_each_block(parameters: int, adapter: bool) -> None:
     code = SparseCode(parameters, adapter=adapter)
-    # No bits where the places go.
+    # Clear the bits that will hold the positions.
     scores = (torch.rand(code.length) * (torch.rand(code.length) > 0.5)).half().float()
     places = torch.from_numpy(_largest(scores, code))
     for block, chosen in zip(scores.split(code.block), places, strict=True):

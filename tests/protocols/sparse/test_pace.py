@@ -1,6 +1,4 @@
-"""Rounds are short while a model is young, few take part, or entries are small; nobody receives
-more than so much a step.
-"""
+"""Rounds are short for young models, small swarms and small entries, and bound bytes per step."""
 
 from __future__ import annotations
 
@@ -53,7 +51,7 @@ def test_fast_node_fills_the_wait_with_more_steps() -> None:
 
 
 def test_swarm_age_is_the_median_over_authors() -> None:
-    """Not one who has just come, nor an attacker with a thousand entries."""
+    """Neither a newcomer nor an attacker with a thousand entries determines it."""
     code = SparseCode(4810)
     logs = [log_id(PeerId(bytes([number]) * 32), 0) for number in range(5)]
     assert swarm_age(code, {}, 7) == 7

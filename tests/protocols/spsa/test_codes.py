@@ -1,4 +1,4 @@
-"""Codes: near the gradient, the same integers for ever, nothing but canonical payloads."""
+"""Gradient codes are accurate, have stable integer values, and accept only canonical payloads."""
 
 from __future__ import annotations
 

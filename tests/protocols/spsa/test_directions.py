@@ -1,6 +1,4 @@
-"""Directions: golden bits, any piece made alone, what a key depends on, and moving a state without
-touching it.
-"""
+"""Directions: golden bits, random access, key derivation, and perturbed copies of a state."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ KEY = direction_key(bytes(16), PeerId(bytes(32)), 0)
 
 
 def signs(key: bytes, first: int, count: int) -> NDArray[np.int64]:
-    """A direction as ±1, by the letter of the definition."""
+    """Reference implementation of a direction as ±1."""
     packed = direction_bits(key, first, count).tolist()
     return np.array([1 if packed[i // 8] >> i % 8 & 1 else -1 for i in range(count)], np.int64)
 
@@ -40,7 +38,7 @@ def test_golden_directions() -> None:
 
 
 def test_bits_are_the_aes_keystream() -> None:
-    """AES-128 of a block of zeros under a key of zeros, as every textbook has it."""
+    """The standard test vector: AES-128 of a zero block under a zero key."""
     assert direction_bits(bytes(16), 0, 128).tobytes().hex() == "66e94bd4ef8a2c3b884cfa59ca342b2e"
 
 
@@ -93,9 +91,11 @@ def test_perturbed_moves_a_piece_modulo_2_32(
     moved = perturbed(state, KEY, amount, first, count)
     assert moved.dtype == torch.int32
     assert moved.tolist() == _wrapped(value + amount * signs(KEY, first, count).astype(object))
-    assert torch.equal(state, torch.full_like(state, value)), "the state isn't touched"
+    assert torch.equal(state, torch.full_like(state, value)), "the state is unchanged"
     back = torch.cat([state[:first], moved])
-    assert torch.equal(perturbed(back, KEY, -amount, first, count), state[first:]), "and back"
+    assert torch.equal(perturbed(back, KEY, -amount, first, count), state[first:]), (
+        "the opposite perturbation restores the state"
+    )
 
 
 def _wrapped(values: NDArray[np.object_]) -> list[int]:

@@ -1,6 +1,4 @@
-"""A model as a function of a set of entries: any order, any split, any dtype, and probes that leave
-no trace.
-"""
+"""A model depends only on the set of entries, for any dtype, and probes leave no trace."""
 
 from __future__ import annotations
 
@@ -33,9 +31,7 @@ DEVICES = [
 
 
 class Net(nn.Module):
-    """Tied, frozen, transposed and tiny parameters, running statistics, and more than one block of
-    weights.
-    """
+    """A model with tied, frozen, transposed and tiny parameters, buffers, and several blocks."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -155,7 +151,7 @@ def test_a_probe_leaves_no_trace(dtype: torch.dtype, device: str) -> None:
 def test_no_probe_of_any_state_leaves_a_trace(
     dtype: torch.dtype, base: list[float], total: list[int], epsilon: float, step: int
 ) -> None:
-    """Where floats would round, wrap or overflow on the way there and back."""
+    """Covers states in which floats would round, wrap or overflow during a probe."""
     model = nn.Linear(8, 1).to(dtype)
     with torch.no_grad():
         nn.utils.vector_to_parameters(torch.tensor(base, dtype=dtype), model.parameters())
@@ -200,7 +196,7 @@ def test_parameters_match_golden_digests(dtype: torch.dtype, digest: str) -> Non
 
 
 def test_probe_estimates_the_directional_derivative() -> None:
-    """Against autograd, in double, where the two sides are near enough."""
+    """Compares with autograd in double precision, which allows a small epsilon."""
     model = net(torch.float64)
     spsa_model = spsa(model, Recipe(lr=0.01, epsilon=1e-4, scale=4.0, shift=30))
     loss = loss_of(model.eval())
@@ -223,9 +219,7 @@ SPLITS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 29), st.integers(1
 def test_any_order_and_any_split_give_the_same_bits(
     splits: list[tuple[int, int, int]], orders: list[int], back: int
 ) -> None:
-    """Pieces with overlaps and repetitions, gaps refused, entries rolled back and given again: the
-    sum is of the set alone.
-    """
+    """Covers overlaps, repetitions, rejected gaps, and entries rolled back and added again."""
     direct = spsa(nn.Linear(30, 7))
     winding = spsa(nn.Linear(30, 7))
     direct.add(*LEDGER)

@@ -1,6 +1,4 @@
-"""Recipes: floats become integers once, and mistakes are said before anything is learned with
-them.
-"""
+"""Recipes convert floats to integers once, and reject invalid values before training."""
 
 from __future__ import annotations
 
@@ -73,7 +71,7 @@ def test_equivalent_recipes_have_the_same_digest() -> None:
 
 
 def test_integers_match_golden_values() -> None:
-    """Golden: a swarm goes on for years, over many versions of this program."""
+    """A swarm may run for years, across many versions of this program."""
     assert PLAIN.digest.hex()[:16] == "00ef7d2d35a99576"
     assert [PLAIN.amount, PLAIN.peak, int(PLAIN.weights(0, LARGEST)[0])] == [
         16777,

@@ -1,6 +1,4 @@
-"""The integer state: every way of adding gives the bits of the definition, in any order, for any
-weights, on any CPU.
-"""
+"""Every method of adding directions matches the definition, in any order and on any CPU."""
 
 from __future__ import annotations
 
@@ -31,13 +29,13 @@ from tests.support.ledgers import sum_of
 
 KEYS = [direction_key(bytes(16), PeerId(bytes(32)), step) for step in range(400)]
 LOW, HIGH = -(1 << 31), (1 << 31) - 1
-DENSE = 0x55555555  # most digits that aren't 0
+DENSE = 0x55555555  # The most nonzero digits.
 
 Way = Callable[[Tensor, Sequence[bytes], NDArray[np.int64]], None]
 
 
 def by_compiled(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> None:
-    """The compiled way, where there is one."""
+    """Add with the compiled method, if it is available."""
     add = load_compiled()
     if add is None:
         pytest.skip("requires the `numba` extra")
@@ -45,19 +43,17 @@ def by_compiled(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64
 
 
 def by_bitslices(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> None:
-    """The numpy way, with groups small enough that there are several."""
+    """Add with numpy, in groups small enough that there are several."""
     add_numpy.add(values.numpy(), keys, weights, group=5)
 
 
 WAYS: dict[str, Way] = {"limbs": add_torch.add, "bitslices": by_bitslices, "compiled": by_compiled}
-COMPILED = pytest.param(by_compiled, marks=pytest.mark.long)  # to compile takes 10 s
+COMPILED = pytest.param(by_compiled, marks=pytest.mark.long)  # Compiling takes 10 s.
 every_way = pytest.mark.parametrize("way", [add_torch.add, by_bitslices, COMPILED], ids=WAYS)
 
 
 def defined(values: Tensor, keys: Sequence[bytes], weights: Sequence[int]) -> Tensor:
-    """The sum by the letter of its definition, in Python's integers or in 64 bits, which end in the
-    same 32.
-    """
+    """Reference implementation in Python integers or int64, which agree in the low 32 bits."""
     total = values.numpy().astype(np.int64)
     for key, weight in zip(keys, weights, strict=True):
         bits = np.unpackbits(
@@ -68,7 +64,7 @@ def defined(values: Tensor, keys: Sequence[bytes], weights: Sequence[int]) -> Te
 
 
 def a_state(count: int, seed: int = 0) -> Tensor:
-    """Values of all of int32."""
+    """Return values that span the int32 range."""
     return torch.from_numpy(
         np.random.default_rng(seed).integers(LOW, HIGH, count, np.int32, endpoint=True)
     )
@@ -101,9 +97,7 @@ def test_every_method_matches_the_definition(
 @pytest.mark.parametrize("weight", [LOW, HIGH, DENSE, -DENSE, 1, -1])
 @pytest.mark.parametrize("count", [64, 2049])
 def test_many_equal_and_extreme_weights(way: Way, weight: int, count: int) -> None:
-    """No column of bits overflows: 400 of the densest weights are above what a group of any way
-    holds.
-    """
+    """No bit column overflows: 400 of the densest weights exceed every method's group size."""
     values = a_state(count)
     expected = defined(values, KEYS, [weight] * len(KEYS))
     way(values, KEYS, np.full(len(KEYS), weight, np.int64))
@@ -150,7 +144,7 @@ def test_sum_is_independent_of_order_and_grouping(
         portions.add(shuffled[first:last])
     assert portions.digest() == whole.digest()
     portions.add((key, -weight) for key, weight in entries)
-    assert not portions.values.any(), "what is taken back leaves no trace"
+    assert not portions.values.any(), "a rollback leaves no trace"
 
 
 def test_weights_count_modulo_2_32() -> None:
@@ -225,7 +219,7 @@ def test_the_digest_is_sha256_of_little_endian_words(monkeypatch: pytest.MonkeyP
 
 
 def test_gpu_method_works_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The operations that unpack on a device, in place of the host's; a block at a time."""
+    """Runs the device's unpacking operations instead of the host's, one block at a time."""
 
     def by_device(bits: NDArray[np.uint8], count: int, device: torch.device) -> Tensor:
         return unpacked(torch.from_numpy(np.ascontiguousarray(bits)).to(device))[..., :count]
@@ -259,7 +253,7 @@ print(sums.load_compiled() is not None, directions.state_digest().hex())
 
 
 def elsewhere(folder: Path, **env: str) -> list[str]:
-    """Whether another process has the compiled way, and its golden state."""
+    """Return whether a subprocess has the compiled method, and its golden state."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "NUMBA_CACHE_DIR": str(folder), **env}
     done = subprocess.run(
         [sys.executable, "-c", ELSEWHERE],

@@ -1,4 +1,4 @@
-"""What a peer may ask of us, for how long a model is served, and why a blob is kept."""
+"""Limits on peers' requests, how long a model is served, and when a blob is discarded."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_wants_are_answered_within_bounds() -> None:
         assert bench.score(1) == (number + 1) * PENALTY_BAD_WANT
 
 
-def test_the_same_model_is_served_a_few_times_only_however_often_the_peer_comes_back() -> None:
+def test_serving_quota_survives_reconnects() -> None:
     bench = serving()
     digest = digest_of("big", BIG)
     served = 0
@@ -61,7 +61,7 @@ def test_the_same_model_is_served_a_few_times_only_however_often_the_peer_comes_
         bench.open(1)
     assert Bench.of(
         fx.SendBlob, bench.say(1, Want(digest, 0, CHUNKS), after=LAPTOP.serve_again_s)
-    ), "and so is this one, later"
+    ), "this peer is served again later"
 
 
 def test_fast_reader_is_exempt_from_the_rate_limit_but_useless_wants_are_not() -> None:
@@ -102,9 +102,7 @@ def test_old_models_are_served_while_being_read() -> None:
 
 
 def test_large_request_stays_served_on_a_slow_link() -> None:
-    """The reader asks for more only when half of it is there, and meanwhile we publish many
-    more.
-    """
+    """The reader requests more only after half has arrived, while many new models are published."""
     bench = serving()
     digest = digest_of("big", BIG)
     bench.say(2, Want(digest, 0, CHUNKS - 1))
@@ -127,9 +125,7 @@ def test_unread_models_are_eventually_dropped() -> None:
 
 
 def test_full_server_drops_unread_models_first() -> None:
-    """As when a reader's link breaks again and again: each time it is back, we have published some
-    more.
-    """
+    """This happens when a reader's link keeps breaking while new models are published."""
     bench = Bench(size=BIG, limits=replace(LAPTOP, serve_factor_max=100))
     bench.tick()
     bench.befriend(1)

@@ -1,6 +1,4 @@
-"""Links that break after any chunk, in a whole swarm of cores: nothing comes twice, everything
-comes at last.
-"""
+"""When links break during transfers, every chunk eventually arrives, and none arrives twice."""
 
 from __future__ import annotations
 
@@ -21,9 +19,7 @@ from tests.support.core import LATENCY_S, Swarm, gossip_mode, identity, make_cor
 
 
 class Breaking(Swarm):
-    """A swarm whose chunks travel one after the other, and whose links break after so many of them,
-    counted over all links.
-    """
+    """Sends chunks serially, and breaks a link after a given total number of chunks."""
 
     def __init__(self, nodes: int, chunks: int, cuts: list[int]) -> None:
         size = (chunks - 1) * CHUNK_BYTES + 77
@@ -37,9 +33,9 @@ class Breaking(Swarm):
         self.arrived = Counter[tuple[int, Digest, int]]()
         self.links_used: dict[tuple[int, Digest], set[int]] = {}
         self.sent = 0
-        self.chunk_ms = 10  # that a chunk takes on its sender's line
+        self.chunk_ms = 10  # The time to send one chunk.
         self.served = Counter[int]()
-        self.free = Counter[int]()  # in milliseconds: when a node's line is free again
+        self.free = Counter[int]()  # When each node's link is free again, in milliseconds.
 
     def _deliver(self, number: int, peer: PeerId, data: bytes) -> None:
         if data[1] != Chunk.TYPE:
@@ -58,7 +54,7 @@ class Breaking(Swarm):
             self.cut(number, other, at - self.now)
 
     def heard(self, number: int, event: ev.Event, link: int) -> None:
-        """A chunk has come where its core will see it."""
+        """Record a chunk that is delivered to its core."""
         if isinstance(event, ev.Frame) and event.data[1] == Chunk.TYPE:
             chunk = decode(event.data, LAPTOP)
             assert isinstance(chunk, Chunk)
@@ -72,13 +68,11 @@ class Breaking(Swarm):
 @example(3, 10, [2, 2, 30])  # one comes from two sources
 @settings(max_examples=6, deadline=None)
 def test_broken_link_loses_only_chunks_in_flight(nodes: int, chunks: int, cuts: list[int]) -> None:
-    """In a whole swarm, with blobs checked at each merge and every table after each event
-    (`Swarm`).
-    """
+    """`Swarm` also checks the blobs at each merge, and every table after each event."""
     swarm = Breaking(nodes, chunks, cuts)
     swarm.run(10)
     assert swarm.arrived
-    # Asked of a second source, since the first was slow.
+    # Requested from a second source, because the first was slow.
     again = sum(core._transfers.duplicates for core in swarm.cores.values())
     assert swarm.arrived.total() - len(swarm.arrived) <= again + len(cuts), (
         "and one for each break at most"
@@ -90,8 +84,9 @@ def test_broken_link_loses_only_chunks_in_flight(nodes: int, chunks: int, cuts: 
 
 @pytest.mark.long
 def test_model_arrives_although_links_break_faster_than_it_transfers() -> None:
-    """Each link breaks after 3 chunks, each model has 16 and is out of date after a second: to
-    begin again would never end.
+    """Links break after 3 of a model's 16 chunks, so a fetch that restarted would never finish.
+
+    Each model is superseded after a second.
     """
     swarm = Breaking(2, 16, [3] * 500)
     swarm.run(60)
@@ -100,13 +95,11 @@ def test_model_arrives_although_links_break_faster_than_it_transfers() -> None:
     assert swarm.counts["Merge"] >= 4
 
 
-# --- others who have it ---------------------------------------------------------------------------
+# --- other sources --------------------------------------------------------------------------------
 
 
 def published(nodes: int) -> tuple[Breaking, Digest]:
-    """Nodes that know each other; number 0 has just made a model of 32 chunks, the others only
-    listen.
-    """
+    """Return connected nodes, of which only node 0 trains and has just made a 32-chunk model."""
     swarm = Breaking(nodes, 32, [])
     swarm.train = False
     swarm.run(2)
@@ -116,8 +109,8 @@ def published(nodes: int) -> tuple[Breaking, Digest]:
 
 
 def have(swarm: Breaking, digest: Digest) -> set[int]:
-    """Who has the whole model."""
-    return {number for number, mine in swarm.blobs.items() if digest in mine}
+    """Return the nodes that have the whole model."""
+    return {number for number, stored in swarm.blobs.items() if digest in stored}
 
 
 def test_other_holders_finish_a_model_whose_author_is_gone() -> None:
@@ -148,7 +141,7 @@ def test_late_joiner_fetches_from_several_sources() -> None:
     for number in range(3):
         swarm.at(swarm.now, 3, ev.PeerDown(identity(number).peer, "cut"))
     sent = Counter[int](swarm.served)
-    swarm.chunk_ms = 500  # while it hears the first, the others find it again
+    swarm.chunk_ms = 500  # The other nodes reconnect while the first is sending.
     swarm.run(30)
     assert have(swarm, digest) == {0, 1, 2, 3}
     took = {number: swarm.served[number] - sent[number] for number in range(3)}

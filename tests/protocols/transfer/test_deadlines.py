@@ -1,4 +1,4 @@
-"""How long a source may be silent: as long as its link needs, and no longer. In virtual time."""
+"""The timeout for a silent source adapts to the speed of its link. All times are virtual."""
 
 from __future__ import annotations
 
@@ -30,9 +30,7 @@ def leave_model_with(bench: Bench, source: int, author: int, size: int) -> None:
 
 
 class Slow:
-    """Nodes whose chunks all come over one slow line, one after the other, each after the delay
-    both ways.
-    """
+    """Sources whose chunks share one slow link, each sent in turn after a round-trip delay."""
 
     def __init__(
         self, bench: Bench, names: dict[Digest, object], chunk_s: float, *sources: int
@@ -53,7 +51,7 @@ class Slow:
                     self.queue.append((self.bench.now + 2 * DELAY_S, number, want.digest, index))
 
     def run(self, seconds: float) -> None:
-        """Deliver for so long."""
+        """Deliver chunks for the given time."""
         bench = self.bench
         end = self.bench.now + seconds
         self.take_wants()
@@ -73,8 +71,9 @@ class Slow:
 
 @pytest.mark.long
 def test_slow_link_completes_a_model_that_fixed_timeouts_would_drop() -> None:
-    """One model alone takes 656 s at 64 kbit/s, longer than an offer waits; with three others each
-    waits minutes for a chunk.
+    """One model takes 656 s at 64 kbit/s, which is longer than an offer's lifetime.
+
+    With three other fetches, each waits minutes for a chunk.
     """
     bench = Bench(size=SIZE)
     bench.tick()
@@ -90,14 +89,12 @@ def test_slow_link_completes_a_model_that_fixed_timeouts_would_drop() -> None:
     assert bench.gossip.models_ready == 4
     assert bench.now > 4 * LAPTOP.offer_age_s_max
     assert bench.score(1) == 0
-    assert seen.chunks_late == seen.chunks_asked_again == 0, (
-        "and no byte comes twice over such a line"
-    )
+    assert seen.chunks_late == seen.chunks_asked_again == 0, "no byte is sent twice"
     assert len(Bench.of(fx.Merge, bench.train("mine", SIZE))) == 1
 
 
 def fast(*others: int) -> Bench:
-    """A core that has had ten chunks of node 1, ten milliseconds each, and now hears no more."""
+    """Return a core that received ten chunks from node 1, 10 ms apart, and then nothing."""
     bench = Bench(size=SIZE)
     bench.tick()
     bench.befriend(1, *others)
@@ -109,7 +106,7 @@ def fast(*others: int) -> Bench:
 
 
 def alive(bench: Bench, seconds: float, *numbers: int) -> list[fx.Effect]:
-    """Time passes; these answer, but deliver nothing."""
+    """Advance time while these peers answer pings but deliver no chunks."""
     effects = []
     end = bench.now + seconds
     while bench.now < end:
@@ -125,17 +122,19 @@ def test_dead_source_on_a_fast_link_is_replaced_within_seconds() -> None:
     assert [(w.first, w.count) for w in bench.said(1, bench.all) if isinstance(w, Want)][-1] == (
         10,
         1,
-    ), "asked once more"
+    ), "the request is repeated once"
     seen = bench.core.status(bench.now)
-    assert (seen.fetches, seen.parked) == (0, 1), "its place is free again"
-    assert bench.score(1) == 0, "nobody is blamed for a few seconds"
+    assert (seen.fetches, seen.parked) == (0, 1), "the slot is free again"
+    assert bench.score(1) == 0, "a few seconds of silence are not penalized"
     bench.say(2, Have(digest_of((1, 1), SIZE)))
     assert [(w.first, w.count) for w in bench.said(2) if isinstance(w, Want)] == [(10, 10)]
     alive(bench, LAPTOP.chunk_gap_s_max, 1, 2)
-    assert bench.score(1) == pytest.approx(PENALTY_STALLED, rel=0.1), "but for a minute"
+    assert bench.score(1) == pytest.approx(PENALTY_STALLED, rel=0.1), (
+        "a minute of silence is penalized"
+    )
 
 
-def test_a_source_that_was_only_busy_goes_on_and_is_not_blamed() -> None:
+def test_busy_source_resumes_without_a_penalty() -> None:
     bench = fast()
     alive(bench, LAPTOP.chunk_gap_s_min + 5, 1)
     assert bench.core.status(bench.now).parked == 1
@@ -151,10 +150,7 @@ def test_a_source_that_was_only_busy_goes_on_and_is_not_blamed() -> None:
 
 @pytest.mark.parametrize("size", [2000, SIZE])
 def test_lost_request_is_repeated(size: int) -> None:
-    """The other side had too many, or its queue was full.
-
-    Small models aren't waited for as large ones.
-    """
+    """The source may have dropped it under load. Small models have shorter timeouts."""
     bench = Bench(size=size)
     bench.tick()
     bench.befriend(1)
@@ -164,7 +160,7 @@ def test_lost_request_is_repeated(size: int) -> None:
         bench, LAPTOP.chunk_gap_s_min + 2 if size == 2000 else LAPTOP.chunk_gap_s_max + 1, 1
     )
     assert [(m.first, m.count) for m in bench.said(1, later) if isinstance(m, Want)] == [(0, 1)], (
-        "once, and little"
+        "a single small request is sent"
     )
     for index in range(chunk_count(size)):
         bench.chunk(1, (1, 1), index, size)
@@ -173,7 +169,7 @@ def test_lost_request_is_repeated(size: int) -> None:
 
 
 def test_late_gone_is_not_a_stall() -> None:
-    """Its line was held up, and it has published newer ones meanwhile."""
+    """The source's link was delayed, and it has published newer models meanwhile."""
     bench = Bench()
     bench.tick()
     bench.befriend(1)
@@ -187,9 +183,7 @@ def test_late_gone_is_not_a_stall() -> None:
 
 @pytest.mark.parametrize("asleep_s", [300.0, 8 * 3600.0])
 def test_suspended_time_does_not_time_out_sources(asleep_s: float) -> None:
-    """A process that was stopped, or a laptop whose lid was closed: the timer rings first, then
-    comes what lay in the socket.
-    """
+    """After a suspend, the timer fires before the data waiting in the socket is read."""
     bench = fast(2)
     bench.say(2, Have(digest_of((1, 1), SIZE)))
     bench.tick(asleep_s)
@@ -212,7 +206,7 @@ def test_trickling_source_eventually_yields_its_slot() -> None:
     assert not [m for m in bench.said(2) if isinstance(m, Want)]
     drip.run(150.0)
     assert not [m for m in bench.said(2, bench.all) if isinstance(m, Want)], (
-        "it moves, and its time isn't over"
+        "the fetch progresses and has time left"
     )
     bench.tick()
     seen = bench.core.status(bench.now)
@@ -221,12 +215,12 @@ def test_trickling_source_eventually_yields_its_slot() -> None:
         digest_of((2, 1), SIZE)
     ]
     parked = [f for f in bench.core.status(bench.now).fetching if f.parked]
-    assert parked[0].chunks >= seen.fetching[0].chunks, "what is here stays"
+    assert parked[0].chunks >= seen.fetching[0].chunks, "received chunks are kept"
     for index in range(CHUNKS):
         bench.chunk(2, (2, 1), index, SIZE)
     drip.chunk_s = 0.1
     drip.run(100.0)
-    assert bench.gossip.models_ready == 2, "and goes on when there is room"
+    assert bench.gossip.models_ready == 2, "the fetch resumes when there is room"
 
 
 def test_single_source_cannot_occupy_all_slots() -> None:
@@ -244,7 +238,7 @@ def test_single_source_cannot_occupy_all_slots() -> None:
         1,
         LAPTOP.fetches_max - 1,
         1,
-    ), "what made room goes on"
+    ), "the fetch that yielded its slot resumes"
 
 
 def test_trickling_source_does_not_block_the_returning_author() -> None:
@@ -255,30 +249,32 @@ def test_trickling_source_does_not_block_the_returning_author() -> None:
     bench.befriend(2)
     bench.say(2, offer_of(2, 2, size=SIZE))
     assert [m.digest for m in bench.said(2) if isinstance(m, Want)] == [digest_of((2, 1), SIZE)], (
-        "it may have it still"
+        "the author may still have the model"
     )
     bench.say(2, Gone(digest_of((2, 1), SIZE)))
     early = alive(bench, LAPTOP.chunk_gap_s_max - 10, 1, 2)
     assert not [m for m in bench.said(2, early) if isinstance(m, Want)], (
-        "it moves, and may end soon"
+        "the fetch progresses and may finish soon"
     )
     bench.chunk(1, (2, 1), 0, SIZE)
     later = alive(bench, 15, 1, 2)
     assert [m.digest for m in bench.said(2, later) if isinstance(m, Want)] == [
         digest_of((2, 2), SIZE)
-    ], "its newer one instead"
+    ], "the author's newer model is fetched instead"
 
 
 def test_timeout_follows_link_speed_within_bounds() -> None:
     speed = LinkSpeed(0.0)
     assert speed.timeout_s(LAPTOP) == LAPTOP.chunk_gap_s_max, "nothing is known yet"
     assert speed.timeout_s(LAPTOP, 1000) == pytest.approx(LAPTOP.chunk_gap_s_min, abs=0.3), (
-        "but that it is little"
+        "only the small size is known"
     )
     speed.on_chunk(0.1)
     assert speed.timeout_s(LAPTOP) == LAPTOP.chunk_gap_s_min
     speed.on_chunk(3.1)
-    assert speed.timeout_s(LAPTOP) == pytest.approx(4 * 3.0), "it was silent for as long before"
+    assert speed.timeout_s(LAPTOP) == pytest.approx(4 * 3.0), (
+        "the source has been silent this long before"
+    )
     speed.round_trip_s = 10.0
     assert speed.timeout_s(LAPTOP) > 40.0
     for chunk in range(200):

@@ -1,4 +1,4 @@
-"""Transfers that are interrupted: what stays, who goes on with it, and what it costs at most."""
+"""Interrupted transfers keep their chunks, resume from any source, and have bounded cost."""
 
 from __future__ import annotations
 
@@ -44,7 +44,9 @@ def test_parked_fetch_resumes_from_a_new_source(how: str) -> None:
             pass_time(bench, LAPTOP.chunk_gap_s_max, 1)
     seen = bench.core.status(bench.now)
     assert (seen.fetches, seen.parked, bench.gossip.models_ready) == (0, 1, 0)
-    assert [(one.chunks, one.sources, one.parked) for one in seen.fetching] == [(1, (), True)]
+    assert [(fetch.chunks, fetch.sources, fetch.parked) for fetch in seen.fetching] == [
+        (1, (), True)
+    ]
     assert fx.Discard(DIGEST) not in bench.all
     bench.befriend(2)
     bench.say(2, Have(DIGEST))
@@ -82,13 +84,13 @@ def test_fetch_without_chunks_is_not_parked(how: str) -> None:
     assert (seen.fetches, seen.parked, bench.gossip.models_ready, seen.blobs_held) == (0, 0, 0, 1)
 
 
-def test_a_source_whose_link_comes_back_goes_on_before_its_newer_model_is_fetched() -> None:
+def test_reconnected_source_finishes_the_old_model_first() -> None:
     bench = fetching(1)
     assert send(bench, 1, 0)
     bench.down(1)
     bench.befriend(1)
     assert asked(bench, 1, bench.last) == [1], (
-        "without any offer; and carefully, since the last link held for one chunk"
+        "resumes without an offer, with a small window since the last link carried one chunk"
     )
     bench.say(1, offer_of(1, 2, "newer", size=BIG))
     assert not asked(bench, 1), "one model of an author at a time"
@@ -112,7 +114,7 @@ def test_returning_source_without_the_model_supplies_its_newer_one() -> None:
     assert bench.core.status(bench.now).parked == 1, "others may have it"
     bench.down(1)
     bench.befriend(1)
-    assert not asked(bench, 1, bench.last), "it has said that it is gone"
+    assert not asked(bench, 1, bench.last), "the source has reported that the model is gone"
     bench.say(1, offer_of(1, 2, "newer", size=BIG))
     for index in range(CHUNKS):
         bench.chunk(1, "newer", index, BIG)
@@ -161,7 +163,7 @@ def test_parked_fetches_count_toward_the_byte_limit_and_are_evicted_oldest_first
     seen = bench.core.status(bench.now)
     assert (seen.fetches, seen.parked) == (2, 1)
     assert [d.digest for d in Bench.of(fx.Discard, bench.last)] == [digest_of((1, 1), BIG)]
-    assert sum(one.size for one in seen.fetching) == 3 * BIG
+    assert sum(fetch.size for fetch in seen.fetching) == 3 * BIG
     for index in range(CHUNKS):
         bench.chunk(3, (3, 1), index, BIG)
     bench.befriend(5)
@@ -198,7 +200,7 @@ def test_requests_respect_the_serving_quota_across_broken_links() -> None:
         bench.befriend(1)
         bench.say(1, offer_of(1, 1, "big", size=BIG))
         if len(asked(bench, 1, bench.all)) == CHUNKS * LAPTOP.serve_factor_max:
-            send(bench, 1, 1)  # the last that it was asked for comes
+            send(bench, 1, 1)  # The last requested chunk arrives.
     assert len(asked(bench, 1, bench.all)) == CHUNKS * LAPTOP.serve_factor_max
     assert bench.core.status(bench.now).parked == 1
     bench.befriend(2)
@@ -207,7 +209,7 @@ def test_requests_respect_the_serving_quota_across_broken_links() -> None:
         assert send(bench, 2, index)
 
 
-# --- metered --------------------------------------------------------------------------------------
+# --- data cap -------------------------------------------------------------------------------------
 
 
 def test_data_cap_suspends_and_resumes_transfers() -> None:
@@ -215,13 +217,13 @@ def test_data_cap_suspends_and_resumes_transfers() -> None:
     assert send(bench, 1, 0)
     bench.do(ev.BulkAllowed(bulk=False))
     assert bench.core.status(bench.now).bulk is False
-    assert send(bench, 1, 1), "late, but here"
+    assert send(bench, 1, 1), "a late chunk is kept"
     bench.say(2, offer_of(2, 1, size=BIG))
     assert not asked(bench, 1)
     assert not asked(bench, 2)
     offered = bench.round("mine", BIG)
     assert any(isinstance(m, SignedOffer) for n in (1, 2) for m in bench.said(n, offered)), (
-        "offers still go"
+        "offers are still sent"
     )
     bench.say(1, Want(digest_of("mine", BIG), 0, 1))
     assert bench.said(1) == [Gone(digest_of("mine", BIG))]
@@ -271,13 +273,11 @@ def test_status_reports_last_fetch_serve_and_merge_times() -> None:
     assert ago() == pytest.approx((1.5, 0.0, 0.5), abs=0.1)
 
 
-# --- any misfortune -------------------------------------------------------------------------------
+# --- arbitrary faults -----------------------------------------------------------------------------
 
 
 class Sources:
-    """Peers who have one blob, and deliver what they were asked for in order; all chunks of it have
-    the same bytes.
-    """
+    """Peers that hold one blob of identical chunks, and deliver requested chunks in order."""
 
     def __init__(self, chunks: int, peers: int, limits: Limits) -> None:
         self.data = memoryview(bytes(CHUNK_BYTES))
@@ -317,7 +317,7 @@ class Sources:
             )
 
     def offer(self, peers: list[PeerId]) -> None:
-        """These say that they have it."""
+        """Announce the blob from these sources."""
         turn = Turn(self.now)
         digest = self.tree.digest
         if digest in self.transfers.fetching:
@@ -337,7 +337,7 @@ class Sources:
         self.take(turn)
 
     def deliver(self, link: Link) -> None:
-        """The next chunk that this one owes."""
+        """Deliver this source's next pending chunk."""
         index = self.owed[link.peer].pop(0)
         turn = Turn(self.now)
         chunk = Chunk(self.tree.digest, index, self.tree.proof(index), self.data)
@@ -346,7 +346,7 @@ class Sources:
         self.wait(0.0)
 
     def on_fetched(self, turn: Turn) -> None:
-        assert not self.whole, "told once"
+        assert not self.whole, "reported once"
         self.whole = True
 
     def on_parked(self) -> None:
@@ -356,10 +356,10 @@ class Sources:
         assert self.tree.digest in self.transfers.parked
 
     def on_given_up(self) -> None:
-        assert not self.whole, "told once"
+        assert not self.whole, "reported once"
 
     def lose(self, peer: PeerId, *, cut: bool) -> None:
-        """Its link breaks, or it has the blob no more (and what it has sent still comes)."""
+        """Break a source's link, or drop its blob while chunks already sent still arrive."""
         turn = Turn(self.now)
         self.lost += sum(
             len(fetch.sources[peer].requested)
@@ -374,7 +374,7 @@ class Sources:
         self.take(turn)
 
     def wait(self, seconds: float) -> None:
-        """Time passes, and silent ones are given up."""
+        """Advance time, so that silent sources time out."""
         end = self.now + seconds
         while self.transfers.fetching and self.transfers.deadline <= end:
             self.now = self.transfers.deadline
@@ -386,14 +386,14 @@ class Sources:
             ]
             stalled = self.transfers.tick(turn)
             self.silent |= {peer for peer, _ in silent}
-            assert set(stalled) <= self.silent, "nobody is blamed who wasn't silent"
+            assert set(stalled) <= self.silent, "only silent sources are penalized"
             assert self.transfers.deadline > self.now, "a busy loop"
             self.lost += sum(owed for _, owed in silent)
             self.take(turn)
         self.now = end
 
     def pause(self) -> None:
-        """The meter has run out; everybody is asked again later."""
+        """Reach the data cap. All requests are repeated later."""
         turn = Turn(self.now)
         self.lost += sum(
             len(source.requested)
@@ -444,9 +444,7 @@ def test_faults_cost_only_the_pending_chunks(
 def test_fast_sources_take_more_chunks_and_slow_ones_delay_nothing(
     chunks: int, paces: list[float]
 ) -> None:
-    """Each source needs so many seconds a chunk, one after the other; time is that of a perfect
-    division and a little more.
-    """
+    """With a fixed time per chunk for each source, the total is close to that of an ideal split."""
     swarm = Sources(chunks, len(paces), LAPTOP)
     pace = dict(zip(swarm.peers, paces, strict=True))
     due: dict[PeerId, float] = {}  # when each delivers its next chunk

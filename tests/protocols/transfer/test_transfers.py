@@ -1,4 +1,4 @@
-"""Want, chunks, a verified blob: what is asked for, of whom, and what is refused."""
+"""Fetching a blob: which chunks are requested from which source, and which are rejected."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from tests.support.transfers import (
 # --- fetching -------------------------------------------------------------------------------------
 
 
-def test_a_blob_is_asked_for_by_the_window_and_written_once() -> None:
+def test_blob_is_requested_in_windows_and_written_once() -> None:
     bench = fetching(1)
     written = {}
     assert asked(bench, 1) == [0, 1, 2, 3]
@@ -79,7 +79,7 @@ def test_invalid_chunks_are_penalized(
     assert bench.score(1) == penalty, name
     assert not Bench.of(fx.WriteChunk, effects)
     assert asked(bench, 2) == ([0, 1, 2] if penalty == PENALTY_BAD_CHUNK else []), (
-        "an attacker isn't asked again, the other is"
+        "the honest source is asked instead of the attacker"
     )
 
 
@@ -111,34 +111,36 @@ def test_completed_parked_fetch_respects_the_ready_limit() -> None:
     assert send(bench, 1, CHUNKS - 1)
     assert bench.gossip.models_ready == 1
     (merge,) = Bench.of(fx.Merge, bench.train("mine", BIG))
-    assert [one.digest for one in merge.inputs] == [DIGEST]
+    assert [model.digest for model in merge.inputs] == [DIGEST]
 
 
 def test_duplicate_and_unrequested_chunks_are_not_stored() -> None:
     bench = fetching(1, 2)
-    assert asked(bench, 2) == [4], "little of a source that nobody knows yet"
+    assert asked(bench, 2) == [4], "an unmeasured source gets a small window"
     send(bench, 1, 0)
     for _ in range(REPEATS_MAX):
         assert not send(bench, 1, 0)
-    assert bench.score(1) == 0, "the network's doing, maybe"
+    assert bench.score(1) == 0, "the network may have duplicated the chunk"
     assert not send(bench, 1, 0)
     assert bench.score(1) == PENALTY_UNASKED_CHUNK, "again and again"
     assert not send(bench, 2, 1)
-    assert bench.score(2) == PENALTY_UNASKED_CHUNK, "another's chunk"
+    assert bench.score(2) == PENALTY_UNASKED_CHUNK, "the chunk was requested from another source"
     bench.open(3)
     assert not send(bench, 3, 1)
-    assert bench.score(3) == PENALTY_UNASKED_CHUNK, "nobody's source"
+    assert bench.score(3) == PENALTY_UNASKED_CHUNK, "the sender is not a source"
     for number, index in ((1, 1), (1, 2), (1, 3), (2, 4), (1, 5)):
         assert send(bench, number, index)
     for _ in range(4 * REPEATS_MAX):
         assert not send(bench, 1, 2)
     assert bench.score(1) == PENALTY_UNASKED_CHUNK, "after the end"
     assert not send(bench, 1, 2)
-    assert bench.score(1) == 2 * PENALTY_UNASKED_CHUNK, "and more than all could be repeated"
+    assert bench.score(1) == 2 * PENALTY_UNASKED_CHUNK, (
+        "more duplicates arrive than the blob has chunks"
+    )
 
 
 @pytest.mark.parametrize("how", ["link", "gone", "gap"])
-def test_another_source_goes_on_where_the_first_stopped(how: str) -> None:
+def test_second_source_resumes_where_the_first_stopped(how: str) -> None:
     bench = fetching(1, 2)
     for index in (0, 2):
         assert send(bench, 1, index)
@@ -152,19 +154,21 @@ def test_another_source_goes_on_where_the_first_stopped(how: str) -> None:
             pass_time(bench, LAPTOP.chunk_gap_s_max - 1, 1, 2)
             assert send(bench, 2, 4)
             pass_time(bench, 1, 1, 2)
-    assert {1, 3, 5} <= set(asked(bench, 2, bench.all)), "what the first owed"
+    assert {1, 3, 5} <= set(asked(bench, 2, bench.all)), (
+        "the first source's pending chunks are requested"
+    )
     if how == "gap":
         stalled = bench.score(1)
         assert stalled == pytest.approx(PENALTY_STALLED)
-        assert send(bench, 1, 3), "what comes late is kept"
-        assert bench.score(1) == stalled, "and costs no more than its coming late"
+        assert send(bench, 1, 3), "a late chunk is kept"
+        assert bench.score(1) == stalled, "a late chunk costs no extra penalty"
         assert bench.core.status(bench.now).chunks_late == 0
         while bench.core.status(bench.now).chunks_late < 2 + 2 * REPEATS_MAX:
             assert not send(bench, 1, 3)
         assert bench.score(1) == stalled
         assert not send(bench, 1, 3)
         assert bench.score(1) == stalled + PENALTY_UNASKED_CHUNK, (
-            "but no more come than were asked for, and those again"
+            "only requested chunks and their duplicates are tolerated"
         )
     else:
         send(bench, 2, 4)
@@ -201,7 +205,7 @@ def test_concurrent_fetches_are_bounded() -> None:
     assert narrow.core.status(0).fetches == 1
 
 
-# --- several at once ------------------------------------------------------------------------------
+# --- several sources ------------------------------------------------------------------------------
 
 
 def test_sources_share_one_fetch_without_duplicate_requests() -> None:
@@ -234,17 +238,17 @@ def test_an_offer_of_the_same_digest_by_another_author_is_one_more_source() -> N
 def test_source_is_not_blamed_for_an_authors_false_size(
     size: int, modes: tuple[object, ...]
 ) -> None:
-    """The attacker offers somebody else's model as its own, a little too small.
+    """The attacker offers another author's model as its own, with a slightly smaller size.
 
-    Two such chunks would shut an honest peer out.
+    Two penalties for such chunks would graylist an honest source.
     """
     bench = Bench(size=BIG, modes=modes)
     bench.tick()
     bench.befriend(1, 2)
     attacker = identity(1)
     aggregator = identity(3).peer
-    one = Round(aggregator, 5, 0, NUM_POSITIONS, DIGEST, BIG, 10, (Branch(b"abcd", 5),))
-    bench.say(2, sign_round(identity(3), SCOPE, one))
+    announcement = Round(aggregator, 5, 0, NUM_POSITIONS, DIGEST, BIG, 10, (Branch(b"abcd", 5),))
+    bench.say(2, sign_round(identity(3), SCOPE, announcement))
     bench.say(
         1, sign_offer(attacker, SCOPE, Offer(attacker.peer, 1, 10, 100, DIGEST, size), pull=False)
     )
@@ -268,7 +272,7 @@ def test_source_that_answered_gone_is_not_asked_again() -> None:
     bench.say(3, Gone(digest_of((3, 1), BIG)))
     assert [asked(bench, number) for number in (1, 2)] == [[0, 1, 2, 3], [4]]
     bench.say(2, Gone(DIGEST))
-    assert not asked(bench, 2), "or it would say so again, as fast as the link goes"
+    assert not asked(bench, 2), "otherwise request and refusal would repeat at link speed"
 
 
 def test_fetched_model_is_announced_and_served_until_merged() -> None:
@@ -278,10 +282,10 @@ def test_fetched_model_is_announced_and_served_until_merged() -> None:
     for number, index in ((1, 0), (1, 1), (1, 2), (1, 3), (2, 4), (1, 5)):
         assert send(bench, number, index)
     assert [n for n in (1, 2, 3) if Have(DIGEST) in bench.said(n)] == [3], (
-        "not its author, nor who has it"
+        "the author and other holders are not notified"
     )
     bench.befriend(4)
-    assert Have(DIGEST) in bench.said(4), "who comes later"
+    assert Have(DIGEST) in bench.said(4), "a peer that connects later is notified"
     assert bench.say(3, Want(DIGEST, 0, CHUNKS)) == [
         fx.SendBlob(identity(3).peer, DIGEST, 0, CHUNKS)
     ]
@@ -324,13 +328,15 @@ def test_the_last_chunks_are_not_held_up_by_a_slow_source() -> None:
     assert not asked(bench, 2), "nothing is left, and the first isn't late yet"
     assert bench.core.deadline <= bench.now + LAPTOP.endgame_s
     bench.wait(LAPTOP.endgame_s)
-    assert asked(bench, 2, bench.all) == [4, 5, 2, 3], "the half that would come last"
+    assert asked(bench, 2, bench.all) == [4, 5, 2, 3], (
+        "the second half of the pending chunks is requested"
+    )
     assert send(bench, 1, 0)
     assert send(bench, 2, 2)
     assert not send(bench, 1, 2)
-    assert bench.score(1) == 0, "a second copy is nobody's fault"
+    assert bench.score(1) == 0, "a second copy is not penalized"
     assert send(bench, 2, 3)
-    assert asked(bench, 2) == [1], "each but once"
+    assert asked(bench, 2) == [1], "each chunk is stored once"
     assert send(bench, 1, 1)
     seen = bench.core.status(bench.now)
     assert (bench.gossip.models_ready, seen.chunks_asked_again, seen.chunks_late) == (1, 3, 1)
@@ -350,7 +356,7 @@ def test_late_source_has_nothing_pending_after_delivering() -> None:
     bench.say(2, Gone(DIGEST))
     bench.wait(LAPTOP.endgame_s)
     assert asked(bench, 1, bench.all) == [0, 1, 2, 3, 5], (
-        "it takes over from the third, who is silent"
+        "it takes over from the silent third source"
     )
     assert send(bench, 1, 5)
     assert bench.gossip.models_ready == 1

@@ -1,6 +1,4 @@
-"""Bytes ⇄ messages: golden frames, malformed ones by the thousand, what decoding costs, and round
-trips by property.
-"""
+"""The codec: golden frames, malformed frames, the cost of decoding, and round trips."""
 
 from __future__ import annotations
 
@@ -40,7 +38,7 @@ def lines() -> dict[str, bytes]:
 
 
 def outcome(data: bytes) -> m.Message | RemoteError:
-    """What comes of a frame; whatever else is raised fails the test."""
+    """Return the result of decoding a frame. An unexpected exception fails the test."""
     try:
         return decode(data, LAPTOP)
     except RemoteError as error:
@@ -50,7 +48,7 @@ def outcome(data: bytes) -> m.Message | RemoteError:
 # --- golden ---------------------------------------------------------------------------------------
 
 
-def test_golden_frames_both_ways() -> None:
+def test_golden_frames_encode_and_decode() -> None:
     written = lines()
     made = golden.frames()
     assert len(written) >= 60
@@ -70,7 +68,7 @@ def test_golden_offers_are_signed() -> None:
         if isinstance(message, m.ForwardedOffer)
     ]
     assert (len(offers), len(brought)) == (len(golden.UINTS), 2)
-    offers += [one.signed for one in brought]
+    offers += [contribution.signed for contribution in brought]
     for offer in offers:
         check_offer(offer, golden.SCOPE)
         with raises_violation(Violation.BAD_SIGNATURE):
@@ -81,7 +79,7 @@ def test_golden_records_are_signed_by_their_makers_for_one_swarm_and_kind() -> N
     found = [
         message for message in map(outcome, lines().values()) if isinstance(message, m.Records)
     ]
-    signed = {(message.kind, one) for message in found for one in message.records}
+    signed = {(message.kind, record) for message in found for record in message.records}
     assert Counter(kind.name for kind, _ in signed) == {
         "PRESENCE": 3,
         "ADMISSION": 2,
@@ -89,16 +87,16 @@ def test_golden_records_are_signed_by_their_makers_for_one_swarm_and_kind() -> N
         "RENEWAL": 2,
     }
     maker = golden.KEY.peer
-    for kind, one in signed:
+    for kind, record in signed:
         scope = golden.SCOPE if kind is m.RecordKind.PRESENCE else golden.SWARM_ID
         other = next(another for another in m.RecordKind if another is not kind)
-        check_record(one, maker, kind, scope)
-        altered = replace(one, body=one.body + b"\x00")
+        check_record(record, maker, kind, scope)
+        altered = replace(record, body=record.body + b"\x00")
         for wrong in (
             (altered, maker, kind, scope),
-            (one, golden.PEER, kind, scope),
-            (one, maker, other, scope),
-            (one, maker, kind, bytes(8)),
+            (record, golden.PEER, kind, scope),
+            (record, maker, other, scope),
+            (record, maker, kind, bytes(8)),
         ):
             with raises_violation(Violation.BAD_SIGNATURE):
                 check_record(*wrong)
@@ -134,16 +132,17 @@ def test_hand_made_malformed_frames_are_refused() -> None:
 def test_decoding_yields_a_message_or_remote_error_in_bounded_memory(
     every: int, record_property: Callable[[str, object], None]
 ) -> None:
-    """W2 and W4 over everything: hand-made, the heaviest, and of bit flips and 20,000 generated
-    some, or all.
+    """Checks W2 and W4 on handmade and heavy frames, bit flips, and 20,000 generated frames.
+
+    The short form uses a sample of the last two groups.
     """
     made = [*corpus.hostile().values(), *corpus.mutations(GENERATED, GENERATED_SEED)]
     frames = [*corpus.malformed().values(), *corpus.heaviest().values(), *made[::every]]
     messages = sum(not isinstance(outcome(data), RemoteError) for data in frames)
-    assert 1000 / every < messages < len(frames) / 2, "a fair share of either"
+    assert 1000 / every < messages < len(frames) / 2, "both outcomes are common"
     worst, ratio = _heaviest(frames)
     slowest = max(_seconds(data) for data in frames)
-    if slowest >= 0.5:  # or something else had the CPU for a moment
+    if slowest >= 0.5:  # Another process may have had the CPU.
         slowest = max(min(_seconds(data) for _ in range(3)) for data in frames)
     record_property("frames", len(frames))
     record_property("worst_share_of_the_allowance", round(ratio, 3))
@@ -161,7 +160,7 @@ def _seconds(data: bytes) -> float:
 
 
 def _heaviest(frames: Iterable[bytes]) -> tuple[bytes, float]:
-    """The frame that takes most of its allowance (4 × its size + 1 MiB), and which part of it."""
+    """Return the frame that uses most of its allowance (4 * size + 1 MiB), and the fraction."""
     worst = b""
     most = 0.0
     tracemalloc.start()
@@ -204,14 +203,14 @@ for data in frames:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_resident_memory_of_the_heaviest_frames() -> None:
-    """What msgpack's C code takes is seen by the kernel only."""
+    """Only the kernel sees the allocations of msgpack's C code."""
     done = subprocess.run(
         [sys.executable, "-c", RSS], cwd=ROOT, capture_output=True, text=True, check=True
     )
     grown = [tuple(map(int, line.split())) for line in done.stdout.splitlines()]
     assert len(grown) > 30
     assert all(growth <= 4 * size + (1 << 20) for size, growth in grown), grown
-    assert sum(growth for _, growth in grown) <= 2 << 20, "nor does it add up"
+    assert sum(growth for _, growth in grown) <= 2 << 20, "memory does not accumulate"
 
 
 # --- round trips ----------------------------------------------------------------------------------

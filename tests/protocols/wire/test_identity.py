@@ -26,9 +26,7 @@ def test_rfc_8032() -> None:
 
 
 def test_a_known_libp2p_peer_id() -> None:
-    """The example of libp2p's peer-id specification: an Ed25519 key and what every implementation
-    calls it.
-    """
+    """The Ed25519 example from libp2p's peer-id specification."""
     public = PeerId(
         bytes.fromhex("1ed1e8fae2c4a144b8be8fd4b47bf3d3b34b871c3cacf6010f0e42d474fce27e")
     )
@@ -67,17 +65,15 @@ def test_verify_never_raises(peer: bytes, signature: bytes) -> None:
     )
 
 
-def test_a_key_of_small_order_signs_nothing_of_ours() -> None:
-    """With the neutral element as key, R = B·s verifies for any message where this isn't refused:
-    such an author is nobody.
-    """
+def test_rejects_signatures_of_a_small_order_key() -> None:
+    """With the neutral element as key, R = B*s would verify for any message."""
     neutral = PeerId(b"\x01" + bytes(31))
     assert not verify(neutral, b"c", b"b", bytes(64))
 
 
 @given(st.binary(min_size=32, max_size=32))
 @settings(max_examples=50, deadline=None)
-def test_text_and_back(raw: bytes) -> None:
+def test_peer_id_text_round_trips(raw: bytes) -> None:
     text = peer_text(PeerId(raw))
     assert peer_from_text(text) == raw
     assert text.startswith("12D3KooW")

@@ -47,21 +47,19 @@ def test_every_chunk_verifies_alone_and_nowhere_else(size: int) -> None:
 
 def test_the_shape_is_rfc_6962s() -> None:
     """Digests worked out by hand: prefixes 0 and 1, an odd node carried up."""
-    one, two, three = (sha256(b"\x00" + bytes([i]) * CHUNK_BYTES).digest() for i in range(3))
-    node = sha256(b"\x01" + one + two).digest()
+    first, second, third = (sha256(b"\x00" + bytes([i]) * CHUNK_BYTES).digest() for i in range(3))
+    node = sha256(b"\x01" + first + second).digest()
     assert Tree.of(b"").digest == sha256(b"\x00").digest()
-    assert Tree.of(bytes(CHUNK_BYTES)).digest == one
+    assert Tree.of(bytes(CHUNK_BYTES)).digest == first
     data = b"".join(bytes([i]) * CHUNK_BYTES for i in range(3))
-    assert Tree.of(data).digest == sha256(b"\x01" + node + three).digest()
-    assert leaves(data) == [one, two, three]
+    assert Tree.of(data).digest == sha256(b"\x01" + node + third).digest()
+    assert leaves(data) == [first, second, third]
 
 
 @given(st.integers(1, 40), st.data())
 @settings(max_examples=60, deadline=None)
 def test_proofs_of_trees_of_any_width(width: int, data: st.DataObject) -> None:
-    """Every chunk but the last is empty here: the tree doesn't mind, and `verify_chunk` is asked
-    with the true bytes.
-    """
+    """All chunks but the last are empty, which the tree allows. `verify_chunk` gets real bytes."""
     index = data.draw(st.integers(0, width - 1))
     hashes = [leaf(bytes([i])) for i in range(width)]
     tree = Tree.of_leaves(hashes)
@@ -134,9 +132,7 @@ def test_proofs_of_the_wrong_length_are_rejected() -> None:
 
 
 def test_an_inner_node_does_not_pass_as_a_chunk() -> None:
-    """RFC 6962's second preimage: without the prefixes, the bytes of two hashes would be a leaf of
-    a smaller tree.
-    """
+    """Without RFC 6962's prefixes, two concatenated hashes would be a leaf of a smaller tree."""
     data = random.Random(1).randbytes(2 * CHUNK_BYTES)
     tree = Tree.of(data)
     inner = b"".join(tree.levels[0])
@@ -149,8 +145,6 @@ def test_an_inner_node_does_not_pass_as_a_chunk() -> None:
 
 
 def test_repeated_chunk_changes_the_digest() -> None:
-    """Bitcoin's CVE-2012-2459: where odd nodes are paired with themselves, a blob and its tail
-    doubled have one digest.
-    """
+    """CVE-2012-2459: if odd nodes pair with themselves, repeating the tail keeps the digest."""
     three = b"".join(bytes([i]) * CHUNK_BYTES for i in range(3))
     assert Tree.of(three).digest != Tree.of(three + three[-CHUNK_BYTES:]).digest

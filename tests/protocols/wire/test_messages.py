@@ -1,4 +1,4 @@
-"""A new message is one declaration: its bytes, its checks and its malformed frames follow."""
+"""A message's declaration determines its encoding, its checks and its malformed test frames."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.messages import values
 
 @pytest.fixture
 def own_messages() -> Iterator[None]:
-    """Takes back what a test declares."""
+    """Unregister the messages that a test declares."""
     before = dict(MESSAGES)
     yield
     MESSAGES.clear()
@@ -49,7 +49,7 @@ def test_a_new_message_is_one_declaration() -> None:
 
 
 @pytest.mark.usefixtures("own_messages")
-def test_a_number_is_taken_once() -> None:
+def test_message_type_numbers_are_unique() -> None:
     for taken in (Ping.TYPE, 0, 256):
         with pytest.raises(TypeError, match="27 is free"):
 
