@@ -125,3 +125,9 @@ class AlertLog:
             log.info("cleared: %s [%s]", alert.message, alert.code)
         for alert in raised:
             log.log(alert.severity.log_level, "%s", alert)
+
+    def log_final(self, alerts: Iterable[Alert]) -> None:
+        """Log those of `alerts` that are new when the node stops. Nothing is logged as cleared."""
+        raised, _ = self._tracker.update(alerts)
+        for alert in raised:
+            log.log(alert.severity.log_level, "%s", alert)

@@ -132,6 +132,8 @@ class CoreDriver:
             # Later refusals of a banned node are less specific.
             kind = previous.kind
             reason = previous.reason
+        if previous is not None and reason != previous.reason:  # The alert logs only the first.
+            log.warning("a link to %s failed: %s", peer_text(peer), reason)
         self.refusals[peer] = RefusedLink(kind=kind, reason=reason, at=time.monotonic())
         if len(self.refusals) > REFUSALS_MAX:
             del self.refusals[next(iter(self.refusals))]

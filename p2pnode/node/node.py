@@ -18,8 +18,8 @@ from typing import Any, Self
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport
-from p2pnode.monitoring.alerts import AlertLog
-from p2pnode.monitoring.status import NodeState, NodeStatus
+from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
+from p2pnode.monitoring.status import NodeState, NodeStatus, StoragePart
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.joining import join_addresses
 from p2pnode.network.discovery.sources import StaticAddresses
@@ -227,6 +227,7 @@ class Node:
             await self._leave_swarm(self._running)
         finally:
             self._final_status = replace(self.status(), state=NodeState.STOPPED)
+            self._alert_log.log_final(filter(_is_lost_write, self._final_status.alerts))
             self._parts = None
             await self._close()
 
@@ -277,9 +278,19 @@ class Node:
     # Background work
 
     async def _log_alerts_forever(self) -> None:
+        """Check the alerts even after an error, because most failures are logged only here."""
+        is_failing = False
         while True:
             await asyncio.sleep(ALERT_CHECK_INTERVAL_S)
-            self.status()
+            try:
+                self.status()
+            except Exception:
+                if not is_failing:
+                    self._driver.errors += 1
+                    log.exception("the alerts can't be checked")
+                is_failing = True
+            else:
+                is_failing = False
 
     async def _save_contacts_forever(self, parts: Components) -> None:
         while True:
@@ -424,6 +435,12 @@ class Node:
         if self.state is not NodeState.STOPPING:
             self._alert_log.update(status.alerts)
         return status
+
+
+def _is_lost_write(alert: Alert) -> bool:
+    """Return True for a failing write that the stop abandons. The checkpoint logs its own."""
+    parts = (StoragePart.STATE, StoragePart.HISTORY, StoragePart.BLOBS)
+    return alert.code is AlertCode.STORAGE_FAILING and alert.subject in parts
 
 
 def _has_model_to_save(parts: Components) -> bool:

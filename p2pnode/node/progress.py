@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -10,6 +11,8 @@ from enum import Enum, auto
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.training.messages import Ready
 from p2pnode.training.privacy.disclosure import disclosure_for
+
+log = logging.getLogger(__name__)
 
 
 class FailureKind(Enum):
@@ -86,6 +89,8 @@ class TrainingProgress:
         if not reason:
             self.failures.pop(kind, None)
             return
+        if self.failures and kind not in self.failures:  # The alert shows only the oldest failure.
+            log.error("%s; it is tried again until it succeeds", reason)
         self.failures[kind] = reason
 
     def record_data_problem(self, problem: str) -> None:

@@ -50,7 +50,7 @@ def qualified_name(optimizer: Optimizer) -> str:
 
 
 def plain_settings(optimizer: Optimizer) -> list[dict[str, Json]]:
-    """Return each group's JSON-serializable settings, to detect that the user has edited first."""
+    """Return each group's JSON-serializable settings, to detect that the user has edited one."""
     return [dict(_plain_items(group)) for group in optimizer.param_groups]
 
 

@@ -1,4 +1,4 @@
-"""The privacy budget of a custom training loop that Opacus has new_steps private.
+"""The privacy budget of a custom training loop that Opacus has made private.
 
 The loop does not pass its optimizer to `join`, so the optimizer and its accountant are found
 through the garbage collector. A loop whose steps cannot be counted is refused.
@@ -234,7 +234,7 @@ class LoopBudget:
             if not counter.is_due:
                 if all(part.noise for part in counter.history):
                     self._notify(
-                        "an optimizer has new_steps a step without Opacus, so the model isn't "
+                        "an optimizer has made a step without Opacus, so the model isn't "
                         "private; use that of make_private"
                     )
                 counter.count(0, 1)

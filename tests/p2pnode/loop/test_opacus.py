@@ -107,7 +107,7 @@ def test_peers_get_the_steps_within_the_budget_and_no_later_one(
         ), "all steps are kept"
         later[2].original_optimizer.step()
         wait_for(lambda: again.status().privacy.epsilon == 1000, "the end of all promises")
-    assert "without Opacus" in capsys.readouterr().err
+    assert "made a step without Opacus" in capsys.readouterr().err
     with raises(ErrorCode.PRIVACY_CHANGED):
         p2pnode.join(later[1], data_dir=tmp_path / "clinic", config=ALONE)
 
