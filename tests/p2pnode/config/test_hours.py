@@ -1,4 +1,4 @@
-"""Hours of a day: what people may write, and which minutes they mean."""
+"""Parsing of active hours, and the minutes that they cover."""
 
 from __future__ import annotations
 

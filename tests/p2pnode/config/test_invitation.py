@@ -1,6 +1,4 @@
-"""The string that lets somebody in: it says what was said, notices every damage, and never shows
-its secret.
-"""
+"""Invitations round-trip, detect any damage, and never reveal their secret."""
 
 from __future__ import annotations
 
@@ -127,7 +125,7 @@ AROUND = [
 
 
 def broken(text: str, width: int, separator: str) -> str:
-    """Lines of `width` characters, as a mail program makes them."""
+    """Wrap the text at `width` characters, as a mail program does."""
     return separator.join(text[start : start + width] for start in range(0, len(text), width))
 
 
@@ -143,7 +141,7 @@ changes = st.one_of(
 
 
 def forged(body: bytes) -> str:
-    """What somebody who computes checksums sends."""
+    """Return a forged invitation with a valid checksum."""
     return PREFIX + base58.b58encode(body + invitation._checksum(body)).decode()
 
 
@@ -325,7 +323,7 @@ def test_expires_after_clock_skew_allowance() -> None:
     with raises(ErrorCode.EXPIRED_INVITATION) as caught:
         check_time(ONE, ONE.expires + SKEW_S_MAX + 1)
     assert "2027-01-15 08:00 UTC" in str(caught.value)
-    check_time(replace(ONE, **NO_SECRET), 2**40)  # it says where, nothing that gets old
+    check_time(replace(ONE, **NO_SECRET), 2**40)  # it holds only addresses, which do not expire
 
 
 def test_join_addresses_end_in_peer_id() -> None:

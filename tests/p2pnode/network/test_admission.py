@@ -15,7 +15,7 @@ from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import PeerId
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 
-QUIET_S = 0.3  # after a refusal: whatever would have come by then
+QUIET_S = 0.3  # after a refusal, to catch late events
 
 
 @dataclass
@@ -121,7 +121,7 @@ async def test_rejected_reply_closes_both_sides(world: World) -> None:
     assert (await alice.next(DialFailed)).reason == "none of ours"
     assert dialer_check.of("verify_reply") == [(bob.peer, b"I am anybody")]
     assert alice.all(PeerUp) == []
-    # It may have believed in a link for a moment.
+    # It may briefly have reported a link.
     await asyncio.sleep(QUIET_S)
     await bob.until(lambda: len(bob.all(PeerDown)) == len(bob.all(PeerUp)))
     assert bob.transport.traffic() == {}

@@ -1,7 +1,7 @@
-"""What every transport promises, held by both: the in-memory twin and libp2p over loopback.
+"""The transport contract, for both the in-memory transport and libp2p over loopback.
 
-The order of PeerUp, Frame and PeerDown is checked by the recorder (`tests/support/transports.py`)
-in every test.
+In every test, the recorder (`tests/support/transports.py`) checks the order of PeerUp, Frame and
+PeerDown.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ async def test_full_bulk_queue_refuses_and_full_control_queue_drops(
     sent = [alice.transport.send(peer, CHUNK, bulk=True) for _ in range(100)]
     assert False in sent
     frame = bytes(LIMITS.control_frame_bytes_max)
-    for _ in range(20):  # more than the window and the sockets between us take
+    for _ in range(20):  # more than the window and socket buffers hold
         assert all(
             alice.transport.send(peer, frame) for _ in range(LIMITS.control_queue_frames_max)
         )
@@ -160,7 +160,7 @@ async def test_receiving_oversized_frame_closes_link(world: World, bulk: bool) -
     await alice.next(PeerDown)
     assert [len(frame.data) for frame in bob.all(Frame)] == [100]
     assert not alice.transport.send(bob.peer, b"", bulk=bulk)
-    await world.link(alice, bob)  # and it may come back
+    await world.link(alice, bob)  # and it may reconnect
 
 
 async def test_send_without_link_returns_false(world: World) -> None:

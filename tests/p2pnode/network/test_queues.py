@@ -18,9 +18,9 @@ from tests.support.waiting import COME_S
 LIMITS = TransportLimits()
 CHUNK = bytes(256 * 1024)
 MODEL_BYTES = 64 << 20
-# A round trip beside 64 MiB, both ends in one busy process: a model in the way would take longer.
+# A round trip during a 64 MiB transfer in one busy process. Behind a model it would take longer.
 PING_S_MAX = 0.5
-NOISE_S = 0.02  # of the machine, between two medians of round trips
+NOISE_S = 0.02  # machine noise between two median round trips
 
 
 @pytest.fixture(params=[MemoryWorld, Libp2pWorld], ids=["memory", "libp2p"])
@@ -31,7 +31,7 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
 
 
 class Echo(Node):
-    """Answers each ping, keeps no models, and wakes the test for talk only."""
+    """Answers pings, discards models, and wakes the test only for control frames."""
 
     models = 0
     models_at_last_ping = 0
@@ -68,7 +68,7 @@ _numbers = itertools.count()
 
 
 async def round_trips(alice: Node, bob: Node, count: int) -> list[float]:
-    """Seconds of each, sorted."""
+    """Return the sorted round-trip times in seconds."""
     took = []
     for _ in range(count):
         number = next(_numbers)
@@ -102,7 +102,7 @@ async def test_pings_overtake_model_transfer(
         # Only chunks that are already in the receiver's queue and window may precede the ping.
         ahead_bytes = (bob.models_at_last_ping - models_before) * len(CHUNK)
         assert ahead_bytes < 0.75 * LIMITS.bulk_queue_bytes_max
-    # But the slowest: a kernel that prunes a full receive queue repeats its bytes seconds later.
+    # Skip the slowest: if the kernel prunes a full receive queue, it retransmits seconds later.
     *took, _ = sorted(took)
     record_property("p50_ms", round(1000 * took[len(took) // 2], 1))
     record_property("p99_ms", round(1000 * took[int(len(took) * 0.99)], 1))

@@ -26,10 +26,10 @@ def crossings(
     control: float = 0.0,
     stall: tuple[float, float] = (0.0, 0.0),
 ) -> list[tuple[float, int, int]]:
-    """(time, link, bytes) of greedy links that take pieces, and of control frames (link -1) with
-    `control` bytes a second.
+    """Simulate greedy links, and return (time, link, bytes) for everything that they send.
 
-    Between the times of `stall` nothing runs.
+    Control frames appear as link -1, at `control` bytes per second. Nothing runs between the two
+    times in `stall`.
     """
     piece = piece_bytes(limiter.rate, 65_000)
     waiting = [(0.0, link) for link in range(links)]

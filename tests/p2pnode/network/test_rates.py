@@ -21,10 +21,10 @@ from tests.support.waiting import COME_S
 RATE = 200_000
 SECONDS = 6.5
 WINDOW_S = 5.0
-# Any ten seconds carry at most 5 % more than the rate; what comes at once doesn't grow with time.
+# Any ten seconds carry at most 5% more than the rate, and bursts do not grow with time.
 OVER_S = 0.05 * 10
-SEARCH_S = 0.02  # between two looks at the counts
-FRAME = bytes(20_000)  # small ones, so that shares are seen
+SEARCH_S = 0.02  # between two samples of the counters
+FRAME = bytes(20_000)  # small, to make the shares visible
 LIMITS = TransportLimits()
 
 
@@ -36,7 +36,7 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
 
 
 async def hub(world: World, number: int, rates: Rates) -> tuple[Node, list[Node]]:
-    """A node with rates and three without, linked to it."""
+    """A rate-limited node that is linked to three unlimited nodes."""
     middle = await world.node(number, rates=rates)
     others = [await world.node(number + n) for n in (1, 2, 3)]
     for other in others:
@@ -52,8 +52,9 @@ def wire(node: Node) -> tuple[int, int]:
 
 
 def over(samples: list[tuple[float, int]], since: float) -> float:
-    """Most bytes that any `WINDOW_S` that begins after `since` carried beyond the rate, in seconds
-    of the rate.
+    """Return the largest excess over the rate in any `WINDOW_S` that begins after `since`.
+
+    The excess is measured in seconds at that rate.
     """
     best = 0.0
     first = 0
@@ -66,11 +67,10 @@ def over(samples: list[tuple[float, int]], since: float) -> float:
 
 
 def stood_still(samples: list[tuple[float, int]]) -> float:
-    """Seconds in which this process didn't run, beyond what a rate makes up for: it promises bytes
-    for time, not for stalls.
+    """Return the seconds for which this process stalled, beyond what a rate limiter makes up.
 
-    They happen beside other work: a full garbage collection of a test process takes a quarter of a
-    second of a whole core.
+    A rate guarantees no bytes for stalled time. Stalls happen under load: a full garbage collection
+    in a test process takes 0.25 s of CPU time.
     """
     times = [now for now, _ in samples]
     return sum(max(0.0, then - now - SEARCH_S - BURST_S) for now, then in pairwise(times))

@@ -1,4 +1,4 @@
-"""Hours in which a node takes part: two days of a virtual clock, and nodes that rest and go on."""
+"""Active hours: two days on a virtual clock, and nodes that suspend and resume."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.waiting import until
 
 
 class Clock:
-    """Seconds since 1970, at a time of day of this machine's."""
+    """A Unix clock that is set by local time of day."""
 
     def __init__(self, hour: int, minute: int = 0) -> None:
         self.now = 0.0
@@ -79,7 +79,7 @@ async def test_node_is_suspended_outside_active_hours(
         await until(
             lambda: a.status().active.idle and not a.status().peers and not b.status().peers
         )
-        await a.export(tmp_path / "model.safetensors")  # after the steps that were under way
+        await a.export(tmp_path / "model.safetensors")  # after the steps in progress
         steps = a.status().steps
         await asyncio.sleep(0.3)
         assert a.status().steps == steps, "nothing is learned in a rest"

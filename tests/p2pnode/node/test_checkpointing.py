@@ -1,5 +1,6 @@
-"""Checkpoints of a running node: what belongs to one is durable before it counts, and goes when it
-doesn't any more.
+"""Checkpoints of a running node.
+
+A checkpoint's files are durable before it is committed, and are deleted once it is obsolete.
 """
 
 from __future__ import annotations

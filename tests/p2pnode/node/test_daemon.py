@@ -1,4 +1,4 @@
-"""Daemons as processes, over libp2p on loopback: what a start, an end and a kill promise."""
+"""Daemon processes over libp2p on loopback: starting, stopping and being killed."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def gone(pid: int) -> bool:
 
 
 def status_of(node: Daemon) -> dict[str, Any] | None:
-    """None while it doesn't answer yet."""
+    """Return the daemon's status, or None if it does not respond yet."""
     try:
         return node.status()
     except NotRunning:
@@ -58,7 +58,7 @@ def status_of(node: Daemon) -> dict[str, Any] | None:
     "code", ["import pickle; pickle.loads(b'cos\\ngetpid\\n.')", "exec('1')", "os.system('true')"]
 )
 def test_detects_code_execution_from_data(code: str) -> None:
-    """Every daemon here is audited from its start on (T5); `close` looks into its log."""
+    """Every daemon in this file is audited from startup (T5), and `close` checks its log."""
     done = subprocess.run(
         [sys.executable, "-c", f"{AUDIT}\nimport os\nsys.addaudithook(audit)\n{code}"],
         capture_output=True,
@@ -72,9 +72,7 @@ def test_detects_code_execution_from_data(code: str) -> None:
 def test_resumes_model_age_and_sequence_after_clean_stop(
     daemon: Callable[..., Daemon],
 ) -> None:
-    """And who is told of a node that is away starts all the same, and finds it when it is there
-    again.
-    """
+    """A node whose peer is offline starts anyway, and connects when the peer returns."""
     first = daemon("a")
     invitation = first.wait_ready()
     before = first.until(lambda s: s["steps"] >= 10)
@@ -106,7 +104,7 @@ def test_resumes_model_age_and_sequence_after_clean_stop(
 def test_stop_interrupts_and_saves_long_round(
     daemon: Callable[..., Daemon], tmp_path: Path
 ) -> None:
-    """The model is 400 steps old by then: a younger one has fewer steps in a cycle than twenty."""
+    """The model is 400 steps old by then. A younger model has fewer than 20 steps per cycle."""
     task = tmp_path / "slow.py"
     task.write_text(
         "import itertools, time\n"
@@ -150,9 +148,9 @@ def test_sigkill_leaves_no_trainer_and_reuses_no_sequence_number(
             time.sleep(0.02)
 
 
-@pytest.mark.long  # the demo shows it too
+@pytest.mark.long  # the demo covers this too
 def test_two_daemons_learn_together(daemon: Callable[..., Daemon]) -> None:
-    """What p2pnode is for. Alone, each knows one class only."""
+    """Alone, each daemon knows only one class."""
     a = daemon("a", "torch", shard_index=0, local_steps=5)
     b = daemon("b", "torch", shard_index=1, local_steps=5, join=[a.wait_ready()])
     b.wait_ready()
@@ -266,8 +264,9 @@ def test_invalid_input_prints_one_line_error(
 def test_control_api_handles_and_validates_requests(
     daemon: Callable[..., Daemon], tmp_path: Path
 ) -> None:
-    """Of a daemon in a directory where one was stopped while it was starting; and a third is
-    refused there.
+    """The daemon uses a directory in which an earlier daemon was stopped during startup.
+
+    A third daemon in the same directory is refused.
     """
     node = daemon("a")
     wait_for((node.directory / "blobs").exists, "the blob directory")

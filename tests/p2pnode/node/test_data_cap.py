@@ -1,6 +1,4 @@
-"""A day's data_cap: its arithmetic, what the disk keeps of it, and two transports that are held to
-it.
-"""
+"""The daily data cap: its arithmetic, its persistence, and enforcement by both transports."""
 
 from __future__ import annotations
 
@@ -34,7 +32,7 @@ CHUNK = bytes(256 * 1024)
 
 
 class Clock:
-    """Seconds since 1970, as the test says."""
+    """A Unix clock that the test controls."""
 
     def __init__(self, now: float = NOON) -> None:
         self.now = now
@@ -69,7 +67,7 @@ def test_clock_set_back_past_midnight_does_not_reset_count() -> None:
     assert meter.roll_over(900, after - 3 * DAY_S), "but one that was wrong by days is believed"
 
 
-TEXT = st.text(string.printable)  # any letter at all costs Hypothesis five seconds of preparation
+TEXT = st.text(string.printable)  # arbitrary characters cost Hypothesis five seconds of setup
 
 
 @given(
@@ -85,7 +83,7 @@ def test_ignores_invalid_saved_count(note: str) -> None:
 
 @given(st.lists(st.tuples(st.integers(0, 400), st.booleans()), max_size=30))
 def test_restarts_never_raise_daily_allowance(steps: list[tuple[int, bool]]) -> None:
-    """Each step: some bytes cross as far as the quota lets them, then perhaps a clean restart."""
+    """Each step transfers bytes up to the quota, and may be followed by a clean restart."""
     meter = DailyCount.resume(1000, None, NOON)
     crossed = 0
     used = 0
@@ -151,7 +149,7 @@ def test_warns_about_rate_too_slow_for_model(
     ]
 
 
-# --- held by a transport --------------------------------------------------------------------------
+# --- enforcement by a transport -------------------------------------------------------------------
 
 
 @pytest.fixture(params=[MemoryWorld, Libp2pWorld], ids=["memory", "libp2p"])
@@ -204,7 +202,7 @@ async def test_traffic_stops_at_data_cap_and_resumes_next_day(world: World, tmp_
     await asyncio.sleep(0.3)
     assert BULK_SHARE * data_cap <= used_of(daily_cap) <= 1.05 * data_cap
 
-    await world.link(peer_node, sender)  # talk goes on, models don't
+    await world.link(peer_node, sender)  # control traffic continues, models stop
     before = used_of(daily_cap)
     peer_node.transport.send(sender.peer, b"talk")
     sender.transport.send(peer_node.peer, CHUNK, bulk=True)
@@ -304,7 +302,7 @@ async def test_saves_count_within_seconds(
             await asyncio.sleep(0.02)
             kept = json.loads(await records.run(lambda: records.store.note(NOTE)) or '{"used": 0}')
     assert kept["day"] == 20_000
-    running.cancel()  # as a crash would end it: nothing is saved at the end
+    running.cancel()  # like a crash: nothing is saved on exit
     await records.close()
     again = await DiskWriter.open(tmp_path / "node")
     assert (

@@ -1,5 +1,7 @@
-"""A data_cap in a node that learns: models stop, the node stays, nobody is blamed, and the next day
-it goes on.
+"""A data cap on a node that is training.
+
+Model transfers stop, the node stays connected, no peer is penalized, and transfers resume the next
+day.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ async def test_nodes_stay_within_daily_data_cap(
             assert (data_cap(a).state, b.status().data_cap) == ("free", None)
             await until(lambda: data_cap(a).state == "no models")
             await until(lambda: a.status().peers == 1)
-            await asyncio.sleep(2)  # rounds go on, without models
+            await asyncio.sleep(2)  # rounds continue without models
             used = data_cap(a).used
             record_property("used_of_budget", used / DATA_CAP_MIN)
             assert 0.9 * DATA_CAP_MIN <= used <= 1.05 * DATA_CAP_MIN
@@ -84,7 +86,7 @@ async def test_nodes_stay_within_daily_data_cap(
 @pytest.mark.long
 @pytest.mark.parametrize("slow", ["max_upload", "max_download"])
 async def test_slow_link_causes_no_penalties(tmp_path: Path, slow: str) -> None:
-    """400 kB at 300 kB/s: a model takes seconds, a round trip doesn't."""
+    """At 300 kB/s, a 400 kB model takes seconds, but a round trip stays fast."""
     a = Node(
         Config(**SETTINGS, data_dir=tmp_path / "a", **{slow: "300 kB"}),
         make_large_task,

@@ -1,6 +1,4 @@
-"""What would stop a node for good, or leave a part of it behind: mistakes of the surroundings, and
-of those who embed it.
-"""
+"""Faults in the environment or the embedding program must not hang a node or leak resources."""
 
 from __future__ import annotations
 
@@ -48,7 +46,7 @@ Make = Callable[..., Node]
 
 @pytest.mark.long
 def test_blocked_log_reader_does_not_stall_daemon(tmp_path: Path) -> None:
-    """As a terminal after Ctrl-S, `| less`, or an ssh link that hangs."""
+    """This happens with a terminal after Ctrl-S, with `| less`, or with a stalled SSH session."""
     unread, stderr = os.pipe()
     os.set_blocking(stderr, False)
     with contextlib.suppress(BlockingIOError):
@@ -78,7 +76,7 @@ def test_blocked_log_reader_does_not_stall_daemon(tmp_path: Path) -> None:
 
 @pytest.mark.long
 async def test_continuous_rounds_leave_time_for_evaluations_and_checkpoints(make: Make) -> None:
-    """Each round takes longer than `cycle_s`, so the next job is always there when one is done."""
+    """Each round takes longer than `cycle_s`, so the next job is always waiting."""
     async with make("a", mode="scalars", cycle_s=0.0, local_steps=200, shard_count=1) as node:
         await until(lambda: (node.status().checkpoint.number or 0) >= 2)
 
@@ -93,7 +91,7 @@ async def test_unexpected_exception_does_not_stop_training(
     async def once(self: CheckpointWriter, *args: Any) -> None:
         if not failed:
             failed.append(True)
-            raise RuntimeError("can't start new thread")  # as at a limit of processes
+            raise RuntimeError("can't start new thread")  # as at the process limit
         await commit(self, *args)
 
     monkeypatch.setattr(CheckpointWriter, "commit", once)
@@ -106,16 +104,14 @@ async def test_unexpected_exception_does_not_stop_training(
 async def test_saves_model_although_every_round_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where the data has vanished, say, and each step fails: the model is what its owner wants to
-    save.
-    """
+    """If every step fails, for example because the data is gone, the model can still be saved."""
     monkeypatch.setattr(p2pnode.node.training_queue, "RETRY_S_MIN", 0.01)
     monkeypatch.setattr(p2pnode.node.training_queue, "RETRY_S_MAX", 0.01)
 
     async def ask(request: Request[Any]) -> None:
         if not isinstance(request, SaveModel):
             raise TrainerError("the data is gone")
-        request.path.touch()  # at once
+        request.path.touch()  # immediately
 
     trainer: Any = SimpleNamespace(ask=ask, trouble="")
     unused: Any = None
@@ -163,7 +159,7 @@ async def test_survives_removal_of_working_and_temporary_directories(
 
 
 async def test_task_subprocesses_die_with_training_process(tmp_path: Path) -> None:
-    """As data loaders do."""
+    """Data loaders start such subprocesses."""
     task = tmp_path / "task.py"
     pid_file = tmp_path / "helper"
     task.write_text(f"""
@@ -177,7 +173,7 @@ def begin():
     killed = trainer.pid
     assert alive(first)
     assert killed is not None
-    os.kill(killed, signal.SIGKILL)  # as the kernel does when memory runs out
+    os.kill(killed, signal.SIGKILL)  # like the kernel's OOM killer
     await trainer.ask(Train(1))
     assert trainer.restarts == 1
     await until(lambda: not alive(first))
@@ -215,7 +211,7 @@ async def test_cancellation_during_start_releases_directory(make: Make) -> None:
 async def test_repeated_cancellation_during_start_releases_directory(
     make: Make, tmp_path: Path
 ) -> None:
-    """By a deadline, say, and then by Ctrl-C, while it is still cleaning up."""
+    """For example, by a timeout and then by Ctrl-C during the cleanup."""
     starting = asyncio.create_task(make("a", process=True).start())
     await asyncio.sleep(0.3)  # During startup, which takes seconds.
     for _ in range(2):
@@ -239,7 +235,7 @@ async def test_stop_aborts_startup(make: Make, tmp_path: Path) -> None:
 
 async def test_stops_transport_that_cannot_enforce_data_cap(tmp_path: Path) -> None:
     class Uncounted(MemoryTransport):
-        set_data_cap = Transport.set_data_cap  # somebody's own, who left that out
+        set_data_cap = Transport.set_data_cap  # a custom transport that omits it
 
     transport = Uncounted(MemoryNetwork(), bytes(32))
     config = Config(data_dir=tmp_path / "a", open=True, mdns=False, data_cap="1GB")
@@ -249,7 +245,7 @@ async def test_stops_transport_that_cannot_enforce_data_cap(tmp_path: Path) -> N
 
 
 async def test_daemon_ignores_sighup_under_nohup() -> None:
-    """As `nohup p2pnode run &` has it."""
+    """`nohup p2pnode run &` starts the daemon with SIGHUP ignored."""
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         async with _stop_on_signal() as stop_requested:
@@ -292,7 +288,7 @@ async def test_save_does_not_hang_after_stop(make: Make, tmp_path: Path) -> None
 async def test_tolerates_non_string_entries_in_sys_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sys, "path", [*sys.path, tmp_path])  # Python itself passes over it
+    monkeypatch.setattr(sys, "path", [*sys.path, tmp_path])  # Python itself skips it
     trainer = TrainingProcess(TrainerSettings("digits"), tmp_path / "blobs", PLAIN)
     assert (await trainer.start()).steps == 0
     await trainer.stop()

@@ -1,7 +1,6 @@
-"""Daemons that exchange gradients, as processes over libp2p on loopback: what a kill at any moment
-must not do.
+"""Daemon processes that exchange gradients over libp2p on loopback, killed at random times.
 
-P2PNODE_KILLS=50 is the full form of the kill test (about five minutes).
+Set `P2PNODE_KILLS=50` for the full kill test (about five minutes).
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from tests.support.commands import command
 from tests.support.daemons import START_S, STOP_S, TASK, Daemon, close_all
 
 KILLS = int(os.environ.get("P2PNODE_KILLS", "2"))
-# A kill comes so long after new entries at most: a few rounds, and two or three runs.
+# Maximum delay from new entries to a kill: a few rounds, and two or three runs.
 MOMENT_S = 0.6
 SCALARS: dict[str, Any] = {
     "mode": "scalars",
@@ -50,7 +49,7 @@ def daemon(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
 
 
 def theirs(status: dict[str, Any]) -> int:
-    """How many entries of the other a daemon has, as its status says."""
+    """Return how many of the other daemon's entries this daemon's status reports."""
     return (
         int(status["ledger_entries"])
         - int(status["ledger"]["own_steps"])
@@ -59,12 +58,12 @@ def theirs(status: dict[str, Any]) -> int:
 
 
 def steps_of(directory: Path, seconds: float = START_S) -> int:
-    """How many entries the daemon has measured, as soon as it says so."""
+    """Return the number of entries that the daemon has computed, once it reports it."""
     end = time.monotonic() + seconds
     while True:
         try:
             return int(ask(directory, {"do": "status"})["ledger"]["own_steps"])
-        except (NotRunning, TimeoutError, KeyError):  # KeyError: it answers, and is still starting
+        except (NotRunning, TimeoutError, KeyError):  # KeyError: it responds, but is still starting
             assert time.monotonic() < end, "no daemon"
             time.sleep(0.02)
 
@@ -80,7 +79,7 @@ def test_killed_daemon_recovers_entries_from_peer(
     held = 0
     for kill in range(KILLS):
         victim = daemon("victim", join=[address], shard_index=1)
-        if kill % 5 == 4:  # while it starts
+        if kill % 5 == 4:  # during startup
             time.sleep(rng.uniform(0, 4))
         else:
             before = steps_of(victim.directory)

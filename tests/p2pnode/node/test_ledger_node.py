@@ -1,6 +1,4 @@
-"""Nodes that exchange gradients, in one process over the in-memory transport, with real models and
-real disks.
-"""
+"""Nodes that exchange gradients over the in-memory transport, with real models and disks."""
 
 from __future__ import annotations
 
@@ -71,8 +69,10 @@ def make(tmp_path: Path) -> Callable[..., Node]:
 
 @asynccontextmanager
 async def together(*nodes: Node) -> AsyncIterator[None]:
-    """All started at once, which takes processes of their own, and stopped in the end; the later
-    ones know the first.
+    """Start all nodes concurrently, and stop them on exit.
+
+    A concurrent start requires separate processes. The first node is the bootstrap peer of the
+    others.
     """
     async with AsyncExitStack() as stack:
         await asyncio.gather(*(stack.enter_async_context(node) for node in nodes))
@@ -82,7 +82,7 @@ async def together(*nodes: Node) -> AsyncIterator[None]:
 
 
 def same(nodes: Sequence[Node]) -> bool:
-    """Whether all are at rest with the same gradients and the same bits."""
+    """Return True if all nodes are idle, with the same entries and bit-identical models."""
     statuses = [node.status() for node in nodes]
     quiet = all(report.ledger.settled and report.ledger.evaluated for report in statuses)
     return quiet and all(
@@ -171,7 +171,7 @@ async def test_nodes_learn_an_adapter_by_dense_entries_and_end_with_the_same_bit
 
 
 async def test_unpublished_progress_survives_clean_stop(make: Callable[..., Node]) -> None:
-    """A lone node's entries are nowhere else. 0.3 s."""
+    """No peer holds a copy of a lone node's entries."""
     quiet = {"batch_entries": 1024, "batch_wait_s": 60.0}
     async with make("a", **quiet) as a:
         await until(lambda: a.status().ledger.unpublished > 20)
@@ -183,7 +183,7 @@ async def test_unpublished_progress_survives_clean_stop(make: Callable[..., Node
 async def test_idle_node_evaluates_promptly(
     make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While a node learns, tests may take a tenth of its time. 3 s."""
+    """During training, evaluation may take at most a tenth of a node's time."""
     ask = ThreadedTrainer.ask
 
     async def slow(self: ThreadedTrainer, request: Any) -> Any:
@@ -207,7 +207,7 @@ async def test_ledger_checkpoint_serves_newcomers_restarts_and_new_trainers(
     mode: str,
     process: bool,
 ) -> None:
-    """`process`: whether one of them has a training process, which is killed."""
+    """If `process` is true, one node has a training process, which the test kills."""
     small = replace(
         LAPTOP,
         compaction_entries_min=512,
@@ -270,7 +270,7 @@ async def test_ledger_checkpoint_serves_newcomers_restarts_and_new_trainers(
 async def test_resumes_after_losing_or_restoring_database(
     make: Callable[..., Node], tmp_path: Path
 ) -> None:
-    """Each start signs in a log of its own, so it needs to remember nothing."""
+    """Each start writes to a new log, so the node needs no state from earlier starts."""
     directory = tmp_path / "a"
     old = tmp_path / "backup"
     async with make("b", shard_index=1) as b:
@@ -319,7 +319,7 @@ async def test_reports_disk_failure_and_skips_corrupted_entries(
             (peer_from_text(a.status().peer_id),),
         )
     db.close()
-    async with make("a") as again:  # what isn't what was written is left out; peers will tell it
+    async with make("a") as again:  # corrupted entries are skipped; peers will resend them
         assert again.status().ledger.authors == 1
 
 
@@ -336,15 +336,17 @@ async def test_nodes_with_different_recipe_or_mode_refuse_each_other(
 
 
 def task_with_a_local_layer(shard: Shard) -> Task:
-    """Which a shared model of all can't have."""
+    """Return a task with a local layer, which a fully shared model cannot have."""
     task = make_task(shard)
     task.share = ("0.weight", "0.bias")
     return task
 
 
 def task_with_batch_norm(shard: Shard) -> Task:
-    """After 200 steps each two nodes have 0.96 by models, 0.87 by sparse updates (a residual
-    net).
+    """Return a task with batch normalization.
+
+    With a residual network and 200 steps each, two nodes reach an accuracy of 0.96 in `models` mode
+    and 0.87 in `sparse` mode.
     """
     task = make_task(shard)
     task.model = nn.Sequential(nn.BatchNorm1d(2), task.model)

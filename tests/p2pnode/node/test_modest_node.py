@@ -1,4 +1,4 @@
-"""Nodes that learn in rounds in which few train, over the in-memory transport, with real models."""
+"""`modest` mode, in which few nodes train per round, with real models and in-memory links."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from tests.support.nodes import network as network
 from tests.support.waiting import until
 
 
-@pytest.mark.long  # the simulator's nodes show it too
+@pytest.mark.long  # the simulator covers this too
 async def test_nodes_take_turns_and_all_learn(make: Callable[..., Node]) -> None:
-    """Two train in a round, and the others say that they rest."""
+    """Two nodes train in each round, and the others report that they are idle."""
     settings = {"mode": "modest", "trainers": 2, "local_steps": 5, "cycle_s": 0.2}
     nodes = [make(name, shard_index=0, shard_count=1, **settings) for name in "abcd"]
     doing: set[str] = set()

@@ -1,7 +1,7 @@
-"""Real daemons in networks as people have them: small MTUs, IPv6 only, local names, equal
-addresses, a machine that sleeps.
+"""Real daemons under awkward network conditions.
 
-Each network is a namespace of the test's own. Nothing leaves this machine.
+These are small MTUs, IPv6 only, local names, duplicate addresses and system sleep. Each test has a
+separate network namespace, so no traffic leaves this machine.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ in_namespace = pytest.mark.usefixtures("namespace")
 def daemon(directory: Path, *flags: str) -> Iterator[str]:
     """Run a daemon with stdout in a file, as `p2pnode run > join.txt` does.
 
-    Yield the line by which others join.
+    Yield the line that other nodes use to join.
     """
     out = directory.with_suffix(".out")
     words = [
@@ -78,7 +78,7 @@ def wire(address: str) -> None:
 
 
 def drop_packets_above(size: int) -> None:
-    """Make loopback an Ethernet whose larger packets vanish without a word."""
+    """Make loopback behave like an Ethernet that silently drops larger packets."""
     rule = (
         f"table ip hole {{ chain in {{ type filter hook input priority 0; meta length > {size} "
         "drop; }; }"

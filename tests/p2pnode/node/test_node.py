@@ -1,5 +1,6 @@
-"""Nodes in one process over the in-memory transport, with real models; with training processes
-where these matter.
+"""Nodes in one process over the in-memory transport, with real models.
+
+Training processes are used only where they matter.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ async def report_that(node: Node, condition: Callable[[NodeReport], bool]) -> No
 
 
 def gained(report: NodeReport) -> bool:
-    """Better by exchange: alone, a node knows one class only."""
+    """Check for a gain from the exchange: alone, a node knows only one class."""
     assert report.test_accuracy is not None
     assert report.alone_accuracy is not None
     return report.merges > 2 and report.test_accuracy > report.alone_accuracy + 0.25
@@ -60,8 +61,8 @@ async def test_two_nodes_in_one_process_learn_from_each_other(
     make: Callable[..., Node], capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     handlers = [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)]
-    # Each knows one class only: after twenty on a busy machine a merge hardly brings the other
-    # back.
+    # Each node knows one class. After twenty on a busy machine, a merge hardly restores the other
+    # class.
     few = {"local_steps": 5}
     a, b = (
         make(name, shard_index=index, evaluate_alone=True, **few) for index, name in enumerate("ab")
@@ -186,7 +187,7 @@ async def test_logs_and_disconnects_peer_that_sends_garbage(
 async def test_two_nodes_in_one_process_over_libp2p(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """With training processes, which end with them."""
+    """Each node has a training process, which exits with it."""
     settings: dict[str, Any] = {
         **QUICK,
         "swarm": "test",
@@ -250,7 +251,7 @@ async def test_failed_start_leaves_nothing_behind(
         await node.join("/ip4/192.0.2.1/tcp/1")
 
 
-async def test_slow_report_reader_misses_oldest_and_ends_with_node(
+async def test_slow_report_reader_drops_oldest_and_ends_with_node(
     make: Callable[..., Node],
 ) -> None:
     node = make("a", evaluate_every_s=0.1)
@@ -278,8 +279,9 @@ async def test_rejects_model_above_limits(
 async def test_warns_about_own_identity_at_another_address(
     make: Callable[..., Node], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Somebody copied a directory and starts the copy with the first one's invitation: it never met
-    anybody, and nobody said why.
+    """A data directory is copied, and the copy is started with the original's invitation.
+
+    Regression test: the copy never connected, and nothing explained why.
     """
     async with make("a") as node:
         await node.join(node.addresses[0])

@@ -1,6 +1,4 @@
-"""Private nodes: the end of the budget in each protocol, and the budget after a kill and a restored
-backup.
-"""
+"""The privacy budget: exhaustion in each mode, and persistence across kills and backups."""
 
 from __future__ import annotations
 
@@ -128,7 +126,7 @@ async def test_only_receives_after_privacy_budget_is_spent(
 
 @pytest.mark.long
 def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> None:
-    """The peer is restarted too before the backup comes back."""
+    """The peer is also restarted before the backup is restored."""
     with ExitStack() as stack:
 
         def start(name: str, **settings: Any) -> Daemon:
@@ -171,8 +169,9 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["sparse", "models"])
 def test_after_renew_only_the_new_node_spends_the_budget(mode: str, tmp_path: Path) -> None:
-    """The old node was only paused, so `resume`, its active hours or a restart made it spend the
-    rest a second time.
+    """Regression test: the old node was only paused, and could spend the remainder again.
+
+    `resume`, its active hours or a restart would reactivate it.
     """
     old = tmp_path / "old"
     new = tmp_path / "new"

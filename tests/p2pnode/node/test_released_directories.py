@@ -1,6 +1,4 @@
-"""An upgrade: a node of this version goes on from the data directory that one of an earlier release
-has left.
-"""
+"""Upgrades: a node resumes from a data directory written by an earlier release."""
 
 from __future__ import annotations
 
@@ -34,7 +32,7 @@ async def test_resumes_from_directory_of_earlier_release(
 ) -> None:
     directory = tmp_path / mode
     shutil.copytree(directories.DIRECTORIES / release / mode, directory)
-    for path in (directory, *directory.rglob("*")):  # git keeps no modes
+    for path in (directory, *directory.rglob("*")):  # git does not preserve permissions
         path.chmod(0o700 if path.is_dir() else 0o600)
     facts = json.loads((directory / directories.FACTS).read_text("utf-8"))
     with caplog.at_level(logging.WARNING, "p2pnode"):
@@ -50,6 +48,6 @@ async def test_resumes_from_directory_of_earlier_release(
 
 
 def _learned(node: Node) -> int:
-    """Local steps, of whichever kind."""
+    """Return the number of local steps, in any mode."""
     status = node.status()
     return int(status.ledger.own_steps if status.ledger else status.steps)

@@ -1,6 +1,4 @@
-"""A node with default settings is light: it learns without waiting, then rests, and all that within
-512 MiB.
-"""
+"""With default settings, a node trains without pauses, then idles, all within 512 MiB."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ BOARD_BYTES = 512 << 20
 
 @pytest.fixture
 def board() -> Iterator[Path]:
-    """A control group below this process's own, with the memory of a small board and no swap."""
+    """A child cgroup with the memory of a single-board computer and no swap."""
     lines = (
         Path("/proc/self/cgroup").read_text().splitlines()
         if Path("/proc/self/cgroup").exists()
@@ -58,7 +56,7 @@ def board() -> Iterator[Path]:
 
 @pytest.fixture
 def node(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
-    """The directory of a daemon that learns digits; on the `board`, if the test has one."""
+    """The directory of a daemon that trains on digits, inside `board` if the test uses it."""
     enter = (
         f"echo $$ > {request.getfixturevalue('board')}/cgroup.procs && "
         if "board" in request.fixturenames
@@ -102,7 +100,7 @@ def test_a_small_model_is_learned_and_saved_within_512_mib(board: Path, node: Pa
 
 @pytest.mark.long
 def test_rounds_wait_only_once_the_model_no_longer_improves(node: Path) -> None:
-    paces: list[float] = []  # rounds for each `CYCLE_S`
+    paces: list[float] = []  # rounds per `CYCLE_S`
     last = status(node)
 
     def has_rested() -> bool:

@@ -1,6 +1,4 @@
-"""A node that keeps what it has learned: checkpoints by work, a training process that hangs, a disk
-without room.
-"""
+"""A node keeps its progress: checkpoint intervals, a hung training process and a full disk."""
 
 from __future__ import annotations
 
@@ -65,7 +63,7 @@ def make(tmp_path: Path) -> Callable[..., Node]:
 
 
 def room(node: Node, size: int) -> None:
-    """From now on the disk of a node's training process takes `size` bytes of a file."""
+    """Limit the files that the node's training process writes to `size` bytes."""
     pid = node.status().trainer.pid
     resource.prlimit(
         pid, resource.RLIMIT_FSIZE, (size, resource.prlimit(pid, resource.RLIMIT_FSIZE)[1])

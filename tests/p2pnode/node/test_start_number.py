@@ -1,4 +1,4 @@
-"""The number of each start: above those before it, whatever the clock says."""
+"""Start numbers always increase, regardless of the clock."""
 
 from __future__ import annotations
 

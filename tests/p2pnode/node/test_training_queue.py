@@ -1,5 +1,7 @@
-"""How long rounds are: where handing models over and merging them take seconds, they are to be a
-small part of the time.
+"""The training queue.
+
+Where publishing and merging a model take seconds, rounds must be long enough to keep that overhead
+small.
 """
 
 from __future__ import annotations
@@ -37,11 +39,11 @@ MERGE_S = 4.0
 
 
 class LargeModelTrainer(RandomModelTrainer):
-    """Takes the time of a large model's training process, by a clock of its own."""
+    """Simulates the timing of a large model's training process on a virtual clock."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(TrainerSettings("digits"), directory, 8)
-        self._size = LARGE_BYTES  # as it says, though it holds less
+        self._size = LARGE_BYTES  # the reported size; it holds less
         self.now = 0.0
         self.rounds = list[int]()
 
@@ -62,7 +64,7 @@ async def queue_of(
     trainer: RandomModelTrainer,
     directory: Path,
 ) -> tuple[TrainingQueue, asyncio.Queue[Event]]:
-    """The queue before a trainer, and what a core would hear of it."""
+    """Return a queue for the trainer, and the events that a core would receive from it."""
     events: asyncio.Queue[Event] = asyncio.Queue()
     blobs: Any = SimpleNamespace(own=lambda digest, leaves: None, path=lambda digest: directory)
     snapshot: Any = lambda: SimpleNamespace(age=0, sequence=0)  # noqa: E731
@@ -92,7 +94,7 @@ async def queue_of(
 
 
 class FailingTrainer(RandomModelTrainer):
-    """Can't learn, but can write its model."""
+    """Fails to train, but can save its model."""
 
     async def ask(self, request: Request[Any]) -> Any:
         if isinstance(request, Train):
@@ -103,7 +105,7 @@ class FailingTrainer(RandomModelTrainer):
 async def test_saves_model_promptly_while_training_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Between two attempts there is up to a minute, and `p2pnode export` waited for that long."""
+    """Regression test: `p2pnode export` waited up to a minute for the next training attempt."""
     monkeypatch.setattr(training_queue, "RETRY_S_MIN", 86_400.0)
     jobs, _ = await queue_of(FailingTrainer(TrainerSettings("digits"), tmp_path, 8), tmp_path)
     running = asyncio.create_task(jobs.run())
@@ -128,7 +130,7 @@ class SlowToEnd(RandomModelTrainer):
 async def test_stop_waits_for_first_publication_of_large_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a short run of one is lost as a whole."""
+    """Otherwise, a short run with a large model would be lost entirely."""
     monkeypatch.setattr(training_queue, "SETTLE_S_MIN", 0.1)
     jobs, _ = await queue_of(SlowToEnd(TrainerSettings("digits"), tmp_path, LARGE_BYTES), tmp_path)
     running = asyncio.create_task(jobs.run())
@@ -139,9 +141,7 @@ async def test_stop_waits_for_first_publication_of_large_model(
 
 
 class SlowSteps(RandomModelTrainer):
-    """Hands in entries; on its CPU a step of its model takes long, and one that has begun is
-    ended.
-    """
+    """Publishes entries. Its steps are slow, and a step in progress always runs to completion."""
 
     async def ask(self, request: Request[Any]) -> Any:
         if not isinstance(request, TrainLocally):

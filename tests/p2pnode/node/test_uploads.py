@@ -1,6 +1,4 @@
-"""The driver's small parts: uploads that wait, discovery that never gives up, ports that come
-back.
-"""
+"""Small parts of the driver: upload queuing, discovery retries and port reuse."""
 
 from __future__ import annotations
 
@@ -80,8 +78,9 @@ async def test_limits_concurrent_peers_on_slow_upload(
 async def test_peer_keeps_slot_while_its_chunks_are_queued(
     link: tuple[Uploads, MemoryTransport, Reader, Tree],
 ) -> None:
-    """All that it asked for is queued at once and takes minutes: were all served beside it, no
-    chunk would come in time.
+    """All chunks that a peer requested are queued at once, and take minutes to send.
+
+    If every other peer were served concurrently, no chunk would arrive in time.
     """
     uploads, theirs, _, tree = link
     network = theirs._network

@@ -1,11 +1,11 @@
-"""D4: one bit is flipped in a stored file; no wrong key or model is ever loaded, and what has an
-effect is noticed and said.
+"""D4: a flipped bit in a stored file never loads a wrong key or model.
 
-But for `state.db`: SQLite notices damage to its own structure, not to what a row says. Such a row
-may be `forgotten`, or `altered`: an address, a date. Nobody comes in for that who lacks the keys,
-which are in a file of their own.
+Any flip that has an effect is detected and reported. The exception is `state.db`: SQLite detects
+damage to its structure, but not to the contents of a row. Such a row may be `forgotten` or
+`altered` (an address, a date). That cannot admit a peer without the keys, which are in a separate
+file.
 
-Short by default: some flips in each file. `P2PNODE_BIT_FLIPS=1000` tries so many in each.
+By default, only a few bits are flipped per file. Set `P2PNODE_BIT_FLIPS=1000` for 1,000 per file.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from tests.support.store_scenario import (
 )
 
 FLIPS = int(os.environ.get("P2PNODE_BIT_FLIPS", "0"))
-FEW = 3  # in each file, in the short form
+FEW = 3  # per file, by default
 FOR_PEOPLE = {"lock"}  # nothing reads it
 MEMORY = Path("/dev/shm")
 
@@ -65,7 +65,7 @@ def quick() -> Iterator[Path]:
 
 
 def with_half(store: Store) -> None:
-    """Another checkpoint, with half a model on its way."""
+    """Add another checkpoint and a partly downloaded model."""
     size = CHUNK_BYTES + 9
     data = random.Random(4).randbytes(size)
     tree = Tree.of(data)
@@ -81,7 +81,7 @@ def with_half(store: Store) -> None:
     us = Identity(store.seed)
     ring = key_file.load(store.directory)
     assert ring is not None
-    for n in range(150):  # so that pages are full of what is read
+    for n in range(150):  # fills the pages with data that is read
         peer = PeerId(random.Random(n).randbytes(32))
         store.keep(admission(us, ring, peer))
         store.remember(
@@ -94,7 +94,7 @@ def with_half(store: Store) -> None:
 
 
 def killed(directory: Path, quick: Path) -> Path:
-    """A directory as a process leaves it that was killed: its log has not flowed back."""
+    """A directory left by a killed process, with a write-ahead log that is not checkpointed."""
     directory.mkdir(mode=0o700)
     first_day(directory, lambda *_: None)
     store = second_day(directory, lambda *_: None)
@@ -113,7 +113,7 @@ def stopped(directory: Path, quick: Path) -> Path:
 
 
 def view(directory: Path) -> tuple[View, list[str]]:
-    """All that is read back, and the warnings. Raises ConfigError when that is refused."""
+    """Return everything that is read back, and the warnings. Raises ConfigError if refused."""
     store = Store(directory)
     try:
         blobs = Blobs(directory / "blobs", 1 << 30)
@@ -149,7 +149,7 @@ def view(directory: Path) -> tuple[View, list[str]]:
 def fate(
     whole: View, models: dict[int, bytes], directory: Path, quiet: list[str], *, may_forget: bool
 ) -> str:
-    """`refused`, `noticed`, `no effect`, `forgotten`, or what was loaded that is wrong."""
+    """Return `refused`, `noticed`, `no effect`, `forgotten`, or the wrong value that was loaded."""
     try:
         found, warnings = view(directory)
     except ConfigError:
@@ -169,7 +169,7 @@ def fate(
     if same:
         return "no effect"
     if all(found[name] == whole[name] for name in sets if name != "halves") and not found["halves"]:
-        return "noticed"  # the half is fetched again
+        return "noticed"  # the partial model is fetched again
     if may_forget:
         return "forgotten"
     return "WRONG: missing, and nothing was said"
@@ -178,10 +178,10 @@ def fate(
 @pytest.mark.long
 @pytest.mark.timeout(4 * 3600 if FLIPS else 300)
 @pytest.mark.parametrize("left", [stopped, killed])
-def test_a_flipped_bit_is_noticed_or_has_no_effect(tmp_path: Path, quick: Path, left: Any) -> None:
+def test_flipped_bit_is_detected_or_has_no_effect(tmp_path: Path, quick: Path, left: Any) -> None:
     origin = left(tmp_path / "node", quick)
     place = quick / "node"
-    for blob in origin.glob("blob-*"):  # of the story, not of the store
+    for blob in origin.glob("blob-*"):  # part of the scenario, not of the store
         blob.unlink()
     shutil.copytree(origin, place)
     whole, quiet = view(place)

@@ -1,7 +1,7 @@
-"""D2: the power is cut after every step of a node's life; what was confirmed is there.
+"""D2: confirmed writes survive a power cut after any step of a node's life.
 
-Short by default: some hundred points, drawn by a fixed seed. `P2PNODE_CRASH_SEEDS=100` tries every
-step with 100 seeds.
+By default, a few hundred crash points are drawn with a fixed seed. Set `P2PNODE_CRASH_SEEDS=100` to
+try every step with 100 seeds.
 """
 
 from __future__ import annotations
@@ -23,15 +23,13 @@ from tests.support.power_cuts import FATES, Disk, Log, laid_out, logged, reaches
 from tests.support.store_scenario import Ack, Told, first_day, second_day
 
 SEEDS = int(os.environ.get("P2PNODE_CRASH_SEEDS", "0"))
-POINTS = 40  # of each life, in the short form
+POINTS = 40  # per scenario, by default
 MEMORY = Path("/dev/shm")
 
 
 @pytest.fixture
 def quick() -> Iterator[Path]:
-    """A directory in memory, where there is such a thing: each point is opened by a store that
-    syncs.
-    """
+    """A directory in memory if available, because the store syncs at every crash point."""
     directory = Path(tempfile.mkdtemp(dir=MEMORY if os.access(MEMORY, os.W_OK) else None))
     yield directory
     shutil.rmtree(directory)
@@ -47,9 +45,7 @@ def both_days(directory: Path, ack: Ack) -> Store:
 
 
 def fixed(directory: Path, ack: Ack) -> Store:
-    """Another database takes a damaged one's place; the ledger, which peers tell again, is all that
-    may be lost.
-    """
+    """Replace a damaged database. Only the ledger, which peers resend, may be lost."""
     for what, told in _FIRST_DAY:
         if what not in ("run", "cut"):
             ack(what, told)
@@ -76,7 +72,7 @@ def content(directory: Path) -> dict[str, bytes | None]:
 
 
 def points(count: int) -> Iterator[tuple[int, int]]:
-    """(step, seed) of each try."""
+    """Return the (step, seed) of each trial."""
     if SEEDS:
         yield from ((step, seed) for step in range(count + 1) for seed in range(SEEDS))
     else:
@@ -131,7 +127,7 @@ def test_recovers_last_good_state_after_any_power_cut(
 
 
 def faults(disk: Disk, told: Told, log: Log, place: Path, seed: int) -> list[str]:
-    """What is wrong after the power was cut here."""
+    """Return the faults found after a power cut at this point."""
     rng = random.Random(seed)
     fate = FATES[seed % len(FATES)]
     laid_out(disk.cut(fate, rng), log.base, place)

@@ -1,4 +1,4 @@
-"""The database: damage is noticed, and costs what peers tell again."""
+"""Database damage is detected, and loses only data that peers can resend."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PAGE_BYTES = 4096  # SQLite's default
 
 
 def filled(directory: Path) -> Path:
-    """A database with who may come in, peers and a ledger."""
+    """A database with membership records, peers and a ledger."""
     directory.mkdir()
     with closing(open_state(directory, [])) as db, db:
         for n in range(60):

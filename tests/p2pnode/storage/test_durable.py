@@ -1,4 +1,4 @@
-"""Files that last: whole or not at all, in the order that makes them so."""
+"""Durable files are written atomically, with the syncs in the right order."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STEPS = ("open_file", "put", "sync", "rename", "link", "unlink")
 
 @pytest.fixture
 def steps(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The steps that were done, in order."""
+    """The steps that were performed, in order."""
     done: list[str] = []
     for name in STEPS:
         original = getattr(durable, name)

@@ -1,4 +1,4 @@
-"""Disks that refuse, at the places where that used to cost more than a moment; found by reading."""
+"""Regression tests for disk failures that had lasting effects, found in code review."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def with_a_flipped_bit(directory: Path) -> None:
 
 
 def test_partly_written_chunk_does_not_count(tmp_path: Path) -> None:
-    """A nearly full disk takes a part of a write, and says nothing."""
+    """A nearly full disk accepts part of a write without an error."""
     data, tree = model(1000, seed=1)
     blobs = Blobs(tmp_path / "blobs", 1 << 30)
     blobs.clear()
@@ -160,7 +160,7 @@ async def test_canceled_start_releases_directory(
 def test_quarantines_damaged_database_only_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However often there is no room for another."""
+    """This holds however often a full disk prevents creating a new database."""
     with_a_flipped_bit(tmp_path / "node")
     monkeypatch.setattr(durable, "rename", full_disk)
     for _ in range(3):
@@ -193,7 +193,7 @@ async def test_logs_repairs_even_if_start_fails(
 
 
 def test_keeps_earliest_equivocation_proof_across_restart(tmp_path: Path) -> None:
-    """A later one voids less: who hears of that alone never comes to the same ledger."""
+    """A later proof voids fewer entries, so a node that receives only that one never converges."""
     ledger = ledger_of(batch(2, 0, 1000))
     proofs = []
     for step in (999, 700, 300, 3):
@@ -206,7 +206,7 @@ def test_keeps_earliest_equivocation_proof_across_restart(tmp_path: Path) -> Non
 
 
 def test_overlapping_batches_do_not_accumulate(tmp_path: Path) -> None:
-    """Else a member who adds one entry at a time to a signed run of 1,024 fills the disk."""
+    """Otherwise, a member could fill the disk by extending a signed run of 1,024 entry by entry."""
     ledger = ledger_of()
     store = Store(tmp_path / "node")
     store.ledger.load(SCOPE)
@@ -220,7 +220,7 @@ def test_overlapping_batches_do_not_accumulate(tmp_path: Path) -> None:
 
 
 def test_keeps_ledger_checkpoint_named_in_database(tmp_path: Path) -> None:
-    """However many were made since: some are thrown away, and a trim may wait for room."""
+    """This holds however many follow: some are discarded, and a trim may wait for disk space."""
     store = Store(tmp_path / "node")
     node = full(tmp_path / "node")
     store.ledger.load(SCOPE)
@@ -244,7 +244,7 @@ def test_keeps_ledger_checkpoint_named_in_database(tmp_path: Path) -> None:
 
 
 async def test_failed_evaluation_does_not_stop_training() -> None:
-    """A child that died is replaced; for that a socket and a temporary file are needed."""
+    """Replacing a dead training process requires a socket and a temporary file."""
 
     async def ask(request: Request[Any]) -> Any:
         if isinstance(request, Train):

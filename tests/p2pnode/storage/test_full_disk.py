@@ -1,8 +1,7 @@
-"""D3: the disk is full, or fails, at any step of a node's life, for a while; nothing is lost, and
-it goes on when there is room.
+"""D3: a temporary disk failure at any step loses nothing, and the node then continues.
 
-Short by default: some dozen places. `P2PNODE_DISK_SEEDS=20` tries every step with 20 lengths of the
-failure.
+By default, a few dozen steps are tried. Set `P2PNODE_DISK_SEEDS=20` to try every step with 20
+failure durations.
 """
 
 from __future__ import annotations
@@ -27,8 +26,8 @@ from tests.support.power_cuts import logged
 from tests.support.store_scenario import Told, first_day, second_day
 
 SEEDS = int(os.environ.get("P2PNODE_DISK_SEEDS", "0"))
-PLACES = 40  # in the short form
-LASTS_MAX = 12  # steps that fail, one after the other
+PLACES = 40  # by default
+LASTS_MAX = 12  # consecutive failing steps
 TRIES_MAX = 3 * LASTS_MAX
 MEMORY = Path("/dev/shm")
 SMALL = 1 << 20
@@ -42,7 +41,7 @@ def quick() -> Iterator[Path]:
 
 
 class Room:
-    """Does work again and again until the disk does it. `seen`: what was raised meanwhile."""
+    """Retries work until the disk accepts it. `seen` holds the errors raised in the meantime."""
 
     def __init__(self) -> None:
         self.seen: list[Exception] = []
@@ -57,8 +56,9 @@ class Room:
 
 
 def lived(directory: Path, failing: range) -> tuple[list[str], int, int]:
-    """What is wrong after a life on a disk that refuses these steps; errors that were met, and
-    steps asked for.
+    """Run the scenario on a disk that fails these steps.
+
+    Return the faults found, the errors encountered, and the steps requested.
     """
     directory.mkdir(mode=0o700)
     room = Room()
@@ -106,7 +106,7 @@ def test_temporary_disk_failure_loses_nothing(quick: Path) -> None:
 
 @pytest.fixture
 def small(tmp_path: Path) -> Iterator[Path]:
-    """A file system of a megabyte."""
+    """A file system of one megabyte."""
     place = tmp_path / "small"
     place.mkdir()
     done = subprocess.run(
@@ -122,7 +122,7 @@ def small(tmp_path: Path) -> Iterator[Path]:
 
 
 def fill(directory: Path, name: str) -> None:
-    """Leave not a byte."""
+    """Fill the disk to the last byte."""
     with (directory / name).open("wb", buffering=0) as file:
         for size in (1 << 16, 1 << 12, 1 << 9, 1):
             try:
@@ -146,7 +146,7 @@ def test_store_survives_full_disk(small: Path) -> None:
 
     with pytest.raises((OSError, sqlite3.Error), match=r"full|No space"):
         until_full()
-    store.close()  # its log flows back, and leaves some room
+    store.close()  # checkpoints the write-ahead log, which frees some space
     fill(small, "other")
     with raises(ErrorCode.UNUSABLE_DATA_DIR) as caught:
         Store(directory)

@@ -1,6 +1,4 @@
-"""The ledger on disk: what was written is there again, in few writes, and what a crash loses peers
-give back.
-"""
+"""The ledger on disk: round trips and batched writes. Peers resend whatever a crash loses."""
 
 from __future__ import annotations
 
@@ -101,7 +99,7 @@ def test_rejects_ledger_of_another_scope(directory: Path) -> None:
 
 
 class Slow(LedgerStore):
-    """Notes what is written together."""
+    """Records which items are written together."""
 
     written: list[Any]
 

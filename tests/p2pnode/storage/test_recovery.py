@@ -1,6 +1,4 @@
-"""Checkpoints, halves of models: what the next process goes on from, also
-where something is damaged.
-"""
+"""Recovery of checkpoints and partial downloads after a restart, also with damaged files."""
 
 from __future__ import annotations
 
@@ -37,7 +35,7 @@ def directory(tmp_path: Path) -> Path:
 def checkpoint(
     store: Store, content: bytes, memory: SavedState | None = None, **more: float
 ) -> Checkpoint:
-    """Written as the training process and the keeper do."""
+    """Write a checkpoint as the training process and the keeper do."""
     number, path = store.checkpoints.next()
     path.write_bytes(content)
     committed = Checkpoint(
@@ -87,8 +85,9 @@ def test_keeps_two_checkpoints_and_resumes_from_newest(directory: Path) -> None:
 
 
 def test_starts_over_without_checkpoint_directory(directory: Path) -> None:
-    """As the learner advises after a change of layers; one file alone would uncover the one
-    before.
+    """The learner advises deleting the directory after a change of layers.
+
+    Deleting only one file would expose the previous checkpoint.
     """
     store = Store(directory)
     checkpoint(store, b"content 1")
@@ -202,7 +201,7 @@ def test_exports_newest_intact_checkpoint(
 
 
 @pytest.mark.parametrize(("downtime_s", "age_s"), [(3600, 3640), (-3600, 40)])
-def test_partial_model_ages_by_the_downtime_but_never_gets_younger(
+def test_partial_model_age_includes_downtime_and_never_decreases(
     directory: Path, downtime_s: float, age_s: float
 ) -> None:
     _, tree = model(10)

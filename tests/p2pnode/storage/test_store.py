@@ -1,4 +1,4 @@
-"""What must not be lost, also when the process is killed or a file is damaged."""
+"""The store keeps essential data, even if the process is killed or a file is damaged."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_rejects_key_readable_by_others(directory: Path) -> None:
     with raises(ErrorCode.INSECURE_PERMISSIONS, str(directory / "identity.key")):
         Store(directory)
     (directory / KEY_FILE).chmod(0o600)
-    Store(directory).close()  # the refusal let go of the lock
+    Store(directory).close()  # the refusal released the lock
 
 
 def test_rejects_damaged_key_and_directory_writable_by_others(directory: Path) -> None:
@@ -100,7 +100,7 @@ def test_remembered_peers_are_bounded_and_most_recent_first(directory: Path) -> 
     ]
     for contact in contacts:
         store.remember([contact])
-    store.remember([Contact(PeerId(bytes(32)), ())])  # nowhere to be found
+    store.remember([Contact(PeerId(bytes(32)), ())])  # has no address
     store.close()
     store = Store(directory)
     assert store.peers() == tuple(contacts[: -PEERS_MAX - 1 : -1])
@@ -197,7 +197,7 @@ def test_transfers_blob_chunks_in_any_order(tmp_path: Path) -> None:
         assert isinstance(chunk, Chunk)
         assert verify_chunk(tree.digest, len(data), chunk.index, chunk.data, chunk.proof)
         receiver.write(tree.digest, len(data), chunk.index * CHUNK_BYTES, chunk.data)
-        # Twice is once.
+        # Duplicates are ignored.
         receiver.write(tree.digest, len(data), chunk.index * CHUNK_BYTES, chunk.data)
     assert receiver.path(tree.digest).read_bytes() == data
     receiver.discard(tree.digest)

@@ -39,7 +39,7 @@ HERE = "/ip4/192.0.2.7/tcp/4001"
 
 
 class Directory:
-    """One node's directory, entered with a config, over and over."""
+    """A node's data directory, which can be entered repeatedly with a config."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -96,7 +96,7 @@ def bob(directory: Callable[[str], Directory]) -> Directory:
 
 
 def admit(member: Access, peer: PeerId, invite: Invite, ticket: bytes) -> None:
-    """What the core of a member does about a newcomer."""
+    """Admit a newcomer as a member's core does."""
     record = member.roster.admission(member.identity, peer, invite, ticket, time.time())
     assert record is not None
     take(member, record)
@@ -108,7 +108,7 @@ def take(access: Access, record: SignedRecord) -> None:
 
 
 def meet(dialer: Access, listener: Access) -> bool:
-    """Whether one comes in; then it hears who else is a member."""
+    """Return True if the node is admitted, in which case it also receives the roster."""
     answer = listener.verify(dialer.peer, dialer.credentials(listener.peer))
     is_in = answer is not None and dialer.verify_reply(listener.peer, answer) == ""
     for held in (
@@ -165,7 +165,7 @@ def test_member_starts_with_expired_invitation(alice: Directory, bob: Directory)
 
 
 def enter_without_key_file(node: Directory, text: str) -> None:
-    """Enter as somebody who isn't a member yet."""
+    """Enter as a node that is not a member yet."""
     (node.path / FILE).rename(node.path / "aside")
     try:
         node.enter(join=[text])

@@ -44,7 +44,7 @@ def make(tmp_path: Path) -> Make:
         return Node(
             config,
             transport=lambda seed, admission: MemoryTransport(network, seed, admission=admission),
-            # What they learn is not the point.
+            # Training is irrelevant here.
             trainer=lambda settings, blobs: RandomModelTrainer(settings, blobs, 1024),
         )
 
@@ -215,7 +215,7 @@ async def test_peer_is_allowed_by_id(make: Make, caplog: pytest.LogCaptureFixtur
 
 
 def eve_peer(alice: Node, bob_id: str) -> str:
-    """The other one whom Alice allowed."""
+    """Return the other peer that Alice allowed."""
     return next(str(peer) for peer in alice.status().allowed if peer != bob_id)
 
 

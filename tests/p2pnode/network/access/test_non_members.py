@@ -47,7 +47,7 @@ def identity(number: int) -> PeerId:
 
 
 def make_access(number: int, ring: Keyring) -> Access:
-    """Of a node that knows no other member yet."""
+    """Return the `Access` of a node that knows no other member yet."""
     us = Identity(seed(number))
     records = (
         [(RecordKind.ADMISSION, sign_creator_admission(us, ring.created))] if ring.created else []
@@ -76,7 +76,7 @@ class Swarm:
         return make_access(number, Keyring(ring.swarm, ring.swarm_id, (), invitation))
 
     def admitted_strangers(self) -> set[PeerId]:
-        """Who ever had a link to a member, besides the members."""
+        """Return the non-members that ever had a link to a member."""
         links = [*self.alice.all(PeerUp), *self.bob.all(PeerUp)]
         return {event.peer for event in links} - set(self.members)
 
@@ -91,7 +91,7 @@ async def swarm() -> AsyncIterator[Swarm]:
 
 
 async def refusals(node: Node, peer: PeerId, addresses: tuple[str, ...], times: int) -> list[str]:
-    """Dial so often, one after the other. Why each came to nothing."""
+    """Dial repeatedly, in sequence, and return the reason for each failure."""
     for number in range(1, times + 1):
         node.transport.dial(peer, addresses)
         await node.next(DialFailed, number)
@@ -103,7 +103,7 @@ async def refusals(node: Node, peer: PeerId, addresses: tuple[str, ...], times: 
 
 
 async def plaintext_to_us(swarm: Swarm, times: int) -> list[str]:
-    """A peer that offers anything but Noise. What we said to each offer."""
+    """Offer security protocols other than Noise, and return the node's response to each."""
     port = int(swarm.alice.transport.addresses[0].split("/")[4])
     responses = []
     for number in range(times):
@@ -121,7 +121,7 @@ async def plaintext_to_us(swarm: Swarm, times: int) -> list[str]:
 
 
 async def plaintext_from_us(swarm: Swarm, times: int) -> list[str]:
-    """We dial one who speaks plaintext only."""
+    """Dial a peer that supports only plaintext."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -139,7 +139,7 @@ async def plaintext_from_us(swarm: Swarm, times: int) -> list[str]:
 
 
 async def another_key(swarm: Swarm, times: int) -> list[str]:
-    """We dial somebody and another one answers."""
+    """Dial a peer, and get a response from a different identity."""
     eve = await swarm.world.node(12, admission=OpenAdmission())
     node = await swarm.world.node(13, admission=swarm.invited(13))
     address = eve.transport.addresses[0].rpartition("/p2p/")[0]
@@ -154,7 +154,7 @@ async def dial_with(swarm: Swarm, number: int, admission: AdmissionCheck, times:
 
 
 async def banned(swarm: Swarm, times: int) -> list[str]:
-    """A member that was shut out, as itself and under a new name with its old keys."""
+    """Dial as a banned member, both as itself and under a new identity with its old keys."""
     old = replace(swarm.admission.keyring, created=b"")
     secret = swarm.admission.keyring.new_key().encode()
     swarm.admission.roster.add(
@@ -171,7 +171,7 @@ async def banned(swarm: Swarm, times: int) -> list[str]:
 
 def stranger_kinds(swarm: Swarm) -> dict[str, Callable[[int], Awaitable[list[str]]]]:
     ring = swarm.admission.keyring
-    # It has heard our protocols' names.
+    # It knows the names of our protocols.
     other_keys = Keyring(ring.swarm, ring.swarm_id, (ring.new_key(),))
     expired = swarm.invited(16, -SKEW_S_MAX - 1)
     return {
@@ -189,7 +189,7 @@ def stranger_kinds(swarm: Swarm) -> dict[str, Callable[[int], Awaitable[list[str
 
 
 async def serve_meanwhile(swarm: Swarm, gaps: list[float]) -> None:
-    """Bob asks Alice something, over and over; how long each answer took."""
+    """Send requests from Bob to Alice repeatedly, and record the latency of each."""
     while True:
         count = len(swarm.bob.all(Frame))
         began = time.monotonic()
@@ -243,9 +243,7 @@ async def test_non_members_are_refused_while_members_are_served(swarm: Swarm, ti
 
 
 async def _look(address: str, tag: str) -> tuple[list[str], dict[str, bool]]:
-    """As a libp2p program that isn't ours: what identify lists, and which protocols can be
-    opened.
-    """
+    """Inspect a node as a stock libp2p peer: what identify lists, and which protocols open."""
     control, bulk = link_protocols(tag)
     untagged = link_protocols("")
     answers: dict[str, bool] = {}

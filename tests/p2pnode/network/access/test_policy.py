@@ -368,7 +368,7 @@ def test_listener_with_old_keys_is_trusted_as_member(clock: Clock) -> None:
 
 def test_concurrent_bans_converge_to_same_keys(clock: Clock) -> None:
     alice, bob, eve, mallory = members(clock, 4)
-    ban(alice, eve.peer, mallory)  # they hear of each other's ban, not of their own
+    ban(alice, eve.peer, mallory)  # each learns only of the other's ban
     ban(bob, mallory.peer, eve)
     sync_roster(alice, bob)
     sync_roster(bob, alice)
@@ -403,7 +403,7 @@ def test_banned_peer_cannot_evict_keys(clock: Clock) -> None:
     secret = ban(alice, eve.peer)
     flood = tuple(Key(9 + n, bytes([n]) * 16) for n in range(KEYS_MAX))
     data = eve._message(eve.keyring, keyring.LISTENER, bob.peer, None, flood)
-    bob.verify_reply(eve.peer, data)  # it hasn't heard of the ban
+    bob.verify_reply(eve.peer, data)  # it has not received the ban
     assert len(bob.keyring.keys) == 1, "so many at once are none"
     assert meet(bob, alice)
     assert secret in [key.encode() for key in bob.keyring.keys]

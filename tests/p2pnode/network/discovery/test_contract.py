@@ -1,6 +1,6 @@
-"""What every discovery source must do.
+"""The contract of every discovery source.
 
-Runs for each class in `SOURCES`, in a node's surroundings where nobody is to be found.
+Runs for each class in `SOURCES`, in an environment without peers.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def test_source_reports_enabled_and_is_poll_or_push(node: NodeContext, name: str
 async def test_source_finds_nothing_in_empty_network_and_can_be_cancelled(
     node: NodeContext, name: str
 ) -> None:
-    """It may fail, as multicast does where there is no network, and the status says why."""
+    """A source may fail, as multicast does without a network. The status then shows why."""
     found: list[str] = []
     source = find("discovery source", SOURCES, name)(node)
     discovery = Discovery({name: source}, found.extend, lambda: True, random.Random(1))

@@ -1,6 +1,4 @@
-"""Multicast DNS for real: on loopback, in a network namespace of the test's own where there are
-rights for that.
-"""
+"""Real multicast DNS on loopback, in a separate network namespace if privileges allow."""
 
 from __future__ import annotations
 
@@ -46,8 +44,10 @@ GROUP = ("224.0.0.251", 5353)
 
 @pytest.fixture(autouse=True)
 def short_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """RFC 6762 wants a name probed for 0.75 s before it is announced; nobody else has one here.
-    zeroconf takes two seconds.
+    """Shorten name probing, because no names can conflict here.
+
+    RFC 6762 requires probing a name for 0.75 s before announcing it, and zeroconf takes two
+    seconds.
     """
     monkeypatch.setattr(zeroconf._core, "_PROBE_RANDOM_DELAY_INTERVAL", (1, 5), raising=False)
     for name in ("_CHECK_TIME", "_REGISTER_TIME", "_UNREGISTER_TIME"):
@@ -104,7 +104,7 @@ async def test_members_find_each_other_and_no_other_swarm(namespace: None) -> No
 async def test_announcement_interoperates_with_py_libp2p(
     namespace: None,
 ) -> None:
-    """The libp2p package's own listener and broadcaster, as the other side."""
+    """The other side uses py-libp2p's listener and broadcaster."""
     from libp2p.discovery.events.peerDiscovery import peerDiscovery
     from libp2p.discovery.mdns.broadcaster import PeerBroadcaster
     from libp2p.discovery.mdns.listener import PeerListener
@@ -316,7 +316,7 @@ async def test_flood_of_services_is_bounded(
 
 
 async def test_missing_txt_record_is_resolved_later(namespace: None) -> None:
-    """Its name comes alone, as from a responder that sends no additional records."""
+    """The name arrives alone, as from a responder that sends no additional records."""
     async with on_air(1) as alice:
         await until(lambda: alice.calls)
         shy = AsyncZeroconf(interfaces=["127.0.0.1"])
@@ -350,8 +350,9 @@ async def test_missing_txt_record_is_resolved_later(namespace: None) -> None:
 async def test_invalid_instance_name_does_not_stop_browsing(
     namespace: None, name: bytes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """What a handler raises keeps zeroconf from telling of anybody else: one packet would do for a
-    whole session.
+    """An exception in a handler stops zeroconf from reporting any other service.
+
+    A single packet could then disable discovery for the whole session.
     """
     monkeypatch.setattr(mdns, "RESOLVE_S_MAX", 0.05)
     async with on_air(1) as alice:
@@ -362,7 +363,7 @@ async def test_invalid_instance_name_does_not_stop_browsing(
             while not alice.calls:
                 shouter.sendto(_answer([(SERVICE, 12, name)]), GROUP)
                 await asyncio.sleep(0.1)
-            shy = f"{'b' * 32}.{SERVICE}"  # its text comes when it is asked for
+            shy = f"{'b' * 32}.{SERVICE}"  # its TXT record is sent on request
             shouter.sendto(_answer([(SERVICE, 12, _name(shy))]), GROUP)
             await asyncio.sleep(0.3)
             shouter.sendto(

@@ -84,7 +84,7 @@ class Push:
 
 
 class Swarm:
-    """What a running discovery found, and what it asks."""
+    """Records the results and requests of a running discovery."""
 
     def __init__(self, *sources: Poll | Push) -> None:
         self.found: list[str] = []
@@ -213,7 +213,7 @@ def endless() -> Iterator[str]:
 
 
 class Nasty:
-    """Answers with something worse each time."""
+    """Returns a worse result on each call."""
 
     answers: tuple[Any, ...] = (
         None,
@@ -277,7 +277,7 @@ async def test_source_that_ends_does_not_affect_others() -> None:
 
 async def test_pushed_addresses_are_repeated_when_peers_are_needed() -> None:
     async def listen(found: OnAddresses) -> None:
-        found(())  # it works, and nobody is there yet
+        found(())  # it works, but has found no peer yet
         await speak.wait()
         found([B])
         await asyncio.Event().wait()

@@ -61,7 +61,10 @@ def name(number: int) -> str:
 
 
 def found_by(addresses: tuple[str, ...]) -> set[str]:
-    """Whose addresses they are; which ones a node tells changes as it learns how it is reached."""
+    """Return the peers that the addresses belong to.
+
+    The addresses themselves change as a node learns how it is reachable.
+    """
     assert all(usable([address]) for address in addresses)
     return {address.rpartition("/p2p/")[2] for address in addresses}
 
@@ -93,7 +96,7 @@ class Nodes:
         return transport
 
     def ups(self, number: int) -> list[PeerUp]:
-        """Links of node `number` that came up."""
+        """Return the links of node `number` that came up."""
         return [event for event in self.events[number] if isinstance(event, PeerUp)]
 
 
@@ -126,7 +129,7 @@ async def test_lookup_over_link_keeps_link_open(nodes: Nodes) -> None:
     await until(lambda: nodes.ups(2) and nodes.ups(1))
     for _ in range(20):  # more than one connection has streams
         await alice.meet(KEY)
-        await asyncio.sleep(0.1)  # no faster than anybody may open them
+        await asyncio.sleep(0.1)  # within the rate limit for new streams
     assert not any(isinstance(event, PeerDown) for event in nodes.events[2])
     connections = inner(relay)._engine.host.get_network().get_connections(ID.from_base58(name(2)))
     assert len(connections) <= 2, "the link's, and the one that keeps a place at the relay"
@@ -191,7 +194,7 @@ async def test_relay_refers_clients_to_other_relays(nodes: Nodes) -> None:
 
 
 class Package:
-    """The libp2p package's own host and DHT, in a trio thread of its own."""
+    """py-libp2p's host and DHT, in a separate trio thread."""
 
     def __init__(self) -> None:
         self._ready = threading.Event()
@@ -235,8 +238,9 @@ async def test_lookup_works_with_py_libp2p_server(nodes: Nodes, package: Package
     bob = await nodes.start(3, package.address)
 
     async def meet(node: Libp2pTransport) -> tuple[str, ...]:
-        """As discovery does, which asks again: on a busy machine the package's server at times
-        refuses a protocol it knows.
+        """Retry the lookup, as discovery does.
+
+        On a busy machine, py-libp2p's server sometimes refuses a protocol that it supports.
         """
         for _ in range(5):
             try:
@@ -275,7 +279,7 @@ async def test_py_libp2p_client_works_with_our_server(nodes: Nodes, package: Pac
 
 
 def junk(dice: random.Random) -> bytes:
-    """An answer with everything wrong that an answer can have."""
+    """Return a response that is invalid in every possible way."""
     answer = Message(type=Message.GET_PROVIDERS, key=dice.randbytes(32))
     for _ in range(300):
         answer.providerPeers.add(
@@ -380,7 +384,7 @@ async def test_malicious_clients_cannot_block_or_fill_server(nodes: Nodes, kind:
                     stream = await open_stream(connection, KAD, 2)
                     await stream.write(payloads[kind])
                 except Exception:
-                    return  # shut out: fine
+                    return  # being disconnected is acceptable
 
     await inner(stranger)._thread.call(bother)
     async with asyncio.timeout(COME_S):

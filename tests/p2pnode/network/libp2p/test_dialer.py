@@ -1,4 +1,4 @@
-"""One dial's attempts in time, and the rest that an address gets."""
+"""The timing of a dial's attempts, and the backoff for failed addresses."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_backoff_table_is_bounded() -> None:
 
 
 class Attempts:
-    """What attempts came when, and how they end: after so many seconds, with a reason."""
+    """Records when attempts start, and ends each with a scripted delay and reason."""
 
     def __init__(self, ends: dict[str, tuple[float, str]]) -> None:
         self.ends = ends
@@ -93,7 +93,7 @@ class Attempts:
         return reason
 
     def run(self) -> tuple[str, float]:
-        """Race them all: the outcome, and the seconds it took."""
+        """Race all addresses, and return the outcome and the elapsed seconds."""
 
         async def all_of_it() -> tuple[str, float]:
             self.start = trio.current_time()

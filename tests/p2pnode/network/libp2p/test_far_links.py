@@ -49,7 +49,7 @@ async def meet(alice: Node, bob: Node, proxy: Proxy) -> None:
 
 @pytest.mark.long
 async def test_dial_succeeds_at_satellite_latency(world: Libp2pWorld, proxy: Proxy) -> None:
-    """0.9 s there and back, and ten times that until the link is up."""
+    """The round-trip time is 0.9 s, and opening a link takes ten round trips."""
     alice = await world.node(1)
     bob = await world.node(2)
     proxy.apply(Fault(DELAY, delay_s=0.45))
@@ -80,7 +80,7 @@ async def test_distant_reachable_peer_is_dialed_directly(
 
 @pytest.mark.long
 async def test_distant_relay_is_in_addresses_after_start(relays: Relays, proxy: Proxy) -> None:
-    """An invitation has no other way to a node that can't be reached."""
+    """An invitation has no other route to an unreachable node."""
     relay = await relays.relay()
     where, _, name = relay.transport.addresses[0].partition("/p2p/")
     proxy.target = int(where.rpartition("/")[2])

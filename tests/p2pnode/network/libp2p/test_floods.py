@@ -1,6 +1,4 @@
-"""What comes in masses, and what is left of it: connections, handshakes, streams, garbage, pings.
-
-And peers that vanish.
+"""Floods of connections, handshakes, streams, garbage and pings, and peers that vanish.
 
 With HOSTILE_SCALE=10 there are 10,000 connects, and 1,000 of everything else: 33,000 streams.
 """
@@ -46,8 +44,8 @@ EACH = (
     (("pings",), 10),
 )
 SO_ATTACH_FILTER = 26  # Linux; the socket module doesn't name it
-RESIDENT_BYTES_MORE = 16 << 20  # allocators keep what was once needed at the same time
-OBJECTS_MORE = 1500  # a leak of two a connection would be 2,000 at 1,000
+RESIDENT_BYTES_MORE = 16 << 20  # allocators retain peak usage
+OBJECTS_MORE = 1500  # leaking two per connection would give 2,000 at 1,000
 
 
 @pytest.fixture
@@ -94,9 +92,7 @@ async def test_flood_leaks_no_resources(
 
 
 async def test_keepalive_closes_link_to_vanished_host(world: Libp2pWorld) -> None:
-    """No FIN and no RST: the peer's kernel drops whatever comes (a socket filter that passes
-    nothing).
-    """
+    """The peer sends no FIN or RST, because a socket filter drops every incoming packet."""
     node = await world.node(1, replace(LIMITS, keepalive_s_max=2.0))
     stranger = Stranger(port(node))
     await asyncio.to_thread(stranger.greet, seed(7))

@@ -1,9 +1,8 @@
-"""Behind routers: network namespaces with address translation between (`tests/support/nat_lab.py`),
-skipped where rights are missing.
+"""NAT traversal between network namespaces (`tests/support/nat_lab.py`).
 
-Real daemons exchange models through a public relay of another swarm, and then directly, through the
-hole that they punch. Where routers map each destination to another port there is no hole, and the
-relay goes on.
+Real daemons exchange models through a public relay of another swarm, and then directly after hole
+punching. If the routers map each destination to a different port, hole punching fails and the link
+stays relayed. The tests are skipped without the necessary privileges.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ Fits = Callable[[dict[str, Any]], bool]
 
 
 class Program:
-    """A process in a place. What it prints on stdout are JSON lines."""
+    """A process in a network namespace that prints JSON lines on stdout."""
 
     def __init__(self, stack: ExitStack, place: Place, command: tuple[str, ...], log: Path) -> None:
         self.said: list[dict[str, Any]] = []
@@ -80,7 +79,7 @@ class Program:
     def hear(
         self, fits: Callable[[dict[str, Any]], bool], seconds: float = COME_S
     ) -> dict[str, Any]:
-        """The first thing said that fits."""
+        """Return the first matching line of output."""
         with self._news:
             assert self._news.wait_for(lambda: any(map(fits, self.said)), seconds), self.said
             return next(filter(fits, self.said))
@@ -99,14 +98,14 @@ class Program:
 
 
 class Here(Place):
-    """This machine, for who has no rights to make another."""
+    """The local machine, for users without the privileges to create a namespace."""
 
     def inside(self, command: Sequence[str]) -> list[str]:
         return list(command)
 
 
 class Town:
-    """A lab, and the programs in it."""
+    """A NAT lab and the programs that run in it."""
 
     def __init__(self, made: Lab, stack: ExitStack, directory: Path) -> None:
         self.lab = made
@@ -114,12 +113,12 @@ class Town:
         self._directory = directory
 
     def peer(self, number: int, place: Place, *arguments: str) -> Program:
-        """A bare transport; it is ready when it has said so."""
+        """Start a bare transport, and wait until it reports that it is ready."""
         command = (sys.executable, "-m", "tests.support.nat_peer", str(number), *arguments)
         return Program(self._stack, place, command, self._directory / f"{number}.log")
 
     def relays(self, count: int) -> list[str]:
-        """Public relays, and where they are."""
+        """Start public relays, and return them with their addresses."""
         made = [
             self.peer(9 - i, self.lab.public, f"/ip4/{PUBLIC}/tcp/{4001 + i}", "relay")
             for i in range(count)
@@ -127,7 +126,7 @@ class Town:
         return [ready(program)[0] for program in made]
 
     def daemon(self, name: str, place: Place, *arguments: str) -> dict[str, Any]:
-        """A real daemon, and what it printed at its start."""
+        """Start a real daemon, and return it with its startup output."""
         command = (
             *P2PNODE_PLAIN,
             "run",
@@ -145,7 +144,7 @@ class Town:
         )
 
     def status(self, name: str) -> dict[str, Any]:
-        """What the daemon says of itself."""
+        """Return the daemon's status."""
         return ask(self._directory / name, {"do": "status"})
 
 
@@ -156,12 +155,12 @@ def town(tmp_path: Path) -> Iterator[Town]:
 
 
 def ready(program: Program) -> list[str]:
-    """Its addresses, once it is."""
+    """Wait until the program is ready, and return its addresses."""
     return list(program.hear(lambda said: said["event"] == "ready")["addresses"])
 
 
 def through(program: Program) -> str:
-    """Its address at a relay."""
+    """Return the program's relayed address."""
     return next(address for address in ready(program) if CIRCUIT in address)
 
 
@@ -176,9 +175,9 @@ def links(status: dict[str, Any]) -> list[str]:
 def meet(
     town: Town, relay: Place, alice: Place, bob: Place, at: str, *more: str
 ) -> Callable[[Fits], None]:
-    """Start two daemons that know each other by invitation only, and a relay of another swarm.
+    """Start two daemons that share only an invitation, and a relay of another swarm.
 
-    Waits until both fit.
+    Waits until both daemons meet the condition.
     """
     public = town.daemon("relay", relay, "--relay", "--listen", at, "--set", "swarm=another")
     via = ("--via", public["addresses"][0], "--shard-count", "2", *more)
@@ -227,7 +226,7 @@ def test_daemons_exchange_models_through_loopback_relay(
 @pytest.mark.long
 @needs_rights
 def test_symmetric_nat_stays_relayed(town: Town) -> None:
-    """And who can be reached is dialed back through it."""
+    """A reachable node is also dialed back through it."""
     relays = town.relays(2)
     alice = town.peer(1, town.lab.home(SYMMETRIC), LISTEN, *relays)
     bob = town.peer(2, town.lab.home(CONE), LISTEN, *relays)
@@ -235,7 +234,7 @@ def test_symmetric_nat_stays_relayed(town: Town) -> None:
     alice.say(f"dial {through(bob)}")
     up = alice.hear(lambda said: said["event"] == "up")
     assert up["relayed"]
-    time.sleep(1.0)  # for whoever wants to punch a hole
+    time.sleep(1.0)  # for peers that want to punch a hole
     alice.say(f"send {up['peer']} 8")
 
     def all_came() -> bool:

@@ -1,5 +1,6 @@
-"""One regression test for each departure from py-libp2p 0.8.1, in the order of
-`p2pnode/network/libp2p/host/host.py`.
+"""One regression test for each departure from py-libp2p 0.8.1.
+
+The tests follow the order of `p2pnode/network/libp2p/host/host.py`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Strangers who hold connections in every phase of the handshake, or come in floods.
+"""Non-members that stall in every phase of the handshake, or flood the node with connections.
 
-The strangers run in a process of their own (`tests/support/hostile_client.py`), the node and an
-honest peer here. Deadlines are shortened. With HOSTILE_SCALE=10 there are 1,000 sockets in each
-phase.
+They run in a separate process (`tests/support/hostile_client.py`); the node and an honest peer run
+in this one. Deadlines are shortened. With HOSTILE_SCALE=10 there are 1,000 sockets in each phase.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from tests.support.hostile_client import PHASES
 from tests.support.transports import Libp2pWorld
 
 SECONDS = 1.5 if SCALE == 1 else 30.0  # long enough that all 1,000 are there at once
-# An exchange; with few strangers this says only that there was one, on a busy machine too.
+# Per exchange. With few strangers this only checks that it completes, even on a busy machine.
 SERVED_S = 60.0 if SCALE == 1 else 5.0
 SHORT = TransportLimits(
     handshake_s_max=SECONDS,

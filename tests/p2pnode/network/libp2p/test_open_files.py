@@ -1,4 +1,4 @@
-"""The limit on open files, in a process of its own."""
+"""The limit on open files, tested in a separate process."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ NEED = files_needed(TransportLimits())
 
 @pytest.mark.long
 def test_file_limit_is_raised_or_reported() -> None:
-    """The hard limit only falls, so the tightest comes last."""
+    """The hard limit can only be lowered, so the lowest comes last."""
     command = (sys.executable, "-c", CODE, f"{NEED}:1000", "64:1000", "64:64")
     done = subprocess.run(command, capture_output=True, text=True, timeout=COME_S)
     *raised, named = done.stdout.splitlines()

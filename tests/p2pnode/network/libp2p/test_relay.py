@@ -286,7 +286,7 @@ async def test_third_relay_replaces_failed_one(world: Relays) -> None:
 
 async def test_relay_is_found_among_members(world: Relays, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(autonat, "SEARCH_S", 0.1)
-    # Which loopback isn't.
+    # Loopback does not qualify.
     monkeypatch.setattr(autonat, "is_public", lambda address: CIRCUIT not in address)
     relay = await world.relay()
     plain = await world.add(3)
@@ -407,7 +407,7 @@ async def test_circuits_are_limited_per_peer(world: Relays) -> None:
         await link(nodes[0], other)
     nodes[0].transport.dial(nodes[3].peer, circuits(nodes[3]))
     assert (await nodes[0].next(DialFailed)).reason == REFUSALS[Status.RESOURCE_LIMIT_EXCEEDED]
-    await link(nodes[3], nodes[1])  # others aren't hurt
+    await link(nodes[3], nodes[1])  # other peers are unaffected
 
 
 async def test_circuit_requests_are_rate_limited_per_target(world: Relays) -> None:
@@ -449,7 +449,7 @@ async def test_relay_survives_garbage_and_silence(world: Relays) -> None:
                 stream = await open_stream(connection, protocol, COME_S)
                 if junk:
                     await stream.write(junk)
-                # A refusal perhaps, then the end.
+                # Possibly a refusal, then EOF.
                 with trio.fail_after(COME_S), contextlib.suppress(IOException):
                     while await stream.read(100):
                         pass

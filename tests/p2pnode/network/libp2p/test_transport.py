@@ -1,6 +1,4 @@
-"""What only the libp2p transport has: ports, addresses, back pressure, strangers, and a host that
-dies.
-"""
+"""Behavior specific to libp2p: ports, addresses, backpressure, non-members and host failure."""
 
 from __future__ import annotations
 
@@ -257,7 +255,7 @@ async def test_silent_and_garbage_connections_are_closed(
         with (
             socket.create_connection(("127.0.0.1", port(node))) as stranger,
             suppress(ConnectionError),
-        ):  # it may be let go by now
+        ):  # it may be disconnected by now
             stranger.sendall(bytes([number * 13 % 256]) * 1000)
     other = await world.node(2)
     async with asyncio.timeout(COME_S):
@@ -313,7 +311,7 @@ async def test_garbage_verdict_refuses_link(world: Libp2pWorld) -> None:
 async def test_stalled_upgrade_times_out_and_allows_redial(
     world: Libp2pWorld,
 ) -> None:
-    """A hole was punched to it, and then it hung: the upgrade has an end, as any dial has."""
+    """The peer hangs after hole punching. The upgrade times out like any other dial."""
     limits = TransportLimits(dial_s_max=1.0, dial_address_s_max=1.0)
     node = await world.node(1, limits)
     other = await world.node(2)
@@ -360,7 +358,7 @@ async def test_cancelled_start_leaves_no_thread() -> None:
             await asyncio.sleep(0.0001)
         starting.cancel()
         await asyncio.wait((starting,))
-        if not starting.cancelled():  # it was quicker
+        if not starting.cancelled():  # the start finished first
             await transport.stop()
         assert not [
             thread.name for thread in threading.enumerate() if thread.name.startswith("libp2p")

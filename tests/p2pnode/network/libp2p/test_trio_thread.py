@@ -101,7 +101,7 @@ async def test_call_cancelled_by_trio_raises_bridge_closed(bridge: TrioThread) -
             scope.cancel()
             await trio.sleep_forever()
 
-    await bridge.call(give_up)  # its own scope: no business of the caller's
+    await bridge.call(give_up)  # a separate cancel scope, independent of the caller
 
     async def cancel_all() -> None:
         assert bridge._nursery is not None

@@ -121,7 +121,7 @@ def test_endless_response_costs_node_nothing(word: bytes) -> None:
     """miniupnpc reads all of it: the process grew by 130 MB/s, and at 4 GB it crashed."""
 
     def talk(server: socket.socket) -> None:
-        with suppress(OSError):  # the other end has had enough, or the test is over
+        with suppress(OSError):  # the client disconnected, or the test is over
             while True:
                 client, _ = server.accept()
                 with client, suppress(ConnectionError):
@@ -165,7 +165,7 @@ async def test_node_announces_mapped_address_and_releases_it(
 def test_missing_network_writes_nothing_to_stderr(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    # None of this machine's.
+    # Not an address of this machine.
     mapping = PortMapping(4001, lambda address: None, interface="192.0.2.77")
     mapping.start()
     wait(lambda: mapping.status().state is not UpnpState.ASKING, "an answer")

@@ -1,6 +1,4 @@
-"""The corrected Yamux: a peer can't send more than it was granted, ping times are right, and
-reading never waits for writing.
-"""
+"""The patched Yamux enforces windows, measures pings correctly, and never blocks reads on writes."""
 
 from __future__ import annotations
 
@@ -39,14 +37,14 @@ async def _flood(muxed: SafeYamux, stream: Any) -> None:
 
 
 async def _announce(muxed: SafeYamux, stream: Any) -> None:
-    """One frame of 16 MiB, which the package would read."""
+    """Announce a single 16 MiB frame, which py-libp2p would read."""
     await muxed._write_frame(
         struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.muxed_stream.stream_id, 16 << 20)
     )
 
 
 async def _swarm(muxed: SafeYamux, stream: Any) -> None:
-    """More streams than anybody needs."""
+    """Open an excessive number of streams."""
     for number in range(100):
         await muxed._write_frame(
             struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, FLAG_SYN, 101 + 2 * number, 0)
@@ -97,7 +95,7 @@ def test_unread_bytes_per_connection_are_bounded() -> None:
             (inbound,) = bob.get_network().get_connections(alice.get_id())
             muxed: Any = inbound.muxed_conn
             for stream in muxed.streams.values():
-                stream.recv_window = 1 << 20  # as after a time of quick reading
+                stream.recv_window = 1 << 20  # as after a period of fast reading
             most = 0
             piece = bytes(64 * 1024)
             with suppress(BaseLibp2pError):
@@ -139,8 +137,9 @@ def test_window_grows_only_to_limit() -> None:
 
 
 def test_early_pong_gives_correct_round_trip() -> None:
-    """The package notes when a ping went only after it went: the first answer was then as old as
-    the machine's clock.
+    """py-libp2p records a ping's send time only after sending it.
+
+    An early pong therefore gave a round-trip time equal to the clock's absolute value.
     """
 
     async def test() -> None:
@@ -151,7 +150,7 @@ def test_early_pong_gives_correct_round_trip() -> None:
 
             async def late(data: bytes) -> None:
                 await write(data)
-                # Ours, not an answer to the other's: ours would wait behind it.
+                # Our ping, not a pong to the peer's: our ping would wait behind that.
                 if data[1] == TYPE_PING and data[3] == FLAG_SYN:
                     await muxed._ping_event.wait()
                     answered.set()
@@ -165,11 +164,10 @@ def test_early_pong_gives_correct_round_trip() -> None:
 
 
 def test_reading_never_waits_for_writing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the package, two nodes that send each other models and a ping wait for each other for
-    ever.
+    """In py-libp2p, two nodes that send each other models and a ping deadlock.
 
-    Every answer leaves, also one that is made while others are written: no later frame comes to
-    take it along.
+    Every response must be sent, even if it is queued while others are being written, because no
+    later frame may come to flush it.
     """
     monkeypatch.setattr("libp2p.stream_muxer.yamux.yamux.RTT_MEASURE_INTERVAL", 1e6)
 
@@ -204,7 +202,7 @@ def test_reading_never_waits_for_writing(monkeypatch: pytest.MonkeyPatch) -> Non
                     if (kind, flags) == (TYPE_PING, FLAG_ACK) and value in values
                 ]
 
-            values = range(1000, 1100)  # the package pings too, with small numbers
+            values = range(1000, 1100)  # py-libp2p pings too, with small numbers
             session.write = held
             for value in values:
                 await connection.muxed_conn._write_frame(

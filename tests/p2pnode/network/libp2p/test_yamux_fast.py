@@ -1,6 +1,4 @@
-"""The faster path through Yamux and Noise sends the same bytes as the package, in few and bounded
-frames.
-"""
+"""The fast path through Yamux and Noise sends py-libp2p's bytes, in few and bounded frames."""
 
 from __future__ import annotations
 
@@ -60,7 +58,7 @@ SIZES = (
 
 
 def pieces(total: int) -> list[int]:
-    """Odd sizes that sum up to `total`, each of the special ones among them."""
+    """Return irregular sizes that add up to `total` and include each special size."""
     rng = random.Random(2)
     sizes = list(SIZES)
     while sum(sizes) < total:
@@ -127,7 +125,7 @@ def test_bytes_of_all_sizes_arrive_in_both_directions(
 
 
 def stock_host() -> IHost:
-    """A host from the package's own parts: TCP, Noise, Yamux."""
+    """A host built from py-libp2p's unmodified TCP, Noise and Yamux."""
     keys = create_new_key_pair(os.urandom(32))
     noise = NoiseTransport(keys, noise_privkey=create_noise_key_pair().private_key)
     return new_host(
@@ -184,7 +182,7 @@ def test_frames_shrink_when_writes_are_slow(
 
 
 def test_frames_stay_short_at_low_bandwidth() -> None:
-    """At 40 kB/s a chunk in one frame is 6 s without a sign of life, at 14 kB/s a dead peer."""
+    """As one frame, a chunk causes 6 s of silence at 40 kB/s, and a timeout at 14 kB/s."""
 
     async def test() -> None:
         async with host(1) as alice, host(2) as bob:
