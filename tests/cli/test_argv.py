@@ -1,6 +1,4 @@
-"""What `--join` takes from the command line and from stdin: whole, as a shell or a phone left
-it.
-"""
+"""`--join` reads an invitation from arguments or stdin, as a shell or a phone has left it."""
 
 from __future__ import annotations
 
@@ -62,7 +60,7 @@ def test_init_writes_invitation_in_original_form(tmp_path: Path, words: list[str
 
 
 @pytest.mark.parametrize(
-    ("told", "found"),
+    ("stdin_text", "found"),
     [
         (f"{TEXT}\n{ADDRESS}\n", [TEXT, ADDRESS]),
         (f"{ADDRESS}\n{TEXT[:70]}\r\n{TEXT[70:]}\r\n", [ADDRESS, TEXT]),
@@ -70,11 +68,11 @@ def test_init_writes_invitation_in_original_form(tmp_path: Path, words: list[str
         (f"{TEXT[:-1]}\n\n{TEXT}\n", [TEXT[:-1], TEXT]),
     ],
 )
-def test_stdin_is_read_no_further_than_needed(told: str, found: list[str]) -> None:
+def test_stdin_is_read_no_further_than_needed(stdin_text: str, found: list[str]) -> None:
     """It may stay open: `p2pnode demo` ends its nodes by closing it."""
-    ours, theirs = os.pipe()
-    with open(ours, "rb") as stdin, open(theirs, "wb", buffering=0) as writer:
-        writer.write(told.encode())
+    read_fd, write_fd = os.pipe()
+    with open(read_fd, "rb") as stdin, open(write_fd, "wb", buffering=0) as writer:
+        writer.write(stdin_text.encode())
         assert read_invitations(["-", "@-"], stdin) == found
 
 

@@ -1,4 +1,4 @@
-"""`p2pnode check`: what it says of a task, and what the task itself may print."""
+"""`p2pnode check`: its report, and output from the task itself."""
 
 from __future__ import annotations
 

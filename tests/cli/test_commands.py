@@ -1,6 +1,4 @@
-"""The command line as a user meets it: exit statuses, what stands on which stream, and what real
-daemons answer.
-"""
+"""The command line: exit statuses, stdout and stderr, and responses from real daemons."""
 
 from __future__ import annotations
 
@@ -55,11 +53,11 @@ EXPIRED = encode(
         bytes(64),
     )
 )
-END_S = 60.0  # for a daemon to end: a clean stop takes 5 s at most, where nobody else needs the CPU
+END_S = 60.0  # for a daemon to exit; a clean stop takes at most 5 s on an idle CPU
 
 
 def started(process: subprocess.Popen[str]) -> dict[str, Any]:
-    """What `run --json` prints when the node takes part."""
+    """Return what `run --json` prints once the node has started."""
     assert process.stdout is not None
     line = process.stdout.readline()
     if not line:
@@ -122,7 +120,7 @@ def test_status_loads_no_other_command_and_no_part_of_a_node(tmp_path: Path) -> 
 
 
 def test_help_is_cheap() -> None:
-    """By what is loaded, not by time: half a second of a busy machine's CPU says little."""
+    """Checks the imported modules, because timing is unreliable on a busy machine."""
     command = [sys.executable, "-X", "importtime", "-m", "p2pnode", "--help"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     assert "demo" in done.stdout
@@ -154,13 +152,13 @@ def test_every_error_has_a_status(error: BaseException, status: ExitStatus) -> N
     assert "\n" not in sentence
 
 
-def test_version() -> None:
+def test_prints_version() -> None:
     done = command("--version")
     assert done.returncode == 0
     assert done.stdout.startswith("p2pnode")
 
 
-def test_a_reader_that_leaves_is_no_error() -> None:
+def test_closed_output_pipe_is_not_an_error() -> None:
     shell = f"set -o pipefail; {' '.join(P2PNODE)} demo --help | true"
     done = subprocess.run(
         ["bash", "-c", shell],
@@ -173,10 +171,10 @@ def test_a_reader_that_leaves_is_no_error() -> None:
     assert done.stderr == ""
 
 
-def test_closed_streams_stay_nobodys() -> None:
-    """Else the first files of a daemon would get their numbers, and what is printed.
+def test_closed_standard_descriptors_are_not_reused() -> None:
+    """Otherwise, a daemon's first files would get those descriptors and receive its output.
 
-    The exit status is the next number.
+    The exit status is the next free descriptor.
     """
     code = (
         "import os, sys; from p2pnode.cli import main\n"
@@ -191,7 +189,7 @@ def test_closed_streams_stay_nobodys() -> None:
     assert done.returncode == 3
 
 
-def test_letters_that_the_terminal_lacks_cost_no_answer(tmp_path: Path) -> None:
+def test_tolerates_characters_that_the_terminal_cannot_encode(tmp_path: Path) -> None:
     done = p2pnode("init", "--data-dir", "Zoë", cwd=tmp_path, PYTHONIOENCODING="ascii")
     assert done.returncode == 0, done.stderr
     assert "Zo?/config.toml" in done.stdout
@@ -199,11 +197,11 @@ def test_letters_that_the_terminal_lacks_cost_no_answer(tmp_path: Path) -> None:
 
 @pytest.fixture
 def plain_trainer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`--set trainer=plain` is known, which needs no torch."""
+    """Register `--set trainer=plain`, which does not need torch."""
     monkeypatch.setitem(PROGRAMS, "plain", PLAIN)  # type: ignore[arg-type]
 
 
-def test_wrong_flag() -> None:
+def test_rejects_unknown_flag() -> None:
     done = command("run", "--swrm", "x")
     assert done.returncode == ExitStatus.BAD_INPUT
     assert done.stdout == ""
@@ -229,13 +227,15 @@ def test_wrong_flag() -> None:
         (["--shard-index", "2", "--shard-count", "2"], ["shard_index", "shard_count"]),
     ],
 )
-def test_bad_flags(tmp_path: Path, flags: list[str], words: list[str], plain_trainer: None) -> None:
+def test_rejects_invalid_flags(
+    tmp_path: Path, flags: list[str], words: list[str], plain_trainer: None
+) -> None:
     bad_input(
         command("run", "--data-dir", tmp_path, *LOOPBACK, "--set", "trainer=plain", *flags), *words
     )
 
 
-def test_a_task_that_is_not_there_creates_no_swarm(tmp_path: Path) -> None:
+def test_missing_task_creates_no_swarm(tmp_path: Path) -> None:
     bad_input(
         command(
             "run", "--data-dir", tmp_path / "node", *LOOPBACK, "--task", "nowhere.py:make_task"
@@ -245,16 +245,16 @@ def test_a_task_that_is_not_there_creates_no_swarm(tmp_path: Path) -> None:
     assert not (tmp_path / "node").exists()
 
 
-def test_bad_config_key_is_named_with_the_nearest(tmp_path: Path) -> None:
+def test_unknown_config_key_suggests_the_nearest(tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text('swrm = "greenhouse"\n')
     bad_input(command("run", "--data-dir", tmp_path), "swrm", "swarm", "config.toml", "line 1")
 
 
-def test_bad_environment_variable(tmp_path: Path) -> None:
+def test_rejects_invalid_environment_variable(tmp_path: Path) -> None:
     bad_input(command("run", "--data-dir", tmp_path, P2PNODE_SWRM="x"), "P2PNODE_SWRM")
 
 
-def test_a_port_in_use(tmp_path: Path, plain_trainer: None) -> None:
+def test_reports_port_in_use(tmp_path: Path, plain_trainer: None) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -272,7 +272,7 @@ def test_a_port_in_use(tmp_path: Path, plain_trainer: None) -> None:
 
 
 @pytest.mark.parametrize("verb", ["init", "run"])
-def test_a_directory_that_cannot_be_written(tmp_path: Path, verb: str) -> None:
+def test_reports_unwritable_directory(tmp_path: Path, verb: str) -> None:
     (tmp_path / "file").write_text("in the way")
     bad_input(command(verb, "--data-dir", tmp_path / "file" / "node"), "--data-dir")
 
@@ -285,7 +285,7 @@ def test_debug_shows_the_traceback(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("verb", [["status"], ["peers"], ["stop"], ["export", "out.safetensors"]])
-def test_nobody_runs_here(tmp_path: Path, verb: list[str]) -> None:
+def test_reports_that_no_node_is_running(tmp_path: Path, verb: list[str]) -> None:
     done = command(*verb, "--data-dir", tmp_path, cwd=tmp_path)
     assert done.returncode == ExitStatus.NOT_RUNNING
     assert "p2pnode run" in done.stderr
@@ -295,8 +295,8 @@ def test_nobody_runs_here(tmp_path: Path, verb: list[str]) -> None:
 # --- init -----------------------------------------------------------------------------------------
 
 
-def test_an_empty_data_dir_is_the_usual_one_and_not_the_working_directory(tmp_path: Path) -> None:
-    """As in the config file; a script's variable may be empty."""
+def test_empty_data_dir_means_the_default_and_not_the_working_directory(tmp_path: Path) -> None:
+    """The config file behaves the same way. A script's variable may be empty."""
     usual = tmp_path / "p2pnode"
     done = command("init", "--data-dir", "", "--json", cwd=tmp_path, XDG_DATA_HOME=str(tmp_path))
     assert json.loads(done.stdout)["data_dir"] == str(usual)
@@ -304,7 +304,7 @@ def test_an_empty_data_dir_is_the_usual_one_and_not_the_working_directory(tmp_pa
 
 
 @pytest.mark.long
-def test_the_directory_of_the_environment_is_meant_by_who_names_none(tmp_path: Path) -> None:
+def test_data_directory_defaults_to_the_environment_variable(tmp_path: Path) -> None:
     """As in a container."""
     directory = tmp_path / "node"
     directory.mkdir(mode=0o700)
@@ -313,11 +313,13 @@ def test_the_directory_of_the_environment_is_meant_by_who_names_none(tmp_path: P
     bad_input(command("dashboard", **environ), f"{directory} is no data directory of a node")
     findings = json.loads(command("doctor", "--json", **environ).stdout)["findings"]
     assert [
-        str(directory) in one["text"] for one in findings if one["id"] in ("config", "directory")
+        str(directory) in finding["text"]
+        for finding in findings
+        if finding["id"] in ("config", "directory")
     ] == [True, True]
 
 
-def test_init_makes_an_identity_and_a_config(tmp_path: Path) -> None:
+def test_init_creates_an_identity_and_a_config(tmp_path: Path) -> None:
     directory = tmp_path / "node"
     done = command(
         "init", "--data-dir", directory, "--swarm", "greenhouse", "--set", "local_steps=7", "--json"
@@ -337,7 +339,7 @@ def test_init_makes_an_identity_and_a_config(tmp_path: Path) -> None:
 
 @pytest.fixture(scope="module")
 def process(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.Popen[str]]:
-    """One daemon for all tests that only look."""
+    """One daemon, shared by all read-only tests."""
     directory = tmp_path_factory.mktemp("daemon") / "node"
     flags = (
         "--data-dir",
@@ -354,11 +356,11 @@ def process(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.Pop
 
 @pytest.fixture(scope="module")
 def daemon(process: subprocess.Popen[str]) -> dict[str, Any]:
-    """What it said of itself."""
+    """The daemon's startup output."""
     return started(process)
 
 
-def test_run_says_how_to_join(daemon: dict[str, Any]) -> None:
+def test_run_prints_how_to_join(daemon: dict[str, Any]) -> None:
     assert re.fullmatch(
         rf"/ip4/127\.0\.0\.1/tcp/\d+/p2p/{daemon['peer_id']}", daemon["addresses"][0]
     )
@@ -366,7 +368,7 @@ def test_run_says_how_to_join(daemon: dict[str, Any]) -> None:
     assert (Path(daemon["data_dir"]) / "control.sock").stat().st_mode & 0o777 == 0o600
 
 
-def test_status(daemon: dict[str, Any]) -> None:
+def test_status_describes_running_daemon(daemon: dict[str, Any]) -> None:
     done = command("status", "--data-dir", daemon["data_dir"], "--json")
     document = json.loads(done.stdout)
     assert done.stderr == ""
@@ -381,7 +383,7 @@ def test_status(daemon: dict[str, Any]) -> None:
     assert "p2pnode1" not in text + done.stdout, "only `run` and `invite` print an invitation"
 
 
-def test_a_second_daemon_in_the_same_directory(daemon: dict[str, Any]) -> None:
+def test_rejects_second_daemon_in_the_same_directory(daemon: dict[str, Any]) -> None:
     bad_input(command("run", "--data-dir", daemon["data_dir"]), str(daemon["pid"]), "p2pnode stop")
 
 
@@ -407,7 +409,7 @@ def test_export_while_running(daemon: dict[str, Any], tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_life_join_stop_and_go_on(daemon: dict[str, Any], tmp_path: Path) -> None:
+def test_daemon_joins_stops_and_resumes(daemon: dict[str, Any], tmp_path: Path) -> None:
     directory = tmp_path / "bob"
 
     def status() -> dict[str, Any]:
@@ -432,7 +434,7 @@ def test_a_life_join_stop_and_go_on(daemon: dict[str, Any], tmp_path: Path) -> N
             "the training process ends with the daemon"
         )
     done = command("export", tmp_path / "saved.safetensors", "--data-dir", directory)
-    assert done.returncode == 0, "a stopped node's saved model can be had"
+    assert done.returncode == 0, "a stopped node's saved model can be exported"
     with plain_daemon(*flags) as process:
         again = started(process)
         assert again["peer_id"] == first["peer_id"]
@@ -447,7 +449,7 @@ def test_a_life_join_stop_and_go_on(daemon: dict[str, Any], tmp_path: Path) -> N
 
 
 @pytest.mark.long
-def test_the_line_of_an_open_swarm_works_when_pasted(tmp_path: Path) -> None:
+def test_join_command_of_an_open_swarm_works_when_pasted(tmp_path: Path) -> None:
     with plain_daemon(
         "--data-dir", tmp_path / "alice", *LOOPBACK, "--open", "--swarm", "my yard"
     ) as alice:
@@ -474,7 +476,7 @@ def test_the_line_of_an_open_swarm_works_when_pasted(tmp_path: Path) -> None:
 def test_a_daemon_ends_when_its_stdin_closes(
     daemon: dict[str, Any], process: subprocess.Popen[str]
 ) -> None:
-    """The last of those that share it."""
+    """This must be the last test that uses the shared daemon."""
     family = descendants(process.pid)
     assert family, "its training process"
     assert process.stdin is not None
@@ -483,17 +485,17 @@ def test_a_daemon_ends_when_its_stdin_closes(
     assert not [pid for pid in family if alive(pid)]
 
 
-# --- how it looks ---------------------------------------------------------------------------------
+# --- rendering ------------------------------------------------------------------------------------
 
 
 class Terminal(io.StringIO):
-    """A stream that says it is a terminal."""
+    """A stream that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
 
 
-def test_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renders_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm-256color")
     columns = ("node", "accuracy")
     rows = [("[red]alice[/red]", "93.4 %"), ("bob", "-")]
@@ -509,7 +511,7 @@ def test_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "[red]alice[/red]" in terminal.getvalue(), "a peer's name is no markup"
 
 
-def test_no_color_where_nobody_wants_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_omits_color_when_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm-256color")
     monkeypatch.delenv("NO_COLOR", raising=False)
     color = "\x1b[31m"
@@ -521,7 +523,7 @@ def test_no_color_where_nobody_wants_it(monkeypatch: pytest.MonkeyPatch) -> None
     assert (color in colored.getvalue(), color in gray.getvalue()) == (True, False)
 
 
-def test_json_is_json_whatever_the_figures() -> None:
+def test_json_output_is_valid_for_any_number() -> None:
     out = io.StringIO()
     render.Screen(as_json=True, stdout=out).document(
         {"loss": float("nan"), "list": [float("inf"), 1.5], "name": "ü"}
@@ -542,5 +544,5 @@ def test_json_is_json_whatever_the_figures() -> None:
         (render.number(None), "-"),
     ],
 )
-def test_figures(shown: str, expected: str) -> None:
+def test_formats_numbers(shown: str, expected: str) -> None:
     assert shown == expected

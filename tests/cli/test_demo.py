@@ -1,8 +1,6 @@
-"""The demo keeps its target with real daemons, says so when it can't, and leaves no process behind
-however it ends.
+"""The demo reaches its target with real daemons or reports failure, and leaves no process.
 
-That nodes learn from each other's models is seen by `.ci/run`, which runs the demo as a user
-does.
+`.ci/run` runs the demo as a user does, and checks that nodes learn from each other's models.
 """
 
 from __future__ import annotations
@@ -57,14 +55,14 @@ NODE_KEYS = {
     "test_accuracy",
     "alone_accuracy",
 }
-# For what must end; the demo's own limits are far below, but hold where nobody else needs the CPU.
+# Timeout for exits. The demo's limits are much lower, but hold only on an idle CPU.
 END_S = 60.0
-START_S_MAX = 60.0  # until daemons and their training processes are there
+START_S_MAX = 60.0  # for daemons and their training processes to start
 REDRAWN = re.compile(rb"\x1b\[\d*A")
 
 
 ENDLESS = ("demo", "--nodes", "2", "--seconds", "600", "--target-accuracy", "1", "--json")
-# the demo with daemons that are played by `actor.py`; it waits for STOP_S until it kills them
+# The demo with `actor.py` in place of its daemons. It waits STOP_S before killing them.
 WITH_ACTORS = (
     *(sys.executable, "-c"),
     """
@@ -82,9 +80,7 @@ Played = Callable[..., AbstractContextManager[subprocess.Popen[str]]]
 
 @pytest.fixture
 def actor(tmp_path: Path) -> str:
-    """What the demo takes for Python: how it deals with its daemons doesn't depend on what they
-    learn.
-    """
+    """A fake Python executable for the demo, whose process handling does not depend on training."""
     path = tmp_path / "actor"
     path.write_text(f'#!/bin/sh\nexec {sys.executable} -m {ACTOR} "$@"\n')
     path.chmod(0o755)
@@ -93,7 +89,7 @@ def actor(tmp_path: Path) -> str:
 
 @pytest.fixture
 def played(tmp_path: Path, actor: str) -> Played:
-    """Starts one with actors, which never reaches its target; both nodes are running."""
+    """Start a demo with fake daemons that never reach the target, and wait until both run."""
 
     @contextmanager
     def start(stop_s: float = END_S, silent: str = "") -> Iterator[subprocess.Popen[str]]:
@@ -112,7 +108,7 @@ def played(tmp_path: Path, actor: str) -> Played:
 
 
 def none_left(family: Iterable[int], directory: Path) -> None:
-    """Neither a process nor a file."""
+    """Check that no process or file is left."""
     wait_for(
         lambda: not any(alive(pid) for pid in family),
         "the end of every daemon and training process",
@@ -137,7 +133,7 @@ def test_nodes_end_with_the_same_bits(tmp_path: Path) -> None:
         assert node.keys() >= NODE_KEYS
         assert node["ledger_entries"] >= 1000
         assert 0.5 < node["bytes_per_gradient"] < 20, (
-            "at the start greetings cost more than gradients"
+            "at first, handshakes cost more than gradients"
         )
         assert node["bytes_sent"] < 100_000, "no model went over the wire"
         assert not alive(node["pid"])
@@ -192,7 +188,7 @@ def test_target_requires_equal_state_and_lower_loss(
 
 @pytest.mark.long
 def test_fails_if_target_is_missed(actor: str) -> None:
-    """Actors never say how accurate they are."""
+    """The fake daemons never report an accuracy."""
     flags = ("demo", "--nodes", "2", "--seconds", "1", "--target-accuracy", "1")
     with running(*flags, env={"ACTOR": actor, "STOP_S": str(END_S)}, command=WITH_ACTORS) as demo:
         _, stderr = demo.communicate(timeout=2 * END_S)
@@ -202,7 +198,7 @@ def test_fails_if_target_is_missed(actor: str) -> None:
 
 def test_stops_within_documented_time() -> None:
     assert demo_nodes.STOP_S_MAX + 1.0 < 5.0, (
-        "what hasn't ended by then is killed, and a second is left for the rest"
+        "whatever is still running is then killed, which leaves a second for the rest"
     )
 
 
@@ -210,7 +206,7 @@ def test_stops_within_documented_time() -> None:
     "number", [pytest.param(signal.SIGINT, marks=pytest.mark.long), signal.SIGTERM]
 )
 def test_signal_stops_nodes_cleanly(played: Played, tmp_path: Path, number: signal.Signals) -> None:
-    """What daemons do then: tests/p2pnode/node/test_daemon.py."""
+    """tests/p2pnode/node/test_daemon.py covers how daemons handle the signal."""
     with played() as demo:
         assert list(tmp_path.glob("p2pnode-demo-*/node2/control.sock")), (
             "the nodes live in the temporary directory"
@@ -293,7 +289,7 @@ def test_rejects_invalid_options(
     flags: list[str], code: ErrorCode, word: str, tmp_path: Path
 ) -> None:
     done = command("demo", "--nodes", "2", "--keep", tmp_path / "nodes", *flags, "--json")
-    assert not (tmp_path / "nodes").exists(), "it is told before a daemon is started"
+    assert not (tmp_path / "nodes").exists(), "the error comes before any daemon starts"
     assert done.returncode == ExitStatus.BAD_INPUT, done.stderr
     assert done.stdout == ""
     errors = [line for line in done.stderr.splitlines() if line.startswith("p2pnode: ")]
@@ -328,7 +324,7 @@ def test_live_table_honors_no_color(actor: str) -> None:
         assert column.split()[0] in screen
     assert "node1" in screen
     assert REDRAWN.search(seen), "the table is redrawn in its place"
-    assert not re.search(r"\x1b\[[0-9;]*[349][0-7]m", screen), "NO_COLOR is honoured"
+    assert not re.search(r"\x1b\[[0-9;]*[349][0-7]m", screen), "NO_COLOR is honored"
 
 
 def _read_to_the_end(terminal: int) -> Iterator[bytes]:

@@ -1,6 +1,4 @@
-"""What a newcomer does on the first day: typing errors, two nodes on one machine, files in the way,
-an early Ctrl-C.
-"""
+"""First use: typos, two nodes on one machine, existing files, and an early Ctrl-C."""
 
 from __future__ import annotations
 
@@ -48,7 +46,7 @@ def alice(tmp_path: Path) -> Path:
 
 @contextmanager
 def answering(directory: Path, answer: Handler) -> Iterator[None]:
-    """A daemon's end of the control socket alone, in a thread."""
+    """Serve only a daemon's control socket, in a thread."""
     loop = asyncio.new_event_loop()
     ready = threading.Event()
 
@@ -70,7 +68,7 @@ def answering(directory: Path, answer: Handler) -> Iterator[None]:
 
 
 def ended_process() -> int:
-    """The id of a process that is gone."""
+    """Return the ID of a process that has exited."""
     process = subprocess.Popen(["true"])
     process.wait()
     return process.pid
@@ -102,9 +100,7 @@ def test_export_overwrites_only_earlier_exports(alice: Path, tmp_path: Path) -> 
 
 @pytest.mark.parametrize("text", ['swrm = "greenhouse"\n', "models.fan_out = 0\n", "swarm = \n"])
 def test_commands_reach_running_node_despite_invalid_config(alice: Path, text: str) -> None:
-    """With a daemon's end of the socket alone: what is asked comes through, whatever the config
-    says.
-    """
+    """Requests reach a stub of the daemon's control socket, regardless of the config."""
     asked: list[str] = []
 
     async def answer(request: dict[str, Any]) -> dict[str, Any]:
@@ -128,7 +124,7 @@ def test_commands_reach_running_node_despite_invalid_config(alice: Path, text: s
 
 
 def test_stop_fails_if_model_was_not_saved(alice: Path) -> None:
-    """As on a full disk: alice's checkpoint is from long before."""
+    """As on a full disk: Alice's checkpoint is much older."""
 
     async def answer(request: dict[str, Any]) -> dict[str, Any]:
         return {"stopping": True, "pid": ended_process(), "saves": True}
@@ -171,7 +167,7 @@ def test_dot_means_working_directory(alice: Path, tmp_path: Path) -> None:
     done = command("init", "--data-dir", ".", cwd=alice, XDG_DATA_HOME=str(tmp_path))
     assert done.returncode == ExitStatus.OK, done.stderr
     assert (alice / "identity.key").is_file()
-    assert not (tmp_path / "p2pnode").exists(), "that is another node's"
+    assert not (tmp_path / "p2pnode").exists(), "that directory belongs to another node"
 
 
 # --- second thoughts ------------------------------------------------------------------------------
@@ -187,21 +183,21 @@ AS_SCRIPT = ("-c", "import sys; from p2pnode.cli.main import main; sys.exit(main
         (AS_MODULE, signal.SIGINT, "status", ExitStatus.INTERRUPTED),
         (AS_SCRIPT, signal.SIGINT, "demo", ExitStatus.INTERRUPTED),
         (AS_SCRIPT, signal.SIGTERM, "simulate", ExitStatus.INTERRUPTED),
-        (AS_MODULE, signal.SIGINT, "run", ExitStatus.OK),  # a daemon's normal end, however early
+        (AS_MODULE, signal.SIGINT, "run", ExitStatus.OK),  # a normal exit, however early
     ],
 )
 def test_ctrl_c_works_during_imports(
     start: tuple[str, str], number: int, verb: str, status: ExitStatus
 ) -> None:
-    env = environment(PYTHONPROFILEIMPORTTIME="1")  # says on stderr what has been imported
+    env = environment(PYTHONPROFILEIMPORTTIME="1")  # logs imports to stderr
     with subprocess.Popen(
         [sys.executable, *start, verb], cwd=ROOT, env=env, stderr=subprocess.PIPE, text=True
     ) as process:
         assert process.stderr is not None
         assert any("click.core" in line for line in process.stderr)
         process.send_signal(number)
-        said = [line for line in process.stderr if not line.startswith("import time:")]
-    assert (process.returncode, said) == (status, ["p2pnode: stopped\n"])
+        messages = [line for line in process.stderr if not line.startswith("import time:")]
+    assert (process.returncode, messages) == (status, ["p2pnode: stopped\n"])
 
 
 # --- two nodes on one machine ---------------------------------------------------------------------
@@ -225,17 +221,17 @@ def test_peer_ids_are_not_wrapped_on_narrow_terminal(alice: Path) -> None:
             asked = await asyncio.create_subprocess_exec(*words, cwd=ROOT, env=env, stdout=terminal)
             assert await asked.wait() == ExitStatus.OK
 
-    ours, theirs = pty.openpty()
-    asyncio.run(look(theirs))
-    lines = os.read(ours, 4096).decode().splitlines()
-    os.close(ours)
-    os.close(theirs)
+    controller_fd, terminal_fd = pty.openpty()
+    asyncio.run(look(terminal_fd))
+    lines = os.read(controller_fd, 4096).decode().splitlines()
+    os.close(controller_fd)
+    os.close(terminal_fd)
     assert SOMEBODY in lines, "whole, and alone in its line"
     assert max(map(len, lines)) <= 80
 
 
 def test_hints_name_the_right_data_directory(tmp_path: Path) -> None:
-    """Without the directory it would start, stop or ask the one in the home directory."""
+    """Without the directory, a hint would start, stop or query the node in the home directory."""
     done = command("init", "--data-dir", "my alice", cwd=tmp_path)
     assert "start the node with `p2pnode run --data-dir 'my alice'`" in done.stderr
     for verb in (["status"], ["invite"], ["export", "out.safetensors"]):

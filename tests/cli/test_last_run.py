@@ -1,4 +1,4 @@
-"""Flags belong to one run; who leaves them out the next time is told."""
+"""Flags apply to one run only. Omitting them in the next run causes a warning."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ QUIET = ("--listen", "/ip4/127.0.0.1/tcp/0")
 def test_lists_dropped_settings_as_toml_lines(tmp_path: Path) -> None:
     plain = Config(data_dir=tmp_path)
     assert dropped_settings(plain) == []
-    told = replace(
+    settings = replace(
         plain,
         shard_count=2,
         shard_index=1,
@@ -29,9 +29,11 @@ def test_lists_dropped_settings_as_toml_lines(tmp_path: Path) -> None:
         listen=("/ip4/127.0.0.1/tcp/0",),
         name="bob",
     )
-    save_run_settings(told)
-    assert dropped_settings(told) == []
-    assert dropped_settings(replace(told, data_cap="3 GB")) == [], "another choice is one, too"
+    save_run_settings(settings)
+    assert dropped_settings(settings) == []
+    assert dropped_settings(replace(settings, data_cap="3 GB")) == [], (
+        "a changed value is not a dropped setting"
+    )
     lines = dropped_settings(plain)
     assert tomllib.loads("\n".join(lines)) == {
         "name": "bob",
@@ -45,7 +47,7 @@ def test_lists_dropped_settings_as_toml_lines(tmp_path: Path) -> None:
 
 
 def test_swarm_mode_does_not_count_as_dropped(tmp_path: Path) -> None:
-    """But for an open swarm, which has no keys that say so."""
+    """The exception is an open swarm, which has no keys that record its mode."""
     save_run_settings(Config(data_dir=tmp_path, mode="modest"))
     assert dropped_settings(Config(data_dir=tmp_path)) == []
     save_run_settings(Config(data_dir=tmp_path, mode="modest", open=True))
@@ -68,5 +70,7 @@ def test_warns_about_flags_missing_from_second_run(tmp_path: Path) -> None:
         log = daemon.communicate()[1]
     assert "shard_count = 2" in log, log
     lines = dropped_settings(Config(data_dir=tmp_path))
-    assert any("data_cap" in line for line in lines), "the next one would be told of this one's"
-    assert not any("mode" in line for line in lines), "which was settled, and not told"
+    assert any("data_cap" in line for line in lines), (
+        "the next run would warn about this run's flags"
+    )
+    assert not any("mode" in line for line in lines), "the mode was resolved, not passed as a flag"

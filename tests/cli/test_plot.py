@@ -1,4 +1,4 @@
-"""`p2pnode plot`: which curves are drawn, and what a person sees of them."""
+"""`p2pnode plot`: which curves are drawn, and how they are rendered."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.processes import bad_input
 
 
 def learned(directory: Path, name: str, start: float = 0.0) -> None:
-    """A node that was started twice, whose counts of bytes began again."""
+    """Write the history of a node that was started twice, so its byte counters were reset."""
     directory.mkdir(exist_ok=True)
     for life in range(2):
         append(
@@ -126,13 +126,13 @@ def test_plots_extreme_values(values: list[float]) -> None:
 
 def test_writes_an_image_file(directory: Path) -> None:
     pytest.importorskip("matplotlib")
-    learned(directory / "a", r"$5 \frac $6")  # no formula
-    learned(directory / "b", "_bob")  # matplotlib's own mark for what has no place in a legend
+    learned(directory / "a", r"$5 \frac $6")  # not parsed as math
+    learned(directory / "b", "_bob")  # matplotlib's prefix for labels to omit from a legend
     shown = curves([directory / "a", directory / "b"], None, "steps")[1]
     to_file(shown, directory / "out.svg", "accuracy", "local steps", share=True)
     image = (directory / "out.svg").read_text("utf-8")
     assert all(f"{name} -->" in image for name in (r"$5 \frac $6", "_bob")), (
-        "which says in comments what it draws"
+        "SVG comments contain the drawn text"
     )
 
 

@@ -1,6 +1,4 @@
-"""A swarm that is created again after damage: from the best model of one node, for all members but
-the banned one.
-"""
+"""Renewing a damaged swarm from one node's best model, for all members except a banned one."""
 
 from __future__ import annotations
 
@@ -70,7 +68,7 @@ def test_members_continue_from_best_model_without_banned_member(tmp_path: Path) 
             "the model",
         )
         assert first["swarm"] == "test"
-        assert state_of(ben.directory) == "running", "the old swarm goes on"
+        assert state_of(ben.directory) == "running", "the old swarm keeps running"
 
 
 def test_creates_nothing_without_model_or_in_used_directory(tmp_path: Path) -> None:

@@ -40,16 +40,16 @@ from tests.support.processes import ROOT
 
 @pytest.fixture
 def home(tmp_path: Path) -> Path:
-    """A home directory, for units of a user."""
+    """A home directory for user units."""
     (tmp_path / "home").mkdir()
     return tmp_path / "home"
 
 
 @pytest.fixture
 def systemctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A machine that systemd runs.
+    """Simulate a machine that runs systemd.
 
-    The file has the words of each call; a call with `restart` fails while `fails` exists.
+    The file records the arguments of each call. A call with `restart` fails while `fails` exists.
     """
     calls = tmp_path / "calls"
     program = tmp_path / "bin" / "systemctl"
@@ -129,7 +129,7 @@ def test_unit_passes_systemd_verification(tmp_path: Path, directory: str) -> Non
 
 
 def _command_lines() -> list[list[str]]:
-    """What deploy/ has the command `p2pnode` do."""
+    """Return the `p2pnode` command lines in deploy/."""
     unit = re.findall(
         r"^ExecStart=\S+ -m p2pnode (.*)",
         (ROOT / "deploy/p2pnode.service").read_text(),
@@ -154,4 +154,4 @@ def test_deploy_files_use_valid_command_lines() -> None:
     assert len(lines) == 6, "unit, health check, image, and three nodes"
     verb: Any = typer.main.get_command(commands.application())
     for name, *flags in lines:
-        verb.commands[name].make_context(name, list(flags))  # raises for a flag that there isn't
+        verb.commands[name].make_context(name, list(flags))  # raises for an unknown flag

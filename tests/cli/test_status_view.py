@@ -148,7 +148,7 @@ def test_status_stays_within_a_screen(peers: int) -> None:
 
 
 def test_starting_node_shows_only_process_and_task() -> None:
-    """Its settings still have the name of another swarm: it hasn't read its keys yet."""
+    """Its settings still name another swarm, because it has not read its keys yet."""
     early = {
         "name": "",
         "peer_id": None,

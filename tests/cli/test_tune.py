@@ -60,7 +60,7 @@ def tiny_model(directory: Path) -> None:
 
 
 def adapter_in(directory: Path, base: Path) -> dict[str, torch.Tensor]:
-    """The adapter's weights after PEFT has read the directory."""
+    """Return the adapter's weights as PEFT loads them from the directory."""
     from peft import PeftModel, get_peft_model_state_dict
     from transformers import AutoModelForCausalLM
 
@@ -115,15 +115,15 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
         finally:
             first.terminate()
         ours = json.loads(first.communicate()[0])
-        theirs = json.loads(second.stdout)
+        second_result = json.loads(second.stdout)
     assert first.returncode == 0
     assert "only 18 samples" in second.stderr
     assert ours["after"]["local"]["answer"] == "blue"
     assert ours["after"]["shared"]["loss"] < ours["before"]["base"]["loss"] / 2
-    assert theirs["before"]["shared"]["loss"] != theirs["before"]["base"]["loss"], (
+    assert second_result["before"]["shared"]["loss"] != second_result["before"]["base"]["loss"], (
         "it begins with the first one's work"
     )
-    assert theirs["after"]["local"]["answer"] == "green"
+    assert second_result["after"]["local"]["answer"] == "green"
     assert {value.shape[0] for name, value in shared.items() if "lora_A" in name} == {4}, (
         "the creator's rank"
     )

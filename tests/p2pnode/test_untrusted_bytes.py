@@ -96,7 +96,7 @@ Talk = Callable[[Stranger], object]
 
 
 def many_keys() -> Keyring:
-    """A swarm that has banned as many as it can."""
+    """A swarm with the maximum number of bans."""
     ring = create_keyring(Identity(seed(9)), "greenhouse")
     while len(ring.keys) < KEYS_MAX:
         ring = ring.plus((ring.new_key(),))
@@ -107,7 +107,7 @@ KEYS_OF_SWARM = many_keys()
 
 
 def clock_of(node: Node) -> Callable[[], float]:
-    """Tells the CPU time that the node's network thread has used."""
+    """Return a clock for the CPU time of the node's network thread."""
     return partial(
         time.clock_gettime, time.pthread_getcpuclockid(inner(node)._thread._thread.ident)
     )
@@ -129,7 +129,7 @@ async def cost(node: Node, before: Talk, message: Talk) -> float:
                 message(stranger)
             except TimeoutError:
                 raise
-            except (OSError, EOFError):  # the node has had enough
+            except (OSError, EOFError):  # the node closed the connection
                 pass
             return (clock() - began) / slowdown()
 
@@ -145,7 +145,7 @@ async def world() -> AsyncIterator[Relays]:
 
 @pytest.fixture
 async def node(world: Relays) -> Node:
-    """A node that serves all that there is."""
+    """A node with every service enabled."""
     admission = Access(Identity(seed(9)), KEYS_OF_SWARM, Roster(KEYS_OF_SWARM.swarm_id))
     return await world.relay(limits=RelayLimits(dial_back_pause_s=1e-9), admission=admission)
 
@@ -154,8 +154,9 @@ async def node(world: Relays) -> Node:
 
 
 def rsa_key(size: int) -> bytes:
-    """A private key whose primes have so many bytes and whose modulus has one: its parser first
-    inverts a prime by the other.
+    """Return a private key with primes of the given size and a one-byte modulus.
+
+    The parser starts by inverting one prime modulo the other.
     """
     from Crypto.Util.asn1 import DerSequence
 
@@ -164,9 +165,7 @@ def rsa_key(size: int) -> bytes:
 
 
 def handshake(kind: int, key: bytes, extensions: int = 0) -> Callable[[bytes], bytes]:
-    """An identity key of this type, which may be one that nobody knows, and a signature that isn't
-    right.
-    """
+    """Return a handshake with a key of this type, possibly unknown, and an invalid signature."""
     # Protobuf; its classes refuse unknown types.
     identity = bytes((8, kind, 18)) + encode_varint_prefixed(key)
     payload = NoiseHandshakePayload(identity_key=identity, identity_sig=b"x" * 64)
@@ -200,7 +199,7 @@ async def test_inbound_handshakes_are_cheap(node: Node, caplog: pytest.LogCaptur
 
 @contextmanager
 def impostor(payload: Callable[[bytes], bytes]) -> Iterator[str]:
-    """Somebody who answers each dial with this handshake; the address."""
+    """Start a server that answers each dial with this handshake, and return its address."""
 
     def answer(server: socket.socket) -> None:
         while True:
@@ -236,8 +235,9 @@ async def test_outbound_handshakes_are_cheap(node: Node) -> None:
 
 @pytest.mark.parametrize("count", [3, pytest.param(1000, marks=pytest.mark.long)])
 async def test_only_ed25519_keys_pass_handshake(node: Node, count: int) -> None:
-    """With each type of key that py-libp2p knows, and one that it doesn't; with signatures that are
-    right where it can sign.
+    """Tries each key type that py-libp2p knows, and one that it does not.
+
+    Signatures are valid wherever py-libp2p can sign.
     """
     signed = {"Ed25519": ed25519, "RSA": rsa, "secp256k1": secp256k1}
     payloads = {name: introduction(kind.create_new_key_pair()) for name, kind in signed.items()}
@@ -284,7 +284,7 @@ LONG_NUMBER = b"\xff" * 3900 + b"\x01"  # a varint that begins an address
 
 
 def dns(name: str, size: int = 124) -> bytes:
-    """The binary multiaddr of a DNS name: this text, again and again, in so many bytes."""
+    """Return the binary multiaddr of a DNS name that repeats this text to the given size."""
     text = name.encode()
     return b"\x35" + encode_varint_prefixed(text * (size // len(text)))
 
@@ -307,7 +307,7 @@ def asks(protocol: str, *messages: Message) -> Talk:
 
 
 def announces(*addresses: bytes) -> tuple[KadMessage, KadMessage]:
-    """An announcement of us with these addresses, twenty times, and a question that is answered."""
+    """Announce these addresses 20 times, then send a request that gets a response."""
     announcement = KadMessage(type=KadMessage.ADD_PROVIDER, key=b"k" * 34)
     for _ in range(20):
         announcement.providerPeers.add(id=ed25519_id(IDENTITY), addrs=addresses)
@@ -326,7 +326,7 @@ def dial_back(*addresses: bytes) -> NatMessage:
 
 
 def greets(stranger: Stranger) -> None:
-    """Say that we know all keys, and have an invitation; nothing of it is true."""
+    """Send a hello that falsely claims to have all keys and an invitation."""
     control, bulk = link_protocols(KEYS_OF_SWARM.tag)
     proofs = b"".join(key.id + bytes(PROOF_BYTES) for key in KEYS_OF_SWARM.keys)
     signed = (
@@ -359,9 +359,7 @@ def pings(stranger: Stranger) -> None:
 
 
 def floods(frame: bytes) -> Talk:
-    """Send as many frames as fit into a Noise message, and wait for the answer to a ping behind
-    them.
-    """
+    """Fill a Noise message with frames, and wait for the response to a ping sent after them."""
 
     def talk(stranger: Stranger) -> None:
         stranger.send(frame * (65_000 // len(frame)) + yamux(PING, SYN, 0, 77))
@@ -418,7 +416,7 @@ async def test_requests_from_non_members_are_cheap(node: Node) -> None:
 
 
 def respond_with(node: Node, protocol: str, answer: bytes) -> None:
-    """From now on `node` answers so, whatever it is asked in this protocol."""
+    """Make `node` send this response to every request in this protocol."""
 
     async def serve(stream: INetStream) -> None:
         await stream.write(answer)
@@ -485,7 +483,7 @@ async def test_relay_responses_are_cheap(world: Relays) -> None:
 
 
 def signed_record(addresses: int) -> bytes:
-    """A peer record that is signed as it should be."""
+    """Return a correctly signed peer record."""
     keys = ed25519.create_new_key_pair(seed(8))
     record = PeerRecord(
         ID.from_pubkey(keys.public_key), [Multiaddr("/ip4/127.0.0.1/tcp/1")] * addresses
@@ -525,7 +523,7 @@ async def test_identify_response_in_diagnostic_dial_is_cheap(world: Relays) -> N
             )
             tries.append((await thread.call(cpu_time) - began) / slowdown())
             assert trace.failed == "protocol", (
-                "it belongs to no swarm, which is found out after all that"
+                "it fails only on the last check, because it belongs to no swarm"
             )
             assert (trace.record_at is not None) == (name in ("honest", "many addresses"))
         costs[name] = min(tries)
@@ -542,8 +540,9 @@ async def cpu_time() -> float:
 
 
 def packet(first: bytes, then: Callable[[int], bytes], size: int) -> bytes:
-    """A multicast DNS response of so many bytes: one record, and others that may point to its name,
-    which begins at 12.
+    """Return a multicast DNS response of the given size.
+
+    It has one record, and others that may point to that record's name at offset 12.
     """
     records = [first]
     while 12 + sum(map(len, records)) + len(more := then(len(records))) <= size:

@@ -1,4 +1,4 @@
-"""Other callbacks beside ours: what they make of the model stays, and they can copy it."""
+"""Other callbacks keep their changes to the model, and can copy it."""
 
 from __future__ import annotations
 

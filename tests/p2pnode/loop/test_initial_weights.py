@@ -1,4 +1,4 @@
-"""A newcomer takes over the creator's initial weights, in any precision; a stranger gets none."""
+"""A newcomer adopts the creator's initial weights in any precision. Non-members get none."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.long
 
 
 def adapted(seed: int, dtype: torch.dtype) -> nn.Sequential:
-    """A frozen base that all have, and a head of this seed."""
+    """Return a model with the common frozen base and a head initialized from this seed."""
     torch.manual_seed(0)
     base = nn.Linear(64, 64).requires_grad_(False)
     torch.manual_seed(seed)
@@ -41,37 +41,39 @@ def adapted(seed: int, dtype: torch.dtype) -> nn.Sequential:
 def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
     mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ours = adapted(1, torch.float32)
-    theirs = adapted(2, torch.bfloat16)
+    creator_model = adapted(1, torch.float32)
+    newcomer_model = adapted(2, torch.bfloat16)
     config = {**ALONE, "cycle_s": 0.05}
-    optimizer = torch.optim.SGD(ours[1].parameters(), 0.1)
+    optimizer = torch.optim.SGD(creator_model[1].parameters(), 0.1)
     inputs = torch.randn(32, 64)
     with (
-        p2pnode.join(ours, data_dir=tmp_path / "a", config={**config, "mode": mode}) as creator,
         p2pnode.join(
-            theirs, invitation=creator.invite(), data_dir=tmp_path / "b", config=config
+            creator_model, data_dir=tmp_path / "a", config={**config, "mode": mode}
+        ) as creator,
+        p2pnode.join(
+            newcomer_model, invitation=creator.invite(), data_dir=tmp_path / "b", config=config
         ) as newcomer,
     ):
-        assert torch.equal(theirs[1].weight, ours[1].weight.bfloat16())
+        assert torch.equal(newcomer_model[1].weight, creator_model[1].weight.bfloat16())
         assert "replaced your weights" in capsys.readouterr().err
         assert newcomer.status().mode == mode.replace("auto", "sparse")
 
         def has_learned() -> bool:
             for _ in range(20):
-                (ours(inputs) - 1).square().mean().backward()
+                (creator_model(inputs) - 1).square().mean().backward()
                 optimizer.step()
                 optimizer.zero_grad()
                 creator.step()
                 newcomer.step()  # it learns nothing by itself
-            return float((theirs(inputs.bfloat16()).detach() - 1).square().mean()) < 0.1
+            return float((newcomer_model(inputs.bfloat16()).detach() - 1).square().mean()) < 0.1
 
         wait_for(has_learned, "the creator's work in the newcomer's model")
 
 
-def test_a_daemon_takes_over_a_loops_initial_weights_and_a_stranger_gets_none(
+def test_daemon_adopts_initial_weights_of_a_loop_and_non_member_gets_none(
     tmp_path: Path,
 ) -> None:
-    # That of the task `digits`.
+    # The model of the `digits` task.
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     with p2pnode.join(model, data_dir=tmp_path / "a", config=ALONE) as creator:
         forged = replace(decode(creator.invite()), secret=bytes(16))
@@ -112,20 +114,20 @@ def test_a_daemon_takes_over_a_loops_initial_weights_and_a_stranger_gets_none(
 def test_newcomer_fetches_initial_weights_at_its_next_start_if_the_inviter_was_offline(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ours = adapted(1, torch.float32)
-    theirs = adapted(2, torch.float32)
-    with p2pnode.join(ours, data_dir=tmp_path / "a", config=ALONE) as creator:
+    creator_model = adapted(1, torch.float32)
+    newcomer_model = adapted(2, torch.float32)
+    with p2pnode.join(creator_model, data_dir=tmp_path / "a", config=ALONE) as creator:
         invitation = creator.invite()
     with p2pnode.join(
-        theirs, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
+        newcomer_model, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
     ) as newcomer:
         wait_for(lambda: newcomer.step() or newcomer.status().steps, "a round alone")  # type: ignore[func-returns-value]
     with (
-        p2pnode.join(ours, data_dir=tmp_path / "a", config=ALONE),
+        p2pnode.join(creator_model, data_dir=tmp_path / "a", config=ALONE),
         p2pnode.join(
-            theirs, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
+            newcomer_model, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
         ) as newcomer,
     ):
-        assert torch.equal(theirs[1].weight, ours[1].weight)
+        assert torch.equal(newcomer_model[1].weight, creator_model[1].weight)
         assert "replaced your weights" in capsys.readouterr().err
         wait_for(lambda: newcomer.status().peers, "a link")

@@ -136,10 +136,10 @@ def test_a_merge_that_is_rolled_back_names_the_peer(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ours = network()
-    theirs = network()
+    bob_model = network()
     with (
         p2pnode.join(
-            theirs, data_dir=tmp_path / "bob", config={**ALONE, "name": "bob", "mode": "models"}
+            bob_model, data_dir=tmp_path / "bob", config={**ALONE, "name": "bob", "mode": "models"}
         ) as bob,
         p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
     ):
@@ -147,13 +147,13 @@ def test_a_merge_that_is_rolled_back_names_the_peer(
 
         def is_reported() -> bool:
             nonlocal stderr
-            trained(theirs, bob, 20)
-            for _ in range(20):  # this loop dislikes every change
+            trained(bob_model, bob, 20)
+            for _ in range(20):  # this loop rejects every change
                 us.step(
                     0.001 + 1e3 * float((ours[0].weight - network()[0].weight).detach().abs().sum())
                 )  # type: ignore[index]
             stderr += capsys.readouterr().err
-            # The name comes seconds after the first models.
+            # The name arrives seconds after the first models.
             return "p2pnode: rolled back a merge with bob" in stderr
 
         wait_for(is_reported, "the line")
@@ -164,19 +164,19 @@ def test_a_merge_that_is_rolled_back_names_the_peer(
 def test_merged_loads_a_recent_merge_and_reports_a_stale_one(
     mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A small model is many rounds ahead within milliseconds.
+    """A small model gets many rounds ahead within milliseconds.
 
-    `merged` then gave the loop's own model, in silence.
+    Regression test: `merged` then silently gave the loop's local model.
     """
     ours = network()
-    theirs = network()
+    bob_model = network()
     with (
-        p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "mode": mode}) as bob,
+        p2pnode.join(bob_model, data_dir=tmp_path / "bob", config={**ALONE, "mode": mode}) as bob,
         p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
     ):
 
         def has_merged() -> bool:
-            trained(theirs, bob, 10)
+            trained(bob_model, bob, 10)
             trained(ours, us, 10)
             return us._merge_counts[True] > 0
 
@@ -197,7 +197,7 @@ def test_merged_loads_a_recent_merge_and_reports_a_stale_one(
         assert capsys.readouterr().err.count("p2pnode: the merged model is out of date") == 1
         monkeypatch.setattr("p2pnode.loop.swarm.RECENT_MERGE_S", COME_S)
         us.close(keep=True)
-        assert is_local(), "after the end nothing would bring the loop's own model back"
+        assert is_local(), "nothing would restore the local model after the end"
 
 
 @pytest.mark.long

@@ -1,5 +1,6 @@
-"""Changes to a model last, wherever its optimizer keeps copies of the weights; and nothing else in
-the optimizer changes.
+"""Changes to a model persist wherever its optimizer keeps copies of the weights.
+
+Nothing else in the optimizer changes.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ Step = Callable[[], None]
 
 
 class InState(Optimizer):
-    """As apex and torchao: masters are made at the first step, beside moments of the same dtype."""
+    """Like apex and torchao, creates masters at the first step, next to moments of equal dtype."""
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__(model.parameters(), {})
@@ -36,7 +37,7 @@ class InState(Optimizer):
 
 
 def separate(model: nn.Module) -> Step:
-    """As Megatron: a plain optimizer that knows only the masters."""
+    """Like Megatron, use a plain optimizer that knows only the masters."""
     optimizer = SGD([nn.Parameter(value.detach().float()) for value in model.parameters()], 0.0)
 
     def step() -> None:
@@ -49,7 +50,7 @@ def separate(model: nn.Module) -> Step:
 
 
 def flat(model: nn.Module) -> Step:
-    """As DeepSpeed and fairseq: all masters in one tensor."""
+    """Like DeepSpeed and fairseq, keep all masters in one tensor."""
     optimizer = SGD([nn.utils.parameters_to_vector(model.parameters()).detach().float()], 0.0)
 
     def step() -> None:
@@ -109,15 +110,15 @@ def test_load_add_and_roll_back_survive_an_optimizer_step(
     assert same(loop.copy(), resumed)
 
 
-def test_moments_and_the_optimizer_of_an_equal_model_stay_as_they_are() -> None:
+def test_moments_and_optimizer_of_an_equal_model_are_unchanged() -> None:
     model, loop = looped(torch.float32)
     ours = Adagrad(model.parameters())
     twin = copy.deepcopy(model)
-    theirs = InState(twin)
+    twin_optimizer = InState(twin)
     before = loop.copy()
-    theirs.step()
+    twin_optimizer.step()
     loop.add(changes(loop))
-    theirs.step()
+    twin_optimizer.step()
     assert not any(state["sum"].any() for state in ours.state.values()), "zeros, as the biases were"
     assert same(dict(twin.state_dict()), before)
 
@@ -137,7 +138,7 @@ def test_reports_master_weights_that_cannot_be_found(capsys: pytest.CaptureFixtu
     assert capsys.readouterr().err.count("p2pnode: each step undoes") == 1
 
 
-def test_masters_in_two_places_get_a_merge_once() -> None:
+def test_merge_is_applied_once_to_masters_in_two_places() -> None:
     model, loop = looped(torch.float16)
     optimizer = SGD([value.detach().float() for value in model.parameters()])
     vars(optimizer)["masters"] = optimizer.param_groups[0]["params"]
@@ -147,7 +148,7 @@ def test_masters_in_two_places_get_a_merge_once() -> None:
     assert same(loop.copy(), {name: before[name] + change[name] for name in before})
 
 
-def test_an_equal_model_in_the_same_optimizer_stays_as_it_is() -> None:
+def test_equal_model_in_the_same_optimizer_is_unchanged() -> None:
     model, loop = looped(torch.float32)
     twin = copy.deepcopy(model)
     before = loop.copy()
@@ -179,7 +180,7 @@ def test_equal_layers_get_their_own_masters_in_any_order() -> None:
     assert same(loop.copy(), resumed)
 
 
-def test_the_search_leaves_other_threads_alone() -> None:
+def test_search_for_masters_does_not_affect_other_threads() -> None:
     (_, loop) = looped(torch.float32)
     done = threading.Event()
 

@@ -1,4 +1,4 @@
-"""A loop with Opacus' `make_private` beside a loop without."""
+"""A loop that uses Opacus's `make_private`, together with a non-private loop."""
 
 from __future__ import annotations
 
@@ -58,15 +58,15 @@ def private_loop(**options: Any) -> tuple[Any, ...]:
 
 
 @pytest.mark.parametrize("mode", ["sparse", "models"])
-def test_peers_get_the_steps_within_the_budget_and_no_later_one(
+def test_peers_receive_only_steps_within_the_privacy_budget(
     mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (engine, model, optimizer, loader) = private_loop()
-    theirs = nn.Linear(8, 2)
+    lab_model = nn.Linear(8, 2)
     config = {**ALONE, "cycle_s": 0.05}
     private = {**config, "private": {"epsilon": 3}}
     with (
-        p2pnode.join(theirs, data_dir=tmp_path / "lab", config={**config, "mode": mode}) as lab,
+        p2pnode.join(lab_model, data_dir=tmp_path / "lab", config={**config, "mode": mode}) as lab,
         p2pnode.join(
             model, invitation=lab.invite(), data_dir=tmp_path / "clinic", config=private
         ) as clinic,
@@ -82,21 +82,21 @@ def test_peers_get_the_steps_within_the_budget_and_no_later_one(
                     model._module.bias.data += 5  # as if it had learned a secret
                 clinic.step(loss)
                 lab.step()
-                time.sleep(0.005)  # as long as a step takes elsewhere
+                time.sleep(0.005)  # simulates the duration of a step
 
-        first = theirs.weight.detach().clone()
+        first = lab_model.weight.detach().clone()
         wait_for(lambda: clinic.status().privacy.state == "learning", "the lab's answer")
         wait_for(
             lambda: epoch() or clinic.status().privacy.state == "spent",
             "the end of the budget",
         )
-        theirs.weight.data += 0.01
+        lab_model.weight.data += 0.01
         merges = clinic.status().merges
         wait_for(lambda: epoch() or clinic.status().merges > merges + 3, "the lab's work")
-        assert not torch.allclose(theirs.weight, first + 0.01, atol=0.01), (
+        assert not torch.allclose(lab_model.weight, first + 0.01, atol=0.01), (
             "the lab has learned from the clinic"
         )
-        assert theirs.bias.abs().max() < 2
+        assert lab_model.bias.abs().max() < 2
     assert "the privacy budget of epsilon 3 is spent" in capsys.readouterr().err
     later = private_loop()
     with p2pnode.join(
@@ -133,16 +133,17 @@ def make_steps(
         after()
 
 
-def test_a_daemon_sends_no_model_of_a_later_loop_that_is_beyond_the_budget(
+def test_daemon_sends_no_model_of_a_later_loop_beyond_the_privacy_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The round that found the budget spent had no steps, but published the model that the loop had
-    come with.
+    """Regression test: a round without steps published the model that the loop had joined with.
+
+    This happened in the round that found the privacy budget spent.
     """
-    theirs = nn.Linear(8, 2)
+    lab_model = nn.Linear(8, 2)
     config = {**ALONE, "mode": "models", "cycle_s": 0.05}
     with (
-        p2pnode.join(theirs, "test", data_dir=tmp_path / "lab", config=config) as lab,
+        p2pnode.join(lab_model, "test", data_dir=tmp_path / "lab", config=config) as lab,
         closing(
             Daemon(
                 tmp_path / "clinic", task="custom-loop", join=[lab.invite()], private={"epsilon": 2}
@@ -188,7 +189,7 @@ def test_a_daemon_sends_no_model_of_a_later_loop_that_is_beyond_the_budget(
 
 
 def test_a_daemon_refuses_a_private_loop_after_a_plain_one_at_once(tmp_path: Path) -> None:
-    """It was refused after `join` had returned, and had made the directory private by then."""
+    """Regression test: it was refused after `join` had returned and made the directory private."""
     with closing(Daemon(tmp_path / "node", task="custom-loop", checkpoint_every_s=60)) as daemon:
         wait_for((daemon.directory / LOOP_SOCKET).exists, "the daemon")
         p2pnode.join(nn.Linear(8, 2), "test", data_dir=daemon.directory).close()
@@ -201,7 +202,7 @@ def test_a_daemon_refuses_a_private_loop_after_a_plain_one_at_once(tmp_path: Pat
 
 
 def spent_by(loop: tuple[Any, ...], directory: Path, work: Callable[[], None]) -> PrivacySpent:
-    """The budget in `directory`, after a loop has done `work` with it."""
+    """Return the privacy budget in `directory` after a loop has run `work` there."""
     settings = TrainerSettings("custom-loop", private=p2pnode.Private(100))
     with closing(
         LoopBudget(find_step_counter(loop[1], print), loop[1], settings, directory, notify=print)
@@ -212,10 +213,10 @@ def spent_by(loop: tuple[Any, ...], directory: Path, work: Callable[[], None]) -
     return spent
 
 
-def test_noise_that_changes_with_each_step_costs_a_little_more_than_it_should(
+def test_varying_noise_is_accounted_with_a_small_overestimate(
     tmp_path: Path,
 ) -> None:
-    """After 256 different noises the epsilon was 1,000 for ever."""
+    """Regression test: after 256 different noise levels, epsilon stayed at 1,000 forever."""
     from opacus.schedulers import ExponentialNoise
 
     loop = private_loop()
@@ -237,13 +238,13 @@ def test_steps_count_after_the_clock_went_back(
         )
 
 
-def test_steps_that_may_count_twice_are_named(
+def test_reports_steps_that_may_count_twice(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first = private_loop()
     second = private_loop()
     make_steps(first, 5)
-    for _ in range(2):  # as a notebook's cell that is run again
+    for _ in range(2):  # like a notebook cell that is run again
         assert count_steps(spent_by(first, tmp_path, lambda: None).history) == 5
     assert "twice" not in capsys.readouterr().err
     second[0].accountant.load_state_dict(first[0].accountant.state_dict())

@@ -1,5 +1,6 @@
-"""Scripts with loops of their own: the documents' examples learn from each other; a job of several
-processes is one node.
+"""Scripts with custom loops.
+
+The documented examples learn from each other, and a multi-process job acts as one node.
 """
 
 from __future__ import annotations
@@ -46,10 +47,8 @@ OFTEN = {"P2PNODE_CYCLE_S": 0.05, "P2PNODE_LOCAL_STEPS": 5}
 def test_loops_that_each_know_half_of_the_classes_learn_all(
     name: str, other: str, amount: dict[str, int], package: str, tmp_path: Path
 ) -> None:
-    """Examples of the documents, as they stand: a plain loop, a job of two processes, and stock
-    scripts.
-    """
-    if find_spec(package) is None:  # to import it takes seconds
+    """Runs the documented examples unmodified: a plain loop, a two-process job, stock scripts."""
+    if find_spec(package) is None:  # importing it takes seconds
         pytest.skip("pip install --no-deps -r .ci/requirements-frameworks.txt")
     first_dir = tmp_path / "a"
     output = tmp_path / "said"
@@ -92,7 +91,7 @@ def test_loops_that_each_know_half_of_the_classes_learn_all(
 
 
 def test_loops_learn_from_each_other_by_sparse_updates(tmp_path: Path) -> None:
-    """The same plain loop, each with half of the classes. Both have one model."""
+    """Two copies of the plain loop, each with half of the classes, end with the same model."""
     often = {key: value for key, value in OFTEN.items() if key != "P2PNODE_LOCAL_STEPS"}
     first_dir = tmp_path / "a"
     second_dir = tmp_path / "b"
@@ -127,7 +126,7 @@ def end_well(processes: list[BaseProcess]) -> None:
 
 
 def invitation_of(directory: Path, script: list[BaseProcess]) -> str:
-    """By the node in that directory, as soon as the script has started it."""
+    """Return an invitation from the node in the directory, once the script has started it."""
     end = time.monotonic() + COME_S
     while True:
         try:
@@ -139,7 +138,7 @@ def invitation_of(directory: Path, script: list[BaseProcess]) -> str:
 
 
 def accuracy_at(directory: Path) -> float | None:
-    """What the node says of the model; None while there is no node, or nothing was measured."""
+    """Return the accuracy that the node reports, or None if there is no node or evaluation yet."""
     try:
         found: float | None = ask(directory, {"do": "status"})["test_accuracy"]
     except (NotRunning, KeyError):  # it is starting
@@ -151,7 +150,7 @@ def accuracy_at(directory: Path) -> float | None:
 
 
 def take_part(kind: str, directory: Path) -> None:
-    """One process of a job: the first merges, and all end with the same."""
+    """Run one process of a job. The first process merges, and all end with the same model."""
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 
@@ -207,13 +206,13 @@ def take_part(kind: str, directory: Path) -> None:
 
 
 def in_a_job(kind: str, directory: Path) -> None:
-    """The group ends when nothing of the model is left."""
+    """Run in a process group that is destroyed only after the model is released."""
     torch.distributed.init_process_group("gloo")
     take_part(kind, directory)
     torch.distributed.destroy_process_group()
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
-def test_all_processes_of_a_job_get_what_the_first_one_merged(kind: str, tmp_path: Path) -> None:
+def test_all_processes_of_a_job_receive_the_merge_of_the_first(kind: str, tmp_path: Path) -> None:
     with forked(in_a_job, kind, tmp_path, output=tmp_path / "said", count=2) as processes:
         end_well(processes)

@@ -81,7 +81,7 @@ class Loop:
         self.ready = self.trainer.answer(Start(settings, directory / str(author) / "blobs"))
 
     def restore(self, *spans: EntryRange) -> Loop:
-        """What the node does next, and `join`."""
+        """Restore the loop's state as the node and `join` do."""
         self.trainer.answer(RestoreSum(None, tuple((span.log, span.first + 1) for span in spans)))
         self.trainer.answer(Apply(spans))
         self.trainer.answer(Fingerprint())
@@ -89,7 +89,7 @@ class Loop:
         return self
 
     def ask(self, request: Request[Any]) -> Any:
-        """The answer, beside a loop that makes steps."""
+        """Return the response to a request while the loop makes steps."""
         done: Future[Any] = Future()
 
         def answer() -> None:
@@ -101,7 +101,7 @@ class Loop:
         threading.Thread(target=answer, daemon=True).start()
         while not done.done():
             self.step()
-            time.sleep(0.001)  # as long as a step takes elsewhere
+            time.sleep(0.001)  # simulates the duration of a step
         return done.result()
 
     def step(self) -> None:
@@ -121,7 +121,7 @@ class Loop:
 
 @pytest.fixture
 def two(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
-    """One wants twos, one wants threes."""
+    """Two loops, with targets 2 and 3."""
     with ExitStack() as stack:
         yield Loop(1, 2.0, tmp_path, stack).restore(), Loop(2, 3.0, tmp_path, stack).restore()
 
@@ -135,12 +135,14 @@ def test_two_loops_publish_what_they_learn_and_share_one_model(two: tuple[Loop, 
             there.ask(Apply((EntryRange(here.log, step, codes),)))
     assert first.ask(Fingerprint()) == second.ask(Fingerprint())
     assert torch.equal(first.shared, second.shared)
-    assert 2.2 < float(first.shared.mean()) < 2.8, "between what the two wish for"
+    assert 2.2 < float(first.shared.mean()) < 2.8, "between the two targets"
     local = [float(each.model.weight.detach().mean()) for each in two]
-    assert local[0] < local[1], "each loop's own model stays its own"
+    assert local[0] < local[1], "each loop keeps its local model"
 
 
-def test_a_loop_without_steps_publishes_the_rest_and_then_nothing(two: tuple[Loop, Loop]) -> None:
+def test_idle_loop_publishes_its_remaining_progress_and_then_nothing(
+    two: tuple[Loop, Loop],
+) -> None:
     first, _ = two
     first.ask(TrainLocally(0, 1, authors=2))
     first.step = first.loop.idle
@@ -166,7 +168,10 @@ def test_a_loop_that_diverges_gets_the_shared_model_and_publishes_nothing(
 
 
 class Elements(TorchDispatchMode):
-    """Counts what torch computes in this thread; `index_add_` returns all, and changes a few."""
+    """Counts the elements that torch computes in this thread.
+
+    `index_add_` returns all elements, but changes only a few.
+    """
 
     count = 0
 
@@ -186,7 +191,7 @@ class Elements(TorchDispatchMode):
 def test_round_cost_does_not_grow_with_the_number_of_entries(
     tmp_path: Path,
 ) -> None:
-    """With one for each entry T5-small, which has 231 in a round, published nothing for minutes."""
+    """Regression test: T5-small, with 231 entries per round, published nothing for minutes."""
     entries = 20
     with ExitStack() as stack:
         first = Loop(1, 1.0, tmp_path, stack, weights=entries * SLICE).restore()
@@ -204,9 +209,9 @@ def test_round_cost_does_not_grow_with_the_number_of_entries(
 
 
 def test_with_adam_publishes_the_weights_with_large_gradients(two: tuple[Loop, Loop]) -> None:
-    """All weights move alike.
+    """Adam moves all weights equally.
 
-    Only of the first twenty-five, which have gradients to speak of, anything is said.
+    Only the first 25, which have significant gradients, are published.
     """
     first, _ = two
     optimizer = torch.optim.Adam(first.model.parameters(), 0.01)
@@ -233,7 +238,7 @@ def test_lone_node_saves_and_resumes_its_local_model(
     first.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
     learned = tensors_in(tmp_path / "model.safetensors")["weight"]
     assert learned.min() > 0.2
-    with ExitStack() as stack:  # its weights are drawn again, and there was no seed
+    with ExitStack() as stack:  # its weights are initialized again, without a seed
         again = Loop(1, 1.0, tmp_path, stack, initial=0.3, saved=tmp_path / "checkpoint").restore(
             EntryRange(first.log, 0, codes)
         )
@@ -256,9 +261,9 @@ def test_saves_and_resumes_the_shared_model_once_peers_contributed(
     two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
     first, second = two
-    theirs = EntryRange(second.log, 0, second.ask(TrainLocally(0, 1)).codes)
-    mine = EntryRange(first.log, 0, first.ask(TrainLocally(0, 1)).codes)
-    first.ask(Apply((theirs,)))
+    peer_entries = EntryRange(second.log, 0, second.ask(TrainLocally(0, 1)).codes)
+    local_entries = EntryRange(first.log, 0, first.ask(TrainLocally(0, 1)).codes)
+    first.ask(Apply((peer_entries,)))
     newest = first.trainer.merged_weights()
     assert newest is not None
     assert torch.equal(newest["weight"], first.shared)
@@ -268,9 +273,11 @@ def test_saves_and_resumes_the_shared_model_once_peers_contributed(
         "much was learned since, and perhaps the node is gone"
     )
     with ExitStack() as stack:
-        again = Loop(1, 1.0, tmp_path, stack, initial=0.3).restore(mine, theirs)
+        again = Loop(1, 1.0, tmp_path, stack, initial=0.3).restore(local_entries, peer_entries)
         assert torch.equal(again.model.weight, first.shared)
-        older = Loop(1, 1.0, tmp_path, stack, initial=0.3, resume=False).restore(mine, theirs)
+        older = Loop(1, 1.0, tmp_path, stack, initial=0.3, resume=False).restore(
+            local_entries, peer_entries
+        )
         assert torch.equal(older.model.weight, first.shared), (
             "an older checkpoint would undo what others have learned since"
         )
@@ -280,15 +287,15 @@ def test_resume_false_keeps_the_loops_weights_while_alone(
     two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
     first, _ = two
-    mine = EntryRange(first.log, 0, first.ask(TrainLocally(0, 1)).codes)
+    local_entries = EntryRange(first.log, 0, first.ask(TrainLocally(0, 1)).codes)
     with ExitStack() as stack:
-        again = Loop(1, 1.0, tmp_path, stack, initial=0.3, resume=False).restore(mine)
+        again = Loop(1, 1.0, tmp_path, stack, initial=0.3, resume=False).restore(local_entries)
         assert float(again.model.weight.detach().max()) == pytest.approx(0.3)
         assert again.ask(TrainLocally(1, 1)).codes
 
 
 def test_infinite_loss_does_not_discard_a_round(two: tuple[Loop, Loop]) -> None:
-    """As of a step that a GradScaler leaves out."""
+    """For example, in a step that a GradScaler skips."""
     first, _ = two
     first.loop.step(float("inf"))
     assert first.ask(TrainLocally(0, 1)).codes

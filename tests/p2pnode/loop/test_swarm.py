@@ -47,7 +47,7 @@ def network(classes: int = 2) -> nn.Module:
 
 
 def trained(model: nn.Module, swarm: Swarm, steps: int) -> None:
-    """What anybody's loop looks like."""
+    """Train with a typical loop."""
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
     for _ in range(steps):
         loss = cross_entropy(model(INPUTS), LABELS)
@@ -58,7 +58,7 @@ def trained(model: nn.Module, swarm: Swarm, steps: int) -> None:
 
 
 async def in_a_notebook(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    """Where an event loop runs already."""
+    """Run inside an event loop, as a notebook does."""
     return work()
 
 
@@ -81,11 +81,9 @@ def after_one_run(
         began = time.process_time()
         for _ in range(10_000):
             swarm.step()
-        assert time.process_time() - began < 1.0, (
-            "a step that has nothing to do takes under 0.1 ms of a slow CPU"
-        )
+        assert time.process_time() - began < 1.0, "an idle step takes under 0.1 ms on a slow CPU"
         assert multiprocessing.get_context("fork").Process(target=int).start() is None, (
-            "a DataLoader's worker, say"
+            "for example, a DataLoader worker"
         )
         assert swarm.status().swarm == "greenhouse", (
             "the node is the loop's, whatever a forked process does"
@@ -142,9 +140,7 @@ def test_reports_the_error_of_a_node_that_cannot_start(
 def test_starts_a_node_without_standard_streams(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The socket to the node mustn't get the number of one: in the node's process that is a
-    pipe.
-    """
+    """The socket to the node must not get descriptor 0, 1 or 2: in the node, that is a pipe."""
     answer = "import socket, sys; socket.socket(fileno=int(sys.argv[1])).send(b'here'); print('{}')"
     monkeypatch.setattr(
         node_process, "_command", lambda _, fd, *rest: [sys.executable, "-c", answer, str(fd)]
@@ -179,7 +175,7 @@ def test_join_rejects_arguments_of_the_wrong_type(
 
 
 def test_rejects_an_invitation_whose_swarm_name_is_a_path() -> None:
-    """Who invites chooses the swarm's name, which is the directory's where there is no data_dir."""
+    """The inviter chooses the swarm's name, which also names the default data directory."""
     invitation = encode(
         Invitation(
             "/tmp/elsewhere",
@@ -202,7 +198,7 @@ def test_rejects_an_invitation_whose_swarm_name_is_a_path() -> None:
 
 
 async def until_alone(directory: Path) -> None:
-    """Until the daemon there has noticed that its loop has left."""
+    """Wait until the daemon has noticed that its loop has left."""
     while (  # noqa: ASYNC110
         "no training loop is connected"
         not in ((await fetch_status_async(directory)).trainer.failure or "")
@@ -213,8 +209,9 @@ async def until_alone(directory: Path) -> None:
 async def test_daemon_serves_one_loop_after_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`p2pnode run --task custom-loop`: the node stays when a loop leaves, and tells the next one
-    where the last has been.
+    """With `p2pnode run --task custom-loop`, the node keeps running when a loop leaves.
+
+    The next loop resumes from where the previous one stopped.
     """
     config = Config(task="custom-loop", data_dir=tmp_path, swarm="greenhouse", **ALONE)
     model = network()
@@ -258,7 +255,7 @@ async def test_daemon_serves_one_loop_after_another(
             await asyncio.to_thread(p2pnode.join, again, "field", data_dir=tmp_path)
         left = {*threading.enumerate()} - others
         assert not [thread for thread in left if thread.name == "p2pnode-merges"], (
-            "nobody else writes to that directory"
+            "no other thread writes to that directory"
         )
         second = await asyncio.to_thread(p2pnode.join, again, "greenhouse", data_dir=tmp_path)
         assert second.steps == 100
@@ -269,6 +266,6 @@ async def test_daemon_serves_one_loop_after_another(
         await asyncio.to_thread(second.close)
         await until_alone(tmp_path)
         assert not (await ask_async(tmp_path, {"do": "stop"}))["saves"], (
-            "the loop has had its last model kept"
+            "the loop's last model is already saved"
         )
         await daemon

@@ -42,9 +42,7 @@ PLAIN = encoding_named("plain")
 
 @pytest.fixture
 def loop(tmp_path: Path) -> Iterator[tuple[LoopModel, LoopTrainer, nn.Linear]]:
-    """A model of two weights, 1 and 1, whose loss is their distance from 3; and what answers beside
-    it.
-    """
+    """A model with two weights, both 1, whose loss is their distance from 3, and its trainer."""
     model = nn.Linear(2, 1, bias=False)
     nn.init.ones_(model.weight)
     ours, node = socket.socketpair()
@@ -61,7 +59,7 @@ def loop(tmp_path: Path) -> Iterator[tuple[LoopModel, LoopTrainer, nn.Linear]]:
 
 
 def answered(loop: LoopModel, work: Callable[[], Any], step: Callable[[], float]) -> Any:
-    """What `work` gives, beside a loop that makes steps."""
+    """Return the result of `work` while the loop makes steps."""
     done: Future[Any] = Future()
     threading.Thread(target=lambda: done.set_result(work()), daemon=True).start()
     while not done.done():
@@ -82,7 +80,7 @@ def test_merge_preserves_steps_taken_in_the_meantime(
     loop_model, trainer, model = loop
     answered(loop_model, lambda: trainer.answer(Train(10)), lambda: 2.0)
     with torch.no_grad():
-        model.weight += torch.tensor([0.5, 0.0])  # learned since peers got it
+        model.weight += torch.tensor([0.5, 0.0])  # learned since it was published
     result: Merged = answered(
         loop_model, lambda: trainer.answer(merge_of(tmp_path, model, 3.0)), lambda: 2.0
     )
@@ -103,7 +101,7 @@ def test_a_merge_that_makes_the_loss_much_worse_is_rolled_back(
     for weight, judged in (
         (3.0, 1.1),
         (99.0, None),
-    ):  # the second isn't even tried: that would spoil an optimizer
+    ):  # the second is not tried, because that would corrupt an optimizer
         result = answered(
             loop_model,
             partial(trainer.answer, merge_of(tmp_path, model, weight)),
@@ -127,7 +125,7 @@ def test_checkpoint_skips_a_diverged_final_model(
 def test_warns_about_parameters_unfrozen_after_join(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear],
 ) -> None:
-    """As by Lightning's `BackboneFinetuning`: peers never get it."""
+    """Lightning's `BackboneFinetuning` does this. Peers never receive such parameters."""
     loop_model, trainer, model = loop
     model.register_parameter("bias", nn.Parameter(torch.zeros(1)))
     with pytest.warns(UserWarning, match="'bias' was frozen"):
@@ -137,7 +135,7 @@ def test_warns_about_parameters_unfrozen_after_join(
 @pytest.mark.parametrize(
     ("measured", "loss", "accuracy"),
     [
-        # Lightning tells of both.
+        # Lightning reports both.
         (
             {"train_loss": 0.1, "val_loss": 0.3, "train_accuracy": 0.9, "val_accuracy": 0.7},
             0.3,
@@ -175,7 +173,7 @@ def test_mean_loss_skips_non_finite_losses(
     assert loop_model.mean_loss() == float("inf"), "training has diverged"
 
 
-def test_a_merge_between_two_backward_passes_leaves_the_graph_whole() -> None:
+def test_merge_between_two_backward_passes_keeps_the_graph_intact() -> None:
     """As in a GAN, whose loop steps after each of its optimizers."""
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
     loop_model = LoopModel(model, frozenset(name for name, _ in model.named_parameters()))

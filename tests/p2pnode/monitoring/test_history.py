@@ -1,4 +1,4 @@
-"""A node's history: bounded, whole after a kill, and read while it is written."""
+"""A node's history is bounded, survives a kill, and can be read while it is written."""
 
 from __future__ import annotations
 

@@ -135,7 +135,7 @@ async def test_different_tags_never_link(world: World) -> None:
     alice, bob = await meet(world, dialer_check, listener_check)
     assert await refused(alice, bob) == LinkFailure.OTHER_PROTOCOL
     assert dialer_check.of("credentials") == listener_check.of("verify") == [], (
-        "nothing of the swarm was said"
+        "nothing about the swarm was revealed"
     )
 
 
@@ -161,14 +161,14 @@ async def test_banned_peer_is_not_dialed(world: World) -> None:
     alice, bob = await meet(world, dialer_check, listener_check)
     assert await refused(alice, bob) == LinkFailure.BANNED
     assert dialer_check.of("credentials") == []
-    assert listener_check.calls == [], "nobody was dialed"
+    assert listener_check.calls == [], "no peer was dialed"
 
 
 async def test_banned_peers_credentials_are_not_checked(world: World) -> None:
     listener_check = ScriptedCheck(is_allowed=False)
     alice, bob = await meet(world, ScriptedCheck(), listener_check)
     assert await refused(alice, bob) == LinkFailure.NOT_ADMITTED
-    assert listener_check.of("verify") == [], "what it says isn't even looked at"
+    assert listener_check.of("verify") == [], "its credentials are not checked"
     assert listener_check.of("allows")[0][0] == alice.peer
 
 

@@ -244,9 +244,9 @@ async def test_simultaneous_dials_open_one_link(world: World) -> None:
         bob.transport.send(alice.peer, b"%d" % number)
         await alice.until(lambda: Frame(bob.peer, b"%d" % number) in alice.events)  # noqa: B023
         await bob.until(lambda: Frame(alice.peer, b"%d" % number) in bob.events)  # noqa: B023
-        ours = alice.all(PeerUp)[-1]
-        theirs = bob.all(PeerUp)[-1]
-        assert ours.dialed != theirs.dialed, "both sides hold the same connection"
+        alice_up = alice.all(PeerUp)[-1]
+        bob_up = bob.all(PeerUp)[-1]
+        assert alice_up.dialed != bob_up.dialed, "both sides hold the same connection"
         assert list(alice.transport.traffic()) == [bob.peer]
         assert list(bob.transport.traffic()) == [alice.peer]
         alice.transport.hangup(bob.peer, "next round")

@@ -167,7 +167,7 @@ async def test_refused_sender_is_notified_of_room(world: World) -> None:
             assert alice.transport.send(bob.peer, CHUNK, bulk=True), "half of the queue is free"
             sent += len(CHUNK)
     await bob.until(lambda: len(bob.all(Frame)) * len(CHUNK) == sent)
-    assert notified.empty(), "only who was refused is told"
+    assert notified.empty(), "only a refused sender is notified"
 
 
 async def test_burst_drops_oldest_control_frames_and_counts_them(

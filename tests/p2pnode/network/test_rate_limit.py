@@ -96,7 +96,7 @@ def test_control_frames_count_against_bulk() -> None:
 
 def test_links_share_rate_evenly() -> None:
     made = crossings(RateLimiter(20_000), 4, 60.0, random.Random(3))
-    shares = [sum(size for _, link, size in made if link == mine) for mine in range(4)]
+    shares = [sum(size for _, link, size in made if link == index) for index in range(4)]
     assert max(shares) - min(shares) <= 2 * (piece_bytes(20_000, 65_000) + OVERHEAD_BYTES)
 
 
@@ -167,5 +167,5 @@ def test_low_rates_shrink_pieces_and_extend_timeouts() -> None:
     assert patience_s(0, 266_240) == 0
     assert patience_s(20_000, 266_240) == pytest.approx(106.5, abs=0.1)
     assert patience_s(1, 266_240) == patience_s(RATE_MIN, 266_240), (
-        "a claim of next to nothing buys no more"
+        "claiming a tiny rate gains no extra time"
     )

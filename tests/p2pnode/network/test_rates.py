@@ -116,7 +116,7 @@ async def test_rate_limits_hold_on_wire_in_any_window(world: World) -> None:
     sent = [traffic.bytes_sent for traffic in sender.transport.traffic().values()]
     received = [traffic.bytes_received for traffic in reader.transport.traffic().values()]
     for shares in (sent, received):
-        assert max(shares) - min(shares) <= 0.25 * max(shares) + 2 * len(FRAME), "somebody starves"
+        assert max(shares) - min(shares) <= 0.25 * max(shares) + 2 * len(FRAME), "a link is starved"
     assert max(await asyncio.gather(*talk)) < 0.5
     for node in (sender, reader):
         assert node.all(PeerDown) == []

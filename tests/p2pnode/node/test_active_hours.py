@@ -41,21 +41,23 @@ def test_suspends_and_resumes_on_the_minute(
     text: str, begins: tuple[int, int], ends: tuple[int, int]
 ) -> None:
     clock = Clock(12)
-    told = list[tuple[bool, int, int]]()
+    changes = list[tuple[bool, int, int]]()
     hours = Hours.parse(text)
 
     def rest(suspended: bool) -> None:
         at = datetime.fromtimestamp(clock.now)
-        told.append((suspended, at.hour, at.minute))
+        changes.append((suspended, at.hour, at.minute))
 
     watch = ActiveHours(hours, rest, clock=clock)
     watch.check(hours)
-    assert watch.suspended is not hours.include(12 * 60), "what it is at the start is told at once"
-    told.clear()
+    assert watch.suspended is not hours.include(12 * 60), (
+        "the initial state is reported immediately"
+    )
+    changes.clear()
     end = clock.now + 2 * 86_400
     while clock.now < end:
         clock.now += watch.check(hours)
-    assert sorted(told) == sorted([(True, *begins), (False, *ends)] * 2)
+    assert sorted(changes) == sorted([(True, *begins), (False, *ends)] * 2)
     assert watch.status() == ActiveHoursStatus(
         hours=text, idle=watch.suspended, until=text[:5] if watch.suspended else text[6:]
     )
@@ -82,7 +84,7 @@ async def test_node_is_suspended_outside_active_hours(
         await a.export(tmp_path / "model.safetensors")  # after the steps in progress
         steps = a.status().steps
         await asyncio.sleep(0.3)
-        assert a.status().steps == steps, "nothing is learned in a rest"
+        assert a.status().steps == steps, "no training while suspended"
         assert a.status().errors == 0
 
         clock.set(8)

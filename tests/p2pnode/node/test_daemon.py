@@ -89,7 +89,7 @@ def test_resumes_model_age_and_sequence_after_clean_stop(
     other.until(lambda s: s["age"] > 0)
     second = daemon("a")
     second.wait_ready()
-    assert second.address == first.address, "the address that somebody wrote down still holds"
+    assert second.address == first.address, "the address is unchanged"
     after = second.status()
     assert after["sequence"] > before["sequence"]
     assert after["age"] >= after["steps"] >= before["steps"]
@@ -120,9 +120,7 @@ def test_stop_interrupts_and_saves_long_round(
     assert first.end() < STOP_S
     task.write_text("import time\ndef step(): time.sleep(1)\n")
     log = first.log.read_text()
-    assert not [line for line in log.splitlines() if "checkpoint" in line], (
-        "nothing to complain about"
-    )
+    assert not [line for line in log.splitlines() if "checkpoint" in line], "no checkpoint warnings"
     second = daemon("a", **settings)
     second.wait_ready()
     assert steps < second.status()["steps"] == second.status()["age"] < steps + 20
@@ -133,15 +131,15 @@ def test_stop_interrupts_and_saves_long_round(
 def test_sigkill_leaves_no_trainer_and_reuses_no_sequence_number(
     daemon: Callable[..., Daemon],
 ) -> None:
-    said = 0
+    last_sequence = 0
     for _ in range(2):
         node = daemon("a")
         node.wait_ready()
         begun = node.status()["sequence"]
-        assert begun > said
+        assert begun > last_sequence
         status = node.until(lambda s, begun=begun: s["sequence"] > begun + 3)
         node.end(signal.SIGKILL)
-        said = status["sequence"]
+        last_sequence = status["sequence"]
         end = time.monotonic() + 5
         while not gone(status["trainer"]["pid"]):
             assert time.monotonic() < end, "the training process outlived its daemon"
@@ -160,7 +158,7 @@ def test_two_daemons_learn_together(daemon: Callable[..., Daemon]) -> None:
         assert status["errors"] == 0
         assert [row["peer_id"] for row in status["peer_list"]] == [other.status()["peer_id"]]
         assert status["peer_list"][0]["bytes_received"] > 0
-        assert status["bytes_written"] is not None, "the kernel tells of both processes"
+        assert status["bytes_written"] is not None, "the kernel reports on both processes"
         roster = ask(node.directory, {"do": "peers"})["roster"]
         creator = a.status()["peer_id"]
         assert [(row["peer_id"], row["invited_by"]) for row in roster] == [
@@ -217,7 +215,7 @@ def test_incompatible_daemons_refuse_each_other_and_keep_running(
             node.wait_ready()
         ids[node.directory.name] = node.status()["peer_id"]
     end = time.monotonic() + 30
-    for here, there, why in (
+    for here, there, reason in (
         ("a", "b", "another swarm"),
         ("b", "a", "another swarm"),
         ("a", "c", "another schema"),
@@ -225,7 +223,7 @@ def test_incompatible_daemons_refuse_each_other_and_keep_running(
     ):
         log = {"a": a, "b": b, "c": c}[here].log
         while not any(
-            ids[there] in line and "refused" in line and why in line
+            ids[there] in line and "refused" in line and reason in line
             for line in log.read_text().splitlines()
         ):
             assert time.monotonic() < end, f"{here} said nothing of {there}: {log.read_text()}"
@@ -282,9 +280,9 @@ def test_control_api_handles_and_validates_requests(
     assert third.process.wait(START_S) == 1
     assert f"in use by process {node.process.pid}" in third.log.read_text()
     address = node.address
-    told = ask(node.directory, {"do": "peers"})
-    assert [row["peer_id"] for row in told.pop("roster")] == [node.status()["peer_id"]]
-    assert told == {"peers": [], "allowed": [], "banned": []}
+    response = ask(node.directory, {"do": "peers"})
+    assert [row["peer_id"] for row in response.pop("roster")] == [node.status()["peer_id"]]
+    assert response == {"peers": [], "allowed": [], "banned": []}
     out = tmp_path / "out.safetensors"
     assert ask(node.directory, {"do": "export", "path": str(out)}) == {
         "path": str(out),

@@ -64,7 +64,7 @@ def test_clock_set_back_past_midnight_does_not_reset_count() -> None:
     assert not meter.roll_over(900, after - 2)
     assert meter.used(900) == 900
     assert DailyCount.resume(1000, meter.note(900), after - 2).used(0) == 900
-    assert meter.roll_over(900, after - 3 * DAY_S), "but one that was wrong by days is believed"
+    assert meter.roll_over(900, after - 3 * DAY_S), "but a correction of several days is accepted"
 
 
 TEXT = st.text(string.printable)  # arbitrary characters cost Hypothesis five seconds of setup
@@ -128,7 +128,7 @@ def test_config_parses_rates_and_data_cap() -> None:
     assert (Config().rates.upload, Config().rates.download, Config().data_cap_bytes) == (0, 0, 0)
     slow = Config(max_download="20 kB").bounds
     assert slow.chunk_gap_s_max > Config().bounds.chunk_gap_s_max + 100, (
-        "who is slow himself blames nobody for it"
+        "a slow node does not penalize its peers"
     )
     with raises(ErrorCode.INVALID_VALUE, "max_upload"):
         Config(max_upload="1 kB")

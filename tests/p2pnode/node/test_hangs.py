@@ -312,13 +312,13 @@ async def test_read_error_does_not_block_later_uploads(
     link: Any,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    uploads, theirs, reader, tree = link
+    uploads, remote, reader, tree = link
     assert isinstance(uploads, Uploads)
     with monkeypatch.context() as patch:
         patch.setattr(uploads._blobs, "frames", lambda *args: os.stat("/nowhere"))
         with contextlib.suppress(OSError):
-            uploads.add(SendBlob(theirs.peer, tree.digest, 0, 2))
-    uploads.add(SendBlob(theirs.peer, tree.digest, 0, 2))
+            uploads.add(SendBlob(remote.peer, tree.digest, 0, 2))
+    uploads.add(SendBlob(remote.peer, tree.digest, 0, 2))
     await settle()
     assert [type(message) for message in reader.messages] == [Gone, Chunk, Chunk]
 

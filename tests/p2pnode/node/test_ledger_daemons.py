@@ -48,7 +48,7 @@ def daemon(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
     close_all(started)
 
 
-def theirs(status: dict[str, Any]) -> int:
+def peer_entries(status: dict[str, Any]) -> int:
     """Return how many of the other daemon's entries this daemon's status reports."""
     return (
         int(status["ledger_entries"])
@@ -88,8 +88,8 @@ def test_killed_daemon_recovers_entries_from_peer(
             time.sleep(rng.uniform(0, MOMENT_S))
         victim.end(9)
         status = peer.status()
-        assert theirs(status) >= held, "what it had published stays"
-        held = theirs(status)
+        assert peer_entries(status) >= held, "what it had published stays"
+        held = peer_entries(status)
     last = daemon("victim", join=[address], shard_index=1)
     last.wait_ready()
     last.until(lambda status: status["ledger"]["own_steps"] > held)
@@ -111,7 +111,7 @@ def test_killed_daemon_recovers_entries_from_peer(
     assert [end["ledger"]["forked"] for end in ends] == [[], []]
     assert len({end["ledger_digest"] for end in ends}) == 1
     steps = ends[1]["ledger"]["own_steps"]
-    assert theirs(ends[0]) == steps >= held, "its entries of all starts are known to both"
+    assert peer_entries(ends[0]) == steps >= held, "its entries of all starts are known to both"
     assert re.search(
         r"gradients +[\d,]+ of 2 nodes", command("status", "--data-dir", last.directory).stdout
     )

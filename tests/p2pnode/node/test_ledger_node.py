@@ -136,7 +136,7 @@ async def test_nodes_learn_by_sparse_updates_and_end_with_the_same_bits(
         assert first.test_loss < 0.8 * first.start_loss
         assert first.steps >= 10 * 5, "some local steps for each entry"
         assert first.age > first.steps, "the other's steps are in the model too"
-        assert first.merges > 0, "what the other has learned came in"
+        assert first.merges > 0, "the peer's updates were applied"
     async with make("a", **sparse) as a:
         assert a.status().steps >= first.steps, "known before the next round ends"
         await until(lambda: a.status().ledger.own_steps > first.ledger.own_steps)
@@ -237,7 +237,7 @@ async def test_ledger_checkpoint_serves_newcomers_restarts_and_new_trainers(
                 assert {report.ledger.authors for report in statuses} == {3}
                 entries = sum(report.ledger.own_steps for report in statuses)
                 assert {report.ledger_entries for report in statuses} == {entries}, (
-                    "nothing that anybody measured is lost"
+                    "no node's entries are lost"
                 )
                 assert all(report.bytes_per_gradient is not None for report in statuses)
             rows = a.status().ledger
@@ -262,7 +262,7 @@ async def test_ledger_checkpoint_serves_newcomers_restarts_and_new_trainers(
     kept = db.execute("SELECT sum(count) FROM runs").fetchone()[0]
     db.close()
     assert kept < a.status().ledger_entries, (
-        "the disk doesn't keep what the ledger checkpoint holds"
+        "the disk drops entries that the ledger checkpoint covers"
     )
 
 
@@ -369,4 +369,4 @@ async def test_creator_chooses_mode_that_suits_its_task(
             assert a.status().mode == mode, f"start {times}"
             invitation = a.admission.invitation
             assert invitation is not None
-            assert decode(invitation).swarm_mode.mode == mode, "who is invited does the same"
+            assert decode(invitation).swarm_mode.mode == mode, "invited members use the same mode"

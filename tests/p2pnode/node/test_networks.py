@@ -111,12 +111,12 @@ async def test_doctor_sends_full_sized_packets(
 @in_namespace
 def test_nodes_with_ipv6_only_meet_also_after_a_restart(tmp_path: Path) -> None:
     wire("2001:db8::5/64")
-    assert shell("ip address add 172.17.0.1/16 dev router")  # Docker's bridge leads nowhere
+    assert shell("ip address add 172.17.0.1/16 dev router")  # unreachable Docker bridge
     with daemon(tmp_path / "a") as line:
-        told = status(tmp_path / "a")["addresses"]
-        assert told[0].startswith("/ip6/2001:db8::5/")
+        announced = status(tmp_path / "a")["addresses"]
+        assert announced[0].startswith("/ip6/2001:db8::5/")
     with daemon(tmp_path / "a"), daemon(tmp_path / "b", "--join", line):
-        assert status(tmp_path / "a")["addresses"] == told
+        assert status(tmp_path / "a")["addresses"] == announced
         wait_for(lambda: status(tmp_path / "b")["peers"], "a link")
 
 
@@ -153,7 +153,7 @@ def test_resolves_local_name_and_reports_undialable_address(tmp_path: Path) -> N
         of_creator = asyncio.run(examine(tmp_path / "a", config_of(tmp_path / "a")))
     log = (tmp_path / "b.log").read_text()
     assert log.count("can't be resolved here") == log.count("this node's own address too") == 1
-    assert "PEER_FAULT" not in log, "fail2ban would shut this machine out"
+    assert "PEER_FAULT" not in log, "fail2ban would ban this machine"
     assert_finding(named(findings, "peer", others[0]), Level.FAIL, DialFault.NO_NAME)
     assert_finding(named(findings, "peer", others[1]), Level.FAIL, DialFault.OWN_ADDRESS)
     assert_finding(named(of_creator, "peer"), Level.OK, None, "is connected", "full-sized packets")

@@ -82,7 +82,7 @@ async def test_two_nodes_in_one_process_learn_from_each_other(
         assert status.faults == {}
         assert status.storage_failures == {}
     left = {path.suffix for path in (tmp_path / "a" / "blobs").iterdir()}
-    assert left <= {".part", ".leaves"}, "only halves of models outlive a node"
+    assert left <= {".part", ".leaves"}, "only partial downloads outlive a node"
     assert capfd.readouterr() == ("", ""), "a library prints nothing"
 
 
@@ -100,7 +100,7 @@ async def test_resumes_after_stop(make: Callable[..., Node]) -> None:
         assert after.age >= before.age
         assert after.steps >= before.steps
         assert after.sequence >= before.sequence
-        assert after.age < before.age + 200, "it went on from there, it didn't make it up"
+        assert after.age < before.age + 200, "it resumed from the saved age"
         await until(lambda: node.report().age > before.age)
     assert node.status().errors == 0
 
@@ -120,7 +120,7 @@ async def test_reconnects_to_remembered_peer(make: Callable[..., Node]) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("other", "why"),
+    ("other", "reason"),
     [
         ({"swarm": "other"}, "another swarm"),
         ({"task": make_wide_task}, "another schema"),
@@ -129,7 +129,7 @@ async def test_reconnects_to_remembered_peer(make: Callable[..., Node]) -> None:
     ids=["swarm", "schema", "encoding"],
 )
 async def test_incompatible_nodes_refuse_each_other_and_keep_running(
-    make: Callable[..., Node], caplog: pytest.LogCaptureFixture, other: dict[str, Any], why: str
+    make: Callable[..., Node], caplog: pytest.LogCaptureFixture, other: dict[str, Any], reason: str
 ) -> None:
     caplog.set_level(logging.INFO, "p2pnode")
     a = make("a")
@@ -148,7 +148,7 @@ async def test_incompatible_nodes_refuse_each_other_and_keep_running(
                 and any(a.peer_id in line for line in refusals())
             )
         )
-        assert all(why in line for line in refusals())
+        assert all(reason in line for line in refusals())
         ages = a.report().age, b.report().age
         await until(lambda: a.report().age > ages[0] and b.report().age > ages[1])
         assert (a.report().peers, b.report().peers) == (0, 0)
@@ -321,7 +321,7 @@ async def test_records_evaluations_and_merges_in_history_and_log(
         r"train loss \S+ after \S+ steps here; \d+ merges, \d peers",
         next(line for line in messages if line.startswith("learning")),
     )
-    assert len(messages) < 6, "a line a minute, not one for each test"
+    assert len(messages) < 6, "one line per minute, not one per evaluation"
     tested = rows[-1]
     assert tested["event"] == "test"
     assert 0 < tested["learning"] <= 1
@@ -359,7 +359,7 @@ async def test_any_member_can_describe_the_swarm(
         assert other.metric == "accuracy"
         assert 0 <= other.value <= 1
         assert [member.name for member in c.status().members] == ["c"], (
-            "who tells nothing hears nothing"
+            "a node that sends no reports receives none"
         )
 
 

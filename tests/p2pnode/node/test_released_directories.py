@@ -44,7 +44,7 @@ async def test_resumes_from_directory_of_earlier_release(
             learned = _learned(node)
             await until(lambda: _learned(node) > learned)
             assert node.status().errors == 0
-    assert caplog.messages == [], "nothing had to be fixed, nor was anything missing"
+    assert caplog.messages == [], "nothing was repaired or missing"
 
 
 def _learned(node: Node) -> int:

@@ -113,7 +113,7 @@ def test_checkpoints_take_no_more_than_a_tenth_of_the_time(monkeypatch: pytest.M
     assert (
         next_due_time(100.0, interval_s=30.0, time_share=SAVE_TIME_SHARE_MAX, duration_s=0.1)
         == 130.0
-    ), "a process that died meanwhile isn't the test's"
+    ), "a process that died meanwhile does not count toward the evaluation"
 
 
 @pytest.mark.long
@@ -157,7 +157,7 @@ async def test_keeps_training_and_reports_failure_when_disk_is_full(
         kept = node.status().checkpoint.number
         age = node.status().age
         await until(lambda: node.status().test_loss != loss)
-        assert node.status().age == age, "what nobody can have isn't offered"
+        assert node.status().age == age, "a model that cannot be served is not offered"
         room(node, 1 << 30)
         await until(lambda: node.status().age > age + 40)
         await until(lambda: node.status().checkpoint.number > kept)

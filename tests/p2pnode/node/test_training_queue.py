@@ -186,11 +186,11 @@ async def test_large_model_gets_long_rounds_from_second_round(
     beside = HANDING_S + MERGE_S
     first, *later = trainer.rounds
     assert first == GossipSettings().local_steps, (
-        "however short the rounds of a young model are that costs little"
+        "short rounds cost little while the model is young"
     )
     assert [
         beside / (beside + steps * STEP_S) <= EXCHANGE_SHARE_MAX + 0.005 for steps in later
-    ] == [True, True], "but for whole steps"
+    ] == [True, True], "apart from rounding to whole steps"
 
 
 @pytest.mark.parametrize(("loss_after_merges", "steps"), [(0.49, 80), (0.6, 20)])

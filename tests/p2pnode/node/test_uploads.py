@@ -26,13 +26,13 @@ from tests.support.uploads import link as link
 async def test_resends_refused_chunks_in_order(
     link: tuple[Uploads, MemoryTransport, Reader, Tree],
 ) -> None:
-    uploads, theirs, reader, tree = link
-    uploads.add(SendBlob(theirs.peer, tree.digest, 0, 8))
-    uploads.add(SendBlob(theirs.peer, tree.digest, 8, 4))
-    uploads.add(SendBlob(theirs.peer, Digest(b"?" * 32), 0, 4))
+    uploads, remote, reader, tree = link
+    uploads.add(SendBlob(remote.peer, tree.digest, 0, 8))
+    uploads.add(SendBlob(remote.peer, tree.digest, 8, 4))
+    uploads.add(SendBlob(remote.peer, Digest(b"?" * 32), 0, 4))
     assert uploads._waiting, "it doesn't fit at once"
     await settle()
-    assert not uploads._waiting, "the transport tells of room"
+    assert not uploads._waiting, "the transport signals free space"
     chunks = [message for message in reader.messages if isinstance(message, Chunk)]
     assert [chunk.index for chunk in chunks] == list(range(CHUNKS))
     assert Gone(Digest(b"?" * 32)) in reader.messages
@@ -42,34 +42,34 @@ async def test_resends_refused_chunks_in_order(
 async def test_pending_requests_are_bounded_and_dropped_with_link(
     link: tuple[Uploads, MemoryTransport, Reader, Tree],
 ) -> None:
-    uploads, theirs, _, tree = link
+    uploads, remote, _, tree = link
     for _ in range(WAITING_MAX + 5):
-        uploads.add(SendBlob(theirs.peer, tree.digest, 0, CHUNKS))
+        uploads.add(SendBlob(remote.peer, tree.digest, 0, CHUNKS))
     assert uploads.dropped == 5
-    uploads.forget(theirs.peer)
+    uploads.forget(remote.peer)
     assert not uploads._waiting
 
 
 async def test_limits_concurrent_peers_on_slow_upload(
     link: tuple[Uploads, MemoryTransport, Reader, Tree],
 ) -> None:
-    uploads, theirs, reader, tree = link
+    uploads, remote, reader, tree = link
     now = 0.0
     slow = Uploads(uploads._blobs, uploads._transport, 20_000, lambda: now)  # two chunks in 30 s
     others = [PeerId(bytes([n]) * 38) for n in (7, 8)]
-    for peer in (*others, theirs.peer):
+    for peer in (*others, remote.peer):
         slow.add(SendBlob(peer, tree.digest, 0, 2))
     await settle()
-    assert reader.messages == [Gone(tree.digest)], "the third is told to ask somebody else"
+    assert reader.messages == [Gone(tree.digest)], "the third peer must ask elsewhere"
     now = SLOT_IDLE_S - 1
     slow.add(SendBlob(others[0], tree.digest, 2, 2))
     now = SLOT_IDLE_S + 1
     slow.forget(others[1])
-    slow.add(SendBlob(theirs.peer, tree.digest, 0, 2))
+    slow.add(SendBlob(remote.peer, tree.digest, 0, 2))
     await settle()
     assert [type(message) for message in reader.messages] == [Gone, Chunk, Chunk]
     fast = Uploads(uploads._blobs, uploads._transport, 10_000_000, lambda: now)
-    for peer in (*others, theirs.peer):
+    for peer in (*others, remote.peer):
         fast.add(SendBlob(peer, tree.digest, 0, 1))
     await settle()
     assert isinstance(reader.messages[-1], Chunk)
@@ -82,8 +82,8 @@ async def test_peer_keeps_slot_while_its_chunks_are_queued(
 
     If every other peer were served concurrently, no chunk would arrive in time.
     """
-    uploads, theirs, _, tree = link
-    network = theirs._network
+    uploads, remote, _, tree = link
+    network = remote._network
     late = Reader()
     other = MemoryTransport(network, bytes([3]) * 32)
     await other.start(late.events.append)
@@ -91,8 +91,8 @@ async def test_peer_keeps_slot_while_its_chunks_are_queued(
     await settle()
     now = 0.0
     slow = Uploads(uploads._blobs, uploads._transport, 10_000, lambda: now)  # a chunk in 30 s
-    network.freeze(theirs.peer)  # nothing arrives
-    slow.add(SendBlob(theirs.peer, tree.digest, 0, 3))
+    network.freeze(remote.peer)  # nothing arrives
+    slow.add(SendBlob(remote.peer, tree.digest, 0, 3))
     for _ in range(3):
         now += SLOT_IDLE_S + 1
         slow.add(SendBlob(other.peer, tree.digest, 0, 1))

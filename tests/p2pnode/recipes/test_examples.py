@@ -22,7 +22,7 @@ def written(directory: Path, name: str, text: str | bytes) -> Path:
 
 
 @pytest.mark.parametrize(("count", "held"), [(2, 1), (40, 4), (900, 50)])
-def test_a_tenth_is_held_out_and_always_the_same(count: int, held: int, tmp_path: Path) -> None:
+def test_deterministically_holds_out_a_tenth(count: int, held: int, tmp_path: Path) -> None:
     path = written(
         tmp_path, "a.txt", "\n\n".join(f"Letter {number}\nends here." for number in range(count))
     )

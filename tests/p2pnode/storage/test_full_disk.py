@@ -98,7 +98,7 @@ def test_temporary_disk_failure_loses_nothing(quick: Path) -> None:
         errors=errors,
     )
     assert found == []
-    assert errors > len(places) / 2, "most failures are met"
+    assert errors > len(places) / 2, "most failures are triggered"
 
 
 # --- a real full disk -----------------------------------------------------------------------------

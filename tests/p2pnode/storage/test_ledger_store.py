@@ -65,7 +65,7 @@ def test_trim_keeps_tail_and_records_checkpoint(directory: Path) -> None:
     restored = reopened(directory)
     assert set(restored.vector) == set(vector)
     assert set(restored.batches) == {run_of(LATER, 256, 20), run_of(OTHER, 200, 100)}, (
-        "a run across the cut stays whole"
+        "a run that spans the checkpoint stays whole"
     )
     assert restored.ledger_checkpoint == LEDGER_CHECKPOINT
 

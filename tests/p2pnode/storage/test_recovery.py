@@ -108,11 +108,11 @@ def cut(path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("damage", "why"),
+    ("damage", "reason"),
     [(flip, "SHA-256"), (cut, "3 bytes instead of 9"), (Path.unlink, "No such file")],
 )
 def test_falls_back_to_previous_checkpoint(
-    directory: Path, damage: Callable[[Path], None], why: str
+    directory: Path, damage: Callable[[Path], None], reason: str
 ) -> None:
     store = Store(directory)
     before = checkpoint(store, b"content 1")
@@ -122,7 +122,7 @@ def test_falls_back_to_previous_checkpoint(
     store = Store(directory)
     assert store.checkpoints.newest == before
     assert "checkpoint 2 (after 100 steps) is unreadable" in store.warnings[0]
-    assert why in store.warnings[0]
+    assert reason in store.warnings[0]
     assert store.warnings[1] == "learning goes on from checkpoint 1 (after 50 steps)"
     assert store.checkpoints.next()[0] > newest.number, "its number isn't used again"
     store.close()
@@ -165,7 +165,7 @@ def test_resumes_without_database(directory: Path) -> None:
     store = opened(directory)
     assert store.checkpoints.newest == before
     assert "00000002.note of the checkpoints is damaged" in store.warnings[0]
-    assert store.checkpoints.path(2).exists(), "a person may still want it"
+    assert store.checkpoints.path(2).exists(), "the user may still want it"
 
 
 def test_exports_newest_intact_checkpoint(

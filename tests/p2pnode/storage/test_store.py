@@ -126,7 +126,7 @@ def test_remembers_last_link_of_disconnected_peer(directory: Path) -> None:
         (near, "/ip4/192.0.2.1/tcp/1", "direct"),
     ]
     assert [contact.peer for contact in store.peers()] == [far, near, never], (
-        "who was reached last is dialed first"
+        "the most recently reached peer is dialed first"
     )
     store.close()
 
@@ -215,7 +215,7 @@ def test_serves_fetched_blob(tmp_path: Path) -> None:
     tree = Tree.of(data)
     for index in (1, 0):
         with receiver.frames(tree.digest, 0, 2) as made:
-            assert made is None, "not before it is whole"
+            assert made is None, "not before it is complete"
         piece = data[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES]
         receiver.write(tree.digest, len(data), index * CHUNK_BYTES, piece, tree.levels[0][index])
     with receiver.frames(tree.digest, 0, 2) as made:

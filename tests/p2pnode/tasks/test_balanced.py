@@ -1,6 +1,4 @@
-"""`BalancedCrossEntropy` shifts the logits in training, and is plain cross-entropy in
-evaluation.
-"""
+"""`BalancedCrossEntropy` shifts logits in training, and is plain cross-entropy in evaluation."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ TARGETS = torch.tensor([0, 2])
 
 
 def test_training_adds_the_log_of_each_share() -> None:
-    # The last one is left out, as by cross-entropy.
+    # The last label is ignored, as in cross-entropy.
     loss = BalancedCrossEntropy([0, 0, 0, 1, 1, -100])
     shares = torch.tensor([4 / 8, 3 / 8, 1 / 8])  # one more of each
     torch.testing.assert_close(
@@ -60,7 +58,7 @@ def test_equal_shares_change_no_gradient() -> None:
 
 
 @pytest.mark.parametrize("shape", [(5, 3), (5, 3, 4), (5, 3, 4, 2), (3,)])
-def test_outputs_of_any_form_that_cross_entropy_takes(shape: tuple[int, ...]) -> None:
+def test_accepts_every_output_shape_of_cross_entropy(shape: tuple[int, ...]) -> None:
     outputs = torch.randn(shape)
     targets = torch.zeros(shape[:1] + shape[2:] if len(shape) > 1 else (), dtype=torch.long)
     loss = BalancedCrossEntropy(np.array([[0, 1], [1, 1]]))

@@ -25,13 +25,13 @@ from tests.support.errors import raises
 LABELS = "mnist/t10k-labels-idx1-ubyte.gz"
 
 
-def test_digits_are_whole_and_split_evenly() -> None:
+def test_digits_are_complete_and_split_evenly() -> None:
     task = digits(Shard())
     assert len(task.train_data[0]) == TRAIN_SAMPLES
     assert len(task.test_data[0]) == 360
     assert task.test_data[1].bincount().tolist() == [36, 36, 35, 37, 36, 37, 36, 36, 35, 36]
     everything = torch.cat([task.train_data[0], task.test_data[0]])
-    assert len(everything.unique(dim=0)) == 1797  # nothing to test on is also trained on
+    assert len(everything.unique(dim=0)) == 1797  # validation and training data are disjoint
     assert abs(float(task.train_data[0].mean())) < 0.01
     assert abs(float(task.train_data[0].std()) - 1) < 0.01
 
@@ -44,9 +44,7 @@ def test_shards_of_digits_are_disjoint_and_complete() -> None:
 
 @pytest.fixture
 def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Serve the returned directory over loopback in place of the real source, with an empty
-    cache.
-    """
+    """A directory that is served over loopback instead of the real source. The cache is empty."""
     directory = tmp_path / "mirror"
     directory.mkdir()
 
@@ -68,7 +66,7 @@ def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         thread.join()
 
 
-def test_a_download_is_checked_and_kept(
+def test_download_is_verified_and_cached(
     mirror: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     content = bytes([0, 0, 8, 1, 0, 0, 0, 2, 5, 7])
@@ -94,7 +92,7 @@ def test_a_download_is_checked_and_kept(
 def test_rejects_a_local_file_with_other_content(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes, detail: str
 ) -> None:
-    """Nodes with other files would divide their data differently."""
+    """Nodes with different files would split their data differently."""
     path = tmp_path / LABELS
     path.parent.mkdir()
     path.write_bytes(content)
@@ -109,7 +107,7 @@ def test_rejects_a_local_file_with_other_content(
 @pytest.mark.parametrize(
     "served", [gzip.compress(b"something else", mtime=0), b"<html>not found</html>", None]
 )
-def test_a_wrong_download_is_not_kept(mirror: Path, tmp_path: Path, served: bytes | None) -> None:
+def test_corrupt_download_is_not_cached(mirror: Path, tmp_path: Path, served: bytes | None) -> None:
     if served is not None:
         (mirror / Path(LABELS).name).write_bytes(served)
     with raises(ErrorCode.DOWNLOAD_FAILED, LABELS) as error:
@@ -119,12 +117,12 @@ def test_a_wrong_download_is_not_kept(mirror: Path, tmp_path: Path, served: byte
 
 
 def needs(name: str) -> None:
-    """Skip unless the real files are at hand; a test never downloads them."""
+    """Skip unless the real files are available. Tests never download them."""
     if not (Path(os.environ.get("P2PNODE_DATA", "")) / name).is_file():
         pytest.skip(f"needs {name} in P2PNODE_DATA")
 
 
-def test_fashion_mnist() -> None:
+def test_loads_fashion_mnist() -> None:
     needs("fashion-mnist/train-images-idx3-ubyte.gz")
     images = fashion_mnist_images()
     assert images.train_images.shape == (60_000, 784)
@@ -137,7 +135,7 @@ def test_fashion_mnist() -> None:
     assert first.test_data[0] is second.test_data[0]  # many nodes of a simulation share them
 
 
-def test_mnist_is_the_test_file_divided() -> None:
+def test_mnist_is_a_split_of_the_test_file() -> None:
     needs("mnist/t10k-images-idx3-ubyte.gz")
     images = mnist_images()
     assert images.train_images.shape == (8000, 784)

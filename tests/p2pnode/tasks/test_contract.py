@@ -1,6 +1,6 @@
-"""What every built-in task must do.
+"""The contract of every built-in task.
 
-Runs for each name in `BUILT_IN`; one whose data or packages aren't here is skipped.
+Runs for each name in `BUILT_IN`, and skips tasks whose data or packages are missing.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Make = Callable[..., Task]
 
 @pytest.fixture
 def make(monkeypatch: pytest.MonkeyPatch) -> Make:
-    """Makes a task as a node does, with all its checks, but downloads nothing."""
+    """Create a task as a node does, with all checks but without downloads."""
 
     def download(url: str, *_: object) -> None:
         pytest.skip(f"needs {url.rpartition('/')[2]} in P2PNODE_DATA")

@@ -29,7 +29,7 @@ def inspect_example(name: str) -> Findings:
 
 @pytest.fixture(autouse=True)
 def measurements(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A directory of forty files, the class of each being the place of its largest number."""
+    """A directory of 40 files. The class of each file is the index of its largest number."""
     directory = tmp_path / "measurements"
     directory.mkdir()
     write(directory, range(40))
@@ -81,7 +81,7 @@ def test_examples_name_their_metrics() -> None:
         "perplexity",
     )
     assert inspect_example("gpt").metric == pytest.approx(128, rel=0.3), (
-        "an untrained model takes each character for as likely"
+        "an untrained model predicts all characters equally"
     )
 
 
@@ -89,7 +89,7 @@ def test_examples_name_their_metrics() -> None:
 def test_lora_shares_only_the_adapters_and_learns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A real model from the hub; the sentences are few, and made here."""
+    """Uses a real model from the hub and a few synthetic sentences."""
     pytest.importorskip("peft")
     try:
         minilm.pretrained()
@@ -120,10 +120,10 @@ def test_lora_shares_only_the_adapters_and_learns(
     assert (node.evaluate().test_metric or 0) > 0.9
 
 
-def test_shakespeare_splits_by_speaker_and_tests_on_all(
+def test_shakespeare_splits_by_speaker_and_evaluates_on_all(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Four speakers, each with a word of their own. A fifth says too little."""
+    """Four speakers each have a distinct word. A fifth has too little text."""
     words = {"Ann": "abcd", "Bob": "efgh", "Cat": "ijkl", "Dan": "mnop"}
     speeches = [f"{name}:\n{word * 500}" for name, word in words.items()] * 2
     (tmp_path / "play.txt").write_text("\n\n".join([*speeches, "Eve:\nwxyz"]))
@@ -146,9 +146,7 @@ def test_shakespeare_splits_by_speaker_and_tests_on_all(
     assert accuracy > 0.9
 
 
-def test_new_files_are_learned_and_a_broken_one_is_named(
-    measurements: Path, tmp_path: Path
-) -> None:
+def test_trains_on_new_files_and_reports_a_broken_file(measurements: Path, tmp_path: Path) -> None:
     node = TrainingSession(
         TrainerSettings(spec("growing_directory"), shard_index=0, shard_count=1, init_seed=7),
         tmp_path,

@@ -28,7 +28,7 @@ class Lines(IterableDataset[tuple[Tensor, Tensor]]):
 
 
 class Weighted(nn.Module):
-    """A loss that is to learn how much it counts, as with several tasks at once."""
+    """A loss with a learned weight, as in multi-task learning."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -96,7 +96,7 @@ def test_suggests_a_reshape_for_a_single_output() -> None:
 
 
 class DictOutputs(nn.Linear):
-    """Returns several things by name, as Hugging Face's models do."""
+    """Returns named outputs, as Hugging Face models do."""
 
     def forward(self, inputs: Tensor) -> dict[str, Tensor]:  # type: ignore[override]
         return {"logits": super().forward(inputs), "hidden": inputs}
@@ -112,7 +112,7 @@ def test_hints_at_structured_outputs_and_targets() -> None:
 
 
 def test_accuracy_skips_ignored_labels() -> None:
-    """Some data sets mark it with a number above all classes, 255 for one."""
+    """Some datasets mark ignored labels with a number above all classes, such as 255."""
     assert accuracy(torch.eye(3), torch.tensor([0, 255, -100])) == 1
 
 
@@ -169,7 +169,7 @@ def test_rejects_a_scheduler_returned_with_its_optimizer() -> None:
     assert "schedulers" in str(caught.value)
 
 
-def test_a_loss_may_learn_as_a_part_of_the_model() -> None:
+def test_loss_with_parameters_may_be_part_of_the_model() -> None:
     model = nn.Linear(4, 3)
     loss = Weighted()
     model.loss = loss
@@ -184,9 +184,7 @@ def test_class_weights_move_with_the_model() -> None:
 
 @pytest.mark.filterwarnings("ignore:Using a target size")
 def test_rejects_a_loss_that_broadcasts_targets() -> None:
-    """Outputs (n, 1) and targets (n,): torch makes (n, n) of them, and the model learns the
-    mean.
-    """
+    """Torch broadcasts outputs (n, 1) and targets (n,) to (n, n), so the model learns the mean."""
     task = a_task(
         model=nn.Linear(4, 1), train_data=(X, X.sum(1)), test_data=(X, X.sum(1)), loss=mse_loss
     )

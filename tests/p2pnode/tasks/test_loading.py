@@ -82,7 +82,7 @@ def test_the_seed_decides_the_partition() -> None:
 
 def test_label_skew_grows_as_alpha_falls() -> None:
     def skew(alpha: float | None) -> float:
-        """Mean distance of the shards' label mixtures from the even one, over some seeds."""
+        """Return the mean distance of the shards' label distributions from uniform, over seeds."""
         distances = []
         for seed in range(10):
             for part in partition(DIGIT_LABELS, 4, seed, alpha):
@@ -169,8 +169,8 @@ def test_rejects_an_impossible_split(shard: Shard, subject: str, detail: str) ->
     assert "31 nodes" in str(caught.value)
 
 
-def test_a_split_by_more_than_one_label_a_sample_is_refused() -> None:
-    """It gave indices beyond the last sample."""
+def test_rejects_a_split_with_several_labels_per_sample() -> None:
+    """Regression test: this produced indices beyond the last sample."""
     with raises(ErrorCode.INVALID_VALUE, "labels") as caught:
         Shard(0, 2).split(np.eye(3)[np.arange(12) % 3])
     assert "(12, 3)" in str(caught.value)
@@ -231,7 +231,7 @@ def test_task_spec_round_trips(tmp_path: Path) -> None:
     assert to_task_spec("somewhere/mine.py:make") == f"{Path.cwd()}/somewhere/mine.py:make"
 
 
-def test_a_function_of_the_started_program_is_found_by_its_file(tmp_path: Path) -> None:
+def test_function_in_main_script_is_found_by_its_file(tmp_path: Path) -> None:
     file = tmp_path / "program.py"
     file.write_text(
         "from p2pnode.tasks.loading import to_task_spec\n"
@@ -324,11 +324,11 @@ def test_rejects_a_function_with_a_wrong_signature_or_result(
     assert "\n" not in str(caught.value)
 
 
-def test_a_script_that_reads_its_arguments_gets_none_of_ours(
+def test_task_script_does_not_see_our_arguments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["p2pnode", "check", "--device", "cpu"])
-    file = tmp_path / "train.v2.py"  # a dot that makes no package
+    file = tmp_path / "train.v2.py"  # this dot does not denote a package
     file.write_text(
         "from argparse import ArgumentParser\n"
         "parser = ArgumentParser()\n"
@@ -342,16 +342,14 @@ def test_a_script_that_reads_its_arguments_gets_none_of_ours(
 
 
 def test_a_file_is_run_once_for_all_nodes_and_again_when_it_has_changed(tmp_path: Path) -> None:
-    """Once it ran for each node of a simulation: a hundred copies of its data, 22 GB of
-    Fashion-MNIST.
-    """
+    """Regression test: it ran for each simulated node. 100 copies of Fashion-MNIST took 22 GB."""
     file = tmp_path / "task.py"
     file.write_text("data = [1]\ndef make_task(shard): return data\n")
     spec = f"{file}:make_task"
     first, again = (load_task(spec)(Shard(index, 2)) for index in range(2))
     assert first is again
     file.write_text("data = [2]\ndef make_task(shard): return data\n")
-    os.utime(file, (0, file.stat().st_mtime + 2))  # bytecode that Python keeps knows whole seconds
+    os.utime(file, (0, file.stat().st_mtime + 2))  # cached bytecode has timestamps in whole seconds
     assert load_task(spec)(Shard()) == [2]
 
 
@@ -421,7 +419,7 @@ def test_reports_an_invalid_recipe_as_a_task_failure() -> None:
 
 
 def test_a_task_for_shared_seeds_needs_no_optimizer() -> None:
-    """Making one takes seconds: torch loads half of its compiler."""
+    """Creating an optimizer takes seconds, because torch imports much of its compiler."""
     task = make(
         lambda shard: a_task(optimizer=lambda p: None, scalars=RECIPE),
         Shard(),
@@ -444,7 +442,7 @@ def test_accepts_lazy_layers_datasets_and_lists() -> None:
     }
     task = make(lambda shard: a_task(**regression), Shard(), 0)
     assert task.model.training
-    assert task.model.state_dict()["1.num_batches_tracked"] == 0  # trying it left no trace
+    assert task.model.state_dict()["1.num_batches_tracked"] == 0  # the trial run left no trace
     as_list = {"model": nn.Linear(4, 1), "train_data": pairs, "test_data": pairs}
     make(
         lambda shard: a_task(**as_list, loss=lambda o, t: mse_loss(o[:, 0], t.float())), Shard(), 0
@@ -490,7 +488,7 @@ def test_a_file_in_a_package_imports_its_neighbors_and_is_loaded_once(
 def test_a_program_that_starts_a_node_when_it_is_imported_still_has_its_task(
     tmp_path: Path,
 ) -> None:
-    """As a first try is written: all in one file, without a `__main__` guard."""
+    """A typical first script: everything in one file, without a `__main__` guard."""
     (tmp_path / "program.py").write_text(
         "from p2pnode.errors import NodeStartedByImport\n"
         "def make_task(shard): return 5\n"

@@ -1,6 +1,4 @@
-"""Recipes of the built-in tasks: by them several nodes learn together, and end bit for bit the
-same.
-"""
+"""With the built-in tasks' recipes, nodes learn together and end with bit-identical models."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ RECIPES = {
 
 @pytest.fixture(scope="module")
 def measure() -> ModuleType:
-    """The script by which recipes were chosen."""
+    """Load the script that was used to choose the recipes."""
     spec = importlib.util.spec_from_file_location(
         "measure_codes", Path(__file__).parents[3] / "benchmarks" / "measure_codes.py"
     )
@@ -44,14 +42,16 @@ def test_tasks_have_constant_log_recipes() -> None:
     assert make("digits", Shard(), 0).scalars is RECIPES["digits"]
     for recipe in (*RECIPES.values(), sentiment.SCALARS):
         assert recipe.code == "log"
-        assert recipe.schedule == "constant"  # nobody knows how long a swarm will learn
+        assert recipe.schedule == "constant"  # a swarm's training time is unknown
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
-def test_four_nodes_learn_digits_from_each_others_bytes(measure: ModuleType, seed: int) -> None:
-    """500 entries each, Dirichlet 0.3, each 20 to 40 entries behind the others: from guessing, 2.3,
-    more than a fifth is gone.
+def test_four_nodes_learn_digits_from_each_others_entries(measure: ModuleType, seed: int) -> None:
+    """The loss falls by more than a fifth from 2.3, which is chance level.
+
+    Each node makes 500 entries on a Dirichlet 0.3 split, and lags 20 to 40 entries behind the
+    others.
     """
     points, nodes = measure.learn("digits", steps=500, seed=seed)
     assert points[0].loss - points[-1].loss > 0.5
@@ -62,7 +62,7 @@ def test_four_nodes_learn_digits_from_each_others_bytes(measure: ModuleType, see
 
 @pytest.mark.long
 def test_too_large_a_step_size_diverges(measure: ModuleType) -> None:
-    """So the test above can fail: the recipe's numbers matter."""
+    """Shows that the test above can fail, because the recipe's values matter."""
     recipe: Recipe = replace(digits.SCALARS, lr=0.02)
     points, _ = measure.learn("digits", recipe, steps=200)
     assert points[-1].loss > points[0].loss

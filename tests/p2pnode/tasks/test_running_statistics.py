@@ -10,7 +10,7 @@ from p2pnode.tasks.samples import Batch
 
 
 class Frozen(nn.BatchNorm1d):
-    """A norm that its model never trains, as pretrained bodies have them."""
+    """A normalization layer that is never trained, as in a pretrained backbone."""
 
     def train(self, mode: bool = True) -> Frozen:
         super().train(False)

@@ -28,7 +28,7 @@ BLAME = "a tedious mess that bores from its first minute on ."
 
 @pytest.fixture
 def hub() -> None:
-    """Skip unless the language model is here, or can be downloaded."""
+    """Skip unless the language model is cached or can be downloaded."""
     try:
         minilm.pretrained()
     except ConfigError as error:
@@ -36,19 +36,19 @@ def hub() -> None:
 
 
 def with_model(test: Any) -> Any:
-    """Long, since that is where the hub's client is installed."""
+    """Mark as long, because the hub's client is installed only for the long tests."""
     return pytest.mark.long(pytest.mark.usefixtures("hub")(test))
 
 
 def needs_sentences() -> None:
-    """Skip unless the real files are at hand; a test never downloads them."""
+    """Skip unless the real files are available. Tests never download them."""
     if not (Path(os.environ.get("P2PNODE_DATA", "")) / "text/rt-polarity.pos").is_file():
         pytest.skip("needs text/rt-polarity.pos and .neg in P2PNODE_DATA")
 
 
 @pytest.fixture(autouse=True)
 def fresh() -> None:
-    """Nothing found by an earlier test is remembered."""
+    """Clear whatever earlier tests have cached."""
     for remembers in (minilm._file, sentiment._language_model):
         remembers.cache_clear()
 
@@ -67,9 +67,7 @@ def test_reports_a_missing_package(
 
 @with_model
 def test_tokens_are_those_of_bert() -> None:
-    """Ids as in the vocabulary that BERT was published with; what is too long is cut, its end mark
-    kept.
-    """
+    """IDs match BERT's published vocabulary. Long input is truncated but keeps its end token."""
     tokens = minilm.tokenize(["A great movie .", "word " * 100])
     assert tokens.shape == (2, minilm.TOKENS_MAX)
     assert tokens[0].tolist() == [101, 1037, 2307, 3185, 1012, 102] + [minilm.PADDING] * (
@@ -79,10 +77,8 @@ def test_tokens_are_those_of_bert() -> None:
 
 
 @with_model
-def test_the_model_computes_what_bert_does() -> None:
-    """In a batch with other lengths, against transformers; and the similarities of its published
-    example.
-    """
+def test_model_outputs_match_bert() -> None:
+    """Compares a mixed-length batch with transformers, and checks the published similarities."""
     bert = (
         pytest.importorskip("transformers")
         .BertModel.from_pretrained(minilm.REPOSITORY, revision=minilm.REVISION)
@@ -128,8 +124,10 @@ def test_reports_a_failed_download(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 def compute_head() -> torch.Tensor:
-    """The first head, as in `sentiment.safetensors`: the difference between praise and blame,
-    (384,) int8 of HEAD_UNIT.
+    """Compute the initial head, as stored in `sentiment.safetensors`.
+
+    It is the difference between positive and negative sentences: shape (384,), int8, in units of
+    HEAD_UNIT.
     """
     scale = 4.0  # of its logits, where the untrained loss is lowest; measured at 2, 4, 6, 10
     with torch.no_grad():
@@ -143,14 +141,17 @@ def compute_head() -> torch.Tensor:
 
 @with_model
 def test_stored_head_matches_the_computed_head() -> None:
-    """To a unit: machines differ in the last bits of a float, so what all start from is a file."""
+    """Allows a difference of one unit.
+
+    Machines differ in the last bits of a float, which is why all nodes start from a file.
+    """
     stored = sentiment.Top().head.weight[1] * sentiment.HEAD_GAIN / sentiment.HEAD_UNIT
     assert (stored - compute_head()).abs().max() <= 1
     assert stored.abs().max() > 20
 
 
 @with_model
-def test_the_top_on_the_frozen_blocks_is_the_whole_model() -> None:
+def test_top_layers_on_frozen_blocks_equal_the_whole_model() -> None:
     data = sentiment.Sentences([PRAISE, BLAME], torch.tensor([1, 0]))
     whole = minilm.pretrained()
     with torch.no_grad():
@@ -160,14 +161,14 @@ def test_the_top_on_the_frozen_blocks_is_the_whole_model() -> None:
             @ sentiment.Top().head.weight[1]
             * sentiment.HEAD_GAIN
         )
-    # What the frozen blocks make is kept in half precision.
+    # The frozen blocks' outputs are stored in half precision.
     assert torch.allclose(scores[:, 1], praise, atol=5e-3)
     assert torch.equal(scores[:, 0], -scores[:, 1])
-    assert scores.argmax(1).tolist() == [1, 0]  # knows before it has learned
+    assert scores.argmax(1).tolist() == [1, 0]  # accurate before any training
 
 
 def the_task(monkeypatch: pytest.MonkeyPatch, shard: Shard) -> Task:
-    """The real one, with few sentences to test on, since each passes through the language model."""
+    """The real task, with few validation sentences because each runs through the language model."""
     needs_sentences()
     monkeypatch.setattr(sentiment, "TEST_SAMPLES", 32)
     sentiment._test_data.cache_clear()
@@ -190,8 +191,9 @@ def test_shards_cover_all_sentences(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @with_model
 def test_learns_by_gradients_and_by_scalars(monkeypatch: pytest.MonkeyPatch) -> None:
-    """First-order on a batch of its shard, where one knows it must; then entries, of which two
-    nodes make the same bits.
+    """Trains with gradients on a batch of the shard first, where learning is certain.
+
+    Then two nodes apply the same entries, and must get identical bits.
     """
     task, other = (the_task(monkeypatch, Shard(0, 40, 0, None)) for _ in range(2))
     inputs, targets, _ = Samples(task.train_data, torch.device("cpu")).take(range(32))

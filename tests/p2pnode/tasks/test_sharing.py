@@ -36,7 +36,7 @@ def test_frozen_parameters_and_statistics_stay_local() -> None:
     assert names(task(network())) == ["1.weight", "1.bias", "2.weight", "2.bias"]
 
 
-def test_another_base_is_another_schema() -> None:
+def test_different_base_changes_the_schema() -> None:
     """The shared tensors have the same shapes, but the frozen ones differ."""
     first, same, other = (shared_schema(task(network(seed))) for seed in (1, 1, 2))
     assert first.digest == same.digest != other.digest
@@ -74,7 +74,7 @@ def test_rejects_an_invalid_share(share: object, detail: str) -> None:
 def test_wrappers_do_not_change_the_schema(
     wrap: Callable[[nn.Module], nn.Module],
 ) -> None:
-    """One node compiles, another doesn't: they learn together."""
+    """A node that compiles its model can learn together with one that does not."""
     assert shared_schema(task(wrap(network()))).digest == shared_schema(task(network())).digest
     inner = nn.Sequential(wrap(network()), nn.Linear(3, 3))
     assert (

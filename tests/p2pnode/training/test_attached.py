@@ -1,4 +1,4 @@
-"""The node's side of a training loop that isn't its own."""
+"""The node's side of an attached custom loop."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from p2pnode.training.messages import TrainerSettings
 def test_loop_ending_during_a_cancelled_request_logs_no_traceback(
     tmp_path: Path,
 ) -> None:
-    """As when a node stops while the loop's answer would take long."""
+    """This happens when a node stops while the loop is slow to respond."""
     complaints: list[Any] = []
 
     async def ended() -> None:
         asyncio.get_running_loop().set_exception_handler(
             lambda _, context: complaints.append(context["message"])
         )
-        node, theirs = socket.socketpair()
-        reader, writer = await asyncio.open_connection(sock=theirs)
+        node, loop_socket = socket.socketpair()
+        reader, writer = await asyncio.open_connection(sock=loop_socket)
         attached = AttachedLoop(TrainerSettings("custom-loop"), tmp_path / "blobs", node)
         starting = asyncio.create_task(attached.start())
         await reader.readexactly(1)

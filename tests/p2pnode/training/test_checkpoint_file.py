@@ -50,13 +50,13 @@ def learner(
 
 
 def scramble(seed: int = 0) -> None:
-    """What another process would be like."""
+    """Change the state as if this were another process."""
     for draw in (torch.manual_seed, np.random.seed, random.seed):
         draw(seed)  # type: ignore[operator]
 
 
 def everything(node: TrainingSession) -> dict[str, object]:
-    """All that the next step depends on, as bytes where it can be."""
+    """Return all state that the next step depends on, as bytes where possible."""
     found: dict[str, object] = {"steps": node.local.steps}
     for name, trainer in (("own", node.local), ("alone", node.baseline)):
         if trainer is None:
@@ -84,7 +84,7 @@ def raw(value: torch.Tensor) -> bytes:
 
 
 def act(node: TrainingSession, plan: list[int], peer: Path) -> None:
-    """Local steps, as many as a number says; 0: a merge."""
+    """Run the given number of local steps, or a merge for 0."""
     for steps in plan:
         if steps:
             node.train(steps)
@@ -150,10 +150,10 @@ def test_resumed_scalars_training_equals_uninterrupted_training(tmp_path: Path) 
 
     def second_half(node: TrainingSession) -> None:
         node.learner.store.apply([foreign], [])
-        said = node.learner.model.counts[ME]
+        num_entries = node.learner.model.counts[ME]
         for _ in range(3):
-            node.train_locally(TrainLocally(said, 4))
-            said += 4
+            node.train_locally(TrainLocally(num_entries, 4))
+            num_entries += 4
 
     straight = learner(tmp_path / "straight", "tests.support.tasks:sgd", mode="scalars")
     straight.learner.store.restore(None, {})
@@ -275,9 +275,7 @@ def test_unserializable_optimizer_is_reset_with_a_warning(tmp_path: Path) -> Non
 
 
 def test_edited_optimizer_settings_override_checkpoint(tmp_path: Path) -> None:
-    """A learning rate that a person has edited is used; an optimizer of another kind begins
-    again.
-    """
+    """An edited learning rate takes effect, and an optimizer of another type starts over."""
     node = learner(tmp_path, "tests.support.tasks:sgd")
     node.train(3)
     node.local.optimizer.param_groups[0]["momentum"] = 0.7  # as a schedule does while it runs
@@ -379,7 +377,7 @@ def test_restart_uses_latest_model_and_checkpointed_optimizer(
 
 
 def test_checkpoint_without_scheduler_state_loads(tmp_path: Path) -> None:
-    """Nobody loses a model by an upgrade."""
+    """An upgrade must not lose the model."""
     node = learner(tmp_path, "tests.support.tasks:adam")
     node.train(3)
     node.checkpoint(tmp_path / "c.safetensors", {})

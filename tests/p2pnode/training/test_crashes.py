@@ -1,6 +1,4 @@
-"""Training processes that hang, are killed, or find the disk full: none is lost, and none takes
-anything along.
-"""
+"""Training processes that hang, are killed or find the disk full recover without data loss."""
 
 from __future__ import annotations
 
@@ -109,7 +107,7 @@ async def make(tmp_path: Path) -> AsyncIterator[Make]:
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who waits for seconds in a test waits for too long."""
+    """Shorten the timeouts, so that tests do not wait for seconds."""
     monkeypatch.setattr(p2pnode.training.watchdog, "MIN_TIMEOUT_S", 1.0)
     monkeypatch.setattr(p2pnode.training.watchdog, "TIMEOUT_FACTOR", 2.0)
 
@@ -124,9 +122,7 @@ def kill(trainer: TrainingProcess) -> None:
 
 
 def room(trainer: TrainingProcess, size: int) -> None:
-    """From now on the child's disk takes `size` bytes of a file, and then says that there is no
-    more.
-    """
+    """Limit the child's files to `size` bytes, beyond which writes fail as on a full disk."""
     _, hard = resource.prlimit(pid_of(trainer), resource.RLIMIT_FSIZE)
     resource.prlimit(pid_of(trainer), resource.RLIMIT_FSIZE, (size, hard))
 
@@ -142,8 +138,9 @@ def names_in(directory: Path) -> set[str]:
 async def test_training_survives_a_hang_or_crash_and_logs_the_stack(
     make: Make, impatient: None, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
-    """It crashes in native code, takes long, which is nobody's fault, and hangs in native code; and
-    its optimizer has secrets.
+    """The task crashes in native code, is legitimately slow, and hangs in native code.
+
+    Its optimizer holds secrets.
     """
     trainer = make("troubled")
     path = tmp_path / "c.safetensors"
@@ -154,7 +151,7 @@ async def test_training_survives_a_hang_or_crash_and_logs_the_stack(
     for _ in range(3):
         await trainer.ask(WriteCheckpoint(path, {}))
     assert caplog.text.count("the optimizer's state can't be kept (it holds a object)") == 1, (
-        "said once"
+        "logged once"
     )
     caplog.clear()
     assert (await trainer.ask(Train(20))).steps == 20
@@ -169,12 +166,12 @@ async def test_training_survives_a_hang_or_crash_and_logs_the_stack(
 async def test_child_that_stops_reading_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It was frozen, say, and the request is larger than what a socket holds."""
+    """For example, the child is frozen and the request exceeds the socket buffer."""
     monkeypatch.setattr(p2pnode.training.watchdog, "UNMEASURED_TIMEOUT_S", 0.1)
-    ours, theirs = socket.socketpair()
+    parent_socket, child_socket = socket.socketpair()
     process = await asyncio.create_subprocess_exec("sleep", "60", start_new_session=True)
-    with theirs, (tmp_path / "trace").open("w+b") as trace:
-        child = ChildProcess(process, *await asyncio.open_connection(sock=ours), trace)
+    with child_socket, (tmp_path / "trace").open("w+b") as trace:
+        child = ChildProcess(process, *await asyncio.open_connection(sock=parent_socket), trace)
         try:
             async with asyncio.timeout(COME_S):
                 with pytest.raises(CrashError, match="it did nothing"):
@@ -194,10 +191,10 @@ def test_timeout_follows_measured_silences() -> None:
     detector.record(Train, 3.0, first=True)
     detector.record(Train, 0.5, first=False)
     assert detector.timeout_s(Train, first=False) == MIN_TIMEOUT_S, (
-        "the first step's slowness says nothing of the others"
+        "a slow first step does not affect later timeouts"
     )
     assert detector.timeout_s(Train, first=True) == 3 * TIMEOUT_FACTOR, (
-        "but of the next process's first"
+        "but it does affect the next process's first step"
     )
     detector.record(Train, 4.0, first=False)
     detector.record(Train, 1.0, first=False)
@@ -212,22 +209,22 @@ def test_heartbeats_are_rate_limited_and_wait_for_the_device(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now = 0.0
-    told = []
+    heartbeats = []
     settled = []
     monkeypatch.setattr(p2pnode.training.watchdog.time, "monotonic", lambda: now)
-    heartbeat = Heartbeat(told.append, lambda: settled.append(now))
+    heartbeat = Heartbeat(heartbeats.append, lambda: settled.append(now))
     for _ in range(1000):
         now += 0.01
         heartbeat.beat()
-    assert len(told) == len(settled) == pytest.approx(20, abs=1)
+    assert len(heartbeats) == len(settled) == pytest.approx(20, abs=1)
     now += 7.0
     heartbeat.beat()
-    assert told[-1] == pytest.approx(7.0, abs=0.5)
+    assert heartbeats[-1] == pytest.approx(7.0, abs=0.5)
     now += 3.0
     assert heartbeat.silent_s == pytest.approx(3.0, abs=0.5)
 
 
-# --- killed ---------------------------------------------------------------------------------------
+# --- kills ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -256,7 +253,7 @@ async def test_kills_and_resumes_do_not_change_the_model(make: Make, tmp_path: P
     assert (await other.ask(EvaluateModel())).alone_metric == straight.evaluate().alone_metric
 
 
-# --- no room --------------------------------------------------------------------------------------
+# --- full disk ------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -265,12 +262,12 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
 ) -> None:
     trainer = make(LARGE, shard_count=2)
     peer = learner(tmp_path / "peer", LARGE)
-    theirs = peer.train(3)
-    given = MergeInput(theirs.digest, 1.0)
+    peer_model = peer.train(3)
+    given = MergeInput(peer_model.digest, 1.0)
     ready = await trainer.start()
     path = tmp_path / "c.safetensors"
     blobs = tmp_path / "one" / "blobs"
-    shutil.copy(peer.context.offered.directory / theirs.digest.hex(), blobs)
+    shutil.copy(peer.context.offered.directory / peer_model.digest.hex(), blobs)
     before = await trainer.ask(Train(5))
     await trainer.ask(WriteCheckpoint(path, {}))
     pid = trainer.pid
@@ -286,7 +283,7 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
     assert (merged.kept, merged.digest, merged.used, merged.faults) == (
         False,
         before.digest,
-        (theirs.digest,),
+        (peer_model.digest,),
         (),
     )
     assert "can't be written to" in merged.write_error
@@ -295,8 +292,8 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
     with raises(ErrorCode.UNWRITABLE_FILE, str(tmp_path / "out.safetensors")):
         await trainer.ask(SaveModel(tmp_path / "out.safetensors", {}))
     assert path.read_bytes() == good
-    assert names_in(blobs) == {ready.digest.hex(), before.digest.hex(), theirs.digest.hex()}, (
-        "and nothing lies about"
+    assert names_in(blobs) == {ready.digest.hex(), before.digest.hex(), peer_model.digest.hex()}, (
+        "no files are left over"
     )
     assert names_in(tmp_path) == {"one", "peer", "c.safetensors", "user_task.py"}
     room(trainer, 1 << 30)
@@ -360,7 +357,7 @@ def test_start_with_full_disk_raises_disk_error(tmp_path: Path) -> None:
 
 @contextmanager
 def little_room(size: int) -> Iterator[None]:
-    """As `room`, for this process."""
+    """Like `room`, but for this process."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
     try:

@@ -98,7 +98,7 @@ def task_of(model: nn.Module, count: int = 16, **changes: Any) -> Task:
             data,
             data,
             nn.functional.cross_entropy,
-            lambda mine: torch.optim.SGD(mine, 1.0),
+            lambda parameters: torch.optim.SGD(parameters, 1.0),
             16,
         ),
         **changes,
@@ -212,7 +212,7 @@ def test_noise_matches_the_budget_and_ignores_seeds() -> None:
     assert float(moves[0].std()) == pytest.approx(
         made.noise / NOISE_UNIT * CLIP / 16 * math.sqrt(4), rel=0.03
     )
-    assert torch.initial_seed() != 0, "nor does dropout"
+    assert torch.initial_seed() != 0, "dropout is not seeded either"
     assert abs(float(torch.cosine_similarity(*moves, 0))) < 0.05
 
 

@@ -50,9 +50,9 @@ def test_encoded_models_merge_without_changing_the_sender(tmp_path: Path, encodi
         trained = node.train(20)
         blob = node.context.offered.directory / trained.digest.hex()
         assert blob.stat().st_size == trained.size <= node.ready().size_max
-    own = state_of(first.local.model)
+    local_state = state_of(first.local.model)
     exact = state_of(plain.local.model)
-    assert all(torch.equal(own[name], exact[name]) for name in exact), (
+    assert all(torch.equal(local_state[name], exact[name]) for name in exact), (
         "sending a model doesn't change it"
     )
 
@@ -60,7 +60,7 @@ def test_encoded_models_merge_without_changing_the_sender(tmp_path: Path, encodi
         second.context.schema,
         (second.context.offered.directory / second.context.offered.tree.digest.hex()).read_bytes(),
     )
-    expected = {name: (value + sent[name]) / 2 for name, value in own.items()}
+    expected = {name: (value + sent[name]) / 2 for name, value in local_state.items()}
     merged = first.learner.merge(
         1.0,
         [
@@ -84,5 +84,5 @@ def test_encoded_models_merge_without_changing_the_sender(tmp_path: Path, encodi
         at=(first.context.offered.directory / first.context.offered.tree.digest.hex(), 20),
     )
     assert again.context.offered.tree.digest == first.context.offered.tree.digest, (
-        "a process that takes over goes on from the bytes that peers know"
+        "a replacement process resumes from the bytes that peers know"
     )

@@ -1,4 +1,4 @@
-"""A training step is what a loop of one's own does, and what is rare in the data ends nothing."""
+"""A training step matches a hand-written loop, and rare faults in the data do not stop it."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def copy_state(model: nn.Module) -> list[Tensor]:
 
 
 def moved_by(model: nn.Module, before: list[Tensor]) -> float:
-    """How far the parameters are from where they were."""
+    """Return the distance that the parameters have moved."""
     return math.sqrt(
         sum(
             float(((now.detach() - then) ** 2).sum())
@@ -111,7 +111,7 @@ def test_half_precision_learns(precision: str) -> None:
 
 
 def test_schedule_follows_model_age() -> None:
-    """So who joins an old swarm begins at its rate, not at the full one."""
+    """A node that joins an old swarm starts at the swarm's learning rate, not the initial rate."""
     local = steps_of(task(schedule=lambda age: 0.5 ** (age // 100)))
     local.learn(1, 0)
     assert local.optimizer.param_groups[0]["lr"] == 0.1
@@ -120,7 +120,7 @@ def test_schedule_follows_model_age() -> None:
 
 
 def scheduled(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-    """A scheduler that nobody sees but the optimizer's own hook."""
+    """Use a scheduler that only the optimizer's hook refers to."""
     made = torch.optim.SGD(parameters, 0.1)
     schedule = torch.optim.lr_scheduler.LambdaLR(made, lambda step: 1 / (1 + step))
     made.register_step_post_hook(lambda *_: schedule.step())
@@ -161,8 +161,8 @@ def with_a_nan() -> tuple[Tensor, Tensor]:
     return spoilt, inputs()[:, :3].argmax(1)
 
 
-def test_one_bad_sample_is_left_out_and_named() -> None:
-    """Running statistics, which it has been through, are fixed too."""
+def test_bad_sample_is_skipped_and_reported() -> None:
+    """Running statistics that the sample has affected are repaired too."""
     model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 3))
     local = steps_of(task(train_data=with_a_nan(), model=model))
     losses = [local.learn(10, 0) for _ in range(6)]
@@ -174,7 +174,7 @@ def test_one_bad_sample_is_left_out_and_named() -> None:
 
 
 def test_widespread_missing_values_fail_no_round() -> None:
-    """One row of seven has none, so hardly a batch is without."""
+    """One row in seven has a missing value, so almost every batch is affected."""
     wanted = inputs().sum(1, keepdim=True)
     wanted[::7] = math.nan
     local = steps_of(
@@ -197,18 +197,18 @@ def test_inputs_are_detached_from_their_graph() -> None:
 
 
 class SAM(torch.optim.SGD):
-    """Sharpness-aware minimisation, with the signature that its authors gave it."""
+    """Sharpness-aware minimization, with its authors' original signature."""
 
     def step(self, closure: Callable[[], float] | None = None) -> None:  # type: ignore[override]
         assert closure is not None, "SAM requires closure, but it was not provided"
-        mine = [value for group in self.param_groups for value in group["params"]]
+        parameters = [value for group in self.param_groups for value in group["params"]]
         with torch.no_grad():
-            away = [0.05 * value.grad / value.grad.norm() for value in mine]
-            for value, by in zip(mine, away, strict=True):
+            away = [0.05 * value.grad / value.grad.norm() for value in parameters]
+            for value, by in zip(parameters, away, strict=True):
                 value.add_(by)
         torch.enable_grad()(closure)()
         with torch.no_grad():
-            for value, by in zip(mine, away, strict=True):
+            for value, by in zip(parameters, away, strict=True):
                 value.sub_(by)
         super().step()
 
@@ -252,12 +252,12 @@ def _is_150(index: int) -> bool:
 
 
 def let_workers_go(local: LocalSteps) -> None:
-    """Else the collector of garbage finds them in another test, and takes 5 s to end each."""
+    """Stop the workers now. Otherwise, garbage collection takes 5 s for each in another test."""
     local.feed.go_to(local.feed.position())
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_a_file_that_cannot_be_read_is_left_out_and_named(workers: int) -> None:
+def test_unreadable_file_is_skipped_and_reported(workers: int) -> None:
     local = steps_of(task(train_data=Truncated(), workers=workers))
     assert math.isfinite(local.learn(10, 0))
     assert local.trouble.startswith("sample 150 isn't used: it can't be read: failed in ")
@@ -321,7 +321,7 @@ def test_a_model_may_take_several_inputs_and_return_anything(form: type) -> None
 
 
 class Sentences(Dataset[tuple[Tensor, int]]):
-    """Of several lengths."""
+    """Sentences of different lengths."""
 
     def __len__(self) -> int:
         return 60
@@ -351,9 +351,7 @@ def test_missing_collate_function_is_reported() -> None:
 
 
 def test_clipping_covers_only_the_optimizers_parameters() -> None:
-    """Nobody zeroes the gradients of the others: they grow for ever, and would leave nothing of
-    these.
-    """
+    """Other parameters' gradients are never zeroed, so they would grow and dominate the norm."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
     local = steps_of(

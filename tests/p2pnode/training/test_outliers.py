@@ -29,7 +29,7 @@ CPU = torch.device("cpu")
 
 
 def task_of(index: int, members: int, shift: int = 0, alpha: float | None = None) -> Task:
-    """Digits. `shift`: what this member calls a 0."""
+    """Return a digits task. `shift` is the label that this member gives to a 0."""
     task = digits(Shard(index, members, 0, alpha))
     (x, y) = task.train_data  # type: ignore[misc]
     (tested, right) = task.test_data  # type: ignore[misc]
@@ -43,7 +43,7 @@ def task_of(index: int, members: int, shift: int = 0, alpha: float | None = None
 
 
 class Member:
-    """One node's trained model with what decides whom it hears.
+    """One node's trained model and its outlier filter.
 
     An attacker sends the opposite of what it learned.
     """
@@ -61,7 +61,7 @@ class Member:
         self.learns(task)
 
     def learns(self, task: Task) -> None:
-        """Learn from this data from now on, with the model that there is."""
+        """Switch to this data, and keep the current model."""
         task = replace(task, model=self.sparse.model)
         rng = np.random.default_rng(self.index)
         with self.sparse.shown(self.sparse.base):
@@ -98,7 +98,7 @@ class Member:
 
     @property
     def accuracy(self) -> float:
-        """Return the shared model's, as this member sees it, on its own data."""
+        """Return the accuracy of this member's view of the shared model, on local data."""
         with self.sparse.shown():
             [inputs, targets] = self.local.task.test_data  # type: ignore[misc]
             return float((self.sparse.model(inputs).argmax(1) == targets).float().mean())
@@ -109,7 +109,7 @@ class Member:
 
 
 def learn(members: Sequence[Member], rounds: int) -> None:
-    """Have all learn together; updates arrive between two rounds."""
+    """Train all members together. Updates arrive between rounds."""
     for _ in range(rounds):
         for entry in [member.round(len(members)) for member in members]:
             for other in members if entry else ():
@@ -151,7 +151,7 @@ def test_member_with_shifted_labels_is_isolated_until_fixed() -> None:
 
 
 def test_members_that_ignore_each_other_reconcile() -> None:
-    """Nobody sends anything then, so one of them has to begin."""
+    """Neither publishes anything then, so one of them has to start."""
     first, second = members = [Member(index, task_of(index, 2, shift=index)) for index in range(2)]
     learn(members, 30)
     assert (first.ignores, second.ignores) == ({1}, {0})

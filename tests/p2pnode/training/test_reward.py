@@ -52,9 +52,9 @@ def learn(task: Task, count: int, directory: Path) -> TrainedLocally:
 
 
 def test_check_takes_a_reward() -> None:
-    said = command("check", LINEAR, "--json")
-    assert said.returncode == 0, said.stderr
-    found = json.loads(said.stdout)
+    result = command("check", LINEAR, "--json")
+    assert result.returncode == 0, result.stderr
+    found = json.loads(result.stdout)
     assert found["metric_name"] == "reward"
     assert 0 <= found["metric"] < 0.3
 
@@ -118,14 +118,14 @@ def test_a_model_of_zeros_learns(tmp_path: Path) -> None:
     assert any(learn(changed(model=model), 20, tmp_path).codes)
 
 
-def test_a_reward_that_fails_later_is_named(tmp_path: Path) -> None:
+def test_reports_a_reward_that_fails_later(tmp_path: Path) -> None:
     calls = iter(range(30))
     made = learn(changed(reward=lambda *batch: right(*batch) + 0 * next(calls)), 100, tmp_path)
     assert made.codes
     assert "StopIteration" in made.trouble
 
 
-def test_a_reward_that_never_changes_is_named(tmp_path: Path) -> None:
+def test_reports_a_reward_that_never_changes(tmp_path: Path) -> None:
     assert "seldom changes" in learn(changed(reward=lambda *_: 1), 100, tmp_path).trouble
 
 

@@ -26,7 +26,7 @@ from tests.support.schemas import plain_bytes
 
 
 def with_buffers(shard: Shard) -> Task:
-    """A model with batch normalisation, dropout and tied weights; targets aren't classes."""
+    """A model with batch normalization, dropout and tied weights. Its targets are not classes."""
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout(0.1), nn.Linear(4, 4))
     model[3].weight = model[0].weight
     inputs = torch.from_numpy(shard.rng.normal(size=(33, 4))).float()
@@ -192,9 +192,7 @@ def test_a_merge_is_the_weighted_mean(tmp_path: Path) -> None:
 
 
 def test_merge_sends_heartbeats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else matching the units of strangers is taken for a hang, and ends the process at each
-    merge.
-    """
+    """Otherwise, matching the units of unrelated models looks like a hang and ends the process."""
     beats: list[int] = []
     monkeypatch.setattr(Heartbeat, "beat", lambda heartbeat: beats.append(1))
     first, second = (
@@ -253,9 +251,9 @@ def test_merge_worse_than_untrained_is_rolled_back_exactly(tmp_path: Path) -> No
 
 
 def test_model_that_makes_the_loss_raise_is_refused(tmp_path: Path) -> None:
-    """Finite numbers, but outputs that aren't.
+    """The weights are finite, but the outputs are not.
 
-    The training process crashed five times, and no honest model was merged.
+    Regression test: the training process crashed five times, and no honest model was merged.
     """
     first, second = (
         make_session(
@@ -281,9 +279,7 @@ def test_model_that_makes_the_loss_raise_is_refused(tmp_path: Path) -> None:
 
 
 def test_models_with_flipped_outputs_get_little_weight(tmp_path: Path) -> None:
-    """Models with their outputs the other way round are no farther away than honest ones, and a
-    merge with them would be kept.
-    """
+    """Such models are no farther away than honest ones, and a merge with them would be kept."""
     first, second, third = (
         make_session(tmp_path / str(i), shard_index=i, shard_count=3, merge="FedAvg")
         for i in range(3)
@@ -302,7 +298,7 @@ def test_models_with_flipped_outputs_get_little_weight(tmp_path: Path) -> None:
     assert result.used[0] == second.context.offered.tree.digest
     away = (state(second)["2.weight"].flip(0) + state(third)["2.weight"].flip(0)) / 2 - honest
     assert (state(first)["2.weight"] - honest).norm() < 0.1 * away.norm(), (
-        "half of the way, if they counted like the others"
+        "it would move halfway if they had full weight"
     )
 
 
@@ -360,13 +356,13 @@ def test_evaluation_and_export_use_the_last_merged_model(
     assert same(load_file(out), {name: merged[name] for name in load_file(out)})
     again = make_session(tmp_path / "again", task_name(with_buffers), resume=kept)
     assert same(state(again), local)
-    first.train(5)  # nobody to merge with for a whole round: what was learned alone is all there is
+    first.train(5)  # no peer to merge with for a whole round, so only the local model remains
     first.save(out, {})
     assert same(load_file(out), state(first))
 
 
 def test_merge_recomputes_running_statistics(tmp_path: Path) -> None:
-    """Those of before the merge belong to other weights."""
+    """The statistics from before the merge belong to different weights."""
     first, second = (
         make_session(tmp_path / str(i), task_name(with_buffers), shard_index=i, shard_count=2)
         for i in range(2)
@@ -405,7 +401,7 @@ def test_lbfgs_trains_with_a_custom_metric(
 
 
 def with_recall(shard: Shard) -> Task:
-    """Of the second class, which nobody has in the second batch of tests."""
+    """Add the recall of the second class, which is absent from the second validation batch."""
     inputs = torch.randn(64, 3)
     targets = torch.arange(64) // 32
 
@@ -574,9 +570,9 @@ def test_complex_parameters_are_learned_merged_kept_and_exported(tmp_path: Path)
 def test_merge_momentum_extrapolates_before_local_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And a little towards the node's own model.
+    """It also moves slightly toward the local model.
 
-    People get, and peers hear of, the merged model itself.
+    Users and peers get the merged model itself.
     """
     first, second = (
         make_session(
@@ -586,19 +582,21 @@ def test_merge_momentum_extrapolates_before_local_steps(
     )
     begun = list[dict[str, Tensor]]()
     merged = list[dict[str, Tensor]]()
-    own = list[dict[str, Tensor]]()
+    local_states = list[dict[str, Tensor]]()
     learn = first.local.learn
     monkeypatch.setattr(
         first.local, "learn", lambda *given: begun.append(state(first)) or learn(*given)
     )
     for _ in range(3):
         first.train(3), second.train(3)
-        own.append(state(first))
+        local_states.append(state(first))
         assert first.learner.merge(1.0, [(*blob(second), 1.0)]).kept
         merged.append(state(first))
     first.train(3)
     assert same(begun[1], merged[0])
-    for start, last, this, before in zip(begun[2:], merged, merged[1:], own[1:], strict=False):
+    for start, last, this, before in zip(
+        begun[2:], merged, merged[1:], local_states[1:], strict=False
+    ):
         for name, value in start.items():
             torch.testing.assert_close(
                 value,

@@ -104,13 +104,13 @@ def test_two_nodes_learn_the_same_shared_model(tmp_path: Path, task: str) -> Non
         tmp_path / "b.safetensors"
     ).read_bytes()[-100:]
     assert not torch.equal(a.learner.model.local, b.learner.model.local), (
-        "each learns on from its own"
+        "each continues from its local model"
     )  # type: ignore[union-attr]
 
 
 @pytest.mark.long
 def test_shared_model_with_batch_norm_matches_training_alone(tmp_path: Path) -> None:
-    """With 30 steps for each entry from the start on it stayed two points behind."""
+    """With 30 steps per entry from the start, it stayed two points behind."""
     a = learner(tmp_path, "a", BATCH_NORM)
     b = learner(tmp_path, "b", BATCH_NORM)
     (tmp_path / "alone").mkdir()
@@ -148,11 +148,11 @@ def test_restart_keeps_unpublished_progress_only_for_the_same_sum(
     take((lost,), (entries,))
     assert lost.learner.model.digest == a.learner.model.digest
     assert torch.equal(lost.learner.model.local, lost.learner.model.shared_parameters()), (
-        "it would publish the others' work, turned round"
+        "it would publish the negation of the others' work"
     )
 
 
-def test_what_was_published_since_the_checkpoint_isnt_published_again(tmp_path: Path) -> None:
+def test_does_not_republish_progress_published_since_the_checkpoint(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
     first = made(a, 0, 2)
     a.checkpoint(tmp_path / "checkpoint", {})
@@ -186,8 +186,9 @@ def test_diverged_model_returns_to_the_shared_model(tmp_path: Path) -> None:
 
 
 def largest(session: TrainingSession, author: bytes, count: int) -> EntryRange:
-    """The first `count` entries of an author who moves the same parameters each time, as far as an
-    entry may.
+    """Return the first `count` entries of an author that always moves the same parameters.
+
+    Each entry makes the largest change allowed.
     """
     code = session.learner.model.code
     places = np.tile(np.arange(code.kept), (code.blocks, 1))
@@ -201,9 +202,7 @@ def largest(session: TrainingSession, author: bytes, count: int) -> EntryRange:
 
 
 def test_extreme_entries_from_peers_do_not_stop_training(tmp_path: Path) -> None:
-    """A parameter at 614 once stopped each node for good, and told it to lower its learning
-    rate.
-    """
+    """Regression test: a parameter of 614 stopped every node, with advice to lower its rate."""
     a = learner(tmp_path, "a")
     take((a,), (largest(a, b"x", 2000),))
     assert a.learner.model.shared_parameters().max() > 128, "more than an int32 holds"
@@ -227,7 +226,7 @@ def test_float64_model_is_refused(tmp_path: Path) -> None:
 
 
 def double_task(shard: Shard) -> Task:
-    """Of float64."""
+    """Return a task with a float64 model."""
     task = make_task(shard)
     data = {
         name: (getattr(task, name)[0].double(), getattr(task, name)[1])

@@ -1,6 +1,4 @@
-"""The sum as a file: what peers hand each other as a ledger checkpoint is checked to the last byte
-that can be.
-"""
+"""The file format of a ledger checkpoint, which peers exchange, is validated in full."""
 
 from __future__ import annotations
 
@@ -68,8 +66,9 @@ def test_malformed_ledger_checkpoint_is_refused(
     longer: int,
     to_the_front: bool,
 ) -> None:
-    """Bytes changed, cut off or added: refused with a reason and nothing changed, unless what
-    differs are numbers.
+    """Changed, missing or added bytes are refused with a reason, and have no effect.
+
+    The exception is a change that affects only numeric values.
     """
     node, good, path = adopting
     data = change(good, at / 8 if to_the_front else at, new)

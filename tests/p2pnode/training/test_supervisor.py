@@ -1,6 +1,4 @@
-"""The training process as its parent sees it: real processes that are killed, crash, hang and talk
-too much.
-"""
+"""Supervision of real training processes that are killed, crash, hang or print too much."""
 
 from __future__ import annotations
 
@@ -82,7 +80,7 @@ NewTrainer = Callable[..., TrainingProcess]
 
 @pytest_asyncio.fixture
 async def new_trainer(tmp_path: Path) -> AsyncIterator[NewTrainer]:
-    """Makes trainers of the tasks above; at the end all are stopped and nothing is left of them."""
+    """Create trainers for the tasks above. On teardown, stop them and check for leftovers."""
     os.mkfifo(tmp_path / "fifo")
     trainers: list[TrainingProcess] = []
 
@@ -101,14 +99,14 @@ async def new_trainer(tmp_path: Path) -> AsyncIterator[NewTrainer]:
 
 
 def written(directory: Path, task: str) -> Path:
-    """The file of one of the tasks above."""
+    """Write one of the tasks above to a file."""
     path = directory / "user_task.py"
     path.write_text(TELL + TASKS[task])
     return path
 
 
 def exists(pid: int) -> bool:
-    """Whether there is such a process, a zombie too."""
+    """Return True if the process exists, even as a zombie."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -116,7 +114,7 @@ def exists(pid: int) -> bool:
     return True
 
 
-async def told(directory: Path) -> None:
+async def wait_for_step(directory: Path) -> None:
     """Wait until the child is in the middle of a training step."""
     async with asyncio.timeout(COME_S):
         await asyncio.to_thread((directory / "fifo").read_bytes)
@@ -151,14 +149,14 @@ async def test_a_killed_child_is_replaced_and_nothing_is_lost(
     trainer = new_trainer("slow")
     await trainer.start()
     training = asyncio.create_task(trainer.ask(Train(20)))
-    await told(tmp_path)
+    await wait_for_step(tmp_path)
     os.kill(pid_of(trainer), signal.SIGKILL)  # in the middle of a request
-    await told(tmp_path)  # the next child is at it
+    await wait_for_step(tmp_path)  # the next child has taken over
     first = await training
     assert first.steps == 20
     before = await trainer.ask(EvaluateModel())
     pid = pid_of(trainer)
-    os.kill(pid, signal.SIGKILL)  # at rest
+    os.kill(pid, signal.SIGKILL)  # while idle
     after = await trainer.ask(EvaluateModel())
     assert pid_of(trainer) != pid
     assert not exists(pid)
@@ -213,7 +211,7 @@ async def test_consecutive_crashes_raise_with_the_cause(
     caught.match(says)
     assert trainer.restarts == 1, "it gave up at the second crash"
     if task == "always_raises":
-        assert (await trainer.start()).digest == ready.digest  # still of use
+        assert (await trainer.start()).digest == ready.digest  # still usable
         assert (await trainer.ask(EvaluateModel())).samples == 1
 
 
@@ -229,14 +227,12 @@ async def test_frequent_nonconsecutive_crashes_are_reported(
             break
     assert trainer.trouble.endswith("RuntimeError: no luck today")
     assert "\n" not in trainer.trouble
-    assert caplog.text.count("Traceback") == 1, "and not with the same thirty lines each time"
+    assert caplog.text.count("Traceback") == 1, "the traceback is logged only once"
 
 
 @pytest.mark.long
 async def test_invalid_task_raises_a_one_line_error(tmp_path: Path) -> None:
-    """Of our own trainer, which loads it; which sentence is for what:
-    tests/p2pnode/tasks/test_loading.py.
-    """
+    """Uses the real trainer. tests/p2pnode/tasks/test_loading.py covers the individual errors."""
     (tmp_path / "user_task.py").write_text("def bad(shard):\n    return undefined_name\n")
     trainer = TrainingProcess(TrainerSettings(f"{tmp_path}/user_task.py:bad"), tmp_path / "blobs")
     with pytest.raises(
@@ -264,21 +260,21 @@ async def test_a_cancelled_caller_leaves_the_trainer_usable(
     trainer = new_trainer("slow")
     await trainer.start()
     training = asyncio.create_task(trainer.ask(Train(20)))
-    await told(tmp_path)
+    await wait_for_step(tmp_path)
     training.cancel()
     with pytest.raises(asyncio.CancelledError):
         await training
     assert (await trainer.ask(Train(2))).steps == 2
     await trainer.ask(SaveModel(tmp_path / "model.safetensors", {}))
     with safe_open(tmp_path / "model.safetensors", framework="pt") as stored:
-        assert stored.metadata()["steps"] == "22"  # what was begun was finished
+        assert stored.metadata()["steps"] == "22"  # the started work was finished
 
 
 async def test_stop_interrupts_a_long_step(new_trainer: NewTrainer, tmp_path: Path) -> None:
     trainer = new_trainer("endless")
     await trainer.start()
     training = asyncio.create_task(trainer.ask(Train(1)))
-    await told(tmp_path)
+    await wait_for_step(tmp_path)
     pid = pid_of(trainer)
     async with asyncio.timeout(COME_S):  # the step takes ten minutes
         await trainer.stop()
@@ -303,11 +299,11 @@ async def test_stop_while_starting(new_trainer: NewTrainer) -> None:
 async def test_the_end_of_the_socket_ends_the_child_in_a_long_step(
     new_trainer: NewTrainer, tmp_path: Path
 ) -> None:
-    """What tells the child where the system has no death signal of the parent."""
+    """This is how the child detects a dead parent on systems without a parent-death signal."""
     trainer = new_trainer("endless")
     await trainer.start()
     training = asyncio.create_task(trainer.ask(Train(1)))
-    await told(tmp_path)
+    await wait_for_step(tmp_path)
     child = trainer._child
     assert child is not None
     trainer._stopped = True  # else a new child takes over

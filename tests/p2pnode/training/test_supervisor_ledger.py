@@ -71,7 +71,7 @@ def entries(author: PeerId, first: int, count: int) -> EntryRange:
 
 @dataclass
 class Ledger:
-    """What the parent knows: all that must be in the sum of any child."""
+    """The parent's record of all entries that a child's sum must contain."""
 
     ledger_checkpoint: Digest | None = None
     spans: list[EntryRange] = field(default_factory=list)
@@ -152,8 +152,9 @@ async def test_kill_during_a_round_preserves_the_sum(
 async def test_compaction_is_repeated_after_a_kill(
     trainer: TrainingProcess, tmp_path: Path
 ) -> None:
-    """By then the parent knows of entries that the ledger checkpoint mustn't hold; and one that it
-    must was lost with the process.
+    """By then, the parent has entries that the ledger checkpoint must not include.
+
+    An entry that it must include was lost with the process.
     """
     vector = (PrefixHash(OTHER, 512, b"c" * 32),)
     tail = (entries(ME, 0, 3), entries(OTHER, 512, 188))
@@ -219,11 +220,9 @@ async def test_ledger_checkpoint_is_adopted_or_refused(
 async def test_unsent_entries_give_way_to_those_that_peers_hold(
     trainer: TrainingProcess, tmp_path: Path
 ) -> None:
-    """An old copy of a disk is put back: peers know steps of ours that were measured again
-    meanwhile.
-    """
+    """An old disk image is restored, and steps that peers already hold are computed again."""
     ledger = Ledger(None, [entries(ME, 0, 10)])
-    theirs = entries(ME, 10, 40)
+    held_by_peers = entries(ME, 10, 40)
     await trainer.start()
     await trainer.restore(ledger.history)
     again = await trainer.ask(TrainLocally(10, 5, log=ME))
@@ -231,9 +230,9 @@ async def test_unsent_entries_give_way_to_those_that_peers_hold(
     for idle in (False, True):
         if idle:
             await trainer.ask(EvaluateModel())
-        await trainer.ask(Apply((theirs,), (EntryRange(ME, 10, again.codes),)))
+        await trainer.ask(Apply((held_by_peers,), (EntryRange(ME, 10, again.codes),)))
         assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(ME, 0, 50))
-        # One that was born since then knows what the ledger says, and is asked for the same.
+        # A child started since then has the ledger's entries, and gets the same request.
         kill(trainer)
     assert trainer.restarts == 2
     # a long absence is caught up with in many requests, each small, so that neither a frame nor a

@@ -1,8 +1,7 @@
-"""What a node counts on, whoever trains: the contract of `messages.py`, over every program that is
-a trainer.
+"""The contract of `messages.py`, tested against every trainer program.
 
-Each is started as a node starts it. `custom_loop` shows that a loop which trains on by itself can
-be the other end too.
+Each program is started as a node starts it. `custom_loop` shows that an independently running
+training loop can act as a trainer too.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ Start = Callable[..., TrainingProcess]
 
 @pytest_asyncio.fixture(params=[*PROGRAMS, pytest.param("custom_loop", marks=pytest.mark.long)])
 async def new_trainer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Start]:
-    """Makes trainers, each with a directory of blobs of its own name."""
+    """Create trainers, each with a separate blob directory."""
     made: list[TrainingProcess] = []
 
     def make(name: str, resume: Path | None = None) -> TrainingProcess:
@@ -60,7 +59,7 @@ async def new_trainer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIt
 
 
 def blob(directory: Path, model: Ready | Trained | Merged) -> Path:
-    """The file of a model that was handed over, which must be what the trainer says."""
+    """Return a published model's file, which must match the trainer's description."""
     path = directory / "blobs" / model.digest.hex()
     data = path.read_bytes()
     tree = Tree.of(data)
@@ -90,7 +89,7 @@ async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(
     assert (await first.ask(EvaluateModel())).test_loss < before.test_loss
 
     here = tmp_path / "two" / "blobs"
-    # A loop of somebody's own goes on meanwhile: on a busy machine a model may be too old to be
+    # A custom loop keeps training meanwhile, so on a busy machine a model may be too old to be
     # merged.
     for _ in range(10):
         path = blob(tmp_path / "one", trained)
@@ -108,18 +107,20 @@ async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(
         trained = await first.ask(Train(50))
     assert (merged.kept, merged.used) == (True, (trained.digest,))
     assert [digest for digest, reason in merged.faults if reason] == [b"s" * 32], (
-        "what is missing is nobody's fault"
+        "a missing model is not a peer's fault"
     )
     blob(tmp_path / "two", merged)
     assert (await second.ask(EvaluateModel())).test_loss < before.test_loss
 
     second.interrupt()
     async with asyncio.timeout(COME_S):
-        assert 0 < (await second.ask(Train(10**9))).steps < 10**9, "somebody waits for the model"
+        assert 0 < (await second.ask(Train(10**9))).steps < 10**9, (
+            "a waiting request interrupts the round"
+        )
 
 
 @pytest.mark.long
-async def test_what_was_learned_outlives_the_process(new_trainer: Start, tmp_path: Path) -> None:
+async def test_progress_survives_the_process(new_trainer: Start, tmp_path: Path) -> None:
     trainer = new_trainer("one")
     saved = tmp_path / "model.safetensors"
     trained = await trainer.ask(Train(30))
@@ -144,7 +145,7 @@ async def test_what_was_learned_outlives_the_process(new_trainer: Start, tmp_pat
     for request, code in failures.items():
         with raises(code):
             await trainer.ask(request(tmp_path / "nowhere" / "file", {}))
-    assert trainer.restarts == 1, "that is no crash"
+    assert trainer.restarts == 1, "that is not a crash"
 
     again = new_trainer("again", resume=tmp_path / "checkpoint")
     assert (await again.start()).steps == trained.steps

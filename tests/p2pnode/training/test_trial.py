@@ -1,4 +1,4 @@
-"""A task is tried before a node relies on it, and is as it was afterwards."""
+"""A task gets a trial run before a node relies on it, and is unchanged afterward."""
 
 from __future__ import annotations
 
@@ -27,8 +27,9 @@ CPU = torch.device("cpu")
 
 
 class Odd(nn.Module):
-    """A classifier with dropout, a norm, and buffers that change: one learned, one as large as the
-    batch.
+    """A classifier with dropout, normalization and two changing buffers.
+
+    One buffer is learned, and the other has the size of the batch.
     """
 
     codebook: Tensor
@@ -86,7 +87,7 @@ def test_trial_leaves_model_and_generators_unchanged() -> None:
 
 
 def test_buffers_that_training_changes_are_learned() -> None:
-    """Not those of norms, nor one whose form depends on the batch."""
+    """This excludes normalization buffers, and buffers whose shape depends on the batch."""
     assert tried(task()).learned == {"codebook"}
 
 
@@ -104,8 +105,8 @@ def test_the_perplexity_of_a_model_that_diverged_is_infinite() -> None:
     )
 
 
-def test_an_optimizer_that_leaves_out_torchs_init_is_taken() -> None:
-    """As many of people's own do: it has no hooks."""
+def test_accepts_an_optimizer_that_skips_torchs_init() -> None:
+    """Many custom optimizers do this, and therefore have no hooks."""
     assert tried(task(optimizer=Momentum)).loss > 0
 
 
@@ -123,7 +124,7 @@ def metric(outputs: Tensor, targets: Tensor) -> float:
 
 
 class Force(Odd):
-    """Its output is a gradient by its input, as in models of atoms."""
+    """Outputs a gradient with respect to its input, as atomistic models do."""
 
     def forward(self, inputs: Tensor) -> Tensor:
         place = inputs.requires_grad_()

@@ -1,6 +1,4 @@
-"""Comparing the shared model with a node's own, and choosing the best for a node, whatever its loss
-and metric are.
-"""
+"""Comparing the shared and local models, and choosing the best, with any loss and metric."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ from tests.support.tasks import make_task
 
 
 class Scaled:
-    """A loss that remembers what it was: a running mean of itself."""
+    """A stateful loss that keeps a running mean of itself."""
 
     def __init__(self) -> None:
         self.mean = torch.ones(())
@@ -52,7 +50,7 @@ def wrong(outputs: Tensor, targets: Tensor) -> Tensor:
 
 @contextmanager
 def being(model: nn.Module, bias: float) -> Iterator[None]:
-    """In here the model says the second class, or the first, to everything."""
+    """Make the model predict the same class, first or second, for every input."""
     last = [*model.parameters()][-1]
     before = last.detach().clone()
     with torch.no_grad():

@@ -32,31 +32,33 @@ FLIPS = int(os.environ.get("P2PNODE_BIT_FLIPS", "20"))
 def test_entry_order_does_not_change_the_model(
     tmp_path: Path,
 ) -> None:
-    """Each probes while it hears the other's entries late and in pieces."""
+    """Each node trains while it receives the other's entries late and in pieces."""
     nodes = [
         learner(tmp_path / str(i), author=AUTHORS[i][:32], shard_index=i, shard_count=2)
         for i in range(2)
     ]
     assert nodes[0].ready().schema_digest == nodes[1].ready().schema_digest
-    said: list[bytes] = [b"", b""]
+    published: list[bytes] = [b"", b""]
     for turn in range(6):
         for i, node in enumerate(nodes):
-            said[i] += node.train_locally(TrainLocally(len(said[i]), 3 + i)).codes
-            if turn % 2 == i:  # hears late
-                of(node).apply([EntryRange(AUTHORS[1 - i], 0, said[1 - i])], [])
+            published[i] += node.train_locally(TrainLocally(len(published[i]), 3 + i)).codes
+            if turn % 2 == i:  # receives late
+                of(node).apply([EntryRange(AUTHORS[1 - i], 0, published[1 - i])], [])
     for i, node in enumerate(nodes):
-        of(node).apply([EntryRange(AUTHORS[1 - i], 0, said[1 - i])], [])
-    assert [len(codes) for codes in said] == [18, 24]
+        of(node).apply([EntryRange(AUTHORS[1 - i], 0, published[1 - i])], [])
+    assert [len(codes) for codes in published] == [18, 24]
     assert of(nodes[0]).model.digest == of(nodes[1]).model.digest
     assert state(nodes[0]) == state(nodes[1])
     third = learner(tmp_path / "third", author=AUTHORS[2][:32])
-    of(third).apply([EntryRange(AUTHORS[1], 0, said[1]), EntryRange(AUTHORS[0], 0, said[0])], [])
+    of(third).apply(
+        [EntryRange(AUTHORS[1], 0, published[1]), EntryRange(AUTHORS[0], 0, published[0])], []
+    )
     assert state(third) == state(nodes[0])
 
 
 @pytest.mark.long
 def test_four_nodes_with_one_class_each_learn_all_classes(tmp_path: Path) -> None:
-    """Every shard has one class only, and still all get it right, by a byte a gradient."""
+    """Each shard has one class, yet all nodes learn all classes, with one byte per gradient."""
     nodes = [
         learner(tmp_path / str(i), author=AUTHORS[i][:32], shard_index=i, shard_count=4)
         for i in range(4)
@@ -131,8 +133,9 @@ def test_interrupt_ends_a_round(tmp_path: Path) -> None:
 def test_applying_many_entries_sends_heartbeats(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With a large model they take minutes, and a process that is silent for longer than a few
-    entries took is ended.
+    """With a large model this takes minutes.
+
+    Without heartbeats, the process would be killed after the time that a few entries took.
     """
     monkeypatch.setattr(p2pnode.training.watchdog, "BEAT_S", 0.0)
     words: list[float] = []
@@ -164,7 +167,7 @@ def test_ledger_checkpoint_plus_tail_equals_all_entries(tmp_path: Path) -> None:
     assert of(again).restore(made.digest, {}).ledger_checkpoint == made
     of(again).apply(TAIL, [])
     assert state(again) == before
-    # The same checkpoint by somebody else: the same bytes.
+    # The same checkpoint from another node has the same bytes.
     other = full(tmp_path / "other", author=AUTHORS[3][:32])
     assert of(other).compact(VECTOR[::-1], TAIL[::-1]) == made
 
@@ -256,7 +259,7 @@ def test_cache_saves_work_and_never_changes_the_sum(
     assert of(again).model.counts == (
         {prefix.log: prefix.count for prefix in VECTOR} if ledger_checkpoint else {}
     )
-    assert not path.exists(), "once others stand at those steps, it would look like ours"
+    assert not path.exists(), "once other entries occupy those steps, it would be mistaken for ours"
     assert of(again).restore(made, ends).warnings == ()
 
 
@@ -276,9 +279,9 @@ def test_adopting_deletes_the_cache(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_learning_needs_memory_for_one_sum() -> None:
-    """In sizes of the model, beyond the model: one for the sum (1.17 measured).
+    """Beyond the model itself, learning needs one model size for the sum (1.17 measured).
 
-    Directions in float, the control, take two.
+    The control case, with float directions, needs two.
     """
     command = [sys.executable, "-m", "tests.support.ledger_memory", "sums", "floats"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)

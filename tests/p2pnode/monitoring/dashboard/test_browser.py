@@ -48,9 +48,7 @@ async def page() -> AsyncIterator[Page]:
 
 
 async def read_everywhere(page: Page) -> None:
-    """On each screen: nothing sticks out, everything that can be used has a name, and the console
-    is silent.
-    """
+    """Check each screen for overflow, unnamed controls and console messages."""
     for width, height, dark in SCREENS:
         await page.look(width, height, dark=dark)
         await page.until(f"document.documentElement.clientWidth === {width}")
@@ -69,7 +67,7 @@ def brightness(color: str) -> int:
 
 
 async def test_shows_and_controls_a_running_demo(page: Page, tmp_path: Path) -> None:
-    # Else the demo itself pauses them, sooner or later.
+    # Otherwise, the demo eventually pauses them itself.
     endless = ("--seconds", "600", "--target-accuracy", "1")
     flags = ("--nodes", "2", *endless, "--dashboard", "127.0.0.1:0", "--keep", tmp_path)
     with running("demo", *flags) as demo:
@@ -115,7 +113,7 @@ async def test_shows_and_controls_a_running_demo(page: Page, tmp_path: Path) -> 
         ) as alone:
             await page.open("about:blank")
             page.errors.clear()
-            await page.open(alone.url)  # one node tells of all
+            await page.open(alone.url)  # one node reports on all
             await page.until("document.getElementById('graph')?.textContent.includes('node2')")
             assert page.errors == []
             await page.open("about:blank")

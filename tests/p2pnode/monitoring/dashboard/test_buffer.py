@@ -21,7 +21,7 @@ def test_client_gets_everything_then_only_new_items() -> None:
     assert first == {"about": {"kind": "nodes"}, "frames": [{"at": 1}], "rows": [{"n": 1}]}
     assert read(buffer, cursor) == (cursor, {})
     buffer.add_frame({"at": 1})
-    assert read(buffer, cursor) == (cursor, {}), "the same frame is no news"
+    assert read(buffer, cursor) == (cursor, {}), "an unchanged frame is not sent again"
     buffer.add_rows([{"n": 2, "unknown": None}])
     assert read(buffer, cursor)[1] == {"frames": [], "rows": [{"n": 2}]}
 
@@ -49,5 +49,5 @@ def test_downsamples_the_oldest_rows() -> None:
     kept = [row["n"] for row in read(buffer, 0)[1]["rows"]]
     assert len(kept) <= MAX_ROWS
     assert kept == sorted(kept)
-    assert kept[0] == 0, "a curve keeps its begin"
+    assert kept[0] == 0, "a curve keeps its start"
     assert kept[-1000:] == list(range(10 * MAX_ROWS - 1000, 10 * MAX_ROWS))

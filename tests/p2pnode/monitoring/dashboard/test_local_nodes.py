@@ -101,7 +101,7 @@ def test_newest_report_of_a_member_wins() -> None:
         Path(str(n)): status(f"12D3KooWNumber{n}", str(n), members=reported)
         for n, reported in enumerate(members)
     }
-    # Who has only met her.
+    # A member that has only met her.
     statuses = {Path("first"): status(ALICE, "alice", peer_list=[link(CAROL)])} | statuses
     assert [node["value"] for node in build_frame(statuses)["nodes"] if node["id"] == CAROL] == [
         0.5
@@ -178,7 +178,7 @@ async def test_polls_sockets_reads_histories_and_forwards_actions(
         news = json.loads(text)
         assert [node["name"] for node in news["frames"][0]["nodes"]] == ["alice", "bob"]
         assert [row["id"] for row in news["rows"] if row["event"] == "test"] == [ALICE, BOB]
-        assert len(news["rows"]) == 2 + MAX_INITIAL_EVENTS, "old merges are nobody's news"
+        assert len(news["rows"]) == 2 + MAX_INITIAL_EVENTS, "old merges are not reported as new"
         append(
             directories[1],
             [

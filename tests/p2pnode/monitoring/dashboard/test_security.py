@@ -54,7 +54,7 @@ def test_remote_clients_need_the_token_to_read() -> None:
 @pytest.mark.parametrize(
     "headers",
     [
-        {"Host": "evil.example:8642"},  # a name that its owner has led to this machine
+        {"Host": "evil.example:8642"},  # a DNS name that was pointed at this machine
         {"Host": ""},
         MINE | {"Origin": "http://evil.example"},
         MINE | {"Origin": "null"},

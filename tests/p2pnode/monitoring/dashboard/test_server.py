@@ -26,7 +26,7 @@ from tests.support.waiting import COME_S, until
 
 
 class Page:
-    """A page that is served, and what a client of it needs."""
+    """A served page, and what a client needs to reach it."""
 
     def __init__(
         self, replay: SimulationReplay, dashboard: DashboardServer, client: aiohttp.ClientSession
@@ -58,7 +58,7 @@ async def next_event(stream: aiohttp.StreamReader) -> Any:
 async def page(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Page]:
     monkeypatch.setattr(server, "REFRESH_INTERVAL_S", 0.02)
     replay = SimulationReplay({})
-    # Which keeps the newest frame alone, as that of running nodes does.
+    # It keeps only the newest frame, as for running nodes.
     replay.buffer = StreamBuffer({"title": "a run"})
     connector = aiohttp.TCPConnector(limit=0)
     async with (
@@ -141,7 +141,7 @@ async def test_invalid_requests_get_an_error_response(page: Page) -> None:
 
 
 async def test_slow_client_does_not_delay_others(page: Page) -> None:
-    """It takes nothing while 30 MB of frames pass, of which less than 1 MB waits for it."""
+    """The client reads nothing while 30 MB of frames pass. Less than 1 MB is queued for it."""
     reader, writer = await asyncio.open_connection(page.host, page.port, limit=1 << 10)
     writer.write(f"GET /stream HTTP/1.1\r\nHost: {page.host}\r\n\r\n".encode())
     await reader.readline()

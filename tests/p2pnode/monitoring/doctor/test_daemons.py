@@ -52,9 +52,7 @@ Boxed = tuple[list[dict[str, str]], bool]
 
 @pytest.fixture(scope="module")
 def boxed(tmp_path_factory: pytest.TempPathFactory) -> Boxed:
-    """The findings in a namespace that has loopback and nothing else, and whether a packet filter
-    could be set up there.
-    """
+    """Return the findings in a loopback-only namespace, and whether a packet filter was set up."""
     unshare = ["unshare", "--user", "--map-root-user", "--mount", "--net"]
     if (
         not shutil.which("unshare")
@@ -123,7 +121,7 @@ def test_reports_a_dropping_firewall(boxed: Boxed) -> None:
 
 @contextlib.contextmanager
 def daemon(directory: Path, *flags: str) -> Iterator[None]:
-    """A real one that takes part; its log is beside its directory."""
+    """Run a real daemon, with its log next to its directory."""
     log = directory.with_suffix(".log")
     with log.open("w") as file:
         process = subprocess.Popen(
@@ -146,7 +144,7 @@ def daemon(directory: Path, *flags: str) -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, str]]:
-    """The directory of one of two members of an invited swarm, connected, and the invitation."""
+    """The directory of one of two connected members of a private swarm, and the invitation."""
     base = tmp_path_factory.mktemp("pair")
     alice = base / "alice"
     bob = base / "bob"
@@ -173,7 +171,7 @@ def test_healthy_node_passes_and_keeps_its_link(pair: tuple[Path, str]) -> None:
         passed
     )
     status = ask(bob, {"do": "status"})
-    assert status["peers"] == 1, "and the link is left alone"
+    assert status["peers"] == 1, "the link is unaffected"
     (peer,) = status["peer_list"]
     assert peer["via"] == "direct"
     assert 0 < peer["round_trip_s"] < 1, "measured while the link is busy too"
@@ -187,9 +185,9 @@ def test_valid_invitation_passes_without_creating_files(
     done = command("doctor", pair[1], "--data-dir", tmp_path / "new", P2PNODE_MDNS="false")
     assert done.returncode == 0, done.stdout
     assert "same swarm, same protocol" in done.stdout
-    assert "✓" not in done.stdout, "plain where nobody watches"
+    assert "✓" not in done.stdout, "plain output without a terminal"
     assert pair[1][20:] not in done.stdout + done.stderr
-    assert not (tmp_path / "new").exists(), "nothing is made"
+    assert not (tmp_path / "new").exists(), "nothing is created"
 
 
 @pytest.mark.long

@@ -291,4 +291,4 @@ def test_formats_findings_with_and_without_unicode() -> None:
         doctor.finding_lines([*findings, ok("peer", "peer …abc")], fancy=False)
     ).isascii()
     assert document(findings)["ok"] is False
-    assert document(findings[:2])["ok"] is True, "what works less well is no failure"
+    assert document(findings[:2])["ok"] is True, "a warning is not a failure"

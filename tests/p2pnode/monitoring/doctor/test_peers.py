@@ -90,9 +90,7 @@ async def open_neighbors() -> AsyncIterator[dict[str, str]]:
 
 @pytest.fixture(scope="module")
 def seen(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Finding], dict[str, str], float]:
-    """One examination of all of them at once: the findings, who was where, and the seconds it
-    took.
-    """
+    """Examine all of them at once, and return the findings, addresses and elapsed seconds."""
 
     async def look() -> tuple[list[Finding], dict[str, str], float]:
         directory = directory_of(tmp_path_factory.mktemp("open"))
@@ -142,22 +140,22 @@ def test_identifies_each_kind_of_peer_or_server(
 
 
 def test_dials_concurrently(seen: tuple[list[Finding], dict[str, str], float]) -> None:
-    assert seen[2] < 20.0, "steps have 5 s each, and all walks go at once"
+    assert seen[2] < 20.0, "each step may take 5 s, and all dials run concurrently"
 
 
 async def test_sends_its_hello_despite_a_mismatch(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
-    heard = list[bytes]()
-    async with member(hello("meadow"), heard=heard) as address:
+    received = list[bytes]()
+    async with member(hello("meadow"), heard=received) as address:
         await examine(directory, config_of(directory), [address])
-    assert [decode(frame, LAPTOP) for frame in heard] == [Hello(swarm_digest(SWARM), SCHEMA, ())], (
-        "our hello, so its log names it"
-    )
+    assert [decode(frame, LAPTOP) for frame in received] == [
+        Hello(swarm_digest(SWARM), SCHEMA, ())
+    ], "we send our hello, so the peer can log the mismatch"
 
 
 def gate_of(ring: keyring.Keyring) -> Callable[[Identity], AdmissionCheck]:
     def made(identity: Identity) -> AdmissionCheck:
-        # Of no use but to the creator.
+        # Only the creator can use it.
         records = [(RecordKind.ADMISSION, sign_creator_admission(identity, ring.created))]
         return Access(identity, ring, Roster(ring.swarm_id, records))
 

@@ -1,6 +1,6 @@
-"""What every metric sink must do, whatever it writes to.
+"""The contract of every metric sink.
 
-Runs for each name in `SINKS`; what one needs and lacks skips it.
+Runs for each name in `SINKS`, and skips sinks whose dependencies are missing.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.support.waiting import until
 
 # Targets for tests, where the usual one may be taken; the others take theirs.
 FREE_PLACES = {"prometheus": "127.0.0.1:0"}
-# Before the first test of the model there are no losses.
+# There are no losses before the first evaluation.
 EARLY = {"steps": 0, "peers": 0, "bytes_sent": 12}
 LATER = {**EARLY, "steps": 20, "train_loss": 1.25, "test_accuracy": 0.5, "uptime_s": 3.5}
 
@@ -49,7 +49,7 @@ def test_sink_accepts_partial_measurements_and_reopens(
         sink = opened(name)
         sink.record(EARLY)
         sink.record(LATER)
-        sink.record(EARLY)  # a restarted training process has tested nothing yet
+        sink.record(EARLY)  # a restarted training process has no evaluation yet
         sink.close()
 
 

@@ -1,6 +1,4 @@
-"""The server of /metrics, asked over real sockets by clients that want something else than
-metrics.
-"""
+"""The /metrics server, tested over real sockets with malicious clients."""
 
 from __future__ import annotations
 
@@ -42,7 +40,7 @@ def serve(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Serve]:
 
 
 def ask(port: int, name: str = "127.0.0.1", accept: str = "*/*") -> tuple[int, str]:
-    """The status and the text of /metrics, asked for under `name`."""
+    """Request /metrics under the host `name`, and return the status and text."""
     client = http.client.HTTPConnection("127.0.0.1", port, timeout=COME_S)
     client.request("GET", "/metrics", headers={"Host": name, "Accept": accept})
     answer = client.getresponse()
@@ -109,7 +107,7 @@ HEAD = b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\n"
 def test_no_malformed_request_writes_to_the_log(
     serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Each wrote a traceback, 800 bytes for 50."""
+    """Regression test: each 50-byte request logged an 800-byte traceback."""
     port = serve("127.0.0.1")
     before = len(caplog.records)
     lines = (

@@ -1,6 +1,4 @@
-"""Measurements reach files and monitors, and no sink can harm a node: it may fail, hang or be
-wrong.
-"""
+"""Metrics reach files and monitors. A failing, hung or invalid sink cannot harm a node."""
 
 from __future__ import annotations
 
@@ -99,7 +97,7 @@ async def test_invalid_sink_setting_fails_the_start(
 
 
 class Moody:
-    """A sink that does what `mood` says."""
+    """A sink whose behavior is selected by `mood`."""
 
     mood: Callable[[Measurements], None]
 
@@ -156,7 +154,7 @@ async def test_failing_sink_is_reported_and_retried(
     await until(lambda: metrics.status()[0] == SinkStatus(sink="moody", recorded=1))
     running.cancel()
     await metrics.stop()
-    assert len(Kept.taken) == 4, "the other goes on"
+    assert len(Kept.taken) == 4, "the other sink continues"
 
 
 async def test_hung_sink_does_not_block_others(

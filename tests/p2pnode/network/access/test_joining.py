@@ -103,8 +103,8 @@ def admit(member: Access, peer: PeerId, invite: Invite, ticket: bytes) -> None:
 
 
 def take(access: Access, record: SignedRecord) -> None:
-    for signed, said in access.roster.add(RecordKind.ADMISSION, [record])[0]:
-        access.recorded(StoreRecord(RecordKind.ADMISSION, signed, said, by_us=False))
+    for signed, content in access.roster.add(RecordKind.ADMISSION, [record])[0]:
+        access.recorded(StoreRecord(RecordKind.ADMISSION, signed, content, by_us=False))
 
 
 def meet(dialer: Access, listener: Access) -> bool:
@@ -127,7 +127,7 @@ def test_new_node_creates_swarm_and_resumes_it(alice: Directory) -> None:
     again = alice.enter()
     assert again.keyring == access.keyring
     assert [*again.roster.members] == [alice.peer]
-    assert again.swarm == "greenhouse", "the name needn't be said again"
+    assert again.swarm == "greenhouse", "the name is remembered"
 
 
 def test_invitation_is_saved_until_node_is_admitted(alice: Directory, bob: Directory) -> None:
@@ -140,7 +140,7 @@ def test_invitation_is_saved_until_node_is_admitted(alice: Directory, bob: Direc
         (alice.address,),
     )
     bob.again()
-    assert bob.enter().status == AccessState.JOINING, "a restart tries on"
+    assert bob.enter().status == AccessState.JOINING, "a restart keeps trying to join"
     guest = bob.enter()
     assert meet(guest, host)
     bob.again()
@@ -193,8 +193,8 @@ def test_creator_may_switch_swarms_only_while_alone(
         bob.enter(join=[text], swarm="mine")
     assert bob.enter(join=[text]).swarm == "greenhouse"
     (bob.path / FILE).unlink()
-    mine = bob.enter(swarm="mine")
-    assert meet(carol.enter(join=[invite(mine, [bob.address])]), mine)
+    bobs_swarm = bob.enter(swarm="mine")
+    assert meet(carol.enter(join=[invite(bobs_swarm, [bob.address])]), bobs_swarm)
     with raises(ErrorCode.WRONG_SWARM, "data_dir"):
         bob.enter(join=[text])
 
@@ -431,7 +431,7 @@ def test_config_repr_and_errors_hide_invitation(alice: Directory, tmp_path: Path
         with pytest.raises(ConfigError) as caught:
             Config(**wrong)  # type: ignore[arg-type]
         assert text[20:60] not in str(caught.value)
-    assert text in render_config_file(config), "a file of one's own may hold it"
+    assert text in render_config_file(config), "the user's own file may contain it"
 
 
 def test_new_directory_is_private_and_key_file_is_json(alice: Directory, tmp_path: Path) -> None:

@@ -89,7 +89,7 @@ async def test_ban_reaches_all_members_including_absent_ones(
                 await eve.join(bob.addresses[0])
                 await asyncio.sleep(0.7)
                 assert eve_id not in peers(alice) | peers(bob)
-                assert keys(eve) == 1, "nobody told it the new key"
+                assert keys(eve) == 1, "it did not receive the new key"
                 await until(lambda: eve.status().access == AccessState.BANNED)
                 await until(lambda: keys(alice) == keys(bob) == 2)
             shutil.copytree(
@@ -104,12 +104,12 @@ async def test_ban_reaches_all_members_including_absent_ones(
                 await renamed.join(bob.addresses[0])
                 await asyncio.sleep(0.7)
                 assert not peers(renamed), "a new name with the old keys"
-                assert not peers(stale), "an invitation of before the ban"
+                assert not peers(stale), "an invitation from before the ban"
                 assert stale.status().access == AccessState.JOINING
                 refused = "the invitation has expired, is used up, or a ban"
                 await until(lambda: refused in caplog.text)
                 logged = [line for line in caplog.messages if refused in line]
-                assert len(logged) == 1, "once is enough"
+                assert len(logged) == 1, "logged only once"
                 with raises(ErrorCode.NOT_ADMITTED):
                     stale.admission.invite()
             async with make("carol") as carol:
@@ -149,7 +149,7 @@ async def test_single_use_invitation_admits_one_node(
                 )
                 assert not peers(carol)
                 assert carol.status().access == AccessState.JOINING
-            assert bob.admission.invitation is None, "it may invite nobody"
+            assert bob.admission.invitation is None, "it cannot invite peers"
 
 
 async def test_failed_task_load_keeps_previous_swarm(make: Make, tmp_path: Path) -> None:
@@ -228,7 +228,7 @@ async def test_offline_ban_spreads_after_restart(make: Make) -> None:
         await alice.stop()
         made = do_offline(alice.config, {"do": "ban", "peer": eve.peer_id})
         assert made == {"banned": [eve.peer_id], "at_rest": True}
-        assert eve.peer_id in peers(bob), "nobody could tell Bob yet"
+        assert eve.peer_id in peers(bob), "Bob has not received the ban yet"
         async with make("alice") as alice:
             await alice.join(bob.addresses[0])
             await until(

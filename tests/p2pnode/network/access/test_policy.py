@@ -94,14 +94,18 @@ def admit(member: Access, peer: PeerId, invite: Invite, ticket: bytes) -> None:
 def take(member: Access, kind: RecordKind, records: list[SignedRecord]) -> None:
     fresh, fault = member.roster.add(kind, records)
     assert fault is None
-    for record, said in fresh:
-        member.recorded(StoreRecord(kind, record, said, by_us=False))
+    for record, content in fresh:
+        member.recorded(StoreRecord(kind, record, content, by_us=False))
 
 
 def sync_roster(source: Access, *others: Access) -> None:
     """Copy the roster records of `source` to `others`."""
     for other, kind in itertools.product(others, MEMBERSHIP_DECODERS):
-        take(other, kind, [held.signed for held in source.roster.records_for(kind, other.peer).values()])
+        take(
+            other,
+            kind,
+            [held.signed for held in source.roster.records_for(kind, other.peer).values()],
+        )
 
 
 def ban(member: Access, peer: PeerId, *others: Access) -> bytes:
@@ -176,17 +180,17 @@ def test_invitation_admits_and_delivers_keys(clock: Clock) -> None:
         AccessState.JOINING,
         True,
     )
-    assert not meet(alice, bob), "who isn't let in yet lets nobody in"
+    assert not meet(alice, bob), "a node that is not admitted yet admits no peer"
     assert meet(bob, alice)
     assert bob.keyring.keys == alice.keyring.keys
     assert (bob.status, alice.is_alone) == (AccessState.INVITED, False)
     assert bob.unused_invitation is not None, (
-        "another may have to let it in, should Alice forget it"
+        "another member may have to admit it if Alice forgets it"
     )
     sync_roster(alice, bob)
     assert bob.keyring.invitation is bob.unused_invitation is None
     carol = invited(bob, clock)
-    assert meet(carol, alice), "any member takes the invitation of any other"
+    assert meet(carol, alice), "any member accepts any other member's invitation"
     assert meet(carol, bob)
     assert meet(bob, carol)
 
@@ -219,8 +223,8 @@ def test_used_up_invitation_is_refused(clock: Clock) -> None:
         assert not meet(invited(bob, clock), member)
     assert carol.status == AccessState.JOINING
     more = with_invitation(replace(invitation, uses=5), clock)
-    assert not meet(more, alice), "its maker has signed the number"
-    assert meet(bob, alice), "who is in stays in"
+    assert not meet(more, alice), "the inviter signed the number of uses"
+    assert meet(bob, alice), "an admitted member stays admitted"
     assert meet(invited(alice, clock), other)
 
 
@@ -251,7 +255,7 @@ def test_allowed_peer_joins_through_named_member_without_secret(clock: Clock) ->
     assert not meet(bob, alice)
     alice.allow(bob.peer)
     carol.allow(bob.peer)
-    assert not meet(bob, carol), "somebody it was not told of may be anybody"
+    assert not meet(bob, carol), "a peer that is not named could be an impostor"
     assert meet(bob, alice)
     assert bob.status == AccessState.INVITED
     assert alice.roster.members[bob.peer].invite.by == alice.peer
@@ -277,7 +281,7 @@ def test_other_swarm_and_malformed_credentials_are_refused(clock: Clock) -> None
     assert not meet(same_id, alice)
     assert not meet(alice, same_id)
     bob = invited(alice, clock)
-    assert not meet(bob, eve), "nobody who lacks the invitation's secret gives keys"
+    assert not meet(bob, eve), "keys are not accepted from a peer without the invitation's secret"
     impostor = make_access(eve.identity, same_id.keyring, clock, allowed=frozenset({bob.peer}))
     assert not meet(bob, impostor)
     assert bob.status == AccessState.JOINING
@@ -295,9 +299,9 @@ def test_other_swarm_and_malformed_credentials_are_refused(clock: Clock) -> None
 @given(st.binary(max_size=400), st.booleans())
 def test_arbitrary_bytes_never_raise_or_admit(data: bytes, versioned: bool) -> None:
     alice = creator(lambda: NOW)
-    said = b"\x01" * versioned + data
-    assert alice.verify(some_peer(), said) is None
-    assert alice.verify_reply(some_peer(), said) != ""
+    payload = b"\x01" * versioned + data
+    assert alice.verify(some_peer(), payload) is None
+    assert alice.verify_reply(some_peer(), payload) != ""
 
 
 def test_proof_cannot_be_replayed(clock: Clock) -> None:
@@ -307,12 +311,12 @@ def test_proof_cannot_be_replayed(clock: Clock) -> None:
     credentials = bob.credentials(alice.peer)
     answer = alice.verify(bob.peer, bob.credentials(alice.peer))
     assert answer is not None
-    assert alice.verify(mallory, credentials) is None, "overheard, and said by another"
+    assert alice.verify(mallory, credentials) is None, "replayed by an eavesdropper"
     assert alice.verify(bob.peer, bob.credentials(mallory)) is None, (
-        "said to another, and passed on"
+        "addressed to another peer, and forwarded"
     )
-    assert alice.verify(bob.peer, answer) is None, "an answer is no credentials"
-    assert alice.verify_reply(bob.peer, credentials) != "", "and a credentials no answer"
+    assert alice.verify(bob.peer, answer) is None, "a reply is not valid as credentials"
+    assert alice.verify_reply(bob.peer, credentials) != "", "credentials are not valid as a reply"
     carol = creator(clock)
     assert carol.verify(bob.peer, credentials) is None
 
@@ -343,10 +347,10 @@ def test_banned_peer_is_refused_under_any_identity(clock: Clock) -> None:
         assert not meet(member, eve)
         assert not meet(again, member)
         assert not meet(member, again)
-        assert not meet(invitation, member), "what it gave away before is void"
-        assert not meet(invited(eve, clock), member), "and it can make no more"
+        assert not meet(invitation, member), "its earlier invitations are void"
+        assert not meet(invited(eve, clock), member), "it cannot create new invitations"
     assert meet(alice, bob)
-    assert meet(invited(bob, clock), alice), "the others go on"
+    assert meet(invited(bob, clock), alice), "other members are unaffected"
 
 
 def test_returning_member_receives_new_key(clock: Clock) -> None:
@@ -363,7 +367,7 @@ def test_listener_with_old_keys_is_trusted_as_member(clock: Clock) -> None:
     ban(alice, eve.peer)
     keys = alice.keyring.keys
     assert meet(alice, bob)
-    assert alice.keyring.keys == keys, "it has nothing to teach"
+    assert alice.keyring.keys == keys, "it provides no new keys"
 
 
 def test_concurrent_bans_converge_to_same_keys(clock: Clock) -> None:
@@ -387,15 +391,17 @@ def test_local_allow_overrides_ban_without_sharing_keys(clock: Clock) -> None:
     secret = ban(alice, eve.peer, bob)
     records = len(bob.roster.records_for(RecordKind.ADMISSION, alice.peer))
     assert meet(eve, bob)
-    assert secret not in [key.encode() for key in eve.keyring.keys], "or it would walk in anywhere"
+    assert secret not in [key.encode() for key in eve.keyring.keys], (
+        "otherwise every member would admit it"
+    )
     assert len(bob.roster.records_for(RecordKind.ADMISSION, alice.peer)) == records, (
-        "it is no member for that"
+        "that does not make it a member"
     )
     assert not meet(eve, alice)
     alice.allow(eve.peer)
     assert meet(eve, alice)
     ban(alice, eve.peer)
-    assert not meet(eve, alice), "the later word counts"
+    assert not meet(eve, alice), "the later decision wins"
 
 
 def test_banned_peer_cannot_evict_keys(clock: Clock) -> None:
@@ -404,7 +410,7 @@ def test_banned_peer_cannot_evict_keys(clock: Clock) -> None:
     flood = tuple(Key(9 + n, bytes([n]) * 16) for n in range(KEYS_MAX))
     data = eve._message(eve.keyring, keyring.LISTENER, bob.peer, None, flood)
     bob.verify_reply(eve.peer, data)  # it has not received the ban
-    assert len(bob.keyring.keys) == 1, "so many at once are none"
+    assert len(bob.keyring.keys) == 1, "an oversized list of keys is ignored"
     assert meet(bob, alice)
     assert secret in [key.encode() for key in bob.keyring.keys]
     assert not meet(newcomer_with_keys_of(eve), bob)
@@ -499,11 +505,11 @@ def test_keys_from_banned_member_are_ignored(clock: Clock) -> None:
     ban(alice, bob.peer)
     keys = alice.keyring.keys
     for epoch in range(900, 900 + KEYS_MAX):
-        said = Ban(some_peer(), bob.peer, Key(epoch, bytes(16)).encode(), b"", b"")
+        ban_record = Ban(some_peer(), bob.peer, Key(epoch, bytes(16)).encode(), b"", b"")
         take(
             alice,
             RecordKind.BAN,
-            [sign_record(bob.identity, RecordKind.BAN, alice.keyring.swarm_id, said)],
+            [sign_record(bob.identity, RecordKind.BAN, alice.keyring.swarm_id, ban_record)],
         )
     assert alice.keyring.keys == keys
     assert meet(away, alice)
@@ -523,24 +529,24 @@ def test_allowed_peers_are_bounded(clock: Clock) -> None:
 def test_each_change_is_reported_once(clock: Clock) -> None:
     alice = creator(clock)
     bob = invited(alice, clock)
-    said: list[AccessChange] = []
-    bob.changed = said.append
+    changes: list[AccessChange] = []
+    bob.changed = changes.append
     invitation = bob.keyring.invitation
     for _ in range(3):
         assert meet(bob, alice)
     sync_roster(alice, bob, bob)
-    [first, *records, last] = said
+    [first, *records, last] = changes
     assert first == AccessChange(keyring=replace(bob.keyring, invitation=invitation))
     assert [change.record.content for change in records if change.record] == [
         *bob.roster.members.values()
     ]
-    assert last == AccessChange(keyring=bob.keyring), "the invitation is forgotten"
+    assert last == AccessChange(keyring=bob.keyring), "the invitation is discarded"
     stranger = some_peer()
     bob.allow(stranger)
     ban(bob, stranger)
     sync_roster(bob, alice)
     sync_roster(alice, bob)
-    allowed, disallowed, record, keys = said[len(records) + 2 :]
+    allowed, disallowed, record, keys = changes[len(records) + 2 :]
     assert (allowed, disallowed, keys) == (
         AccessChange(allowed=stranger),
         AccessChange(disallowed=stranger),

@@ -312,7 +312,7 @@ async def test_flood_of_services_is_bounded(
         async with on_air(2) as bob:
             await until(lambda: address(2) in alice.found and address(1) in bob.found)
         assert len(made[0]._known) > 10, "the junk did arrive"
-    assert slowest < 5.0, "nobody else in this loop had to wait long"
+    assert slowest < 5.0, "the event loop was never blocked for long"
 
 
 async def test_missing_txt_record_is_resolved_later(namespace: None) -> None:

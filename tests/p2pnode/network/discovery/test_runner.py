@@ -111,7 +111,7 @@ async def running(*sources: Poll | Push) -> AsyncIterator[Swarm]:
     task = asyncio.create_task(swarm.discovery.run())
     try:
         yield swarm
-        assert not task.done(), "discovery goes on for ever"
+        assert not task.done(), "discovery keeps running"
     finally:
         task.cancel()
         await asyncio.wait([task], timeout=COME_S)
@@ -137,7 +137,7 @@ async def test_failing_source_backs_off_and_recovers() -> None:
 
     async with running(Poll("moody", moody), given(A)) as swarm:
         await swarm.until(lambda: len(times) >= 6)
-        assert A in swarm.found, "the others go on"
+        assert A in swarm.found, "the other sources continue"
         assert swarm.row("moody").error == "OSError: the network is down"
         assert swarm.row("moody").last_success_s is None
         assert swarm.row("given").error is None
@@ -199,7 +199,7 @@ async def test_hanging_source_times_out(stubborn: bool) -> None:
         assert A in swarm.found
         if stubborn:
             await asyncio.sleep(0.3)
-            assert len(calls) == 1, "one that can't even be cancelled isn't started twice"
+            assert len(calls) == 1, "a source that cannot be canceled is not started twice"
             let_go.set()
         else:
             await swarm.until(lambda: len(calls) > 1)
@@ -260,12 +260,12 @@ async def test_source_that_ends_does_not_affect_others() -> None:
     async def listens_and_cancels(found: OnAddresses) -> None:
         raise asyncio.CancelledError
 
-    heard = (
+    push_sources = (
         Push("ends", listens_and_ends),
         Push("fails", listens_and_fails),
         Push("cancels", listens_and_cancels),
     )
-    async with running(Poll("suicidal", suicidal), *heard, given(A)) as swarm:
+    async with running(Poll("suicidal", suicidal), *push_sources, given(A)) as swarm:
         await swarm.until(lambda: {A, B} <= set(swarm.found))
         await swarm.until(
             lambda: all(swarm.row(name).error for name in ("suicidal", "ends", "fails", "cancels"))
@@ -291,7 +291,7 @@ async def test_pushed_addresses_are_repeated_when_peers_are_needed() -> None:
         speak.set()
         await swarm.until(lambda: swarm.found == [B])
         await asyncio.sleep(0.1)
-        assert swarm.found == [B], "once is enough for who has peers"
+        assert swarm.found == [B], "reported only once while the node has peers"
         swarm.needs_peers = True
         await swarm.until(lambda: len(swarm.found) > 1)
         assert set(swarm.found) == {B}
@@ -310,7 +310,7 @@ async def test_pushed_addresses_are_bounded_and_rate_limited() -> None:
         await asyncio.sleep(0.05)
         assert swarm.row("shouter").found <= PUSHED_MAX
         assert PUSHED_MAX <= len(set(swarm.found)) <= 2 * PUSHED_MAX + 20, (
-            "new names are told at a pace, not all at once"
+            "new addresses are rate limited"
         )
 
 

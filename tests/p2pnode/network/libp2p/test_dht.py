@@ -119,7 +119,7 @@ async def test_nodes_find_each_other_through_relay(nodes: Nodes) -> None:
     assert found_by(await alice.meet(KEY)) == {name(1), name(3)}, "a relay may be a member too"
     alice.dial(None, bob.addresses)
     await until(lambda: nodes.ups(2))
-    assert not any(isinstance(event, PeerUp) for event in nodes.events[1]), "to ask makes no link"
+    assert not any(isinstance(event, PeerUp) for event in nodes.events[1]), "a lookup opens no link"
 
 
 async def test_lookup_over_link_keeps_link_open(nodes: Nodes) -> None:
@@ -132,7 +132,7 @@ async def test_lookup_over_link_keeps_link_open(nodes: Nodes) -> None:
         await asyncio.sleep(0.1)  # within the rate limit for new streams
     assert not any(isinstance(event, PeerDown) for event in nodes.events[2])
     connections = inner(relay)._engine.host.get_network().get_connections(ID.from_base58(name(2)))
-    assert len(connections) <= 2, "the link's, and the one that keeps a place at the relay"
+    assert len(connections) <= 2, "one for the link, and one for the relay reservation"
 
 
 async def test_lookup_at_non_server_fails_and_keeps_link(nodes: Nodes) -> None:
@@ -159,7 +159,7 @@ async def test_restarted_relay_is_used_again(nodes: Nodes) -> None:
         await bob.meet(KEY)
     assert time.monotonic() - began < dht_client.LOOKUP_S_MAX
     await nodes.start(1, relay=True, listen=address.partition("/p2p/")[0])
-    assert await bob.meet(KEY) == (), "it has forgotten what it knew"
+    assert await bob.meet(KEY) == (), "it has lost its records"
     assert found_by(await alice.meet(KEY)) == {name(3)}
     assert found_by(await bob.meet(KEY)) == {name(2)}
 
@@ -394,7 +394,7 @@ async def test_malicious_clients_cannot_block_or_fill_server(nodes: Nodes, kind:
                 break
             except OSError:
                 await asyncio.sleep(0.2)
-    assert len(dht.providers._records) <= 1, "only the one who spoke for itself"
+    assert len(dht.providers._records) <= 1, "only the peer that announced itself"
     await until(lambda: dht._streams == 0)
 
 
@@ -403,7 +403,7 @@ def test_provider_records_are_bounded_and_expire() -> None:
     kept = Providers(limits, random.Random(1))
     for number in range(30):
         assert kept.add(b"k", ProviderRecord(peer(number), (ADDRESS,)), "a", 0.0), (
-            "a guest's own oldest makes room"
+            "the client's oldest record is evicted"
         )
     assert len(kept._records) == 10
     assert {record.peer for record in kept.get(b"k", 1.0)} == {
@@ -421,7 +421,7 @@ def test_provider_records_are_bounded_and_expire() -> None:
         )
     assert len(kept._records) == 50
     assert kept.add(b"k", ProviderRecord(peer(25), (ADDRESS,)), "a", 90.0), (
-        "who is there may say so again"
+        "a listed provider may renew its record"
     )
     assert len(kept.get(b"k", 120.0)) == 1
     assert kept.get(b"k", 200.0) == []

@@ -48,7 +48,7 @@ class Program:
     """A process in a network namespace that prints JSON lines on stdout."""
 
     def __init__(self, stack: ExitStack, place: Place, command: tuple[str, ...], log: Path) -> None:
-        self.said: list[dict[str, Any]] = []
+        self.output: list[dict[str, Any]] = []
         self._news = threading.Condition()
         with log.open("w") as errors:
             self.process = subprocess.Popen(
@@ -68,21 +68,21 @@ class Program:
         assert self.process.stdout is not None
         for line in self.process.stdout:
             with self._news:
-                self.said.append(json.loads(line))
+                self.output.append(json.loads(line))
                 self._news.notify_all()
 
-    def say(self, line: str) -> None:
+    def send(self, line: str) -> None:
         assert self.process.stdin is not None
         self.process.stdin.write(line + "\n")
         self.process.stdin.flush()
 
-    def hear(
+    def expect(
         self, fits: Callable[[dict[str, Any]], bool], seconds: float = COME_S
     ) -> dict[str, Any]:
         """Return the first matching line of output."""
         with self._news:
-            assert self._news.wait_for(lambda: any(map(fits, self.said)), seconds), self.said
-            return next(filter(fits, self.said))
+            assert self._news.wait_for(lambda: any(map(fits, self.output)), seconds), self.output
+            return next(filter(fits, self.output))
 
     def _end(self) -> None:
         self.process.terminate()
@@ -139,8 +139,8 @@ class Town:
             *BUSY,
             *arguments,
         )
-        return Program(self._stack, place, command, self._directory / f"{name}.log").hear(
-            lambda said: "peer_id" in said
+        return Program(self._stack, place, command, self._directory / f"{name}.log").expect(
+            lambda record: "peer_id" in record
         )
 
     def status(self, name: str) -> dict[str, Any]:
@@ -156,7 +156,7 @@ def town(tmp_path: Path) -> Iterator[Town]:
 
 def ready(program: Program) -> list[str]:
     """Wait until the program is ready, and return its addresses."""
-    return list(program.hear(lambda said: said["event"] == "ready")["addresses"])
+    return list(program.expect(lambda record: record["event"] == "ready")["addresses"])
 
 
 def through(program: Program) -> str:
@@ -165,7 +165,7 @@ def through(program: Program) -> str:
 
 
 def ups_and_downs(program: Program) -> list[str]:
-    return [said["event"] for said in program.said if said["event"] in ("up", "down")]
+    return [record["event"] for record in program.output if record["event"] in ("up", "down")]
 
 
 def links(status: dict[str, Any]) -> list[str]:
@@ -182,7 +182,7 @@ def meet(
     public = town.daemon("relay", relay, "--relay", "--listen", at, "--set", "swarm=another")
     via = ("--via", public["addresses"][0], "--shard-count", "2", *more)
     first = town.daemon("first", alice, *via)
-    assert CIRCUIT in first["addresses"][0], "known at the start, so that the invitation says it"
+    assert CIRCUIT in first["addresses"][0], "known at startup, so that the invitation includes it"
     town.daemon("second", bob, *via, "--shard-index", "1", "--join", first["join"])
 
     def until(fits: Fits) -> None:
@@ -231,37 +231,39 @@ def test_symmetric_nat_stays_relayed(town: Town) -> None:
     alice = town.peer(1, town.lab.home(SYMMETRIC), LISTEN, *relays)
     bob = town.peer(2, town.lab.home(CONE), LISTEN, *relays)
     ready(alice)
-    alice.say(f"dial {through(bob)}")
-    up = alice.hear(lambda said: said["event"] == "up")
+    alice.send(f"dial {through(bob)}")
+    up = alice.expect(lambda record: record["event"] == "up")
     assert up["relayed"]
     time.sleep(1.0)  # for peers that want to punch a hole
-    alice.say(f"send {up['peer']} 8")
+    alice.send(f"send {up['peer']} 8")
 
     def all_came() -> bool:
-        bob.say("status")
+        bob.send("status")
         return any(
-            sum(said["frames"].values()) == 8 for said in bob.said if said["event"] == "status"
+            sum(record["frames"].values()) == 8
+            for record in bob.output
+            if record["event"] == "status"
         )
 
-    def all_said() -> bool:
-        alice.say("status")
-        said = [
-            (said["reachability"], said["mapping"])
-            for said in alice.said
-            if said["event"] == "status"
+    def mapping_is_reported() -> bool:
+        alice.send("status")
+        states = [
+            (record["reachability"], record["mapping"])
+            for record in alice.output
+            if record["event"] == "status"
         ]
-        return ("private", "differs") in said
+        return ("private", "differs") in states
 
     wait_for(all_came, "what was sent")
-    wait_for(all_said, "what relays say of our router")
+    wait_for(mapping_is_reported, "what relays say of our router")
     assert ups_and_downs(alice) == ["up"]
 
     open_ = town.peer(3, town.lab.public, f"/ip4/{PUBLIC}/tcp/4003", relays[0])
     assert not any(CIRCUIT in address for address in ready(open_)), "it is public"
-    open_.say(f"dial {through(alice)}")
-    open_.hear(lambda said: said["event"] == "up" and said["relayed"])
+    open_.send(f"dial {through(alice)}")
+    open_.expect(lambda record: record["event"] == "up" and record["relayed"])
     for each in (open_, alice):
-        each.hear(lambda said: said["event"] == "up" and not said["relayed"])
+        each.expect(lambda record: record["event"] == "up" and not record["relayed"])
     assert ups_and_downs(open_) == ["up", "down", "up"]
     assert ups_and_downs(alice) == ["up", "up", "down", "up"]
 
@@ -291,5 +293,5 @@ def test_simulated_router_maps_and_filters() -> None:
         assert back[16:20] == inside
         assert back[22:24] == (5555).to_bytes(2, "big")
         assert not router.inward(packet(relay, 4002, b"\x2d\x00\x01\x01", seen[0])), (
-            "nobody has written there"
+            "nothing was sent to that address"
         )

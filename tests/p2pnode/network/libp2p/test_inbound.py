@@ -82,7 +82,7 @@ def test_endpoints_format_as_multiaddrs() -> None:
 def test_address_limit_evicts_oldest_pending(clock: Clock) -> None:
     limiter = InboundLimiter(LIMITS, clock)
     first, second, third = (enter(limiter, "192.0.2.7", number) for number in range(3))
-    assert limiter.admit("192.0.2.7", 4) is None, "all are on their first second"
+    assert limiter.admit("192.0.2.7", 4) is None, "all are in their first second"
     clock.now += 1
     enter(limiter, "192.0.2.7", 5)
     assert first not in limiter._connections
@@ -90,7 +90,9 @@ def test_address_limit_evicts_oldest_pending(clock: Clock) -> None:
     limiter.mark_in_use(("192.0.2.7", 1))
     clock.now += 1
     enter(limiter, "192.0.2.7", 6)
-    assert third not in limiter._connections, "a link stays, the oldest guest goes"
+    assert third not in limiter._connections, (
+        "a link stays, and the oldest pending connection is evicted"
+    )
     assert second in limiter._connections
     assert len(limiter) == 3
 
@@ -107,7 +109,7 @@ def test_subnet_limit_spares_other_subnets(clock: Clock) -> None:
     for number in range(5):
         links.mark_in_use(enter(links, f"192.0.2.{number}").remote)
     clock.now += 1
-    assert links.admit("192.0.2.99", 1) is None, "links aren't turned out"
+    assert links.admit("192.0.2.99", 1) is None, "links are not evicted"
 
 
 def test_total_limit_evicts_from_busiest_subnet(clock: Clock) -> None:
@@ -133,7 +135,7 @@ def test_address_that_had_link_takes_precedence(
     strangers = [enter(limiter, f"203.0.{number}.1") for number in range(10)]
     assert limiter.admit("203.0.113.1", 1) is None, "a flood is no quicker than a handshake"
     again = enter(limiter, "198.51.100.1", 2)
-    assert strangers[0] not in limiter._connections, "but somebody we know need not wait"
+    assert strangers[0] not in limiter._connections, "but a known address need not wait"
     clock.now += 1
     for number in range(20, 29):
         enter(limiter, f"203.0.{number}.1")
@@ -159,7 +161,7 @@ def test_loopback_is_exempt_unless_capped(clock: Clock) -> None:
     limiter = InboundLimiter(LIMITS, clock)
     for number in range(10):
         enter(limiter, "127.0.0.1", number)
-    assert limiter.admit("127.0.0.1", 11) is None, "the cap of all guests does"
+    assert limiter.admit("127.0.0.1", 11) is None, "the total limit still applies"
     capped = InboundLimiter(replace(LIMITS, loopback_capped=True), clock)
     for number in range(3):
         enter(capped, "127.0.0.1", number)

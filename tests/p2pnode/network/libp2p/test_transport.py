@@ -221,7 +221,7 @@ async def test_second_process_with_same_identity_is_refused(
     await original.next(PeerDown)
     original.transport.dial(alice.peer, alice.transport.addresses)
     assert (await original.next(DialFailed)).reason == LinkFailure.IDENTITY_IN_USE
-    assert (await alice.next(IdentityShared)).peer == copy.peer, "so it can tell the copy"
+    assert (await alice.next(IdentityShared)).peer == copy.peer, "so it can detect the copy"
     assert not copy.all(PeerDown)
     await copy.transport.stop()
     await alice.next(PeerDown, 2)

@@ -1,4 +1,4 @@
-"""The patched Yamux enforces windows, measures pings correctly, and never blocks reads on writes."""
+"""The patched Yamux: enforced windows, correct ping times, and reads that writes never block."""
 
 from __future__ import annotations
 

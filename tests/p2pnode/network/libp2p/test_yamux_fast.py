@@ -224,7 +224,7 @@ def test_near_peer_has_small_window_and_few_grants() -> None:
             assert connection.muxed_conn.is_near
             assert muxed.target_recv_window <= NEAR_WINDOW_BYTES
             assert len(grants) <= 2 * len(DATA) / (256 * 1024) + 1, (
-                "the package grants at each read"
+                "py-libp2p sends a grant after each read"
             )
 
     run(test)
@@ -295,7 +295,7 @@ def test_flood_of_empty_frames_yields_to_other_tasks() -> None:
                 assert await take(stream, 32) == sha256(DATA).digest()
                 nursery.cancel_scope.cancel()
             assert len(late) > 20 * 20_000 / FRAMES_AT_ONCE / 4, (
-                "others had their turns among the frames"
+                "other tasks ran between the frames"
             )
 
     run(test)
