@@ -1,7 +1,8 @@
-"""`... --json | check_json.py demo|simulation`: whether the document on stdin says what the issue
-promises.
+"""Checks the JSON document on stdin: `... --json
 
-Used by `.ci/run` only. Prints one line when all is well, and fails with the document when it isn't.
+check_json.py demo|simulation`.
+
+Only `.ci/run` uses this. It prints one line on success, and fails with the document otherwise.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ SIMULATION_KEYS = {
 
 
 def check_demo(document: dict[str, Any]) -> str:
-    """Four processes that reached the target by exchanging, every figure measured."""
+    """Check that four processes reached the target together, and that all figures were measured."""
     nodes = document["nodes"]
     assert document["ok"] is True, document
     assert (
@@ -64,7 +65,7 @@ def check_demo(document: dict[str, Any]) -> str:
 
 
 def check_simulation(document: dict[str, Any]) -> str:
-    """A run with no check violated, and a curve."""
+    """Check that the run has a curve and no violations."""
     assert document.keys() >= SIMULATION_KEYS, sorted(SIMULATION_KEYS - document.keys())
     assert not document["violations"], document["violations"]
     assert document["series"], document

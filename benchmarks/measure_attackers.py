@@ -1,7 +1,8 @@
-"""What lying members do to learning by scalars, and what `byzantine_max` leaves of it: real entries
-and ledgers, no network.
+"""Measures the damage by attackers in `scalars` mode, and the effect of `byzantine_max`.
 
-    python benchmarks/measure_attackers.py digits --lies flipped largest constant \\
+Entries and ledgers are real, but there is no network.
+
+    python benchmarks/measure_attackers.py digits --lies flipped largest constant \
         --attackers 1 2 --byzantine_max 0 2 --seeds 3
 
 Sixteen members know unequal shares of a task's classes. In each round an honest one publishes
@@ -35,7 +36,7 @@ from p2pnode.tasks.task import Shard
 SCOPE = bytes(32)
 MEMBERS = 16
 HASTE = 10
-# From a gradient and the recipe's scale to what is said.
+# Maps a gradient and the recipe's scale to the published value.
 LIES: dict[str, Callable[[float, float], float]] = {
     "flipped": lambda gradient, scale: -gradient,
     "largest": lambda gradient, scale: math.copysign(scale, -gradient),
@@ -46,8 +47,9 @@ LIES: dict[str, Callable[[float, float], float]] = {
 def learn(
     name: str, lie: str, attackers: int, byzantine_max: int, seed: int, steps: int, probes: int
 ) -> tuple[float, float]:
-    """The accuracy after `steps` gradients of each honest member, and an attacker's entries that
-    count for each of an honest one.
+    """Return the accuracy after `steps` gradients per honest member, and the attackers' weight.
+
+    The weight is the number of an attacker's entries that count, per entry of an honest member.
     """
     keys = [Identity(sha256(b"%d %d" % (seed, index)).digest()) for index in range(MEMBERS)]
     task = make(name, Shard(0, MEMBERS, seed, 0.3), seed)
@@ -65,7 +67,7 @@ def learn(
     ]
 
     def measured(index: int, first: int, count: int) -> bytes:
-        """So many entries of one member, at the shared model."""
+        """Return a member's entries, measured at the shared model."""
         common.log = log_id(keys[index].peer, 0)
         codes = b""
         for step in range(first, first + count):
@@ -81,7 +83,7 @@ def learn(
         return codes
 
     for _ in range(steps // probes):
-        said = []
+        published = []
         for index, key in enumerate(keys):
             log = log_id(key.peer, 0)
             have = ledger.counts().get(log, 0)
@@ -90,12 +92,12 @@ def learn(
                 probes * (HASTE if index >= MEMBERS - attackers else 1) if have == counted else 0
             )
             if count:
-                said.append(
+                published.append(
                     sign_batch(
                         key, SCOPE, have, count, recipe.rule.pack(measured(index, have, count))
                     )
                 )
-        for run in said:
+        for run in published:
             ledger.add(run, 0.0)
         common.add(*ledger.ranges_after(common.counts))
     common.materialize()
@@ -112,7 +114,6 @@ def learn(
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """What the module's text says."""
     asked = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

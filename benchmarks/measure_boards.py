@@ -1,13 +1,11 @@
-"""What a node asks of a small board: memory, and bytes written to its disk, by the size of the
-model.
+"""Measures a node's memory and disk writes on a small board, by model size.
 
     python benchmarks/measure_boards.py --seconds 185
 
-For each size two real daemons learn together over loopback, by sparse updates and with
-`limits = "edge"`, and the first one is looked at for a window of `--seconds`. Memory is that of the
-node and its training process at its most; a page that both have counts once (PSS). Writes are those
-that `status` shows (`bytes_written`). No checkpoint is made in the window, and one after it tells
-the size. Both together are what a day writes. Stops what it started.
+For each size, two real daemons learn over loopback in `sparse` mode with `limits = "edge"`, and the
+first is measured for `--seconds`. Memory is the peak of the node and its training process, with
+shared pages counted once (PSS). Writes are `bytes_written` from `status`. No checkpoint is made in
+that window; a later one gives the checkpoint size. Together they give the bytes written per day.
 """
 
 from __future__ import annotations
@@ -56,17 +54,17 @@ def _task(shard: Any, width: int) -> Any:
 
 
 def small(shard: Any) -> Any:
-    """13 kB."""
+    """Make a task with a 13 kB model."""
     return _task(shard, WIDTHS["small"])
 
 
 def medium(shard: Any) -> Any:
-    """1.1 MB."""
+    """Make a task with a 1.1 MB model."""
     return _task(shard, WIDTHS["medium"])
 
 
 def large(shard: Any) -> Any:
-    """10.7 MB."""
+    """Make a task with a 10.7 MB model."""
     return _task(shard, WIDTHS["large"])
 
 

@@ -1,11 +1,10 @@
-"""What a gradient costs on the wire: real daemons over libp2p on loopback, everything counted that
-crosses their sockets.
+"""Measures the bytes on the wire per gradient, with real daemons over libp2p on loopback.
 
     python benchmarks/measure_bytes.py --run-entries 256 16 --seconds 120
 
-For each size of runs, starts a swarm of its own, lets it find itself, and prints for a window of
-`--seconds`: bytes per gradient and link (the mean over nodes, the least, the most) and gradients a
-second of each node. The headers of TCP and IP are not in it. Stops what it started.
+For each batch size, starts a new swarm, waits until it is connected, and measures for `--seconds`.
+Prints bytes per gradient and link (mean, minimum and maximum over nodes) and gradients per second
+and node. All socket traffic is counted, but not TCP and IP headers.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ from p2pnode.cli.demo_nodes import DemoNode, stop
 from p2pnode.cli.demo_targets import SharedModelTarget
 from p2pnode.monitoring.status import LedgerProgress
 
-WARM_UP_S = 30.0  # from the first gradients until nobody greets anybody any more
+WARM_UP_S = 30.0  # from the first gradients until all greetings are done
 Figures = dict[str, Any]
 
 
 async def measure(
     batch_entries: int, nodes: int, seconds: float, pace_s: float, probes: int, directory: Path
 ) -> str:
-    """One swarm, from start to stop; a line of figures."""
+    """Run one swarm from start to stop, and return its figures."""
     plan = Plan(
         nodes, seconds, "digits", 0.3, 0, "scalars", SharedModelTarget("digits", 1.0, "scalars")
     )

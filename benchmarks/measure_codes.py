@@ -34,7 +34,7 @@ SWARM = bytes(16)
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """After `steps` of each node: mean over the test data, at the first node."""
+    """Mean test results of the first node, after `steps` steps per node."""
 
     steps: int
     loss: float
@@ -101,8 +101,9 @@ def learn(
     seed: int = 0,
     alpha: float = 0.3,
 ) -> tuple[list[Point], list[Node]]:
-    """`nodes` nodes learn task `name`, `steps` entries each: five points, from start to end, and
-    the nodes, all settled.
+    """Train `nodes` nodes on task `name`, for `steps` entries each.
+
+    Return five points from start to end, and the settled nodes.
     """
     crowd = [Node(name, index, nodes, seed, alpha, recipe) for index in range(nodes)]
     rounds = max(1, steps // probes)
@@ -123,7 +124,6 @@ def learn(
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """What the module's text says."""
     asked = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -1,5 +1,4 @@
-"""What `p2pnode.join` costs a training loop: time in `swarm.step`, and accuracy for merges that
-come late.
+"""Measures the cost of `p2pnode.join`: time in `swarm.step`, and accuracy with late merges.
 
     python benchmarks/measure_custom_loop.py times      # step time at 0.1 M and 25 M parameters
     python benchmarks/measure_custom_loop.py staleness  # accuracy when merges arrive late
@@ -109,7 +108,7 @@ def staleness() -> None:
 
 
 def _accuracy(late: int, seed: int) -> float:
-    """Of the merged models, the mean of all loops."""
+    """Return the mean accuracy of the loops' merged models."""
     random = torch.Generator().manual_seed(seed)
     merge = without_alignment(rule_named("Adaptive")).merge
     torch.manual_seed(seed)
@@ -181,7 +180,7 @@ class Loop:
         self.trainer.answer(Start(settings, directory))
 
     def does(self, request: Request[Result]) -> Result:
-        """Make steps until the trainer has answered."""
+        """Take steps until the trainer has replied."""
         answers: list[Result] = []
         work = threading.Thread(target=lambda: answers.append(self.trainer.answer(request)))
         work.start()
@@ -196,14 +195,14 @@ class Loop:
             self.optimizer.step()
             self.optimizer.zero_grad()
             self.loop.step(loss)
-            time.sleep(STEP_S)  # else it is far ahead before a merge has come in
+            time.sleep(STEP_S)  # otherwise the loop runs far ahead before a merge arrives
         return answers[0]
 
 
 def merges() -> None:
-    """Mean accuracy of what is merged last, and its standard error.
+    """Return the mean accuracy of the last merged models, and its standard error.
 
-    Weights begin alike, or each loop's are its own.
+    The loops start from either shared or separate initial weights.
     """
     torch.set_num_threads(1)
     for alike in (True, False):

@@ -1,12 +1,12 @@
-"""What real daemons learn of a task in a given time, and what it costs them in bytes: scalars,
-sparse updates, or models.
+"""Measures what real daemons learn in a given time, and the bytes that they send.
 
-    python benchmarks/measure_daemons.py examples/sentiment.py:make_task --mode scalars --seconds 600
+    python benchmarks/measure_daemons.py examples/sentiment.py:make_task --mode scalars \
+        --seconds 600
 
-Four daemons on this machine over loopback, even shards, one thread each. Prints now and then how
-many steps or entries there are and the nodes' mean test loss and accuracy; at the end a JSON
-document. But for models, learning is paused at the end and the nodes are given time to come to the
-same bits. `--kill` kills two of them at half the time, and starts them again.
+Runs four daemons over loopback, with even shards and one thread each. Periodically prints the
+number of steps or entries and the mean test loss and accuracy, and at the end a JSON document.
+Except in `models` mode, learning is then paused until the nodes' models are bit-identical.
+`--kill` kills and restarts two daemons halfway through.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from p2pnode.monitoring.client import ask_async
 from p2pnode.protocols.modes import LEARNING_MODES
 
 LOOK_S = 20.0
-SETTLE_S_MAX = 300.0  # and for the last test, on a machine that does other things as well
+SETTLE_S_MAX = 300.0  # includes the final evaluation, on a busy machine
 KEYS = (
     "name",
     "steps",
@@ -79,9 +79,7 @@ async def _pause(node: DemoNode) -> None:
 
 
 async def _start_again(node: DemoNode) -> None:
-    """Kill the daemon and its training process in the middle of what they do, and start them
-    again.
-    """
+    """Kill the daemon and its training process, and restart them."""
     kill_now([node])
     if node.ended is not None:
         await node.ended
@@ -145,7 +143,6 @@ async def _measure(given: argparse.Namespace, directory: Path) -> dict[str, Any]
 
 
 def main() -> None:
-    """What the module's text says."""
     asked = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -6,10 +6,10 @@ The argument is digits, small (0.1 million parameters) or large (25 million).
 
 Two daemons with default settings and one thread each learn together. After a warm-up, the CPU time
 of one training process is divided by its steps, and compared with that of a plain loop. Memory is
-the PSS of a daemon and its training process: the median and the largest of five looks a second. The
-plain loop runs twice at once, so that it shares libraries and caches as the nodes do. The accuracy
-is that of the shared model after these steps. Prints one JSON document. Further arguments go to
-`p2pnode run`.
+the PSS of a daemon and its training process: the median and the largest of five samples per second.
+The plain loop runs twice at once, so that it shares libraries and caches as the nodes do. The
+accuracy is that of the shared model after these steps. Prints one JSON document. Further arguments
+go to `p2pnode run`.
 """
 
 from __future__ import annotations
@@ -49,9 +49,7 @@ QUIET = (
 
 
 def large(shard: Shard) -> Task:
-    """Make Fashion-MNIST with a perceptron of 25 million parameters, SGD with momentum, and 2,000
-    test images.
-    """
+    """Make Fashion-MNIST with a 25-million-parameter perceptron, momentum and 2,000 test images."""
     import torch
     from torch import nn
 
@@ -63,14 +61,14 @@ def large(shard: Shard) -> Task:
     test = found.test_images[:2000].clone(), found.test_labels[:2000].clone()
     del found
     fashion_mnist_images.cache_clear()
-    mine = shard.split(train[1])
+    shard_indices = shard.split(train[1])
     model = nn.Sequential(
         nn.Linear(784, 4620), nn.ReLU(), nn.Linear(4620, 4620), nn.ReLU(), nn.Linear(4620, 10)
     )
     loss = nn.functional.cross_entropy
     return Task(
         model,
-        (train[0][mine], train[1][mine]),
+        (train[0][shard_indices], train[1][shard_indices]),
         test,
         loss,
         lambda values: torch.optim.SGD(values, 0.01, 0.9),
@@ -78,7 +76,7 @@ def large(shard: Shard) -> Task:
 
 
 def plain(name: str) -> None:
-    """Train as anybody would, until killed. Print steps and CPU seconds once a second."""
+    """Run a plain training loop until killed. Print steps and CPU seconds once per second."""
     import torch
 
     from p2pnode import Shard
@@ -88,14 +86,14 @@ def plain(name: str) -> None:
     task = make(TASKS[name], Shard(0, 2), 0)
     (inputs, targets) = task.train_data
     optimizer = task.optimizer(task.model.parameters())
-    said = 0.0
+    printed_at = 0.0
     for step in range(1, sys.maxsize):
         batch = torch.randint(len(inputs), (task.batch_size,))
         optimizer.zero_grad()
         task.loss(task.model(inputs[batch]), targets[batch]).backward()
         optimizer.step()
-        if time.monotonic() > said + 1:
-            said = time.monotonic()
+        if time.monotonic() > printed_at + 1:
+            printed_at = time.monotonic()
             print(step, time.process_time(), flush=True)
 
 

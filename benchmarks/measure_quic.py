@@ -1,5 +1,4 @@
-"""QUIC against TCP + Noise + Yamux, both stock libp2p 0.8.1: one stream between two processes over
-loopback.
+"""Compares QUIC with TCP + Noise + Yamux in stock libp2p 0.8.1, on one loopback stream.
 
 This measures py-libp2p, not p2pnode. `python benchmarks/measure_quic.py` prints throughput in MB/s
 and connection setup time, five times each.
@@ -59,10 +58,10 @@ async def serve(kind: str) -> None:
 
 
 async def send(kind: str, address: str) -> None:
-    """Connect and send; print the figures and end hard: the package takes long to stop."""
+    """Connect, send and print the figures. Exit abruptly, because libp2p is slow to stop."""
     import libp2p.network.swarm as swarm
 
-    vars(swarm)["_HAPPY_EYEBALLS_DELAY"] = 0.02  # it would be slept in full: 250 ms
+    vars(swarm)["_HAPPY_EYEBALLS_DELAY"] = 0.02  # otherwise the full 250 ms delay is slept
     host = make(kind)
     info = info_from_p2p_addr(Multiaddr(address))
     async with host.run(listen_addrs=[]):
@@ -82,7 +81,7 @@ async def send(kind: str, address: str) -> None:
 
 
 def main() -> None:
-    """Both, each with a server process and five senders."""
+    """Measure both transports, each with a server process and five senders."""
     for kind in SIZES:
         server = subprocess.Popen(
             [sys.executable, __file__, "serve", kind], stdout=subprocess.PIPE, text=True

@@ -1,11 +1,10 @@
-"""What a large model costs two nodes: shares of their time for local steps, for handing models
-over, and for merging.
+"""Measures how two nodes with a large model split their time: training, handover and merging.
 
     python benchmarks/measure_shares.py --width 5000 --seconds 300
 
 Two daemons on this machine over loopback, one thread each, learn from data of one kind with a
 perceptron of 784, WIDTH, WIDTH and 10 units: 0.3 million parameters with 256, 29 with 5,000, 98
-with 9,500. Prints what their history says of each stretch between two tests.
+with 9,500. Prints their history for each interval between two evaluations.
 """
 
 from __future__ import annotations
@@ -74,7 +73,6 @@ async def _measure(directory: Path, seconds: float) -> None:
 
 
 def main() -> None:
-    """What the module's text says."""
     asked = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

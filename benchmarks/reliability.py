@@ -36,18 +36,16 @@ KEPT = ROOT / "benchmarks" / "reliability.json"
 PAGE = ROOT / "docs" / "reliability.md"
 FIGURES_MAX = 4  # measured besides, in one row
 COUNTS = ("noticed", "refused", "no_effect", "forgotten", "altered", "errors")  # what adds up
-UNSHOWN = ("key", "failed", "of", "took_s", "life", "left")  # told otherwise
+UNSHOWN = ("key", "failed", "of", "took_s", "life", "left")  # shown elsewhere
 
 
 def upper_bound(tries: int) -> float:
-    """The failure rate that `tries` tries without a failure leave possible, with 95 %
-    confidence.
-    """
+    """Return the 95% upper bound on the failure rate after `tries` trials without a failure."""
     return 1.0 - math.exp(math.log(0.05) / tries)
 
 
 def percent(share: float) -> str:
-    """With two digits that say something: `2.95 %`, `0.030 %`."""
+    """Format with at least two significant digits: `2.95 %`, `0.030 %`."""
     value = 100 * share
     return (
         f"{value:.0f} %" if value >= 10 else f"{value:.2f} %" if value >= 0.1 else f"{value:.2g} %"
@@ -68,7 +66,7 @@ def machine() -> str:
 
 
 def commit() -> str:
-    """The commit that is tried, and whether the tree differs from it."""
+    """Return the tested commit, and whether the tree differs from it."""
 
     def git(*words: str) -> str:
         return subprocess.run(
@@ -87,11 +85,11 @@ _OWN = (PAGE.name, KEPT.name)
 
 
 def carry_out(run: Run, *, short: bool) -> tuple[dict[str, dict[str, Any]], bool]:
-    """What the command counted, by key, and whether it ended well."""
+    """Run a command. Return its counts by key, and whether it succeeded."""
     command = (short and run.short) or run.command
     extra = run.env_short if short else run.env
-    said = " ".join([*(f"{name}={value}" for name, value in extra.items()), command])
-    print(f"--- {run.name}: {said}", file=sys.stderr, flush=True)
+    command_line = " ".join([*(f"{name}={value}" for name, value in extra.items()), command])
+    print(f"--- {run.name}: {command_line}", file=sys.stderr, flush=True)
     words = shlex.split(command)
     words[:1] = [sys.executable] if words[0] == "python" else [sys.executable, "-m", words[0]]
     began = time.monotonic()
@@ -106,7 +104,7 @@ def carry_out(run: Run, *, short: bool) -> tuple[dict[str, dict[str, Any]], bool
             else []
         )
     about = {
-        "command": said,
+        "command": command_line,
         "commit": tried,
         "date": f"{datetime.now(UTC):%Y-%m-%d}",
         "machine": machine(),
@@ -120,13 +118,14 @@ def carry_out(run: Run, *, short: bool) -> tuple[dict[str, dict[str, Any]], bool
         file=sys.stderr,
         flush=True,
     )
-    # With nothing counted when this machine can't try it: the run says why.
+    # Nothing is counted if this machine cannot run the test; the run reports why.
     return found, done.returncode == 0
 
 
 def summed(lines: Iterable[Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Tallies of one key added up; of what was measured besides, counts added up, and all other
-    values that are no lists.
+    """Add up the tallies of one key.
+
+    Extra measurements are summed if they are counts, and otherwise collected unless they are lists.
     """
     found: dict[str, dict[str, Any]] = {}
     for line in lines:
@@ -143,13 +142,13 @@ def summed(lines: Iterable[Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
 
 
 def read() -> dict[str, dict[str, Any]]:
-    """What is kept."""
+    """Return the stored counts."""
     kept: dict[str, dict[str, Any]] = json.loads(KEPT.read_text("utf-8")) if KEPT.exists() else {}
     return kept
 
 
 def place(run: Run, key: str) -> str:
-    """Under which name a count is kept: some promises are tried by several runs."""
+    """Return the name under which a count is stored. Several runs may test the same promise."""
     return f"{run.name}: {key}"
 
 
@@ -157,7 +156,7 @@ def place(run: Run, key: str) -> str:
 
 
 def render(kept: Mapping[str, Mapping[str, Any]]) -> str:
-    """The page, from what is kept."""
+    """Render the page from the stored counts."""
     machines = list(dict.fromkeys(entry["machine"] for entry in kept.values()))
     promises = {place(run, row.key) for run in RUNS for row in run.rows if not row.control}
     failures = sum(entry["failed"] for key, entry in kept.items() if key in promises)
@@ -209,7 +208,7 @@ def _line(row: Row, entry: Mapping[str, Any] | None, number: int) -> str:
 
 
 def _short(values: Sequence[float | str]) -> str:
-    """One value, from the least to the greatest, or all of them when they are words."""
+    """Format values as a single value, a range, or a list of words."""
     if any(isinstance(value, str) for value in values):
         return ", ".join(map(str, values))
     low = min(map(float, values))
@@ -289,7 +288,7 @@ def main(arguments: Sequence[str]) -> int:
             and ended_well
             and not any(found[key]["failed"] for key in promises if key in found)
         )
-        kept = read()  # again: another of these commands may have written meanwhile
+        kept = read()  # reread, because another run may have written in the meantime
         kept |= {place(run, row.key): found[row.key] for row in run.rows if row.key in found}
         KEPT.write_text(json.dumps(kept, indent=1, sort_keys=True) + "\n", "utf-8")
         PAGE.write_text(render(read()), "utf-8")

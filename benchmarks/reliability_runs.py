@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One promise. `key`: as tests tally it.
+    """A promise, which tests tally under `key`.
 
-    `all_of_them`: the tries are every case there is, so their number bounds nothing. `control`: no
-    promise, but how it would be without what keeps one.
+    `all_of_them` means that the trials are exhaustive, so no statistical bound applies. `control`
+    marks a comparison run without the mechanism that keeps the promise.
     """
 
     key: str
@@ -26,7 +26,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One command and the rows that it fills. `short`: the same with less of it."""
+    """A command and the rows that it fills. `short` is its reduced form."""
 
     name: str
     command: str

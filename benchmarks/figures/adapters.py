@@ -1,5 +1,4 @@
-"""The table of adapters.md: held-out loss and bytes of three members who tune one LoRA adapter of
-distilgpt2.
+"""Builds the table in adapters.md: loss and bytes of three members tuning a distilgpt2 adapter.
 
 Needs transformers, peft and the film reviews `text/rt-polarity.*` in P2PNODE_DATA. Run from the
 repository's root:
@@ -48,7 +47,7 @@ MARKS = (50, 200, 1000)
 AVERAGE_STEPS = 10
 RATE = 2e-3
 VOCABULARY = 4096  # the most frequent tokens: only these are predicted
-# With the share that a member publishes.
+# Each has the fraction of values that a member publishes.
 WAYS = {"alone": 0, "models": 0, "1/64": 1 / 2, "1/4 half": 1 / 2, "1/4 third": 1 / 3}
 RESULTS = Path(__file__).with_suffix(".json")
 CACHE = Path(tempfile.gettempdir()) / "p2pnode-adapters.pt"
@@ -56,8 +55,9 @@ CACHE = Path(tempfile.gettempdir()) / "p2pnode-adapters.pt"
 
 @torch.no_grad()
 def prepare(base: Any) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the lower layers' outputs for all blocks of text, their targets (-100: a rare token),
-    and the vocabulary.
+    """Return the lower layers' outputs for all blocks, the targets, and the vocabulary.
+
+    A target of -100 marks a rare token.
     """
     files = sorted((Path(os.environ["P2PNODE_DATA"]) / "text").glob("rt-polarity.*"))
     lines = [line for file in files for line in file.read_text("latin-1").splitlines(keepends=True)]
@@ -97,7 +97,7 @@ class Member:
         self.batches = iter(batches)
 
     def loss(self, blocks: Tensor) -> Tensor:
-        """Return the mean loss of these blocks, in nats a token."""
+        """Return the mean loss of these blocks, in nats per token."""
         with torch.autocast("cpu", torch.bfloat16):
             logits = self.net(self.data[0][blocks])
         return nn.functional.cross_entropy(
@@ -105,7 +105,7 @@ class Member:
         )
 
     def learn(self, steps: int) -> None:
-        """Make so many steps."""
+        """Take a number of training steps."""
         for _ in range(steps):
             self.optimizer.zero_grad()
             self.loss(next(self.batches)).backward()
@@ -131,9 +131,7 @@ def upper_layers(base: Any, vocabulary: Tensor, seed: int) -> nn.Module:
 
 
 def by_models(members: list[Member], marks: list[int]) -> Iterator[tuple[float, int]]:
-    """Yield loss and bytes at each mark, of members who average their adapters; a value counts as a
-    byte.
-    """
+    """Yield loss and bytes at each mark when members average adapters, at one byte per value."""
     sent = 0
     for step in range(AVERAGE_STEPS, marks[-1] + 1, AVERAGE_STEPS):
         for member in members:

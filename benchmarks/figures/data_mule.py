@@ -40,7 +40,7 @@ COLORS = ("#999999", "#0072b2", "#56b4e9", "#d55e00")
 
 
 def villages() -> list[str]:
-    """Two villages, all of whose people reach each other all the time."""
+    """Return the contacts of two villages, each fully connected at all times."""
     return [
         f"0 {villager} {other} {SECONDS}"
         for village in VILLAGES
@@ -51,7 +51,7 @@ def villages() -> list[str]:
 
 
 def visits() -> list[str]:
-    """The carrier is in one village, on the road, in the other."""
+    """Return the contacts of a carrier who travels between the villages."""
     starts = range(0, SECONDS, VISIT_S + ROAD_S)
     return [
         f"{start} {CARRIER} {villager} {VISIT_S}"
@@ -100,9 +100,7 @@ def run(scenario: str, changes: list[str]) -> dict[str, Any]:
 
 
 def table(runs: dict[str, dict[str, Any]]) -> str:
-    """Accuracy at the end: the mean over the last quarter of the run, of all nodes and of the
-    worst.
-    """
+    """Tabulate mean and worst-node accuracy, averaged over the last quarter of the run."""
     rows = ["| | mean | worst node | MB | merges | violations |", "|---|---|---|---|---|---|"]
     for label, outcome in runs.items():
         last = [
@@ -149,7 +147,7 @@ def draw(runs: dict[str, dict[str, Any]], path: Path) -> None:
 
 
 def main() -> None:
-    """Run what isn't there yet, then draw."""
+    """Run the missing simulations, then plot."""
     if "--traces" in sys.argv[1:]:
         write_traces()
         return

@@ -1,5 +1,4 @@
-"""The table and figure of `disaster`: what a swarm loses with its best-linked nodes, with and
-without repair of the overlay.
+"""Table and figure for `disaster`: losing the best-linked nodes, with and without overlay repair.
 
 Run from the repository's root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (half a
 minute of one core for each of 48 runs; what is there already isn't run again):
@@ -29,11 +28,11 @@ KEPT = ("isolated", "components", "rejoined_s", "bytes", "nodes", "violations", 
 
 
 def run(seed: int, data: str, way: str, loss: float) -> dict[str, Any]:
-    """What one simulation came to, and its curve."""
+    """Return the result and the curve of one simulation."""
     changes = [f"seed={seed}", DATA[data], WAYS[way], f"loss_fraction={loss}"]
     flags = [part for change in changes for part in ("--set", change)]
     command = [sys.executable, "-m", "p2pnode", "simulate", "disaster", "--json", *flags]
-    # A violation is in the document.
+    # Violations are reported in the document.
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
     result: dict[str, Any] = json.loads(done.stdout)
     last = result["series"][-1]
@@ -84,7 +83,7 @@ def table(runs: dict[str, Any]) -> str:
 
 
 def draw(runs: dict[str, Any], path: Path) -> None:
-    """A panel for each kind of data: accuracy over rounds, without loss and with half of the nodes
+    """Plot accuracy over rounds for each kind of data, with all nodes and with half of them
     lost.
     """
     import matplotlib
@@ -121,23 +120,23 @@ def draw(runs: dict[str, Any], path: Path) -> None:
 
 
 def main() -> None:
-    """Run what isn't there yet, then draw."""
+    """Run the missing simulations, then plot."""
     flags = argparse.ArgumentParser()
     flags.add_argument("--seeds", type=int, default=3)
     flags.add_argument("--jobs", type=int, default=1)
     flags.add_argument("--draw", action="store_true")
-    told = flags.parse_args()
+    options = flags.parse_args()
     path = HERE / "disaster.json"
     runs: dict[str, Any] = json.loads(path.read_text("utf-8")) if path.exists() else {}
     wanted = [
         (s, data, way, loss)
-        for s in range(1, told.seeds + 1)
+        for s in range(1, options.seeds + 1)
         for loss in LOSSES
         for way in WAYS
         for data in DATA
     ]
-    missing = [case for case in wanted if key(*case) not in runs and not told.draw]
-    with ThreadPoolExecutor(told.jobs) as pool:
+    missing = [case for case in wanted if key(*case) not in runs and not options.draw]
+    with ThreadPoolExecutor(options.jobs) as pool:
         for done in as_completed(
             names := {pool.submit(run, *case): key(*case) for case in missing}
         ):

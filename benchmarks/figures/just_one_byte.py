@@ -1,5 +1,4 @@
-"""The figure of `just_one_byte`: accuracy over probes and over bytes, by scalars, by one machine
-alone, and by exchanging models.
+"""Figure for `just_one_byte`: accuracy over probes and bytes for scalars, models and one machine.
 
 Run from the repository's root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about
 a quarter of an hour on one core):
@@ -82,7 +81,7 @@ def draw(runs: dict[str, dict[str, Any]], path: Path) -> None:
 
 
 def main() -> None:
-    """Run what isn't there yet, then draw."""
+    """Run the missing simulations, then plot."""
     path = HERE / "just_one_byte.json"
     runs = {} if "--draw" not in sys.argv[1:] else json.loads(path.read_text("utf-8"))
     for label, changes in RUNS.items():

@@ -1,10 +1,9 @@
-"""Two parts of a swarm meet, in lockstep: every node takes a step, then all merge the models of
-that same step.
+"""Compares merge rules when a partition heals, with all nodes stepping and merging in lockstep.
 
-The setting of `partition_heal.toml` without a network, in which merge rules can be compared with
-nothing between them: two parts of five nodes, a start in each, 400 steps apart (each its own mean
-of five), then all ten merge with all. Run from the repository's root, with Fashion-MNIST in
-P2PNODE_DATA or an internet connection (20 s of one core a run, 48 runs):
+This is the setting of `partition_heal.toml` without a network. Two groups of five nodes, each with
+its own initial weights, average within the group for 400 steps. Then all ten merge with all. Run
+from the repository's root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (48 runs of
+20 CPU seconds each):
 
     python benchmarks/figures/lockstep.py [--seeds 0 1 2]
 
@@ -42,7 +41,7 @@ RULES = (  # and the local model's share in a merge
     ("DecDiff", 0.1),
     ("AlignedDecDiff", 0.1),
     ("Adaptive", 0.1),
-    ("none", 1.0),  # no merges any more
+    ("none", 1.0),  # no further merges
 )
 # Case → rule and share → seed → accuracies, before and after `LOOKS`.
 Curves = dict[str, dict[str, dict[str, list[float]]]]
@@ -52,7 +51,7 @@ class Lockstep:
     """All nodes of a scenario, a step at a time."""
 
     def __init__(self, scenario: Scenario) -> None:
-        """At their starts."""
+        """Start each node from its initial weights."""
         self._nodes = range(scenario.nodes)
         self._learners = Learners(scenario, World(scenario.seed), scenario.nodes)
         self.islands = [
@@ -62,9 +61,7 @@ class Lockstep:
         self.all_peers = [list(self._nodes) for _ in self._nodes]
 
     def step(self, rule: MergeRule | None, share: float, groups: Sequence[Sequence[int]]) -> None:
-        """Train all, then merge in each node the models of its group; its own counts for
-        `share`.
-        """
+        """Train all nodes, then merge within each group. The local model has weight `share`."""
         fleet = self._learners.fleet
         for node in self._nodes:
             fleet.enqueue(node, 1)
@@ -83,14 +80,14 @@ class Lockstep:
             )
 
     def models(self) -> list[State]:
-        """Copies of all."""
+        """Return copies of all models."""
         return [
             {name: value.clone() for name, value in self._learners.fleet.row(node).items()}
             for node in self._nodes
         ]
 
     def accuracy(self) -> float:
-        """On the test images, mean over nodes."""
+        """Return the mean test accuracy over nodes."""
         found = self._learners.accuracies([self._learners.fleet.row(node) for node in self._nodes])
         return round(sum(found) / len(found), 4)
 
@@ -131,7 +128,7 @@ def table(curves: Curves) -> str:
 
 
 def main() -> None:
-    """Run what isn't there yet, then print."""
+    """Do the missing runs, then print the table."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     given = parser.parse_args()
@@ -142,8 +139,8 @@ def main() -> None:
                 curves: Curves = json.loads(path.read_text("utf-8")) if path.is_file() else {}
                 if str(seed) not in curves.get(case, {}).get(f"{rule} {share:g}", {}):
                     found = curve(case, rule, share, seed)
-                    gc.collect()  # of a run's data, which are a gigabyte and refer to each other
-                    # Another may have written meanwhile.
+                    gc.collect()  # a run's data takes a gigabyte and has reference cycles
+                    # Another process may have written in the meantime.
                     curves = json.loads(path.read_text("utf-8")) if path.is_file() else {}
                     curves.setdefault(case, {}).setdefault(f"{rule} {share:g}", {})[str(seed)] = (
                         found

@@ -1,5 +1,4 @@
-"""The tables of members.md: what further members cost a node, and from which size another mode is
-cheaper than `sparse`.
+"""Builds the tables in members.md: the cost of more members, and when `sparse` is not cheapest.
 
 Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about ten minutes
 on one core):
@@ -115,7 +114,7 @@ def traffic(mode: str, members: int, start_s: int, end_s: int) -> Run:
         "other": sent[False],
         "steps": steps,
     }
-    # Of a node, in a second.
+    # Per node and second.
     return {key: round(value / members / (end_s - start_s), 5) for key, value in found.items()}
 
 
@@ -123,7 +122,7 @@ def traffic(mode: str, members: int, start_s: int, end_s: int) -> Run:
 
 
 def entry_of(code: SparseCode, seed: int = 0) -> bytes:
-    """Return an entry with random places and signs."""
+    """Return an entry with random indices and signs."""
     rng = np.random.default_rng(seed)
     shape = (code.blocks, code.kept)
     places = np.sort(
@@ -138,9 +137,7 @@ def entry_of(code: SparseCode, seed: int = 0) -> bytes:
 
 
 class Untrained:
-    """Stand-in for a node's model: it publishes one entry again and again, at the real pace, and
-    only counts the others.
-    """
+    """A fake model that republishes one entry at the real pace, and only counts other entries."""
 
     def __init__(self, code: SparseCode, entry: bytes, *_: object) -> None:
         self.code = code
@@ -169,9 +166,7 @@ class Untrained:
 
 
 def untrained(code: SparseCode, nodes: int, *changes: str) -> tuple[Simulation, list[LedgerMode]]:
-    """Return a swarm of real cores with entries of `code`, whose nodes have all started, and its
-    ledger modes.
-    """
+    """Return a started swarm of real cores with entries of `code`, and its ledger modes."""
     make = Learners.__init__
 
     def with_code(learners: Learners, *arguments: Any) -> None:
@@ -187,9 +182,9 @@ def untrained(code: SparseCode, nodes: int, *changes: str) -> tuple[Simulation, 
 
 
 def add_guests(simulation: Simulation, code: SparseCode, guests: int, round_s: float) -> None:
-    """Add authors without a core: once in a round a node gets their entry, as if pushed by a peer.
+    """Add authors without a core. Once per round, a node gets their entry as if from a peer.
 
-    For a model of one slice.
+    The model must have a single slice.
     """
     world = simulation.world
     checks = simulation.checks
@@ -274,9 +269,7 @@ def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -
 
 
 def limits(members: int) -> Run:
-    """Count the entries of each minute in a swarm whose limits on frontiers and ledger bytes are
-    1/32 of the defaults.
-    """
+    """Count entries per minute, with version vector and ledger limits at 1/32 of the defaults."""
     small = (
         "stable_vector_contributors_max=10",
         "stable_vector_positions_max=4",
@@ -294,9 +287,7 @@ def limits(members: int) -> Run:
 
 
 def adding(parameters: int, members: int) -> Run:
-    """Time a real model that adds a round of entries of each member, the check of their signatures,
-    and a round of its own.
-    """
+    """Time a real model: applying a round of all entries, verifying them, and one local round."""
     key = Identity(bytes(32))
     model = SparseModel(torch.nn.Linear(parameters // 1000, 1000, bias=False), log_id(key.peer, 0))
     code = model.code
@@ -380,8 +371,9 @@ def per_entry(runs: dict[str, Run], parameters: int, members: int) -> tuple[floa
 
 
 def per_step(runs: dict[str, Run], parameters: int, members: int) -> tuple[float, float]:
-    """Return bytes sent for a local step with models and with modest: a byte a parameter, and
-    linear in the members.
+    """Return bytes sent per local step in `models` and `modest` mode.
+
+    This assumes one byte per parameter, and linear growth with the number of members.
     """
     models, few, many = (
         (runs[name]["models"] * parameters + runs[name]["other"]) / runs[name]["steps"]
@@ -406,7 +398,7 @@ def cost_row(runs: dict[str, Run], parameters: int, members: int) -> str:
 
 
 def to_good(runs: dict[str, Run], mode: str, members: int) -> str:
-    """Return MB a node and seconds until the accuracy is `GOOD`, with standard errors."""
+    """Return MB per node and seconds until the accuracy is `GOOD`, with standard errors."""
     series = [
         runs[f"learning {mode} {members} {seed + 1}"]["series"]
         for seed in range(SEEDS.get((mode, members), 0))
@@ -426,7 +418,7 @@ def to_good(runs: dict[str, Run], mode: str, members: int) -> str:
 
 
 def main(again: Sequence[str]) -> None:
-    """Run what isn't there yet or begins with one of `again`, and print the rows of all tables."""
+    """Do the runs that are missing or match a prefix in `again`, and print all tables."""
     runs: dict[str, Run] = json.loads(PATH.read_text("utf-8")) if PATH.exists() else {}
     for name in (name for name in NAMES if name not in runs or name.startswith(tuple(again))):
         (kind, *arguments) = name.split()

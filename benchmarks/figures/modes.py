@@ -1,5 +1,4 @@
-"""The table of all modes in ALGORITHM.md: what each comes to in the same time, for which bytes and
-work.
+"""Builds the table of modes in ALGORITHM.md: accuracy, bytes and work in equal time.
 
 Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about two minutes
 on one core):
@@ -36,7 +35,7 @@ MODES = {
     "sparse": ("byzantine_max=2",),
     "scalars": ("byzantine_max=2",),
 }
-GOOD = 0.75  # test accuracy whose time is told
+GOOD = 0.75  # the table shows the time to reach this test accuracy
 Run = dict[str, Any]
 
 
@@ -72,7 +71,7 @@ def row(task: str, mode: str, found: Run) -> str:
 
 
 def main() -> None:
-    """Run what isn't there yet, and print all."""
+    """Run the missing simulations, and print the table."""
     path = HERE / "modes.json"
     runs: dict[str, Run] = json.loads(path.read_text("utf-8")) if path.exists() else {}
     for name in (f"{task} {mode}" for task in TASKS for mode in MODES):

@@ -1,5 +1,4 @@
-"""The figure of `night`: nodes that are on for 30 % of the time, beside the same swarm that never
-sleeps.
+"""Figure for `night`: nodes that are online 30% of the time, compared with always-on nodes.
 
 Run from the repository's root (a minute or two of one core a run):
 
@@ -34,12 +33,13 @@ KEPT = (
 
 
 def run(seed: int, share: float) -> dict[str, Any]:
-    """What one simulation came to, and its curve: second, mean, worst and best accuracy of those
-    who are on, steps of each.
+    """Return the result and the curve of one simulation.
+
+    A point has the time, the mean, worst and best accuracy of online nodes, and the steps per node.
     """
     flags = [part for change in (f"seed={seed}", f"on_share={share}") for part in ("--set", change)]
     command = [sys.executable, "-m", "p2pnode", "simulate", "night", "--json", *flags]
-    # A violation is in the document.
+    # Violations are reported in the document.
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
     result: dict[str, Any] = json.loads(done.stdout)
     names = ("t", "accuracy_mean", "accuracy_min", "accuracy_max", "steps")
@@ -80,14 +80,14 @@ def draw(runs: dict[str, Any], path: Path) -> None:
 
 
 def main() -> None:
-    """Run what isn't there yet, then draw."""
+    """Run the missing simulations, then plot."""
     flags = argparse.ArgumentParser()
     flags.add_argument("--seeds", type=int, default=3)
     flags.add_argument("--draw", action="store_true")
-    told = flags.parse_args()
+    options = flags.parse_args()
     path = HERE / "night.json"
     runs: dict[str, Any] = json.loads(path.read_text("utf-8")) if path.exists() else {}
-    for seed in range(1, told.seeds + 1) if not told.draw else ():
+    for seed in range(1, options.seeds + 1) if not options.draw else ():
         for share in SHARES:
             if (name := f"on {share} seed {seed}") not in runs:
                 runs[name] = run(seed, share)

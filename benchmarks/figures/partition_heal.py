@@ -1,5 +1,6 @@
-"""The figure of `partition_heal`: two parts that learned apart meet, by merge rule, with all
-classes and with half of them each.
+"""Figure for `partition_heal`: accuracy by merge rule when two separately trained groups meet.
+
+The groups have either all classes or half of them each.
 
 Run from the repository's root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about
 a minute a run, 12 runs; for more rules, and no network between them, see lockstep.py):
@@ -53,8 +54,9 @@ def run(rule: str, disjoint: str, seed: int) -> dict[str, Any]:
 
 
 def figures(outcome: dict[str, Any]) -> tuple[float, float, float, float]:
-    """Accuracy just before they can meet, the worst within 60 steps after (it takes them about 20
-    to notice), 80 and 160 after.
+    """Return accuracy just before healing, the worst in the next 60 steps, and after 80 and 160.
+
+    The groups take about 20 steps to notice each other.
     """
     series = list(zip(outcome["t"], outcome["accuracy"], strict=True))
     after = {
@@ -87,7 +89,7 @@ def table(runs: Runs) -> str:
 
 
 def draw(runs: Runs, path: Path) -> None:
-    """A panel a case: accuracy over time around the meeting, mean over seeds."""
+    """Plot a panel per case: accuracy around the time of healing, averaged over seeds."""
     import matplotlib
 
     matplotlib.use("Agg")
@@ -122,7 +124,7 @@ def draw(runs: Runs, path: Path) -> None:
 
 
 def main() -> None:
-    """Run what isn't there yet, then draw."""
+    """Run the missing simulations, then plot."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--draw", action="store_true")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])

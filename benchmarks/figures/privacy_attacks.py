@@ -64,9 +64,7 @@ class Attack(Run):
 
 
 def by_entries(run: Attack, tasks: list[Task]) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield for each round the common parameters after it, and the change that each member's entry
-    stands for.
-    """
+    """Yield each round's shared parameters, and the change that each member's entry encodes."""
     swarm = Swarm([run.local_steps(task, index) for index, task in enumerate(tasks)])
     seen = swarm.sums[0]
     for entries in swarm.rounds(run.steps):
@@ -168,8 +166,9 @@ def class_scores(
 
 
 def classes(run: Attack) -> dict[str, float]:
-    """Return the accuracy, and each attack's AUC for the classes that a member has, after its first
-    update and after all.
+    """Return the accuracy, and each attack's AUC for inferring a member's classes.
+
+    The AUC is measured after the first update and after all updates.
     """
     tasks = run.tasks()
     found = {}
@@ -197,8 +196,9 @@ def classes(run: Attack) -> dict[str, float]:
 
 
 def images(run: Attack) -> dict[str, float]:
-    """Return the correlation of a rebuilt image with the nearest of the victim's, after five
-    entries and after all.
+    """Return the correlation of a reconstructed image with the victim's nearest image.
+
+    It is measured after five entries and after all entries.
 
     The image is the first singular vector of the summed changes of the first layer. `others`: for
     as many test images. `membership`: the AUC of the fall of the loss, for the victim's images
@@ -244,8 +244,7 @@ def images(run: Attack) -> dict[str, float]:
 
 
 def canaries(run: Attack) -> dict[str, float]:
-    """Return a lower bound of epsilon (95 % confidence), and an estimate that takes the weights for
-    Gaussian.
+    """Return a lower bound on epsilon (95% confidence), and an estimate for Gaussian weights.
 
     Each canary alone moves one weight, with a gradient of 100 times `clip`. A random half is
     trained on, and the attacker reads the weights. So each canary is an independent trial. Sources:

@@ -1,5 +1,6 @@
-"""The figure and the table of `sparse`: accuracy over bytes, by sparse updates, by models in two
-encodings, and by scalars.
+"""Figure and table for `sparse`: accuracy over bytes for sparse updates, models and scalars.
+
+Models are sent in two encodings.
 
 Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about half an hour
 on one core):
@@ -24,7 +25,7 @@ from typing import Any
 
 HERE = Path(__file__).parent
 SEEDS = (0, 1, 2)
-SCALARS = "scalars, one seed"  # they tell how far a byte a gradient gets in the same time
+SCALARS = "scalars, one seed"  # shows how far one byte per gradient gets in the same time
 RUNS = {
     "sparse updates": [],
     "models, int8": ["mode=models", "encoding=int8"],
@@ -60,7 +61,7 @@ def run(changes: list[str], seed: int) -> Run:
 
 
 def draw(runs: dict[str, list[Run]], path: Path) -> None:
-    """Mean accuracy of all nodes over the bytes that each has sent: a thin line a seed."""
+    """Plot mean accuracy over bytes sent per node, with a thin line per seed."""
     import matplotlib
 
     matplotlib.use("Agg")
@@ -111,7 +112,7 @@ def table(runs: dict[str, list[Run]]) -> str:
 
 
 def main() -> None:
-    """Run what isn't there yet, then draw."""
+    """Run the missing simulations, then plot."""
     path = HERE / "sparse.json"
     only_draw = "--draw" in sys.argv[1:]
     runs: dict[str, list[Run]] = (

@@ -1,5 +1,4 @@
-"""Held-out losses of friends who run `p2pnode tune`, together and alone, with similar and with
-different texts.
+"""Held-out losses of `p2pnode tune`, together and alone, with similar and different texts.
 
     python benchmarks/figures/tuning.py distilbert/distilgpt2 DIRECTORY_WITH_TEXTS 1 2 3
 

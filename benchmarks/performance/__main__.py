@@ -18,7 +18,7 @@ from p2pnode.cli.render import UNKNOWN, Document, ExitStatus, Screen, count, num
 PARAMS_MAX = 1_000_000_000  # 12 bytes each are needed
 # A minute a round, at 10^7 parameters, for the keystreams of `cryptography` alone.
 ENTRIES_MAX = 100_000
-# Of a simulation.
+# Applies to a simulation.
 FIGURES = ("nodes", "updates_per_s", "events_per_s", "peak_mib", "growth_mib", "accuracy")
 
 Seconds = Annotated[
@@ -111,8 +111,7 @@ def daemons(
     idle_s: IdleSeconds = 20,
     as_json: AsJson = False,
 ) -> None:
-    """Many daemons, while training rests: memory and idle CPU time of each, time until all know
-    all.
+    """Many idle daemons: memory and CPU time of each, and time until all know each other.
 
     Exit status 1 when they don't find each other, or an idle one takes above 1 % of a core.
     """
@@ -138,8 +137,7 @@ def scalars(
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Add entries of the ledger mode to a model on one core, beside regenerating torch.randn for
-    each.
+    """Apply ledger entries to a model on one core, compared with regenerating torch.randn.
 
     Exit status 1 when ours isn't ten times as fast, or two ways of ours differ in a bit.
     """
@@ -181,10 +179,10 @@ def simulate(
     ] = 1.0,
     as_json: AsJson = False,
 ) -> None:
-    """Simulate many nodes: updates and events a second, memory of each node; beside gossipy, where
-    gossipy-dfl is installed.
+    """Simulate many nodes: updates and events per second, and memory per node.
 
-    A perceptron on 100 nodes and logistic regression on 1,000, by the clock.
+    Runs a perceptron on 100 nodes and logistic regression on 1,000, in wall-clock time. Compares
+    with gossipy if gossipy-dfl is installed.
     """
     from benchmarks.performance.simulate import run
 

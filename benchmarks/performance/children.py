@@ -37,7 +37,7 @@ Document = dict[str, Any]  # one JSON object
 
 
 class BenchError(Exception):
-    """A measurement failed; the text is one sentence that says why."""
+    """A measurement failed. The message gives the reason in one sentence."""
 
 
 def progress(text: str) -> None:
@@ -47,7 +47,7 @@ def progress(text: str) -> None:
 
 @asynccontextmanager
 async def within(seconds: float, failure: str) -> AsyncIterator[None]:
-    """Give a block so many seconds. Raises BenchError, which begins with `failure`."""
+    """Limit a block's duration. Raises BenchError with a message that begins with `failure`."""
     try:
         async with asyncio.timeout(seconds):
             yield
@@ -56,7 +56,7 @@ async def within(seconds: float, failure: str) -> AsyncIterator[None]:
 
 
 def spread(name: str, speeds: Sequence[float]) -> Document:
-    """Return the median of the rounds' speeds under `name`, with the least and the most."""
+    """Return the median of the rounds' speeds under `name`, with the minimum and maximum."""
     return {
         name: _short(statistics.median(speeds)),
         "min": _short(min(speeds)),
@@ -64,9 +64,9 @@ def spread(name: str, speeds: Sequence[float]) -> Document:
     }
 
 
-def ratio(ours: Sequence[float], theirs: Sequence[float]) -> float:
+def ratio(ours: Sequence[float], reference: Sequence[float]) -> float:
     """Return the median of the rounds' ratios."""
-    return _short(statistics.median(map(truediv, ours, theirs)))
+    return _short(statistics.median(map(truediv, ours, reference)))
 
 
 def _short(figure: float) -> float:
@@ -80,7 +80,7 @@ def machine() -> Document:
 
 
 def bench_config(directory: Path, **more: Any) -> Config:
-    """Return the config of a measured node: on loopback, without tests and checkpoints."""
+    """Return the config of a measured node: on loopback, without evaluation or checkpoints."""
     return Config(
         swarm="bench",
         data_dir=directory,
@@ -136,7 +136,7 @@ class Child:
     async def ask(self, command: str, *args: Any, seconds: float = COMMAND_S_MAX) -> Any:
         """Have the child call its function `command`, and return the result. Raises BenchError."""
         assert self.process.stdin is not None
-        # If it has ended, `_answer` says why.
+        # If the child has exited, `_answer` reports why.
         self.process.stdin.write(json.dumps([command, *args]).encode() + b"\n")
         return await self._answer(seconds)
 
@@ -169,7 +169,7 @@ class Child:
 
 
 async def serve(address: Any, *commands: Callable[..., Awaitable[Any]]) -> None:
-    """Tell the parent our `address`, and call the `commands` that it names until stdin closes."""
+    """Send `address` to the parent, and run the `commands` that it requests until stdin closes."""
     by_name = {command.__name__: command for command in (cpu, *commands)}
     reader = asyncio.StreamReader(LINE_BYTES_MAX)
     await asyncio.get_running_loop().connect_read_pipe(

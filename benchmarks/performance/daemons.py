@@ -1,5 +1,4 @@
-"""`python -m benchmarks.performance daemons`: measures the cost of many idle daemons, each with its
-training process.
+"""Measures the cost of many idle daemons, each with its training process.
 
 Daemons are started, watched and stopped by the demo's code.
 """
@@ -29,10 +28,9 @@ SETTLE_S_MAX = 60.0
 
 
 async def measure(count: int, seconds: float, idle_s: float) -> Document:
-    """Start `count` daemons, wait at most `seconds` until they know each other, let them calm down,
-    and measure them idle.
+    """Start `count` daemons, wait for them to meet and settle, and measure them idle.
 
-    Raises BenchError, ConfigError.
+    They get at most `seconds` to meet. Raises BenchError or ConfigError.
     """
     calm_s = CALM_S_PER_NODE * count
     with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as directory:

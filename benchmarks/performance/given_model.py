@@ -34,8 +34,9 @@ from p2pnode.training.trainer import LedgerContents
 
 
 class RandomModelTrainer:
-    """A `Trainer` that trains nothing: `Train` ends when it is interrupted, with the model that
-    `make` has written.
+    """A `Trainer` that trains nothing.
+
+    `Train` ends when it is interrupted, and returns the model that `make` has written.
     """
 
     restarts = 0
@@ -67,9 +68,7 @@ class RandomModelTrainer:
         )
 
     async def make(self, damage: bool = False) -> str:
-        """Write the next model into the blob directory, and return its digest; if `damage`, a byte
-        doesn't match that.
-        """
+        """Write the next model blob and return its digest. `damage` corrupts a byte."""
         self._made += 1
         self._data[:8] = self._made.to_bytes(8, "big")  # so that no two models are equal
         hashes = (leaf(memoryview(self._data)[:CHUNK_BYTES]), *self._leaves[1:])

@@ -1,5 +1,4 @@
-"""Runs many real nodes in one process, to measure the cost of each and the time until all know each
-other.
+"""Runs many real nodes in one process, to measure their cost and the time until all have met.
 
 Each node is complete (core, driver, SQLite, blob store and libp2p host), except that its model is
 random bytes. All nodes join through the first one.
@@ -37,8 +36,7 @@ from p2pnode.node.node import Node
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 
 MODEL_BYTES = 4096
-# A thread that comes back from a socket waits so long for the interpreter, and there are hundreds
-# of threads.
+# How long a thread returning from a socket call waits for the GIL. There are hundreds of threads.
 SWITCH_S = 0.0002
 
 # A node's id, those of its active peers, and the number of peers that it has ever known.
@@ -88,9 +86,7 @@ async def main() -> None:
         return seen
 
     def counts() -> Document:
-        """Return the sums over all nodes; bytes are those on the wire, with the overhead of Noise,
-        Yamux and identify.
-        """
+        """Return totals over all nodes. Bytes include the overhead of Noise, Yamux and identify."""
         return {
             "cpu": time.process_time(),
             "dials": sum(transport.dials for transport in transports),
@@ -98,9 +94,7 @@ async def main() -> None:
         }
 
     async def idle(seconds: float) -> Document:
-        """Measure `counts` for each of `seconds` without any work, and memory, threads and files
-        afterwards.
-        """
+        """Measure `counts` per second over `seconds` of idling, then memory, threads and files."""
         gc.collect()
         before = counts()
         began = time.perf_counter()
@@ -130,12 +124,9 @@ def memory_mib(process: psutil.Process) -> float:
     return float(process.memory_info().rss / (1 << 20))
 
 
-# --- crowd ----------------------------------------------------------------------------------------
-# `python -m benchmarks.performance hosts`: measures many nodes in few processes.
-#
-# Owns the order of the measurement and its document. The nodes run in child processes, so that
-# other code doesn't count towards their memory. One interpreter uses one core, so a large swarm is
-# shared out among several.
+# The parent's side of `python -m benchmarks.performance hosts`. The nodes run in child processes,
+# so that other code doesn't count toward their memory. An interpreter uses one core, so a large
+# swarm is spread over several processes.
 
 
 COUNT_EACH = 25  # nodes of one process: fifty keep its interpreter so busy that some time out

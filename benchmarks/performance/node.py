@@ -1,5 +1,4 @@
-"""Runs a real node for `python -m benchmarks.performance transfer`, in which only training is
-replaced; or a bare transport for dials.
+"""Runs a real node with fake training for the `transfer` benchmark, or a bare transport for dials.
 
 A transfer is timed from the offer's arrival until the last chunk is verified and written. Round
 trips pass through both cores. The measurement adds two comparisons per frame, and one listing of
@@ -42,7 +41,7 @@ POLL_S = 0.1  # between two checks for faults and peers
 PONG_S_MAX = 5.0
 PING_PAUSE_S = 0.01  # 100 a second, which a core accepts from a peer without limit
 LINK_S_MAX = 15.0
-BLOBS_KEPT = 6  # our own models that are still served, and those of the other node
+BLOBS_KEPT = 6  # local models that are still served, and the other node's models
 TOKEN = 1 << 40  # of our pings; the core's own pings have small numbers
 PING = encode(Ping(TOKEN))
 PONG = encode(Pong(TOKEN))

@@ -1,5 +1,4 @@
-"""`python -m benchmarks.performance scalars`: measures how fast entries of the ledger mode are
-added to a model, on one core.
+"""Measures how fast ledger entries are applied to a model, on one core.
 
 In each round, all methods run in turn, so that a busy machine affects them alike. The first round
 compiles code and fills caches, and is not counted. Ratios are medians of the per-round ratios.
@@ -22,7 +21,7 @@ from p2pnode.protocols.spsa.directions import Directions, direction_key
 from p2pnode.protocols.spsa.sums import GROUP, Sums, load_compiled
 from p2pnode.protocols.wire.identity import LogId
 
-# Times as fast as the reference: the least that our fastest method must reach (issue).
+# The minimum speedup of the fastest method over the reference (issue).
 RATIO_MIN = 10
 WEIGHT_BITS = 20  # typical of the code `log` and usual learning rates, with 24 bits of shift
 BYTES_AT_ONCE = 1 << 16  # of a keystream: where `cryptography` is fastest
@@ -50,7 +49,7 @@ WAYS = {
     ),
     LIBRARY: "the same by `cryptography`, 64 KiB at a time: what `bitslices` can't beat",
 }
-# The document has the least of each.
+# The document reports the minimum of each.
 RATIOS = ("ratio_to_reference", "ratio_to_bound", "plain_ratio_to_reference")
 SWARM = bytes(16)
 AUTHOR = LogId(bytes(32))
@@ -95,9 +94,7 @@ def _weights(entries: int) -> NDArray[np.int64]:
 
 
 def _measure(params: int, entries: int, repeat: int) -> Document:
-    """Return the figures for one model size and number of entries; `giga_per_s` is that of our
-    fastest method.
-    """
+    """Return the figures for one model size and entry count. `giga_per_s` is the best method's."""
     keys = [direction_key(SWARM, AUTHOR, step) for step in range(entries)]
     weights = _weights(entries)
     _compare(params, keys[: LEAST[PLAIN]], weights[: LEAST[PLAIN]])
@@ -181,9 +178,7 @@ def _compare(params: int, keys: list[bytes], weights: NDArray[np.int64]) -> None
 
 
 def _catch_up(params: int, giga_per_s: float, in_full: bool) -> Document:
-    """Return the seconds that a returning node needs for the whole sum; if that is long,
-    extrapolated from a part.
-    """
+    """Return the seconds that a returning node needs to rebuild the sum, extrapolated if long."""
     expected = params * CATCH_UP_ENTRIES / (giga_per_s * 1e9)
     measured = in_full or expected < CATCH_UP_S_MAX
     entries = CATCH_UP_ENTRIES if measured else CATCH_UP_SAMPLE

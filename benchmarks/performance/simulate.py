@@ -1,5 +1,4 @@
-"""`python -m benchmarks.performance simulate`: measures the speed and memory of simulations with
-many nodes, beside gossipy where it is installed.
+"""Measures the speed and memory of large simulations, and of gossipy if it is installed.
 
 Each measurement runs in its own process (`simulator_run.py`). p2pnode and gossipy alternate, so
 that a busy machine slows both.
@@ -37,12 +36,12 @@ def run(rounds: int, share: float) -> Document:
             1024 * (many["growth_mib"] - few["growth_mib"]) / (many["nodes"] - few["nodes"])
         )
         if is_beside:
-            theirs = measured[f"{work}_gossipy"]["updates_per_s"]
+            gossipy_rate = measured[f"{work}_gossipy"]["updates_per_s"]
             ratios |= {
-                name: round(measured[name]["updates_per_s"] / theirs, 2)
+                name: round(measured[name]["updates_per_s"] / gossipy_rate, 2)
                 for name in (work, f"{work}_fast")
             }
-            settled[work] = round(many["settled_updates_per_s"] / theirs, 2)
+            settled[work] = round(many["settled_updates_per_s"] / gossipy_rate, 2)
     return {
         "ok": True,
         "ratio_to_gossipy": ratios or None,

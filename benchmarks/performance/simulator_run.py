@@ -1,5 +1,4 @@
-"""One measurement of the simulator, or of gossipy at the same work: a process that prints one JSON
-document.
+"""Runs one measurement of the simulator or of gossipy, and prints a JSON document.
 
 `python -m benchmarks.performance simulate` starts these processes one at a time, so that each has
 its own peak memory. Speeds use wall-clock time and torch's default number of threads. Nothing is
@@ -58,19 +57,19 @@ def samples(count: int) -> tuple[Tensor, Tensor]:
     for some, their_kinds in zip(
         torch.split(inputs, BLOCK), torch.split(kinds, BLOCK), strict=True
     ):
-        # In blocks, since all at once would be the peak of memory, and hide that of the nodes.
+        # Generate in blocks, because a single allocation would hide the nodes' peak memory.
         some += centres[their_kinds]
     return inputs, kinds % CLASSES
 
 
 def _task(shard: Shard, each: int, model: nn.Module) -> Task:
     inputs, labels = samples(shard.count * each + TEST_SAMPLES)
-    mine = slice(shard.index * each, (shard.index + 1) * each)
+    shard_slice = slice(shard.index * each, (shard.index + 1) * each)
     tested = slice(shard.count * each, None)
     test = (inputs[tested], labels[tested])
     return Task(
         model,
-        (inputs[mine], labels[mine]),
+        (inputs[shard_slice], labels[shard_slice]),
         test,
         cross_entropy,
         lambda parameters: torch.optim.SGD(parameters, lr=RATE),
@@ -151,7 +150,7 @@ def ours(kind: str, nodes: int, rounds: int, fidelity: str) -> dict[str, Any]:
 
 def theirs(kind: str, nodes: int, rounds: int) -> dict[str, Any]:
     """Measure gossipy at the same work. Raises ImportError where it isn't installed."""
-    # Only downloads for it, and fits few builds of torch.
+    # gossipy needs this only for downloads, and it is compatible with few torch builds.
     sys.modules.setdefault("torchvision", ModuleType("torchvision"))
     from gossipy import LOG, set_seed, simul
     from gossipy.core import AntiEntropyProtocol, ConstantDelay, CreateModelMode, StaticP2PNetwork

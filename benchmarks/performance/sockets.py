@@ -23,13 +23,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from benchmarks.performance.children import MOVE_S_MAX, BenchError, Document, serve, within
 
-PIECE_BYTES = 1 << 20  # of one write, and the most of one read
+PIECE_BYTES = 1 << 20  # size of a write, and maximum size of a read
 
 
 def tls_contexts() -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """Return the contexts of a server, with a certificate that is valid for an hour, and of a
-    client.
-    """
+    """Return a server context, with a certificate valid for an hour, and a client context."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name.from_rfc4514_string("CN=python -m benchmarks.performance")
     now = datetime.datetime.now(datetime.UTC)

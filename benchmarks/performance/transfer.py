@@ -1,5 +1,4 @@
-"""`python -m benchmarks.performance transfer`: measures moving a model between two nodes, and the
-same bytes by simpler methods.
+"""Measures moving a model between two nodes, and moving the same bytes by simpler methods.
 
 Each method gets two processes for each size. In each round, all methods move the same amount in
 turn, so that a busy machine affects them alike. Ratios are medians of the per-round ratios. Windows
@@ -92,9 +91,7 @@ async def _connected(stack: AsyncExitStack, way: str, size: int) -> Pair:
 
 
 async def _rounds(pairs: dict[str, Pair], repeat: int, mib: int, damage: str) -> Document:
-    """Return speeds in MB/s (10^6 bytes), CPU seconds of both processes, and our speed relative to
-    the others'.
-    """
+    """Return speeds in MB/s (10^6 bytes), both processes' CPU seconds, and relative speeds."""
     speeds: dict[str, list[float]] = {way: [] for way in pairs}
     costs: dict[str, list[float]] = {way: [] for way in pairs}
     for number in range(repeat + 1):

@@ -1,5 +1,6 @@
-"""`python -m tests.planted [NAME …] [--json] [--jobs N]`: plant each bug in a copy of the tree, and
-see which test notices.
+"""Plant each bug in a copy of the tree, and report which tests catch it.
+
+Usage: `python -m tests.planted [NAME …] [--json] [--jobs N]`.
 
 A test that fails with a bug is run again without the bug, and counts only if it then passes. The
 exit status is 0 if all bugs were caught, 1 if one escaped, and 2 if one could not be planted or
@@ -25,20 +26,19 @@ from pathlib import Path
 from tests.planted.bugs import Bug, Misplanted, bugs, copy_tree
 from tests.project.tally import tally
 
-TEST_S_MAX = 120  # of one test: a bug may well make it wait for ever
-RUN_S_MAX = 900  # of one run of tests
+TEST_S_MAX = 120  # per test, because a bug may make it hang
+RUN_S_MAX = 900  # per pytest run
 FAILED = re.compile(r"^(?:FAILED|ERROR) (tests/\S+\.py::.+?)(?: - .*)?$", re.MULTILINE)
 COLLECTION = re.compile(r"^ERROR (tests/\S+\.py)(?: - .*)?$", re.MULTILINE)
-PYTEST_RAN = (0, 1)  # its exit statuses that mean: the tests were there and ran
+PYTEST_RAN = (0, 1)  # exit statuses that mean that the tests were found and ran
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What became of one bug.
+    """The result for one bug.
 
-    `caught_by`: tests that fail with it and not without; `wider`: only the area's suite did.
-
-    `trouble`: why it couldn't be tried, else empty.
+    `caught_by` lists the tests that fail only with the bug. `wider` is True if only the area's
+    suite caught it. `trouble` is the reason if the bug could not be tested.
     """
 
     name: str
@@ -55,7 +55,7 @@ class Outcome:
 
 
 def failing(tree: Path, tests: Iterable[str]) -> frozenset[str]:
-    """Which of `tests` fail in `tree`. Raises Misplanted when they can't even run."""
+    """Return the `tests` that fail in `tree`. Raises Misplanted if they cannot run."""
     command = [
         sys.executable,
         "-m",
@@ -71,7 +71,7 @@ def failing(tree: Path, tests: Iterable[str]) -> frozenset[str]:
     ]
     environment = {
         name: value for name, value in os.environ.items() if name != "P2PNODE_TALLY"
-    }  # these aren't the suite's figures
+    }  # these runs must not count toward the suite's figures
     environment |= {
         "PYTHONPATH": str(tree),
         "PYTHONDONTWRITEBYTECODE": "1",
@@ -98,7 +98,7 @@ def failing(tree: Path, tests: Iterable[str]) -> frozenset[str]:
 
 
 def caught_in(bug: Bug, tests: tuple[str, ...], sound: Path) -> tuple[str, ...]:
-    """Which of `tests` fail with the bug, and not without it."""
+    """Return the `tests` that fail with the bug and pass without it."""
     with tempfile.TemporaryDirectory(prefix="planted-") as directory:
         tree = Path(directory) / "tree"
         shutil.copytree(sound, tree, symlinks=True)
@@ -108,7 +108,7 @@ def caught_in(bug: Bug, tests: tuple[str, ...], sound: Path) -> tuple[str, ...]:
 
 
 def try_out(bug: Bug, sound: Path) -> Outcome:
-    """Plant it, run its tests, and the area's if they don't notice."""
+    """Plant a bug and run its tests, then the area's suite if they all pass."""
     began = time.monotonic()
     caught: tuple[str, ...] = ()
     wider = False
@@ -126,7 +126,7 @@ def try_out(bug: Bug, sound: Path) -> Outcome:
 
 
 def tell(outcome: Outcome) -> None:
-    """One line a bug, for whoever watches."""
+    """Print a progress line for a bug."""
     if outcome.trouble:
         print(f"not tried {outcome.trouble}", file=sys.stderr, flush=True)
         return
@@ -142,7 +142,7 @@ def tell(outcome: Outcome) -> None:
 
 
 def chosen(names: list[str]) -> tuple[Bug, ...]:
-    """Bugs by name; all of them without one."""
+    """Return the named bugs, or all bugs if no name is given."""
     known = {bug.name: bug for bug in bugs()}
     if unknown := [name for name in names if name not in known]:
         raise Misplanted(f"no bug is called {unknown[0]}; there are: {', '.join(known)}")

@@ -19,14 +19,14 @@ BUGS = Path(__file__).with_name("bugs.toml")
 
 
 class Misplanted(Exception):
-    """A bug that can't be put where it belongs; says what to do."""
+    """A bug cannot be planted. The message explains how to fix that."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bug:
-    """One small replacement.
+    """A small text replacement.
 
-    `tests`: pytest's names of those that should fail; `area`: the wider suite, if they don't.
+    `tests` are the pytest ids that should fail. `area` is the wider suite to run if they don't.
     """
 
     name: str
@@ -38,12 +38,12 @@ class Bug:
     area: tuple[str, ...] = ()
 
     def plant(self, tree: Path) -> None:
-        """Put it into `tree`. Raises Misplanted."""
+        """Apply the bug to `tree`. Raises Misplanted."""
         path = tree / self.file
         path.write_text(self.changed(path), "utf-8")
 
     def changed(self, path: Path) -> str:
-        """The file with the bug in it. Raises Misplanted."""
+        """Return the file's text with the bug applied. Raises Misplanted."""
         if not path.is_file():
             raise Misplanted(
                 f"{self.name}: there is no {self.file} any more; say in tests/planted/bugs.toml "
@@ -59,7 +59,7 @@ class Bug:
 
 
 def bugs() -> tuple[Bug, ...]:
-    """All of them, in the order of the file."""
+    """Return all bugs, in file order."""
     with BUGS.open("rb") as file:
         entries = tomllib.load(file)["bug"]
     return tuple(
@@ -69,7 +69,7 @@ def bugs() -> tuple[Bug, ...]:
 
 
 def copy_tree(target: Path) -> None:
-    """Everything that belongs to the repository, as it lies here, without what tools made."""
+    """Copy the working tree, without generated files."""
     for name in _files():
         (target / name).parent.mkdir(parents=True, exist_ok=True)
         # `p2pnode/protocols` leads to `protocols` there too.
@@ -77,8 +77,9 @@ def copy_tree(target: Path) -> None:
 
 
 def _files() -> Iterator[str]:
-    """Paths that git keeps or would; in an unpacked archive, every file but hidden directories' and
-    caches'.
+    """Return the paths that git tracks or would track.
+
+    In an unpacked archive, return all files outside hidden directories and caches.
     """
     listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     try:

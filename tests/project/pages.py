@@ -1,5 +1,4 @@
-"""What the pages for people say about the code, held against the code: the list of packages, and
-names in backquotes.
+"""Checks the documents against the code: the package list, and names in backquotes.
 
 `python -m tests.project.pages` regenerates the package list in ARCHITECTURE.md from the first
 paragraph of each package's docstring. Sources are parsed, not imported.
@@ -39,9 +38,7 @@ _EXPRESSION = re.compile(r"[A-Za-z_][\w.]*(\([^`]*\))?")
 
 
 def package_list() -> str:
-    """A bullet for each package with the first paragraph of its docstring, indented as the
-    directories are.
-    """
+    """Return a nested list of the packages, each with the first paragraph of its docstring."""
     lines = []
     for source in house_rules.sources(*SOURCE_DIRS):
         directory = PurePosixPath(source.path)
@@ -54,7 +51,7 @@ def package_list() -> str:
 
 
 def renewed(page: str) -> str:
-    """The text of ARCHITECTURE.md with the list as it has to be today."""
+    """Return the text of ARCHITECTURE.md with an up-to-date package list."""
     assert _BETWEEN.search(page), (
         f"ARCHITECTURE.md has lost the two comments that enclose the packages: {_BEGIN}{_END}"
     )
@@ -63,9 +60,7 @@ def renewed(page: str) -> str:
 
 @cache
 def _names() -> frozenset[str]:
-    """Every word in the sources outside docstrings and comments: identifiers, settings, environment
-    variables, tasks.
-    """
+    """Return every word in the sources, outside docstrings and comments."""
     found = {PurePosixPath(path).stem for path in house_rules.tracked()}
     for source in house_rules.sources(*SOURCE_DIRS, "tests", "examples", "benchmarks"):
         found.update(_WORD.findall(_PROSE.sub("", source.text)))
@@ -74,7 +69,7 @@ def _names() -> frozenset[str]:
 
 @cache
 def _classes() -> dict[str, tuple[list[str], frozenset[str]]]:
-    """For each class in the sources its bases, and the words in its body."""
+    """Return the bases of each class in the sources, and the words in its body."""
     found: dict[str, tuple[list[str], frozenset[str]]] = {}
     for source in house_rules.sources(*SOURCE_DIRS, "tests"):
         for name, bases, body in _CLASS.findall(_PROSE.sub("", source.text)):
@@ -84,9 +79,7 @@ def _classes() -> dict[str, tuple[list[str], frozenset[str]]]:
 
 
 def _has(kind: str, member: str) -> bool:
-    """Whether a class, or one that it inherits from, has such a member; of a class that isn't ours,
-    nobody knows.
-    """
+    """Return whether a class or its bases may have this member. External classes are unchecked."""
     if kind not in _classes():
         return True
     bases, words = _classes()[kind]
@@ -96,9 +89,7 @@ def _has(kind: str, member: str) -> bool:
 
 
 def unknown_names(page: str) -> Iterator[str]:
-    """What stands in backquotes and isn't in the tree: paths, modules, files, and names that can
-    only be code's.
-    """
+    """Return backquoted paths, modules, files and identifiers that don't exist in the tree."""
     for quoted in (" ".join(code.split()) for code in _CODE.findall(_FENCED.sub("", page))):
         for path in (found.rstrip("./") for found in _PATH.findall(quoted)):
             if not any(ROOT.glob(path)):
@@ -124,9 +115,7 @@ def unknown_names(page: str) -> Iterator[str]:
 
 
 def _names_in(expression: str) -> Iterator[str]:
-    """Identifiers that are no plain words: with a capital or an underscore, called, or behind a
-    class.
-    """
+    """Find identifiers that can't be plain words: capitalized, underscored, called or qualified."""
     for name in _WORD.findall(expression):
         called = f"{name}(" in expression or re.search(rf"[A-Z]\w*\.{name}\b", expression)
         if called or "_" in name or name != name.lower():

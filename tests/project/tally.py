@@ -1,4 +1,4 @@
-"""What tests counted, for docs/reliability.md: "0 failed of N".
+"""Records test counts for docs/reliability.md, as in "0 failed of N".
 
 Counts are appended as JSON lines to the file that `P2PNODE_TALLY` names, if it is set. A test
 reports its counts before it asserts, so that failures are recorded too.
@@ -13,9 +13,9 @@ from typing import Any
 
 
 def tally(key: str, failed: int, of: int, **more: Any) -> None:
-    """Note that `failed` of `of` tries failed.
+    """Record that `failed` of `of` trials failed.
 
-    `key`: what was tried, as `benchmarks/reliability.py` lists it; `more`: JSON values.
+    `key` names the trials, as listed in `benchmarks/reliability.py`. `more` holds JSON values.
     """
     assert 0 <= failed <= of, f"{failed} of {of}"
     if path := os.environ.get("P2PNODE_TALLY"):

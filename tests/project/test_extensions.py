@@ -1,5 +1,4 @@
-"""The examples in examples/extensions work: each is added to a copy of the tree as its docstring
-says, and tested there.
+"""Adds each example in examples/extensions to a copy of the tree, and runs its contract test.
 
 Each example's docstring has three numbered steps:
 
@@ -105,9 +104,7 @@ def add(example: Example, tree: Path) -> list[Path]:
 
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Copy what tests import, for writing in; compiled code too, which saves each process there to
-    compile all.
-    """
+    """Make a writable copy of what the tests import, with bytecode to avoid recompiling."""
     copy = tmp_path_factory.mktemp("extensions")
     for directory in (*SOURCE_DIRS, "tests"):
         shutil.copytree(
@@ -121,9 +118,7 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run_in(tree: Path, *command: str) -> subprocess.CompletedProcess[str]:
-    """Run a Python module there, where `import p2pnode` finds the copy, for its child processes
-    too.
-    """
+    """Run a Python module so that it and its children import p2pnode from the copy."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")} | {
         "PYTHONPATH": str(tree)
     }
@@ -161,12 +156,12 @@ def test_every_example_passes_its_contract_test(tree: Path) -> None:
     )
     passed = re.findall(r"^(tests/.*) PASSED", tested.stdout, re.MULTILINE)
     for example in shown:
-        mine = [
+        matching = [
             test
             for test in passed
             if test.startswith(example.tests) and example.name.lower() in test.lower()
         ]
-        assert mine, (
+        assert matching, (
             f"{example.source.name}: no test of {example.tests} ran for {example.name}; is it in "
             "the registry?"
         )
@@ -190,8 +185,8 @@ def test_every_example_can_be_added_and_found() -> None:
         assert link in contributing, f"CONTRIBUTING.md has no link to {example.source.name}"
 
 
-def test_an_entry_that_no_longer_fits_is_told() -> None:
-    """So the tests above can fail."""
+def test_outdated_entry_is_reported() -> None:
+    """This shows that the tests above can fail."""
     example = Example(
         DIRECTORY / "x.py", "a/x.py", "ALL", "a/all.py", '    "x": "a.x:X",\n', ("tests",), "x"
     )

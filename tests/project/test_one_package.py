@@ -1,6 +1,4 @@
-"""p2pnode is one import package: whatever a user calls `protocols`, `cli` or `simulations` never
-meets ours.
-"""
+"""p2pnode is a single import package, so it can't clash with a user's `protocols` or `cli`."""
 
 from __future__ import annotations
 
@@ -38,7 +36,7 @@ print(protocols.__file__, simulations.__file__, load_task("task.py:make_task")(S
 }
 
 
-def test_modules_of_a_user_may_be_called_as_ours_are(tmp_path: Path) -> None:
+def test_user_modules_may_share_names_with_subpackages(tmp_path: Path) -> None:
     for name, text in THEIRS.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text, "utf-8")
@@ -57,7 +55,7 @@ def test_modules_of_a_user_may_be_called_as_ours_are(tmp_path: Path) -> None:
     ], done.stderr
 
 
-def test_an_install_brings_one_name() -> None:
+def test_install_adds_one_top_level_name() -> None:
     with (house_rules.ROOT / "pyproject.toml").open("rb") as file:
         wheel = tomllib.load(file)["tool"]["hatch"]["build"]["targets"]["wheel"]
     assert wheel["packages"] == ["p2pnode"]

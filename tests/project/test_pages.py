@@ -1,6 +1,4 @@
-"""ARCHITECTURE.md lists the packages that there are, and the pages about the code name only what is
-in it.
-"""
+"""ARCHITECTURE.md lists the current packages, and documents name only code that exists."""
 
 from __future__ import annotations
 
@@ -37,7 +35,7 @@ PAGES = [
 ]
 
 
-def test_architecture_lists_the_packages_as_their_docstrings_describe_them() -> None:
+def test_architecture_package_list_is_up_to_date() -> None:
     page = pages.ARCHITECTURE.read_text("utf-8")
     assert page == pages.renewed(page), f"run `{pages.RENEW}`"
 
@@ -50,7 +48,7 @@ def test_names_in_backquotes_exist(name: str) -> None:
     )
 
 
-def test_a_name_that_is_gone_is_noticed() -> None:
+def test_detects_missing_name() -> None:
     fine = (
         "`Core.handle(event, now)` `protocols/core/` `p2pnode.storage` `rounds.py` `both` "
         "`--open` `pytest -s tests/project`"
@@ -59,7 +57,7 @@ def test_a_name_that_is_gone_is_noticed() -> None:
     gone = (
         "Cor" + "e2",
         "Core.handl" + "e_it",
-        "Core.on_trained",  # there is one, elsewhere
+        "Core.on_trained",  # exists, but in another class
         "protocols/cor",
         "p2pnode.storages",
         "round" + "s2.py",

@@ -1,5 +1,4 @@
-"""What the documents offer for pasting works: the marked commands of each page, in their order, in
-one empty directory.
+"""Runs the marked commands of each document, in order, in an empty directory.
 
 A comment on the line above an `sh` block makes this test run the block:
 
@@ -43,7 +42,7 @@ def blocks(page: Path) -> list[re.Match[str]]:
 
 
 def pages() -> Iterator[object]:
-    """Every page with a marked command; a daemon takes long, too."""
+    """Return every page with a marked command. Pages that start a daemon count as long."""
     for page in sorted(ROOT.glob("docs/*.md")):
         marks = {block["mark"] for block in blocks(page)} - {None}
         assert marks <= {RUNS, LONG, KEEPS_RUNNING}, (
@@ -57,9 +56,7 @@ def pages() -> Iterator[object]:
 
 @contextlib.contextmanager
 def terminal(text: str, directory: Path, said: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """A shell of a fresh user in that directory that runs these commands; at the end Ctrl-C, if
-    they still run.
-    """
+    """Run commands in a fresh user's shell, and send Ctrl-C at the end if they still run."""
     env = environment(HOME=str(directory), PATH=f"{directory / 'bin'}:{os.environ['PATH']}")
     env.pop("XDG_DATA_HOME", None)
     with said.open("wb") as out:
@@ -82,7 +79,7 @@ def terminal(text: str, directory: Path, said: Path) -> Iterator[subprocess.Pope
 @pytest.mark.parametrize("page", list(pages()))
 def test_marked_commands_work_when_pasted(page: Path, tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
-    # As in an active environment.
+    # As in an activated virtual environment.
     for name, arguments in (("p2pnode", "-m p2pnode "), ("python", "")):
         (tmp_path / "bin" / name).write_text(
             f'#!/bin/sh\nexec "{sys.executable}" {arguments}"$@"\n'

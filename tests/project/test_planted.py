@@ -1,7 +1,6 @@
-"""The planted bugs can still be planted: each exact text is where it was, once, and the tests that
-should notice are there.
+"""Every planted bug still applies: its text occurs exactly once, and its tests exist.
 
-Whether they notice is what `python -m tests.planted` tries.
+`python -m tests.planted` checks whether those tests catch it.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ BUGS = bugs()
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
-def test_it_can_be_planted_and_somebody_should_notice(bug: Bug) -> None:
+def test_bug_applies_and_its_tests_exist(bug: Bug) -> None:
     ast.parse(bug.changed(ROOT / bug.file))
     assert bug.why
     assert bug.tests
@@ -41,7 +40,7 @@ def _functions(path: Path) -> frozenset[str]:
     return frozenset(re.findall(r"^(?:async )?def (\w+)", path.read_text("utf-8"), re.MULTILINE))
 
 
-def test_there_are_enough_and_each_has_its_name() -> None:
+def test_enough_bugs_with_unique_names() -> None:
     assert len({bug.name for bug in BUGS}) == len(BUGS) >= 14
     assert {bug.file for bug in BUGS} <= set(tracked()), "a bug is planted in a file that git keeps"
 
@@ -49,7 +48,7 @@ def test_there_are_enough_and_each_has_its_name() -> None:
 @pytest.mark.parametrize(
     ("text", "sentence"), [("a", "2 times"), ("x", "0 times"), ("no file", "there is no")]
 )
-def test_a_bug_whose_place_is_gone_says_so(text: str, sentence: str, tmp_path: Path) -> None:
+def test_reports_bug_whose_text_is_gone(text: str, sentence: str, tmp_path: Path) -> None:
     bug = Bug("one", "some.py", "because", text, "c", ("tests/project/test_planted.py",))
     if text != "no file":
         (tmp_path / "some.py").write_text("a = 1\nb = a\n", "utf-8")
@@ -63,8 +62,8 @@ def test_planting_changes_one_place(tmp_path: Path) -> None:
     assert (tmp_path / "some.py").read_text("utf-8") == "a = 1\nb = 3\n"
 
 
-def test_a_copy_of_the_tree_is_whole(tmp_path: Path) -> None:
-    """Where a bug is planted, there is what tests import."""
+def test_tree_copy_is_complete(tmp_path: Path) -> None:
+    """The copy contains everything that the tests import."""
     copy_tree(tmp_path)
     (tmp_path / "protocols" / "errors.py").write_text("planted = True\n", "utf-8")
     assert (tmp_path / "p2pnode" / "protocols" / "errors.py").read_text(

@@ -1,6 +1,4 @@
-"""docs/reliability.md is what its script renders from the kept counts, and the script adds, bounds
-and keeps them rightly.
-"""
+"""docs/reliability.md matches the stored counts, and its script computes them correctly."""
 
 from __future__ import annotations
 
@@ -37,7 +35,7 @@ def entry(failed: int, of: int, **more: object) -> dict[str, Any]:
     return {"failed": failed, "of": of, "figures": {}, **about, **more}
 
 
-def test_the_page_is_what_the_script_makes_of_the_kept_counts(script: ModuleType) -> None:
+def test_page_matches_stored_counts(script: ModuleType) -> None:
     assert script.PAGE.read_text("utf-8") == script.render(script.read()), (
         "run `python benchmarks/reliability.py`, don't edit the page"
     )
@@ -45,13 +43,13 @@ def test_the_page_is_what_the_script_makes_of_the_kept_counts(script: ModuleType
     assert set(script.read()) <= places, "a count is kept that the page has no row for"
 
 
-def test_the_bound_is_the_exact_rule_of_three(script: ModuleType) -> None:
+def test_bound_is_the_exact_rule_of_three(script: ModuleType) -> None:
     bounds = [script.percent(script.upper_bound(tries)) for tries in (100, 1_000, 10_000, 100_000)]
     assert bounds == ["2.95 %", "0.30 %", "0.03 %", "0.003 %"]
     assert script.percent(script.upper_bound(5)) == "45 %"
 
 
-def test_rows_say_what_was_counted_and_what_was_not(script: ModuleType) -> None:
+def test_rows_show_counted_and_untested_promises(script: ModuleType) -> None:
     run = next(run for run in script.RUNS if run.name == "kills")
     states, numbers = (script.place(run, key) for key in ("sigkill states", "sequence numbers"))
     page = script.render(
@@ -73,7 +71,7 @@ def test_rows_say_what_was_counted_and_what_was_not(script: ModuleType) -> None:
     assert "1: 2 cores" in page
 
 
-def test_a_run_replaces_its_own_rows_and_leaves_the_others(
+def test_run_replaces_only_its_own_rows(
     script: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     code = "import os; open(os.environ['P2PNODE_TALLY'], 'a').write(os.environ['LINES'])"
@@ -82,10 +80,10 @@ def test_a_run_replaces_its_own_rows_and_leaves_the_others(
         {"key": "a", "failed": 0, "of": 3},
         {"key": "b", "failed": 0, "of": 1},
     ]
-    said = {"LINES": "".join(json.dumps(line) + "\n" for line in lines)}
+    variables = {"LINES": "".join(json.dumps(line) + "\n" for line in lines)}
     command = f"python -c {json.dumps(code)}"
     run = script.Run(
-        "one", command, (script.Row("a", "A"),), said, short="python -c 'raise SystemExit(3)'"
+        "one", command, (script.Row("a", "A"),), variables, short="python -c 'raise SystemExit(3)'"
     )
     monkeypatch.setattr(script, "RUNS", (run, script.Run("two", "python", (script.Row("a", "A"),))))
     monkeypatch.setattr(script, "KEPT", tmp_path / "kept.json")
@@ -106,7 +104,7 @@ def test_a_run_replaces_its_own_rows_and_leaves_the_others(
     assert script.PAGE.read_text("utf-8") == script.render(after)
 
 
-def test_everything_that_is_counted_has_a_row(script: ModuleType) -> None:
+def test_every_tally_key_has_a_row(script: ModuleType) -> None:
     rows = {row.key for run in script.RUNS for row in run.rows}
     calls = (
         (source.path, node.args[0])
@@ -115,18 +113,20 @@ def test_everything_that_is_counted_has_a_row(script: ModuleType) -> None:
         for node in ast.walk(source.tree)
         if isinstance(node, ast.Call) and getattr(node.func, "id", "") == tally.__name__
     )
-    mine = Path(__file__).name
+    this_file = Path(__file__).name
     counted = {
         (path, key.value)
         for path, key in calls
-        if isinstance(key, ast.Constant) and not path.endswith(mine)
+        if isinstance(key, ast.Constant) and not path.endswith(this_file)
     }
     assert not [(path, key) for path, key in sorted(counted) if key not in rows], (
         "add a row to benchmarks/reliability.py"
     )
 
 
-def test_a_tally_goes_where_it_is_told_to(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tally_is_written_to_the_configured_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("P2PNODE_TALLY", raising=False)
     tally("x", 0, 1)
     monkeypatch.setenv("P2PNODE_TALLY", str(tmp_path / "lines"))

@@ -1,6 +1,6 @@
-"""An invitation's secret and a swarm's keys: seen where they were asked for, and nowhere else.
+"""Invitation secrets and swarm keys appear only where the user requested them.
 
-Real processes.
+These tests use real processes.
 """
 
 from __future__ import annotations
@@ -53,22 +53,22 @@ def started(process: subprocess.Popen[str]) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def alice(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
-    """A creator who invites."""
+    """A creator that issues invitations."""
     directory = tmp_path_factory.mktemp("secrecy") / "alice"
     with plain_daemon("--data-dir", directory, "--swarm", "greenhouse", *FLAGS) as process:
         yield started(process)
 
 
 def forms(secret: bytes) -> list[str]:
-    """How bytes look when somebody prints them."""
+    """Return the encodings in which these bytes might be printed."""
     return [secret.hex(), repr(secret)[2:-1], str(list(secret))[1:-1]]
 
 
 def nothing_of(invitation: str, directory: Path, text: str, where: str) -> None:
-    """Fail when `text` gives away the invitation or a key of the swarm."""
+    """Fail if `text` reveals the invitation or a swarm key."""
     ring = load(directory)
     assert ring is not None
-    # Any good part of it.
+    # A substantial part counts too.
     given = [invitation[start : start + 24] for start in range(8, len(invitation) - 24, 8)]
     for secret in (decode(invitation).secret, *(key.value for key in ring.keys)):
         given += forms(secret)
@@ -83,7 +83,7 @@ def of_process(pid: int, file: str) -> str:
 
 @pytest.mark.long
 @pytest.mark.parametrize("way", ["flag", "environment"])
-def test_who_is_invited_never_shows_the_secret(
+def test_invited_node_never_shows_the_secret(
     alice: dict[str, Any], tmp_path: Path, way: str
 ) -> None:
     invitation = alice["join"]
@@ -92,7 +92,7 @@ def test_who_is_invited_never_shows_the_secret(
         (["--join", invitation], {}) if way == "flag" else ([], {"P2PNODE_JOIN": invitation})
     )
     with plain_daemon("--data-dir", directory, *FLAGS, *flags, env=env) as process:
-        mine = started(process)
+        startup = started(process)
         wait_for(lambda: bool(status(directory).get("peers")), "a link to the one who invited")
         shown = {
             "status": json.dumps(status(directory)),
@@ -109,16 +109,16 @@ def test_who_is_invited_never_shows_the_secret(
         process.terminate()
         shown["the log"] = process.communicate(timeout=60)[1]
     assert "it is a member" in shown["the log"]
-    assert mine["join"] == invitation, "not a member yet, it passes on what it was given"
+    assert startup["join"] == invitation, "not a member yet, it passes on what it was given"
     for where, text in shown.items():
         nothing_of(invitation, directory, text, where)
 
 
 @pytest.mark.long
-def test_a_terminal_gets_an_invitation_and_a_log_doesn_t(
+def test_invitation_is_printed_to_a_terminal_but_not_to_a_log(
     alice: dict[str, Any], tmp_path: Path
 ) -> None:
-    """Containers and services keep what a daemon prints, where many may read it."""
+    """Containers and services store a daemon's output where many people can read it."""
     mail = tmp_path / "mail.txt"
     directory = tmp_path / "bob"
     mail.write_text(f"Come in:\n\n> {alice['join'][:70]}\n> {alice['join'][70:]}\n")
@@ -182,7 +182,7 @@ def status(directory: Path) -> dict[str, Any]:
     ids=" ".join,
 )
 @pytest.mark.parametrize("debug", ["", "1"])
-def test_no_mistake_quotes_an_invitation(
+def test_errors_never_quote_an_invitation(
     tmp_path: Path,
     flags: list[str],
     debug: str,
@@ -206,26 +206,26 @@ def test_no_mistake_quotes_an_invitation(
     monkeypatch.setattr(sys, "argv", ["p2pnode", *words])
     with pytest.raises(SystemExit) as ended:
         main.main()
-    said = "".join(capsys.readouterr())
-    assert ended.value.code in (ExitStatus.BAD_INPUT, ExitStatus.NOT_RUNNING), said
-    assert said
-    nothing_of(text, tmp_path / "alice", said, "the complaint")
+    printed = "".join(capsys.readouterr())
+    assert ended.value.code in (ExitStatus.BAD_INPUT, ExitStatus.NOT_RUNNING), printed
+    assert printed
+    nothing_of(text, tmp_path / "alice", printed, "the complaint")
 
 
 def test_a_config_file_with_an_invitation_is_private(tmp_path: Path) -> None:
-    told = encode(create_keyring(MAKER, "x").invite(MAKER, (), int(time.time()) + 3600))
+    encoded = encode(create_keyring(MAKER, "x").invite(MAKER, (), int(time.time()) + 3600))
     config = tmp_path / "bob" / "config.toml"
     # As Windows saves it.
     with running(
-        "init", "--data-dir", config.parent, "--join", "-", told=f"\ufeff{told}\r\n"
+        "init", "--data-dir", config.parent, "--join", "-", told=f"\ufeff{encoded}\r\n"
     ) as process:
         assert process.wait(30) == 0
-    assert told in config.read_text()
+    assert encoded in config.read_text()
     assert config.stat().st_mode & 0o777 == 0o600
 
 
-def test_the_command_line_is_hidden_before_anything_is_done(tmp_path: Path) -> None:
-    """Of a command that waits for its stdin: how soon it has hidden what it was given."""
+def test_command_line_is_hidden_at_startup(tmp_path: Path) -> None:
+    """A command that is still waiting for stdin has already hidden its arguments."""
     invitation = encode(create_keyring(MAKER, "x").invite(MAKER, (), int(time.time()) + 3600))
     words = [*P2PNODE, "run", "--data-dir", str(tmp_path), "--join", invitation, "--join", "-"]
     began = time.monotonic()

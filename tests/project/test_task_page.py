@@ -11,8 +11,8 @@ from p2pnode.tasks.task import Metric, Task
 PAGE = Path(__file__).parents[2] / "docs/task.md"
 
 
-def test_every_field_is_there() -> None:
-    """In the order of the class, which is that of importance."""
+def test_every_field_is_documented() -> None:
+    """Fields appear in the order of the class, which is by importance."""
     task, _, metric = PAGE.read_text("utf-8").partition("## `Metric`")
     for text, kind in ((task, Task), (metric, Metric)):
         first_cells = re.findall(r"^\| (`[^|]*) \|", text, re.MULTILINE)

@@ -52,7 +52,7 @@ def normalised(shard: Shard) -> Task:
 
 
 class Writer(nn.Module):
-    """Words to scores for the next ones, by one table for both ends."""
+    """A next-word model whose input and output layers share one embedding table."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -85,7 +85,7 @@ def language(shard: Shard) -> Task:
 
 
 class Noisy(Dataset[tuple[dict[str, Tensor], Tensor]]):
-    """Other samples at each look, inputs by name; one can't be read."""
+    """Returns different samples on each access, with named inputs. One sample is unreadable."""
 
     def __len__(self) -> int:
         return len(INPUTS)
@@ -97,7 +97,7 @@ class Noisy(Dataset[tuple[dict[str, Tensor], Tensor]]):
 
 
 def whole(shard: Shard) -> Task:
-    """All samples in each batch, however many they are."""
+    """Every batch contains all samples."""
     return replace(normalised(shard), batch_size=10**7)
 
 
@@ -130,7 +130,7 @@ def recurrent(shard: Shard) -> Task:
 
 
 def missing(shard: Shard) -> Task:
-    """One value isn't there, as in tables."""
+    """One value is missing, as is common in tabular data."""
     inputs = INPUTS.clone()
     inputs[150, 3] = math.nan
     return Task(
@@ -208,7 +208,7 @@ def test_task_learns_and_merges(
 
 
 def test_running_statistics_are_remeasured_after_a_merge() -> None:
-    """They belong to the weights; each node's own data is another here."""
+    """The statistics depend on the weights, and each node has different data here."""
     swarm = learners(normalised)
     name = "1.running_mean"
     before = copied(swarm, 0)

@@ -42,7 +42,7 @@ ATTACKER = 4
 
 
 class Received:
-    """What honest nodes were offered by the attacker's links, and the models that came."""
+    """The offers and models that honest nodes received from the attacker."""
 
     def __init__(self, attack: str, *changes: str) -> None:
         self.simulation = Simulation(load("attacks", [*SMALL, f"attack={attack}", *changes], 1))
@@ -192,7 +192,7 @@ def test_same_seed_gives_same_run() -> None:
 
 
 def test_results_cover_only_honest_nodes() -> None:
-    """Out of reach, an attacker that knows everything wrong changes nothing."""
+    """An unreachable attacker with wrong labels does not change the results."""
     found = []
     for attack in ("none", "labelflip"):
         simulation = Simulation(load("attacks", [*SMALL, f"attack={attack}"], 1))
@@ -207,11 +207,9 @@ def test_results_cover_only_honest_nodes() -> None:
     assert as_learned[0] > flipped[0]
 
 
-@pytest.mark.long  # 10 s
+@pytest.mark.long
 def test_inflated_ages_do_not_drown_out_the_only_honest_neighbor() -> None:
-    """It ended at 0.62, as alone: an honest model counted for nothing beside one of a billion
-    steps.
-    """
+    """Regression: beside a claimed billion steps, honest models had no weight (0.62, as alone)."""
     result = Simulation(load("attacks", ["attack=zeros+ages", "attackers=0.25"], 4)).run()
     assert result.series[-1].accuracy_min > 0.8
 
@@ -239,9 +237,7 @@ def test_a_grid_shows_means_over_seeds(
 
 
 def known(honest: Sequence[State], target: float = 0.0) -> AttackerView:
-    """Attackers that learned 1 and had 0 before; a model does the more damage the nearer it is to
-    `target`.
-    """
+    """Return attackers that moved from 0 to 1. Damage grows as a model approaches `target`."""
     ones = {"w": torch.ones(2)}
     nothing = {"w": torch.zeros(2)}
 

@@ -25,7 +25,7 @@ def test_older_blobs_are_spilled_and_read_back(
     assert blob_cache.add(contents[0], Tree.of(contents[0])) is kept[0]
     del kept[2]
     gc.collect()
-    # Puts another aside, in the place that is free now.
+    # This spills another blob into the slot that was just freed.
     more = blob_cache.add(b"more" * 250, Tree.of(b"more" * 250))
     assert blob_cache._spool is not None
     assert blob_cache._spool._end == 7000

@@ -21,7 +21,7 @@ MEANS = {"merge": "FedAvg", "merge_tolerance": 0.0}
 
 
 def learned(device: str, **changes: object) -> list[object]:
-    """What three nodes come to that train, merge and are tested."""
+    """Return the result of three nodes that train, merge and evaluate."""
     scenario = build({"nodes": 3, "device": device, "test_samples": 50, **changes})
     trainers = LocalTrainers(Learners(scenario, World(1), 3))
     models = [trainers.model(node) for node in range(3)]
@@ -51,7 +51,7 @@ def learned(device: str, **changes: object) -> list[object]:
     "changes", [{}, pytest.param({"convolutional": True, **MEANS}, marks=pytest.mark.long)]
 )
 def test_all_tensors_are_on_one_device(changes: dict[str, object]) -> None:
-    """On a device that is only pretended, so it shows nothing of a real one's arithmetic."""
+    """The device is fake, so this checks placement but not arithmetic."""
     with pretended_cuda() as device:
         there = learned("auto", **changes)
     assert device.moved > 0

@@ -19,8 +19,9 @@ TOGETHER_S = 60.0  # within which no survivor may be alone
 
 
 def disaster(seed: int, disaster_s: float) -> tuple[float, float]:
-    """How long until no survivor was alone, and until the overlay was one; infinite when it took
-    longer than two minutes.
+    """Return the seconds until no survivor was isolated, and until the overlay was connected.
+
+    A time above two minutes is returned as infinity.
     """
     graph = neighbors("barabasi_albert", NODES, 2, seed)
     assert graph is not None
@@ -57,12 +58,12 @@ def test_survivors_reconnect_within_a_minute() -> None:
 
 @pytest.mark.long
 def test_newcomer_learns_more_contacts_before_its_first_two_die() -> None:
-    """The first shuffle goes out with the first link: ten seconds of waiting were too many."""
+    """The first shuffle is sent on the first link, because waiting ten seconds was too slow."""
     for seed in range(SEEDS):
         assert max(disaster(seed, 6.0)) <= TOGETHER_S, seed
 
 
-@pytest.mark.long  # test_faults.py has it smaller
+@pytest.mark.long  # test_faults.py has a smaller version
 @pytest.mark.parametrize("repair", [True, False])
 def test_small_disaster_scenario_passes(repair: bool) -> None:
     small = [

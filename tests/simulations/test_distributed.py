@@ -40,9 +40,7 @@ SWARM = build(
 
 
 class Here:
-    """A part in this process, which does what it is asked as late as it may: when somebody waits
-    for it, in the order asked.
-    """
+    """An in-process worker that runs requests in order, but only when a result is awaited."""
 
     def __init__(self) -> None:
         self._part = TrainerShard()
@@ -94,7 +92,7 @@ def test_distributed_run_equals_local_run(
     changes: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scenario = replace(SWARM, **changes)
-    # As with models so large that each goes alone.
+    # As with models so large that each is sent separately.
     monkeypatch.setattr(distributed, "SENT_BYTES", 1)
     whole = run(scenario)
     divided = run(scenario, make_trainers=in_shards(3))
@@ -109,7 +107,7 @@ def test_rejects_keys_that_need_one_process() -> None:
     assert "attack" in str(caught.value)
 
 
-# --- on a real cluster, of this machine alone -----------------------------------------------------
+# --- on a real single-machine cluster ---
 
 
 @pytest.mark.long

@@ -41,7 +41,7 @@ BYTES_PER_S = 1e6
 
 
 class Recorder:
-    """A machine that notes when it was told what, and holds the network to its contract."""
+    """A machine that records its events and their times, and checks the network's contract."""
 
     def __init__(self, index: int, world: World) -> None:
         self.index = index
@@ -420,7 +420,7 @@ def test_links_keep_their_contract_under_random_faults(
         elif bench.machines[other].peer not in machine.up:
             bench.dial(first, other)
     bench.world.run(bench.world.now + 60)
-    # What Recorder asserts on the way, and: order, and links known at both ends.
+    # In addition to Recorder's assertions: frames stay in order, and both ends know each link.
     for machine in bench.machines:
         for sender in bench.machines:
             numbers = [

@@ -77,7 +77,7 @@ def test_batched_merges_equal_separate_merges() -> None:
     for together in (True, False):
         learners = Learners(scenario, World(1), 6)
         offered = {name: value.clone() for name, value in learners.fleet.state.items()}
-        # Not what it offered.
+        # This differs from the model that it offered.
         learners.fleet.put(2, {name: 9 * value for name, value in learners.fleet.row(2).items()})
         offered["0.weight"][3] *= 50  # far off, so that it counts for less
         with pytest.MonkeyPatch.context() as patch:
@@ -122,7 +122,7 @@ def test_queued_merges_run_when_the_first_is_due() -> None:
 
 
 def test_momentum_applies_after_consecutive_merges() -> None:
-    """In a faithful run, whose peers get the merged model itself, and in a fast one."""
+    """This holds in a faithful run, where peers receive the merged model, and in a fast run."""
     learners = Learners(
         replace(SWARM, nodes=2, merge="FedAvg", merge_tolerance=0.0, merge_momentum=0.5),
         World(1),
@@ -132,15 +132,15 @@ def test_momentum_applies_after_consecutive_merges() -> None:
     begun = learners.blob(0)
     other = learners.encode({name: 1.5 * value for name, value in learners.decode(begun).items()})
     learners.mergers[0].after_merge(None)
-    # Its own model is that of the merge before.
+    # Its local model is the result of the previous merge.
     learners.mergers[0].begin_steps(learners.hosts[0], 0)
     trainers.merge(0, 1.0, lambda: [(Digest(bytes(32)), 1.0, other)])
-    told = trainers.merged(0).model
-    assert told is not None
+    merged_model = trainers.merged(0).model
+    assert merged_model is not None
     last = learners.decode(begun)
-    merged = learners.decode(told)
+    merged = learners.decode(merged_model)
     rested = learners.blob(0)
-    assert rested == told
+    assert rested == merged_model
     trainers.train(0, 10, 0)
     for name, value in learners.fleet.row(0).items():
         torch.testing.assert_close(
@@ -155,7 +155,7 @@ def test_momentum_applies_after_consecutive_merges() -> None:
 
 
 def test_batched_merge_handles_uneven_inputs() -> None:
-    """They are fewer than there are nodes, and not as many for each."""
+    """There are fewer inputs than nodes, and their number differs by node."""
     learners = Learners(replace(SWARM, nodes=6, merge="FedAvg", merge_tolerance=0.0), World(1), 6)
     offered = {name: value[:3].clone() for name, value in learners.fleet.state.items()}
     wanted = [MergePlan(5, 1.0, [0, 1], [1.0, 1.0]), MergePlan(4, 1.0, [2], [1.0])]

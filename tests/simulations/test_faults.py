@@ -66,7 +66,7 @@ def small(**changes: Any) -> Scenario:
 
 
 def reached(rule: PacketRule, kind: PacketKind, nodes: int = 6) -> set[tuple[int, int]]:
-    """Who hears whom, as (source, target)."""
+    """Return the (source, target) pairs between which packets pass."""
     pairs = ((a, b) for a in range(nodes) for b in range(nodes) if a != b)
     return {(a, b) for a, b in pairs if rule(Packet(kind, a, b, 0.0)) != DROP}
 
@@ -426,11 +426,11 @@ def test_crash_keeps_synced_writes_and_a_prefix_of_pending_ones() -> None:
 def test_write_to_full_disk_completes_when_space_returns() -> None:
     world = World(1)
     disk = SimulatedDisk()
-    told = list[float]()
+    reported = list[float]()
     disk.full_until = 7.0
-    disk.write(world, 0.5, lambda: told.append(world.now))
+    disk.write(world, 0.5, lambda: reported.append(world.now))
     world.run(20.0)
-    assert told == [7.5]
+    assert reported == [7.5]
 
 
 def test_torn_checkpoint_falls_back_to_the_previous_one() -> None:

@@ -87,7 +87,7 @@ def frozen_start() -> nn.Module:
 
 
 class Tied(nn.Module):
-    """Two layers with one weight, and a number without dimensions."""
+    """Two layers with a tied weight, and a scalar parameter."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -102,7 +102,7 @@ class Tied(nn.Module):
 
 
 class World:
-    """A fleet, and the same models one by one."""
+    """A fleet, and separate copies of the same models."""
 
     def __init__(
         self,
@@ -202,9 +202,7 @@ def test_each_row_uses_its_own_balanced_loss(loss_for: Callable[[Tensor], Loss])
 
 @pytest.mark.parametrize("optimizer", [momentum, adam])
 def test_batch_composition_does_not_affect_results(optimizer: Optimizer) -> None:
-    """Though each has made another number of steps when they train together; and gradients are
-    clipped for each alone.
-    """
+    """This holds although the models have different step counts, and each is clipped separately."""
     world = World(optimizer=optimizer, clip_norm=0.3)
     ask = world.fleet.enqueue
     trained = world.fleet.trained
@@ -217,7 +215,7 @@ def test_batch_composition_does_not_affect_results(optimizer: Optimizer) -> None
     ask(2, 5)
     for row, steps in ((4, 5), (1, 3), (2, 5), (0, 2)):
         assert trained(row) == pytest.approx(world.train_alone(row, steps), rel=1e-4)
-    world.assert_same()  # row 3 never trained and is what it was
+    world.assert_same()  # row 3 never trained and is unchanged
 
 
 def test_put_keeps_momentum_until_optimizer_is_reset() -> None:

@@ -79,7 +79,7 @@ RECIPE = Recipe(lr=1e-3, epsilon=1e-3, scale=4.0)
 
 @pytest.fixture(autouse=True)
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A cache of this test's own."""
+    """A private cache for this test."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     return tmp_path / "p2pnode" / "pretrained"
 
@@ -272,7 +272,7 @@ def _batches(frame: bytes) -> tuple[SignedBatch, ...]:
 
 
 class Machine:
-    """A host that notes what it is told, with a real model and a disk."""
+    """A host that records its events, with a real model and a disk."""
 
     def __init__(self, disk: SimulatedDisk, life: int = 1) -> None:
         self.world = World(1)
@@ -386,7 +386,7 @@ def test_crash_keeps_only_durable_entries() -> None:
 
 
 class CheckedLedgers:
-    """The book, and what nodes 0 and 1 would do; node 2 is Byzantine."""
+    """The ledger checks, and drivers for nodes 0 and 1. Node 2 is Byzantine."""
 
     def __init__(self) -> None:
         self.checks = Checks(World(1), LAPTOP, SCOPE, 100, overlay=True)

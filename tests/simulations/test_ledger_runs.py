@@ -1,7 +1,7 @@
-"""Swarms in ledger mode: they learn, they heal, they end with the same bits and nothing lost.
+"""Swarms in the ledger modes learn, heal, lose no entries, and end bit-identical.
 
-`P2PNODE_SWARM_SEEDS=50` runs the great healing over so many seeds (less than a minute each);
-without it a small one, over one.
+`P2PNODE_SWARM_SEEDS=50` runs the large healing scenario on 50 seeds (under a minute each). By
+default, a small scenario runs on one seed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ SMALL_HEALING = (
     "join_per_minute=0.1",
 )
 SMALLER = () if "P2PNODE_SWARM_SEEDS" in os.environ else SMALL_HEALING
-# Of seed 1 the second: NaN can only be said in float32.
+# Seed 1 uses the second code, because only float32 can encode NaN.
 CODES = ("log", "float32", "sign", "linear")
 SMALL = {
     "name": "small",
@@ -53,7 +53,7 @@ def small(**changes: Any) -> Scenario:
 
 
 def agreed(result: Result) -> None:
-    """All nodes ended with the same ledger and the same sum, and nothing is lost."""
+    """Assert that all nodes ended with the same ledger and sum, and that nothing was lost."""
     assert result.ok, result.violations
     ending = result.ledger
     assert ending is not None
@@ -78,7 +78,7 @@ def test_scalars_swarm_learns_and_ends_bit_identical() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(("mbit", "quiet_s"), [(0.064, 12.0), (0.008, 20.0)])
 def test_entry_rate_is_limited_by_bandwidth(mbit: float, quiet_s: float) -> None:
-    """At full pace lines would fill, and ledgers differ in the end."""
+    """At full pace, the links would saturate and the final ledgers would differ."""
     thin = {
         "latency_ms_min": 200.0,
         "latency_ms_max": 200.0,
@@ -94,9 +94,7 @@ def test_entry_rate_is_limited_by_bandwidth(mbit: float, quiet_s: float) -> None
 
 @pytest.mark.long
 def test_sparse_swarm_learns_despite_frame_loss() -> None:
-    """A frame in five is lost, two halves learn apart for a fifth of the time, nodes crash, and
-    others join.
-    """
+    """One frame in five is lost, nodes crash and join, and a partition lasts a fifth of the run."""
     faults = {
         "loss": 0.2,
         "partition_s": 10.0,
@@ -128,9 +126,7 @@ def test_sparse_swarm_learns_despite_frame_loss() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("byzantine_max", [2, 0])
 def test_negated_updates_do_not_ruin_the_model(byzantine_max: int) -> None:
-    """Each entry is bounded, so the others learn on even where nobody doubts; all have the same
-    model.
-    """
+    """Entries are bounded, so even without filtering the others keep learning, and agree."""
     changes = small(
         mode="sparse",
         nodes=6,
@@ -151,7 +147,7 @@ def test_negated_updates_do_not_ruin_the_model(byzantine_max: int) -> None:
 
 @pytest.mark.long
 def test_byzantine_max_tolerates_a_fast_poisoner() -> None:
-    """All have the same model, though each hears of entries at other times."""
+    """All nodes end with the same model, although they receive entries at different times."""
     result = run(
         small(
             nodes=6,
@@ -187,9 +183,7 @@ def test_healed_partition_loses_no_entries(seed: int) -> None:
 
 @pytest.mark.long
 def test_newcomer_catches_up_from_ledger_checkpoint() -> None:
-    """Ledgers are cut again and again; who joins late, or was off for long, gets what is below the
-    checkpoint as a blob.
-    """
+    """Ledgers are compacted repeatedly, so late or returning nodes get a checkpoint as a blob."""
     limits = {
         "compaction_entries_min": 256,
         "compaction_s_min": 10.0,
@@ -240,9 +234,7 @@ def test_models_mode_ignores_quiet_s() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("entries", [1, 10])
 def test_banned_attacker_does_no_further_harm(entries: int) -> None:
-    """Five nodes and an attacker: all others end with one sum, though each heard of the ban at
-    another time.
-    """
+    """Five honest nodes end with the same sum, although each receives the ban at another time."""
     changes = {
         "nodes": 6,
         "seconds": 24.0,

@@ -16,7 +16,7 @@ from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.simulation import Simulation, run
 
-BEHIND = 3  # rounds: who trains ends that first, and then follows
+BEHIND = 3  # rounds; a node finishes its training before it catches up
 
 
 def parts(simulation: Simulation) -> list[Participation]:
@@ -66,9 +66,9 @@ def test_swarm_learns_while_most_nodes_are_idle() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [3, 4, 7, 8, 9])
 def test_single_class_nodes_converge(seed: int) -> None:
-    """What others learn looks like harm on their data.
+    """Other nodes' progress looks like a regression on local data.
 
-    Two train in a round; alone each is right about half of the points.
+    Two nodes train in each round. Alone, each classifies about half of the points correctly.
     """
     task = {
         "task": "tests.support.tasks:make_task",
@@ -116,9 +116,9 @@ PHASES: dict[str, Callable[[ModestMode, RoundState], bool]] = {
 @pytest.mark.long
 @pytest.mark.parametrize("phase", PHASES)
 def test_node_recovers_from_power_loss_in_any_phase(phase: str) -> None:
-    """One after the other, while each is in that phase, as soon as rounds go on.
+    """Nodes lose power in turn, each in the given phase, as soon as rounds have resumed.
 
-    All are in the same one at the end.
+    All nodes end in the same round.
     """
     changes = [
         "nodes=8",
@@ -166,7 +166,7 @@ def test_node_recovers_from_power_loss_in_any_phase(phase: str) -> None:
 
 @pytest.mark.long
 def test_survivors_keep_accuracy_after_most_nodes_are_lost() -> None:
-    """The crash scenario in a short form: from second 30 on ten vanish a minute, until 24 of 40 are
+    """A short crash scenario: from second 30, ten nodes vanish per minute until 24 of 40 are
     gone.
     """
     changes = {"nodes": 40, "seconds": 200, "evaluate_s": 100, "cycle_s": 4}

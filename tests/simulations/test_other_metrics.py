@@ -21,15 +21,15 @@ QUICK = ("nodes=3", "seconds=2", "evaluate_s=1", "grace_s=3", "start_s=0.1")
 
 
 def error(shard: Shard) -> Task:
-    """Each node has a range of its own, so that one is the worst."""
+    """Each node has its own input range, so that one node is clearly the worst."""
     inputs = torch.linspace(-3, 3, 300)[:, None]
-    mine = inputs[shard.index * 100 : shard.index * 100 + 100]
+    local_inputs = inputs[shard.index * 100 : shard.index * 100 + 100]
     metric = Metric(
         lambda outputs, targets: (outputs - targets).abs().mean(),
         "mean error",
         lower_is_better=True,
     )
-    data = (mine, mine * 30), (inputs, inputs * 30)
+    data = (local_inputs, local_inputs * 30), (inputs, inputs * 30)
     return Task(
         nn.Linear(1, 1),
         *data,
@@ -84,7 +84,7 @@ def test_compares_runs_with_different_metrics(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("fidelity", ["faithful", "fast"])
 def test_negative_score_is_not_a_violation(fidelity: str) -> None:
-    told: dict[str, Any] = json.loads(
+    parsed: dict[str, Any] = json.loads(
         simulate("--set", f"task={SCORE}", "--set", f"fidelity={fidelity}", "--json")
     )
-    assert (told["metric"], told["is_share"], told["violations"]) == ("score", False, [])
+    assert (parsed["metric"], parsed["is_share"], parsed["violations"]) == ("score", False, [])

@@ -37,11 +37,11 @@ def test_frames_show_faults_without_changing_the_trace() -> None:
     assert watched.trace_hash == run(scenario).trace_hash
     assert len(scenes) == SLICES
     json.dumps(scenes, allow_nan=False)
-    told = [
+    reported = [
         (incident["text"], incident["begins"], incident["ends"])
         for incident in describe_run(scenario)["incidents"]
     ]
-    assert told == [("partition", 4.0, 10.0), ("disaster", 13.0, None)]
+    assert reported == [("partition", 4.0, 10.0), ("disaster", 13.0, None)]
 
     split = [scene for scene in scenes if scene["split"]]
     assert [split[0]["time"], split[-1]["time"]] == [4.0, 9.92]

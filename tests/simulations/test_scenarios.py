@@ -170,9 +170,9 @@ def test_rejects_missing_or_unreadable_scenario(tmp_path: Path) -> None:
 def simulate(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> Callable[..., tuple[object, str, str]]:
-    """The same in this process: another takes seconds to import torch.
+    """Run `simulate` in this process, which avoids importing torch again.
 
-    Its exit status, stdout and stderr.
+    Return the exit status, stdout and stderr.
     """
 
     def run(*arguments: str) -> tuple[object, str, str]:
@@ -381,7 +381,7 @@ def test_results_are_printed_when_the_plot_fails(
 ) -> None:
     pytest.importorskip("matplotlib")
     full = tmp_path / "full.png"
-    full.symlink_to("/dev/full")  # takes nothing, and says so only when it is written to
+    full.symlink_to("/dev/full")  # opens successfully, but every write fails
     status, stdout, stderr = simulate(scenario_file, "--plot", str(full))
     assert status == 1
     assert "No space left" in stderr
@@ -395,7 +395,7 @@ def test_lost_cluster_process_exits_with_status_1(
     simulate: Callable[..., tuple[object, str, str]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A real process of a real cluster is lost in test_parts.py."""
+    """test_distributed.py covers the loss of a real cluster process."""
 
     @contextmanager
     def lost(address: str) -> Iterator[Callable[..., None]]:

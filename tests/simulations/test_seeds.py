@@ -29,15 +29,13 @@ from tests.support.waiting import wait_for
 
 # 200 for a submission, 2,000 for a release.
 SEEDS = max(4, int(os.environ.get("P2PNODE_SWARM_SEEDS", "4")))
-PART = 100  # seeds to a test, so that one that is interrupted has counted those before
+PART = 100  # seeds per test, so that an interrupted run keeps the counts of earlier parts
 FAILED = tomllib.loads(REGRESSIONS.read_text("utf-8"))["failed"]
 
 
 @cache
 def runs_from(first: int) -> list[dict[str, Any]]:
-    """The seeds of one part: a handful, by one process, which imports torch; or as many as there is
-    time for.
-    """
+    """Run one part's seeds: a few in a single process, or as many as time allows."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONHASHSEED", "4242")
         return run_seeds(
@@ -46,7 +44,7 @@ def runs_from(first: int) -> list[dict[str, Any]]:
 
 
 def run_here(scenario: str, changes: Sequence[str], seed: int) -> dict[str, Any]:
-    """What a worker answers."""
+    """Return the result that a worker would send."""
     return seed_document(run_with_control(load(scenario, changes, seed)))
 
 
@@ -79,8 +77,9 @@ def test_past_regressions_pass(changes: tuple[str, ...]) -> None:
 
 @pytest.mark.long
 def test_trace_is_independent_of_hash_seed_and_worker() -> None:
-    """One of models with nodes that come, go and crash, one of scalars with a partition; this
-    process has another hash seed.
+    """Covers `models` with churn and crashes, and `scalars` with a partition.
+
+    This process has a different hash seed than the worker.
     """
     for summary in runs_from(1)[1:3]:
         assert {**summary, "wall_seconds": 0} == json.loads(
@@ -133,7 +132,7 @@ def test_hung_run_counts_as_one_failed_seed(monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.long
 def test_cluster_repeats_the_run_of_a_lost_worker() -> None:
-    """A real one, of this machine alone."""
+    """This uses a real single-machine cluster."""
     pytest.importorskip("ray", reason="pip install --no-deps -r .ci/requirements-ray.txt")
     scenarios = [load("swarm", ["seconds=12", "heal_s=6", "quiet_s=0"], seed) for seed in (2, 4)]
 
@@ -242,7 +241,7 @@ def test_drawn_faults_require_a_healed_phase() -> None:
 
 @pytest.mark.long
 def test_task_may_print_in_a_worker(tmp_path: Path) -> None:
-    """It doesn't disturb the worker's answers."""
+    """The output does not corrupt the worker's replies."""
     task = (
         "from p2pnode.tasks.digits import digits\n"
         "print('loading')\n"

@@ -38,7 +38,7 @@ SMALL = {
     "lr": 0.1,
     "local_steps": 5,
 }
-# Where nobody asks what was learned.
+# For tests that don't check what was learned.
 CALM = {"hidden": [8], "local_steps": 1, "cycle_s": 2.0, "seconds": 8.0, "evaluate_s": 8.0}
 SKEWED = {"alpha": 0.2, "local_steps": 10, "cycle_s": 1.0, "evaluate_s": 12.0}
 
@@ -52,9 +52,7 @@ def small(**changes: Any) -> Scenario:
 
 @pytest.fixture(scope="module")
 def together() -> tuple[Result, list[float]]:
-    """Six nodes with shards of their own, told of one address, and how far the run said that it
-    was.
-    """
+    """Run six nodes with separate shards and one bootstrap address, and record the progress."""
     seen: list[float] = []
     return run(small(**SKEWED), seen.append), seen
 
@@ -78,7 +76,7 @@ def test_nodes_find_each_other_from_one_address_and_learn(
 
 
 def test_evaluates_last_merged_model() -> None:
-    """As the daemon's are: local steps on skewed data take them away from that again."""
+    """The daemon does the same, because local steps on skewed data drift from the merged model."""
     simulation = Simulation(
         small(**CALM | {"cycle_s": 1.0, "seconds": 6.5}, topology="fully_connected")
     )
@@ -140,8 +138,10 @@ def test_gossip_beats_training_alone_on_skewed_shards(
 
 @pytest.mark.long
 def test_variance_correction_restores_learning() -> None:
-    """The seed paper's gap, small: unrelated starts on a regular graph, merged every step with the
-    neighbors' mean.
+    """A small version of the seed paper's gap.
+
+    Nodes on a regular graph start from unrelated weights, and average with their neighbors after
+    every step.
     """
     deep = [
         "nodes=8",
@@ -179,7 +179,7 @@ def test_churn_and_loss_isolate_no_node() -> None:
 
 @pytest.mark.long
 def test_flash_crowd_forms_one_overlay() -> None:
-    """More than one node has links for."""
+    """More nodes join than a single node has links for."""
     nodes = 40
     assert nodes > LAPTOP.links_max
     result = run(
@@ -216,9 +216,7 @@ def test_transfers_models_of_several_chunks() -> None:
 
 @pytest.mark.long
 def test_uncached_blob_is_assembled_from_chunks() -> None:
-    """As when an author is gone before its receiver has its model: the shared copy is only a
-    saving.
-    """
+    """The shared copy is only an optimization, and is gone if the author leaves mid-transfer."""
     calm = small(cycle_s=1.0)
     simulation = Simulation(calm)
     simulation.environment.blob_cache.get = lambda digest: None  # type: ignore[method-assign, assignment, misc]
@@ -290,7 +288,7 @@ def test_exception_in_a_core_is_a_violation_and_stops_its_node(
     assert result.isolated == []
 
 
-# --- misfortune -----------------------------------------------------------------------------------
+# --- faults ---
 
 
 def test_fault_schedule_matches_the_scenario() -> None:

@@ -1,8 +1,7 @@
-"""Real daemons under what really happens to them: killed, stopped, paused, cut off, without room,
-for as long as one likes.
+"""Soak tests: real daemons are killed, stopped, paused, partitioned and run out of disk space.
 
-`python -m tests.soak [NAME …]` runs it; `tests/soak/test_soak.py` is the short form. Each name is a
-file of its own here; what they share is a daemon that can be started again (`daemon.py`), a swarm
-of them with one that takes notes (`simulations/swarm/swarm.py`, `observer.py`), what lies on a disk
-(`simulations/environment/disk.py`), when files change (`watch.py`) and the counting (`counts.py`).
+`python -m tests.soak [NAME …]` runs the long form, and `tests/soak/test_soak.py` is the short form.
+Each scenario has its own file. They share a restartable daemon (`daemon.py`), a swarm with an
+observer (`swarm.py`, `observer.py`), a reader of data directories (`disk.py`), a file watcher
+(`watch.py`) and result counters (`counts.py`).
 """

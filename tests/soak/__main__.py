@@ -1,7 +1,7 @@
-"""`python -m tests.soak [NAME …] [--kills N] [--terms N] [--minutes M] [--json]`: the long form,
-and its report.
+"""Run the long form of the soak tests and print a report.
 
-The exit status is 1 if anything failed, and 2 for an unknown name.
+Usage: `python -m tests.soak [NAME …] [--kills N] [--terms N] [--minutes M] [--json]`. The exit
+status is 1 if anything failed, and 2 for an unknown name.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.soak.terms import terms
 from tests.soak.trainer_deaths import trainer_deaths
 from tests.support import nat_lab
 
-VICTIMS = 4  # beside the observer
+VICTIMS = 4  # in addition to the observer
 PAUSES_S = (1, 2, 5, 10, 20, 30, 45, 60)
 
 Run = Callable[[argparse.Namespace, Path, Outcome], object]
@@ -37,7 +37,7 @@ Run = Callable[[argparse.Namespace, Path, Outcome], object]
 
 @contextmanager
 def _watched(directory: Path, outcome: Outcome) -> Iterator[Swarm]:
-    """A swarm whose logs and counts of errors are judged at the end."""
+    """Start a swarm, and check its logs and error counters at the end."""
     with swarm(directory, VICTIMS) as made:
         yield made
         wrong = [*made.errors(), *made.wrong()]
@@ -154,7 +154,7 @@ def _options(argv: list[str]) -> argparse.Namespace:
 
 
 def _one(name: str, options: argparse.Namespace, directory: Path) -> Outcome:
-    """Do it; what can't even be tried is a failure too."""
+    """Run a scenario. A scenario that cannot start also counts as a failure."""
     outcome = Outcome(name)
     began = time.monotonic()
     directory.mkdir(parents=True)
@@ -181,7 +181,7 @@ def _show(outcome: Outcome) -> None:
 
 
 def main(argv: list[str]) -> int:
-    """Run what was asked for; the exit status."""
+    """Run the requested scenarios, and return the exit status."""
     options = _options(argv)
     failed = 0
     with tempfile.TemporaryDirectory(prefix="soak-") as made:

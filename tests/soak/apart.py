@@ -1,5 +1,4 @@
-"""Four daemons in four network namespaces that are cut into halves and joined again: one swarm by
-itself, models merged across.
+"""Partitions four daemons into halves. After healing, they must reconnect and merge models.
 
 Each daemon has a network namespace. Another namespace holds two bridges and the trunk between them.
 Namespaces live as long as the processes that hold them, and need the same privileges as
@@ -25,31 +24,31 @@ from tests.support.nat_lab import namespace
 
 PARTITION = "namespace partition"
 SIDES = ("left", "left", "right", "right")
-# Until links that say nothing count as dead; a probe and its retries take twenty seconds.
+# Time for silent links to be declared dead. A ping and its retries take 20 seconds.
 APART_S_MAX = 90.0
-TOGETHER_S_MAX = 150.0  # back offs reach a minute
+TOGETHER_S_MAX = 150.0  # backoff delays reach a minute
 PORT = 4001
 
 
 @dataclass(slots=True)
 class Village:
-    """Namespaces in two parts."""
+    """Network namespaces in two halves."""
 
     hub: Namespace
     homes: list[Namespace]
 
     def cut(self) -> None:
-        """From now on nothing passes between the parts."""
+        """Drop all packets between the halves."""
         self.hub.run("ip", "link", "set", "trunk", "down")
 
     def fix(self) -> None:
-        """It passes again."""
+        """Reconnect the halves."""
         self.hub.run("ip", "link", "set", "trunk", "up")
 
 
 @contextmanager
 def village() -> Iterator[Village]:
-    """One home for each of `SIDES`, all connected."""
+    """Create a connected namespace for each of `SIDES`."""
     with ExitStack() as stack:
         hub = stack.enter_context(namespace("hub", ""))
         for side in ("left", "right"):
@@ -84,20 +83,20 @@ def village() -> Iterator[Village]:
 
 @dataclass(slots=True)
 class Villagers:
-    """A daemon in each home, by home. `peers`: their ids."""
+    """The daemon in each namespace. `peers` holds their ids."""
 
     village: Village
     daemons: list[Daemon]
     peers: list[str]
 
     def cut(self) -> None:
-        """Cut the village into halves, and wait until each has noticed."""
+        """Partition the network, and wait until every daemon has noticed."""
         self.village.cut()
         for number, member in enumerate(self.daemons):
             _linked_only_to(member, self.of_side(SIDES[number]) - {self.peers[number]})
 
     def fix(self) -> None:
-        """Make it one again, and wait until all are linked."""
+        """Heal the partition, and wait until all daemons are linked."""
         self.village.fix()
         for member, peer in zip(self.daemons, self.peers, strict=True):
             _linked_to(member, set(self.peers) - {peer})
@@ -109,7 +108,7 @@ class Villagers:
 
 @contextmanager
 def villagers(directory: Path, **settings: Any) -> Iterator[Villagers]:
-    """Daemons that are all linked; the first has created the swarm."""
+    """Start fully linked daemons. The first creates the swarm."""
     with village() as made, ExitStack() as stack:
         daemons = [
             _daemon(directory, home, number, settings) for number, home in enumerate(made.homes)
@@ -131,7 +130,7 @@ def villagers(directory: Path, **settings: Any) -> Iterator[Villagers]:
 
 
 def apart(directory: Path, outcome: Outcome, times: int = 1, **settings: Any) -> Outcome:
-    """`times` partitions into halves of two."""
+    """Partition and heal the swarm `times` times."""
     apart_s: list[float] = []
     together_s: list[float] = []
     with villagers(directory, **settings) as made:
@@ -168,7 +167,7 @@ def _daemon(directory: Path, home: Namespace, number: int, settings: dict[str, A
 
 
 def _partition(made: Villagers, apart_s: list[float], together_s: list[float]) -> None:
-    """Cut, let both halves learn, fix, and wait for what is promised. Raises SoakError."""
+    """Partition, let both halves learn, heal, and wait for recovery. Raises SoakError."""
     began = time.monotonic()
     made.cut()
     apart_s.append(time.monotonic() - began)
@@ -185,8 +184,10 @@ def _all_learn(made: Villagers) -> None:
         learns_and_merges(member, soak.UNTIL_S_MAX)
 
 
-def _linked_only_to(member: Daemon, mine: set[str]) -> None:
-    member.until(lambda status: linked(status) == mine, "links to its own half only", APART_S_MAX)
+def _linked_only_to(member: Daemon, same_side: set[str]) -> None:
+    member.until(
+        lambda status: linked(status) == same_side, "links to its own half only", APART_S_MAX
+    )
 
 
 def _linked_to(member: Daemon, others: set[str]) -> None:
@@ -197,11 +198,11 @@ def _linked_to(member: Daemon, others: set[str]) -> None:
     )
 
 
-def _merges_from(member: Daemon, theirs: set[str], since: float) -> None:
-    """Wait until it has merged a model that came from the other half since then."""
+def _merges_from(member: Daemon, other_side: set[str], since: float) -> None:
+    """Wait until `member` has merged a model received from the other half after `since`."""
 
     def merged(status: Status) -> bool:
-        ago = [row["last_merged_s"] for row in status["peer_list"] if row["peer_id"] in theirs]
+        ago = [row["last_merged_s"] for row in status["peer_list"] if row["peer_id"] in other_side]
         return any(seconds is not None and seconds < time.monotonic() - since for seconds in ago)
 
     member.until(merged, "a merge with a model of the other half", TOGETHER_S_MAX)

@@ -1,4 +1,4 @@
-"""Counting tries: how many of how many failed, and the first reasons.
+"""Counts trials and failures, and keeps the first failure messages.
 
 Results are rendered as text, as JSON and for `tests.project.tally`. Counting is thread-safe.
 """
@@ -12,14 +12,14 @@ from typing import Any
 
 from tests.project.tally import tally
 
-COMPLAINTS_MAX = 20  # kept in words; the others are only counted
+COMPLAINTS_MAX = 20  # further failures are only counted
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What one name of the soak has found.
+    """The result of a soak scenario.
 
-    `figures`: what was measured besides; `skipped`: why nothing was tried.
+    `figures` holds additional measurements, and `skipped` is the reason if it did not run.
     """
 
     name: str
@@ -31,7 +31,7 @@ class Outcome:
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def tried(self, key: str, complaint: str = "", count: int = 1) -> None:
-        """`count` tries of `key`; with a `complaint` one of them failed."""
+        """Record `count` trials of `key`. A `complaint` means that one of them failed."""
         with self._lock:
             self._of[key] = self._of.get(key, 0) + count
             self._failed[key] = self._failed.get(key, 0) + bool(complaint)
@@ -40,7 +40,7 @@ class Outcome:
 
     @property
     def counts(self) -> dict[str, tuple[int, int]]:
-        """Failed and tried, for each key."""
+        """Return the failures and trials for each key."""
         return {key: (self._failed[key], of) for key, of in self._of.items()}
 
     @property
@@ -48,19 +48,19 @@ class Outcome:
         return sum(self._failed.values())
 
     def tally(self) -> Outcome:
-        """On record for docs/reliability.md."""
+        """Record the counts for docs/reliability.md."""
         for key, (failed, of) in self.counts.items():
             tally(key, failed, of, **self.figures)
         return self
 
     def judge(self) -> Outcome:
-        """Put it on record, and fail if anything did."""
+        """Record the counts, and fail if any trial failed."""
         self.tally()
         assert not self.failed, "\n".join(self.complaints)
         return self
 
     def document(self) -> dict[str, Any]:
-        """For `--json`."""
+        """Return the document for `--json`."""
         counts = {key: {"failed": failed, "of": of} for key, (failed, of) in self.counts.items()}
         return {
             "name": self.name,
@@ -72,6 +72,6 @@ class Outcome:
 
 
 def quantile(values: Sequence[float], share: float) -> float | None:
-    """The value below which `share` of all lie; None of nothing."""
+    """Return the `share` quantile, or None if there are no values."""
     ordered = sorted(values)
     return round(ordered[min(len(ordered) - 1, int(share * len(ordered)))], 3) if ordered else None

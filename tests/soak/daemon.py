@@ -1,5 +1,4 @@
-"""A daemon as a person starts it, which can be ended in every way and started again in its
-directory.
+"""A daemon process that can be stopped in any way and restarted in the same directory.
 
 The daemon is observed only through its control socket, its log and /proc. Every wait has a
 deadline, and a timeout reports what was awaited and the end of the log.
@@ -25,10 +24,9 @@ from p2pnode.monitoring.client import ask
 from p2pnode.protocols.modes import LEARNING_MODES, modes_using
 from tests.support.processes import P2PNODE_PLAIN, ROOT, alive, environment
 
-READY_S_MAX = 240.0  # a start on a machine that does much else; else 4
-UNTIL_S_MAX = 120.0  # likewise; else 1
-# Between two looks at a daemon's status: the control API answers questions and tells nothing by
-# itself.
+READY_S_MAX = 240.0  # for a busy machine; normally 4 s
+UNTIL_S_MAX = 120.0  # for a busy machine; normally 1 s
+# Polling interval. The control API does not push updates.
 SEARCH_S = 0.05
 TASK = "tests.soak.task:make_task"
 CHECKPOINT_EVERY = (
@@ -39,21 +37,21 @@ Status = dict[str, Any]
 
 
 class SoakError(AssertionError):
-    """What was waited for has not come true."""
+    """An expected condition did not occur."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a daemon runs.
+    """The namespace in which a daemon runs.
 
-    `prefix`: the command that puts another there; `root`: its file system, as it is seen from here.
+    `prefix` is the command that enters it. `root` is its file system as seen from this process.
     """
 
     prefix: tuple[str, ...] = ()
     root: Path = Path("/")
 
     def seen(self, path: Path) -> Path:
-        """A path in this place, as it is reached from here."""
+        """Translate a path inside the namespace to a path for this process."""
         return self.root / path.relative_to("/")
 
 
@@ -62,9 +60,9 @@ HERE = Place()
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What one process holds.
+    """The resource usage of a process.
 
-    `memory`: bytes of its own, in RAM or swapped out; pages of files come and go.
+    `memory` is anonymous memory in bytes, resident or swapped. File-backed pages are excluded.
     """
 
     files: int
@@ -73,10 +71,7 @@ class Usage:
 
 
 class Daemon:
-    """One node; `settings` are keys of the config file.
-
-    `log` is added to by each of its processes.
-    """
+    """A node. `settings` are keys of the config file, and each restart appends to `log`."""
 
     def __init__(
         self,
@@ -104,7 +99,7 @@ class Daemon:
     # --- its life ---------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start a process, and wait for nothing."""
+        """Start the process without waiting for it."""
         self.close()
         settings = [
             part
@@ -133,7 +128,7 @@ class Daemon:
         self.began = time.monotonic()
 
     def ready(self, seconds: float = READY_S_MAX) -> dict[str, Any]:
-        """What it prints once it takes part."""
+        """Wait for the daemon's ready message and return it."""
         assert self.process is not None, "start it first"
         assert self.process.stdout is not None
         found, _, _ = select.select([self.process.stdout], [], [], seconds)
@@ -153,13 +148,13 @@ class Daemon:
         return self.process is not None and self.process.poll() is None
 
     def signal(self, number: signal.Signals) -> None:
-        """To the daemon alone, if it is still there."""
+        """Signal only the daemon process, if it is alive."""
         assert self.process is not None
         with contextlib.suppress(ProcessLookupError):
             self.process.send_signal(number)
 
     def wait(self, seconds: float, what: str) -> int:
-        """Its exit status, within `seconds`."""
+        """Wait up to `seconds` for the exit status."""
         assert self.process is not None
         try:
             return self.process.wait(seconds)
@@ -169,10 +164,10 @@ class Daemon:
             ) from None
 
     def ended(self, seconds: float, below: Iterable[int] = ()) -> tuple[int, float]:
-        """Its exit status, within `seconds`, and how long it took; time in which others had the
-        CPUs is not counted.
+        """Wait up to `seconds`, and return the exit status and the time taken.
 
-        `below`: the processes that it has to end itself.
+        Time spent waiting for a CPU is not counted. `below` lists the processes that the daemon
+        must stop itself.
         """
         assert self.process is not None
         pids = (self.pid, *below)
@@ -189,7 +184,7 @@ class Daemon:
         raise SoakError(f"{self.name} has not ended within {seconds:.0f} s:\n{self.tail()}")
 
     def close(self) -> None:
-        """Kill it if it is there, and let go of its pipe."""
+        """Kill the daemon if it is alive, and close its pipe."""
         if self.process is None:
             return
         if self.process.poll() is None:
@@ -200,7 +195,7 @@ class Daemon:
             self.process.stdout.close()
         self.process = None
 
-    # --- what it says -----------------------------------------------------------------------------
+    # --- status and log ---
 
     def status(self) -> Status:
         """Raises NotRunning, TimeoutError."""
@@ -209,7 +204,7 @@ class Daemon:
     def until(
         self, fits: Callable[[Status], Any], what: str, seconds: float = UNTIL_S_MAX
     ) -> Status:
-        """The first status that fits; `what` says in a few words what is waited for."""
+        """Wait for a matching status. `what` briefly describes the condition."""
         end = time.monotonic() + seconds
         status: Status = {}
         while True:
@@ -231,13 +226,13 @@ class Daemon:
             time.sleep(SEARCH_S)
 
     def learns_on(self, beyond: int, seconds: float = UNTIL_S_MAX) -> Status:
-        """The first status with more than `beyond` steps."""
+        """Wait for a status with more than `beyond` steps."""
         return self.until(
             lambda status: status["steps"] > beyond, f"more than {beyond} steps", seconds
         )
 
     def said(self, since: int = 0) -> str:
-        """Its log, from byte `since`."""
+        """Return the log from byte `since` on."""
         with contextlib.suppress(FileNotFoundError), self.log.open("rb") as file:
             file.seek(since)
             return file.read().decode("utf-8", "replace")
@@ -248,14 +243,12 @@ class Daemon:
         return "\n".join(self.said().splitlines()[-15:])
 
     def usage(self) -> Usage:
-        """Of the daemon, without its training process."""
+        """Return the daemon's usage, without its training process."""
         return usage(self.pid)
 
 
 def _starved_s(pids: Iterable[int]) -> float:
-    """How long threads of processes were ready to run and had no CPU, all together; what is gone
-    counts nothing.
-    """
+    """Return the total time that the processes' live threads have waited for a CPU."""
     waited = 0
     for pid in pids:
         for thread in (Path("/proc") / str(pid) / "task").glob("*/schedstat"):
@@ -265,19 +258,24 @@ def _starved_s(pids: Iterable[int]) -> float:
 
 
 def usage(pid: int) -> Usage:
-    """What a process holds. Raises OSError when there is none."""
+    """Return the usage of a process. Raises OSError if it does not exist."""
     directory = Path("/proc") / str(pid)
-    said = dict(line.split(":\t", 1) for line in (directory / "status").read_text().splitlines())
-    # Files' pages are the kernel's.
-    own = sum(int(said[key].split()[0]) for key in ("RssAnon", "VmSwap") if key in said) * 1024
+    proc_status = dict(
+        line.split(":\t", 1) for line in (directory / "status").read_text().splitlines()
+    )
+    # File-backed pages belong to the kernel's cache.
+    own = (
+        sum(int(proc_status[key].split()[0]) for key in ("RssAnon", "VmSwap") if key in proc_status)
+        * 1024
+    )
     return Usage(len(os.listdir(directory / "fd")), len(os.listdir(directory / "task")), own)
 
 
 @contextlib.contextmanager
 def at_once() -> Iterator[None]:
-    """This thread runs before all others: for blows that must fall in time, and judged times.
+    """Raise this thread's priority, for precisely timed signals and for measurements.
 
-    Without rights, as usual.
+    This does nothing without the necessary privileges.
     """
     usual = os.sched_getscheduler(0)
     try:
@@ -309,7 +307,7 @@ def gone(pid: int, seconds: float, what: str) -> None:
 
 
 def brief(status: Status) -> dict[str, Any]:
-    """What a person wants to see of a status when something is wrong."""
+    """Summarize a status for an error message."""
     keys = (
         "state",
         "phase",
@@ -328,5 +326,5 @@ def brief(status: Status) -> dict[str, Any]:
 
 
 def _text(value: Any) -> str:
-    """A value as the config file has it."""
+    """Format a value for the config file."""
     return str(value).lower() if isinstance(value, bool) else str(value)

@@ -1,5 +1,4 @@
-"""What lies in the data directory of a daemon that doesn't run: the newest checkpoint, and whether
-it is whole.
+"""Finds and verifies the newest checkpoint in the data directory of a stopped daemon.
 
 The directory is read by its documented format, without the daemon's code, and is never changed.
 """
@@ -16,7 +15,7 @@ CHECKPOINTS = "checkpoints"
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """What a start may count on."""
+    """The durable state that a restart can rely on."""
 
     steps: int = 0
     age: int = 0
@@ -24,10 +23,7 @@ class Kept:
 
 
 def kept(directory: Path) -> Kept:
-    """The last good state.
-
-    Raises ValueError with the reason when the newest that counts is damaged.
-    """
+    """Return the last good state. Raises ValueError if the newest checkpoint is damaged."""
     notes = sorted((directory / CHECKPOINTS).glob("*.note"))
     if not notes:
         return Kept()
@@ -45,12 +41,12 @@ def kept(directory: Path) -> Kept:
 
 
 def put_aside(directory: Path) -> list[str]:
-    """Files that a start found unreadable."""
+    """Return the files that the daemon set aside as unreadable."""
     return sorted(path.name for path in directory.rglob("*unreadable*"))
 
 
 def left_over(directory: Path) -> list[str]:
-    """What a clean end must not leave: half-written files, sockets, room kept for models."""
+    """Return files that a clean stop must remove: partial files, sockets and reserved space."""
     ends = (".tmp", ".sock", ".spare")
     return sorted(
         str(path.relative_to(directory))

@@ -1,5 +1,4 @@
-"""Daemons behind proxies that cut, reset, delay, stall, throttle and refuse: afterwards all is as
-before.
+"""Daemons must recover fully after proxies cut, reset, delay, stall, throttle and refuse links.
 
 Each daemon announces its proxy's address, so every connection passes through the proxy of the
 daemon that was dialed.
@@ -20,10 +19,10 @@ from tests.soak.swarm import Swarm, swarm
 from tests.support.proxy import Fault, Proxy, plan
 
 FAULTS = "proxy faults"
-HEALED_S_MAX = 150.0  # back offs reach a minute, and the machine may be loaded
+HEALED_S_MAX = 150.0  # backoff delays reach a minute, and the machine may be busy
 # For descriptors and threads: closed links linger for some deadlines of ten seconds.
 BACK_S_MAX = 60.0
-# Descriptors above the baseline: a link that is being renewed, a question at the control socket.
+# Allowed descriptors above the baseline: a link being renewed, or a control request.
 FILES_MORE_MAX = 4
 # Bytes above the baseline (guess: caches of code that only faults run, and of the allocator).
 MEMORY_MORE_MAX = 48 << 20
@@ -33,9 +32,7 @@ MEMORY_MORE_MAX = 48 << 20
 def behind_proxies(
     directory: Path, victims: int, **settings: Any
 ) -> Iterator[tuple[Swarm, list[Proxy]]]:
-    """A swarm in which each daemon is reached through a proxy of its own, in the order of
-    `Swarm.all`.
-    """
+    """Start a swarm with a proxy in front of each daemon, in the order of `Swarm.all`."""
     names = [*(f"victim{i}" for i in range(victims)), "observer"]
     with ExitStack() as stack:
         proxies = [Proxy() for _ in names]
@@ -46,7 +43,7 @@ def behind_proxies(
 
 
 def _addresses(proxy: Proxy) -> dict[str, str]:
-    """Where a daemon listens, and what it tells others instead."""
+    """Return the address that a daemon listens on, and the address that it announces."""
     proxy.target = _free_port()
     return {
         "listen": f"/ip4/127.0.0.1/tcp/{proxy.target}",
@@ -65,7 +62,7 @@ def _free_port() -> int:
 def faulty(
     made: Swarm, proxies: list[Proxy], seconds: float, outcome: Outcome, seed: int = 0
 ) -> Outcome:
-    """Faults for `seconds`, then the judgment."""
+    """Inject faults for `seconds`, then check the recovery."""
     made.learning(60.0)
     before = {member.name: member.usage() for member in made.all}
     carried = sum(proxy.carried for proxy in proxies)
@@ -89,7 +86,7 @@ def faulty(
 
 
 def _misbehave(proxies: list[Proxy], seconds: float, seed: int) -> int:
-    """Play the plan in real time; how many faults there were."""
+    """Run the schedule in real time, and return the number of faults."""
     began = time.monotonic()
     never = threading.Event()
     count = 0
@@ -108,7 +105,7 @@ def _misbehave(proxies: list[Proxy], seconds: float, seed: int) -> int:
 
 
 def _healed(made: Swarm) -> list[str]:
-    """What is wrong after the last fault."""
+    """Check the swarm's recovery after the last fault."""
     try:
         made.connected(HEALED_S_MAX)
         made.learning(60.0)
@@ -118,7 +115,7 @@ def _healed(made: Swarm) -> list[str]:
 
 
 def _back(member: Daemon, before: Usage) -> str:
-    """Wait until it holds what it held before; what it holds too much, or ''."""
+    """Wait until usage is back at the baseline. Return a description of any excess, or ''."""
     end = time.monotonic() + BACK_S_MAX
     while True:
         now = member.usage()

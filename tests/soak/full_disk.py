@@ -1,5 +1,4 @@
-"""A data directory on a small tmpfs that fills up: the daemon stays, says so, keeps what it has,
-and goes on when there is room.
+"""On a full disk, a daemon must stay up, report it, keep its state, and resume when space returns.
 
 The tmpfs lives in a mount namespace that ends with its process, so the machine's mounts are
 untouched. `why_not` reports missing privileges.
@@ -27,7 +26,7 @@ SIZE = "16m"
 FILLER = "filler"
 WAITS = "waiting for room"  # in the log of a start on a full disk
 NOTICED_S_MAX = 60.0  # half a second, on a quiet machine
-RETRY_S_MAX = 90.0  # what was full is tried again after half a minute at most
+RETRY_S_MAX = 90.0  # a write to a full disk is retried within 30 s
 MOUNT = (
     'mkdir -p "$1" && mount -t tmpfs -o size="$2",mode=700 tmpfs "$1" && echo ready && exec sleep '
     "7200"
@@ -35,7 +34,7 @@ MOUNT = (
 
 
 def why_not() -> str:
-    """What is missing for a full disk here, or ''."""
+    """Return why this scenario cannot run on this machine, or '' if it can."""
     tried = subprocess.run(
         ["unshare", "--mount", "sh", "-c", "mount -t tmpfs tmpfs /mnt"],
         capture_output=True,
@@ -52,7 +51,7 @@ def why_not() -> str:
 
 @contextmanager
 def small_disk(directory: Path) -> Iterator[Place]:
-    """A place where `directory` is a tmpfs of `SIZE`."""
+    """Create a namespace in which `directory` is a tmpfs of `SIZE`."""
     command = ["unshare", "--mount", "sh", "-c", MOUNT, "sh", str(directory), SIZE]
     holder = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
@@ -70,7 +69,7 @@ def small_disk(directory: Path) -> Iterator[Place]:
 
 
 def fill(directory: Path) -> None:
-    """Take all the room there is, to the last byte."""
+    """Fill the disk completely."""
     with (directory / FILLER).open("ab", buffering=0) as file:
         size = 1 << 20
         while size:
@@ -84,26 +83,24 @@ def fill(directory: Path) -> None:
 
 
 def free(directory: Path) -> None:
-    """Give the room back."""
+    """Free the space that `fill` took."""
     (directory / FILLER).unlink(missing_ok=True)
 
 
 def complains(status: Status) -> bool:
-    """Whether the status says that something can't be kept: a state, a checkpoint, a model for
-    others.
-    """
+    """Return whether the status reports a failure to write state, a checkpoint or a model."""
     return bool(status["storage_failures"]) or status["trainer"]["state"] == "failing"
 
 
 def content(status: Status) -> bool:
-    """Whether all is kept again."""
+    """Return whether all writes succeed again."""
     return not complains(status)
 
 
 def full_disk(directory: Path, times: int, outcome: Outcome, **more: Any) -> Outcome:
-    """Fill and free the disk of one daemon so often, then start it on a full one.
+    """Fill and free a daemon's disk repeatedly, then start the daemon on a full disk.
 
-    It is alone: others need nothing of it here.
+    The daemon has no peers.
     """
     back: list[float] = []
     with small_disk(directory / "small") as place:
@@ -127,7 +124,7 @@ def full_disk(directory: Path, times: int, outcome: Outcome, **more: Any) -> Out
 
 
 def _fill_and_free(daemon: Daemon, back: list[float]) -> str:
-    """What went wrong, or ''."""
+    """Return a description of the failure, or ''."""
     room = daemon.directory.parent
     try:
         daemon.until(content, "a disk with room")
@@ -151,9 +148,9 @@ def _fill_and_free(daemon: Daemon, back: list[float]) -> str:
 
 
 def _start_on_a_full_one(daemon: Daemon) -> str:
-    """Stop, fill, start: it waits for room, and then is the same node with its model.
+    """Restart on a full disk. The daemon must wait for space, then keep its identity and model.
 
-    What went wrong, or ''.
+    Return a description of the failure, or ''.
     """
     before = daemon.status()
     daemon.signal(signal.SIGTERM)
@@ -180,7 +177,7 @@ def _start_on_a_full_one(daemon: Daemon) -> str:
 
 
 def _waits(daemon: Daemon, log_at: int) -> None:
-    """Until it says that it waits. Raises SoakError when it ends, or says nothing."""
+    """Wait until the daemon logs that it is waiting. Raises SoakError on exit or timeout."""
     with Watch([daemon.log.parent]) as watch:
         end = time.monotonic() + NOTICED_S_MAX
         while WAITS not in daemon.said(log_at):

@@ -1,5 +1,6 @@
-"""SIGKILL at random instants, half of them aimed at what is being written: nothing durable is lost,
-and every start learns on.
+"""SIGKILL at random times, half of them during writes. No durable state may be lost.
+
+Training must resume after every restart.
 
 A directory watch shows when a checkpoint or the database is being written, so that the kill lands
 in the middle. Kills hit the training process, the daemon, both, or a daemon that is still starting.
@@ -26,18 +27,18 @@ STATES = "sigkill states"
 NUMBERS = "sequence numbers"
 IDENTITIES = "identities"
 LEARNS_ON = "restarts after sigkill"
-START_SHARE = 0.1  # of all kills come while the daemon starts
-START_S_MAX = 3.0  # after so long at most: a start takes four seconds on a quiet machine
-RANDOM_S_MAX = 1.0  # a blow without aim falls within so long of the first new step
-AIM_S_MAX = 20.0  # until something is written; every half second, when all is well
+START_SHARE = 0.1  # fraction of kills that happen during startup
+START_S_MAX = 3.0  # latest kill during startup, which takes 4 s on an idle machine
+RANDOM_S_MAX = 1.0  # longest delay from the first new step to an untargeted kill
+AIM_S_MAX = 20.0  # longest wait for a write, which normally happens every half second
 ORPHAN_S_MAX = 10.0
-TOGETHER_S_MAX = 150.0  # back offs reach a minute, and the machine may be loaded
+TOGETHER_S_MAX = 150.0  # backoff delays reach a minute, and the machine may be busy
 UNREADABLE = ("unreadable", "quarantined", "is lost")  # in the log of a start that lost something
 
 
 @dataclass(frozen=True, slots=True)
 class Aim:
-    """When to strike: at a change of this kind of a file with this in its name, `late_s` later."""
+    """A trigger: kill `late_s` after this kind of change to a file with a matching name."""
 
     kind: str
     part: str
@@ -49,16 +50,16 @@ class Aim:
 
 @dataclass
 class Findings:
-    """What the blows of one soak have shown."""
+    """Statistics of the kills in one run."""
 
-    learning_s: list[float] = field(default_factory=list)  # from a start until it learned again
-    half_written: int = 0  # blows that left a half-written file
+    learning_s: list[float] = field(default_factory=list)  # from each start until training resumed
+    half_written: int = 0  # kills that left a partial file
     aimed: int = 0
-    missed: int = 0  # blows whose aim never came
+    missed: int = 0  # kills whose trigger never fired
 
 
 def kills(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
-    """`count` kills, shared by the victims; as many of them at once as there are CPUs."""
+    """Spread `count` kills over the victims, with one victim per CPU at a time."""
     found = Findings()
     shares = [
         count // len(swarm.victims) + (i < count % len(swarm.victims))
@@ -88,7 +89,7 @@ def kills(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
 
 
 def _judge_overlay(swarm: Swarm, outcome: Outcome) -> None:
-    """All find each other again, without being told where."""
+    """Check that all daemons reconnect without being given addresses."""
     try:
         swarm.connected(TOGETHER_S_MAX)
     except SoakError as error:
@@ -98,7 +99,7 @@ def _judge_overlay(swarm: Swarm, outcome: Outcome) -> None:
 
 
 def _judge_numbers(swarm: Swarm, outcome: Outcome) -> None:
-    """What the observer was told: no number of any author stands for two models."""
+    """Check in the observer's journal that no author used a sequence number for two models."""
     journal = swarm.journal.read()
     reused = journal.reused
     outcome.tried(NUMBERS, count=len(journal.told) - len(reused))
@@ -125,14 +126,14 @@ class _Victim:
     def die(self, times: int) -> None:
         status = self._daemon.learns_on(0)
         for blow in self._blows(times):
-            if blow is None:  # while it starts
+            if blow is None:  # kill during startup
                 self._restart_and_kill()
             else:
                 self._strike(status, blow)
             status = self._come_back()
 
     def _blows(self, times: int) -> Iterator[Aim | float | None]:
-        """Half with an aim; of the others some while it starts (None), else after a time."""
+        """Plan kills: half on a trigger, the rest during startup (None) or after a delay."""
         rng = self._rng
         for number in range(times):
             if number % 2 == 0:
@@ -147,7 +148,7 @@ class _Victim:
                 *[(kind, ".tmp") for kind in ("create", "modify", "close")],
                 ("moved", ".safetensors"),  # written, and not yet in the index
                 ("modify", "-wal"),  # while the database is written
-                ("delete", ".safetensors"),  # an older one makes room
+                ("delete", ".safetensors"),  # an older checkpoint is deleted
             )
         )
         return Aim(kind, part, self._rng.choice((0.0, 0.0, self._rng.uniform(0, 0.005))))
@@ -173,11 +174,11 @@ class _Victim:
             came = watch.until(aim.fits, AIM_S_MAX)
         self._found.missed += came is None
         end = time.perf_counter() + aim.late_s
-        while time.perf_counter() < end:  # shorter than a sleep can be trusted with
+        while time.perf_counter() < end:  # sleep is too imprecise for this delay
             pass
 
     def _restart_and_kill(self) -> None:
-        """End it, and kill the next process while it starts."""
+        """Stop the daemon, and kill the next process during startup."""
         self._kill(self._daemon.status()["trainer"]["pid"])
         self._daemon.start()
         with suppress(SoakError):
@@ -191,7 +192,7 @@ class _Victim:
             gone(trainer, ORPHAN_S_MAX, f"the training process of {self._daemon.name}")
 
     def _come_back(self) -> Status:
-        """Start it again, and judge what it has kept."""
+        """Restart the daemon, and check its restored state."""
         daemon = self._daemon
         outcome = self._outcome
         self._found.half_written += any(daemon.directory.rglob("*.tmp"))
@@ -202,7 +203,7 @@ class _Victim:
         except ValueError as error:
             complaint = f"{daemon.name}: {error}"
         log_at = daemon.log.stat().st_size
-        told = self._swarm.journal.read().latest.get(self._peer, 0)
+        last_offered = self._swarm.journal.read().latest.get(self._peer, 0)
         daemon.start()
         daemon.ready()
         status = daemon.status()
@@ -217,15 +218,16 @@ class _Victim:
             IDENTITIES,
             "" if status["peer_id"] == self._peer else f"{daemon.name} came back as another",
         )
-        if status["sequence"] < told:
+        if status["sequence"] < last_offered:
             outcome.tried(
-                NUMBERS, f"{daemon.name} goes on at {status['sequence']}, and others heard {told}"
+                NUMBERS,
+                f"{daemon.name} goes on at {status['sequence']}, and others heard {last_offered}",
             )
         outcome.tried(LEARNS_ON, self._learns_on(status, kept))
         return daemon.status()
 
     def _learns_on(self, status: Status, kept: disk.Kept) -> str:
-        """What is wrong with how it goes on, or ''."""
+        """Check that training resumes. Return a description of the failure, or ''."""
         if status["steps"] < kept.steps or status["age"] < kept.age:
             was = f"{kept.steps} steps and age {kept.age} were on its disk"
             return (

@@ -1,5 +1,4 @@
-"""A daemon like the others that writes down what it hears and merges:
-`python -m tests.soak.observer JOURNAL run …`.
+"""A daemon that records offers and merges: `python -m tests.soak.observer JOURNAL run …`.
 
 It observes the core's events and effects without changing them, and writes a journal with one JSON
 line per received offer and per merge.
@@ -27,7 +26,7 @@ from p2pnode.protocols.wire.messages import SignedOffer
 
 
 def tap(journal: IO[str]) -> None:
-    """From now on every core of this process is listened to."""
+    """Start recording every core in this process."""
     from p2pnode.protocols.core.core import Core
 
     handle = Core.handle
@@ -67,7 +66,7 @@ def _line(journal: IO[str], **what: Any) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """When an offer came in first (seconds of the monotonic clock), and what it said."""
+    """An offer, and the monotonic time at which it first arrived."""
 
     at: float
     author: str
@@ -77,7 +76,7 @@ class Heard:
 
 @dataclass
 class Journal:
-    """What was written down so far. `read` goes on where it stopped."""
+    """The journal so far. `read` continues where it last stopped."""
 
     path: Path
     # Digests by author and sequence.
@@ -86,13 +85,13 @@ class Journal:
     latest: dict[str, int] = field(default_factory=dict)
     # By digest; the first of each number.
     heard: dict[str, list[Heard]] = field(default_factory=lambda: defaultdict(list))
-    # When, and the digest of an input.
+    # The time and the input digest of each merge.
     merges: list[tuple[float, str]] = field(default_factory=list)
     _at: int = 0
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def read(self) -> Journal:
-        """Everything that is there by now; itself. Several threads may ask."""
+        """Read all new lines and return self. This is thread-safe."""
         with self._lock:
             self._go_on()
         return self
@@ -122,12 +121,13 @@ class Journal:
 
     @property
     def reused(self) -> list[tuple[str, int]]:
-        """Sequence numbers under which two things were said."""
+        """Return the sequence numbers that were used for two different offers."""
         return [key for key, digests in self.told.items() if len(digests) > 1]
 
     def wrong_merges(self, age_s_max: float) -> list[str]:
-        """Models that were merged though they were too old, unheard of, or not newer than what was
-        merged of the author.
+        """Return merged models that were too old, never offered, or not newer than the last one.
+
+        The last one is the same author's previously merged model.
         """
         found = []
         newest = dict[str, int]()
@@ -153,7 +153,7 @@ class Journal:
 
 
 def main(journal: str, run: Callable[[], None]) -> None:
-    """Be a daemon with a tap."""
+    """Run a daemon with recording enabled."""
     with open(journal, "a", encoding="utf-8") as file:
         tap(file)
         run()

@@ -1,5 +1,6 @@
-"""SIGSTOP of a daemon, and of its training process: the others don't wait, it rejoins, and nothing
-stale is said or merged.
+"""SIGSTOP of a daemon or of its training process.
+
+The other daemons must not wait for it, it must rejoin, and nothing stale may be offered or merged.
 
 The observer is paused like the others, and its journal shows what it merged. A stopped training
 process counts as hung, and the daemon must replace it.
@@ -19,12 +20,12 @@ from tests.soak.swarm import Swarm, linked
 
 PAUSES = "pauses"
 HANGS = "trainer hangs"
-BACK_S_MAX = 120.0  # peers dial one that is gone again after a minute at most
+BACK_S_MAX = 120.0  # peers redial a lost peer within a minute
 HANG_S_MAX = 120.0  # for the daemon to notice, and for training to go on
 
 
 def pauses(swarm: Swarm, lengths: list[float], outcome: Outcome) -> Outcome:
-    """One pause for each of `lengths` (seconds), of the daemons in turn, the observer first."""
+    """Pause the daemons in turn, the observer first, for each of `lengths` (seconds)."""
     back: list[float] = []
     members = [swarm.observer, *swarm.victims]
     for number, seconds in enumerate(lengths):
@@ -45,14 +46,14 @@ def pauses(swarm: Swarm, lengths: list[float], outcome: Outcome) -> Outcome:
 
 
 def _pause(swarm: Swarm, member: Daemon, seconds: float) -> float:
-    """Stop it for so long; the seconds until it was back. Raises SoakError."""
+    """Pause a daemon, and return the seconds that it took to rejoin. Raises SoakError."""
     before = member.status()
     swarm.journal.read()
     member.signal(signal.SIGSTOP)
     began = time.monotonic()
     try:
-        told = swarm.journal.read().latest.get(swarm.peers[member.name], 0)
-        for other in swarm.others(member):  # nobody waits: each learns while it is stopped
+        last_offered = swarm.journal.read().latest.get(swarm.peers[member.name], 0)
+        for other in swarm.others(member):  # the others must keep learning
             other.learns_on(other.status()["steps"])
         while time.monotonic() - began < seconds:  # their learning fills the pause
             other = swarm.others(member)[0]
@@ -65,7 +66,7 @@ def _pause(swarm: Swarm, member: Daemon, seconds: float) -> float:
         raise SoakError(f"{member.name} is another process")
     _rejoined(swarm, member)
     took = time.monotonic() - resumed
-    _nothing_stale(swarm, member, told, resumed)
+    _nothing_stale(swarm, member, last_offered, resumed)
     return took
 
 
@@ -80,17 +81,19 @@ def _rejoined(swarm: Swarm, member: Daemon) -> None:
         )
 
 
-def _nothing_stale(swarm: Swarm, member: Daemon, told: int, resumed: float) -> None:
-    """What it said since is newer than what it had said before."""
+def _nothing_stale(swarm: Swarm, member: Daemon, last_offered: int, resumed: float) -> None:
+    """Check that the daemon's offers after the pause are newer than those before it."""
     peer = swarm.peers[member.name]
     heard = (offer for offers in swarm.journal.read().heard.values() for offer in offers)
     late = [
         offer.sequence
         for offer in heard
-        if offer.author == peer and offer.at > resumed and offer.sequence <= told
+        if offer.author == peer and offer.at > resumed and offer.sequence <= last_offered
     ]
     if late:
-        raise SoakError(f"{member.name} offered for the first time numbers {late} after {told}")
+        raise SoakError(
+            f"{member.name} offered for the first time numbers {late} after {last_offered}"
+        )
 
 
 def _other_trainer(member: Daemon, pid: int) -> Status:
@@ -100,9 +103,7 @@ def _other_trainer(member: Daemon, pid: int) -> Status:
 
 
 def hangs(swarm: Swarm, count: int, outcome: Outcome) -> Outcome:
-    """Stop `count` training processes for good: each daemon notices, ends it and trains with
-    another.
-    """
+    """Suspend `count` training processes. Each daemon must notice and replace its process."""
     took: list[float] = []
     for number in range(count):
         member = swarm.victims[number % len(swarm.victims)]
@@ -119,7 +120,7 @@ def hangs(swarm: Swarm, count: int, outcome: Outcome) -> Outcome:
         except SoakError as error:
             outcome.tried(HANGS, str(error))
             with suppress(ProcessLookupError):
-                kill(pid, signal.SIGKILL)  # let whatever comes next have a working daemon
+                kill(pid, signal.SIGKILL)  # leave a working daemon for the next scenario
         took.append(time.monotonic() - began)
     outcome.figures |= {"hangs": count, "trained_again_after_hang_s_max": quantile(took, 1.0)}
     return outcome

@@ -1,5 +1,4 @@
-"""What a shared model costs real daemons, while some are killed and the line between the halves of
-the swarm breaks.
+"""Measures the traffic of a shared model while daemons are killed and partitioned.
 
 Traffic is counted at each daemon's network device, including TCP and IP headers and processes that
 were killed. The daemons are those of `tests.soak.apart`, in `sparse` mode.
@@ -32,10 +31,7 @@ LEARNING: dict[str, Any] = {
 
 
 def shared_model(directory: Path, outcome: Outcome, task: str, seconds: float) -> None:
-    """Learn `task` for so long.
-
-    After each quarter something happens: kills, a partition, its end.
-    """
+    """Train on `task`. Kills, a partition and its healing follow a quarter of the time apart."""
     with villagers(directory, **LEARNING, task=task) as made:
         began = time.monotonic()
         for number, event in enumerate(
@@ -68,11 +64,9 @@ def shared_model(directory: Path, outcome: Outcome, task: str, seconds: float) -
 
 
 def one_end(made: Villagers, *, tested: bool = False) -> Status:
-    """Pause all, and wait until all say the same of the ledger and of the model.
+    """Pause all daemons, wait until their ledgers and models agree, and return the final status.
 
-    Its status at the last. Raises SoakError.
-
-    `tested`: wait until that model was tested, too.
+    With `tested`, also wait until that model has been evaluated. Raises SoakError.
     """
     for member in made.daemons:
         ask(member.directory, {"do": "pause"})
@@ -91,12 +85,12 @@ def one_end(made: Villagers, *, tested: bool = False) -> Status:
 
 
 def _kill(made: Villagers) -> None:
-    """Two daemons end in the middle of what they do, and are started again."""
+    """Kill two daemons and restart them."""
     for number in KILLED:
         member = made.daemons[number]
         member.signal(signal.SIGKILL)
         member.wait(soak.UNTIL_S_MAX, "SIGKILL")
-        member.settings.pop("join", None)  # a member finds the others again by what it has kept
+        member.settings.pop("join", None)  # a member reconnects from its saved peers
         member.start()
     for number in KILLED:
         made.daemons[number].ready()
@@ -107,7 +101,7 @@ def _wait_until(at: float) -> None:
 
 
 def _moved_mb(made: Villagers, number: int) -> tuple[float, float]:
-    """What a home's network device has sent and received."""
+    """Return the megabytes that a namespace's network device has sent and received."""
     directory = Path("/proc") / str(made.village.homes[number].pid) / "net" / "dev"
     (row,) = (
         line.split()

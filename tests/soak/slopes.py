@@ -1,5 +1,4 @@
-"""A soak of some minutes: whether memory, descriptors, threads or tasks of daemons and training
-processes grow.
+"""Checks daemons and training processes for leaks of memory, descriptors, threads and tasks.
 
 A line is fitted to the samples. The first third of the run is warm-up and is ignored.
 """
@@ -20,8 +19,8 @@ from tests.soak.swarm import Swarm
 SLOPES = "soak"
 SAMPLE_S = 2.0
 WARM_SHARE = 1 / 3
-SAMPLES_MIN = 10  # fewer say nothing of a slope
-GROWTH_MIB_MAX = 8.0  # over the judged time of a short soak: noise of the allocator (guess)
+SAMPLES_MIN = 10  # fewer samples give no reliable slope
+GROWTH_MIB_MAX = 8.0  # allocator noise over the measured part of a short soak (guess)
 SLOPE_MIB_PER_H_MAX = 1.0  # over an hour or more (catalogue D8: RSS slope below 1 MiB/h)
 HOUR_S = 3600.0
 FILES_MORE_MAX = 4
@@ -29,9 +28,7 @@ FILES_MORE_MAX = 4
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What a process held, judged time only: first and last medians, and the slope of its
-    memory.
-    """
+    """The usage of a process after warm-up: first and last medians, and the memory slope."""
 
     process: str
     files: tuple[int, int]
@@ -41,7 +38,7 @@ class Row:
 
 
 def soak(swarm: Swarm, minutes: float, outcome: Outcome) -> Outcome:
-    """Let them learn for so long, and judge what each process holds."""
+    """Let the swarm train, and check each process for growth."""
     samples: dict[str, list[tuple[float, Usage]]] = {}
     end = time.monotonic() + 60 * minutes
     never = Event()
@@ -98,7 +95,7 @@ def _mib(taken: Sequence[Usage]) -> float:
 
 
 def _complaint(row: Row, judged_s: float) -> str:
-    """What grows, or ''."""
+    """Describe any resource that grows, or return ''."""
     found = []
     grown = row.memory_mib[1] - row.memory_mib[0]
     if grown > max(GROWTH_MIB_MAX, SLOPE_MIB_PER_H_MAX * judged_s / HOUR_S):

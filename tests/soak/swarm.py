@@ -1,5 +1,4 @@
-"""A swarm of real daemons on loopback: one creates it, the others come in by its invitation, and
-one takes notes.
+"""A swarm of real daemons on loopback. One creates it, and the others join by invitation.
 
 All processes end with the block. The daemon named `observer` keeps a journal and is never killed.
 """
@@ -21,12 +20,12 @@ from tests.support.processes import P2PNODE_PLAIN
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 SETTINGS: dict[str, Any] = {
-    "mode": "models",  # their numbers are looked at
+    "mode": "models",  # the observer checks the sequence numbers of offers
     "task": TASK,
     "threads": 1,
     "listen": LOOPBACK,
     "local_steps": 5,
-    "cycle_s": 0.1,  # two CPUs for five of them
+    "cycle_s": 0.1,  # five daemons share two CPUs
     "fan_out": 8,  # Every node is offered every model, the observer too.
     CHECKPOINT_EVERY: 0.5,
     "evaluate_every_s": 5,
@@ -39,7 +38,7 @@ _WRONG = re.compile(
 
 @dataclass
 class Swarm:
-    """Daemons that know each other. `directory`: of all their directories and logs."""
+    """Connected daemons. `directory` contains all their data directories and logs."""
 
     directory: Path
     victims: list[Daemon]
@@ -55,24 +54,24 @@ class Swarm:
         return [daemon for daemon in self.all if daemon is not member]
 
     def connected(self, seconds: float) -> None:
-        """Wait until each is linked to all others."""
+        """Wait until every daemon is linked to all others."""
         for member in self.all:
             self.linked_to_all(member, seconds)
 
     def linked_to_all(self, member: Daemon, seconds: float) -> Status:
-        """Wait until it is linked to all others."""
+        """Wait until a daemon is linked to all others."""
         ids = {self.peers[other.name] for other in self.others(member)}
         return member.until(
             lambda status: ids <= linked(status), f"links to all {len(ids)} others", seconds
         )
 
     def learning(self, seconds: float) -> None:
-        """Wait until each has learned and merged more."""
+        """Wait until every daemon has trained and merged again."""
         for member in self.all:
             learns_and_merges(member, seconds)
 
     def wrong(self) -> list[str]:
-        """Lines in logs that no fault excuses."""
+        """Return the log lines that no injected fault explains."""
         return [
             f"{member.name}: {trouble}"
             for member in self.all
@@ -80,7 +79,7 @@ class Swarm:
         ]
 
     def errors(self) -> list[str]:
-        """Who counts exceptions that should not have been."""
+        """Return the daemons that have counted unexpected exceptions."""
         return [
             f"{member.name} counts {n} errors"
             for member in self.all
@@ -89,7 +88,7 @@ class Swarm:
 
 
 def troubles(log: str) -> list[str]:
-    """Lines that no fault excuses; of a traceback its last line."""
+    """Return unexpected log lines. A traceback is represented by its last line."""
     lines = log.splitlines()
     found = []
     for number, line in enumerate(lines):
@@ -103,7 +102,7 @@ def troubles(log: str) -> list[str]:
 
 
 def learns_and_merges(member: Daemon, seconds: float) -> Status:
-    """Wait until it has learned and merged more than it had."""
+    """Wait until a daemon has trained and merged again."""
     was = member.status()
 
     def more(status: Status) -> bool:
@@ -113,7 +112,7 @@ def learns_and_merges(member: Daemon, seconds: float) -> Status:
 
 
 def linked(status: Status) -> set[str]:
-    """The peers it is connected to."""
+    """Return the connected peers."""
     return {row["peer_id"] for row in status["peer_list"] if row["active"]}
 
 
@@ -124,9 +123,9 @@ def swarm(
     more: Mapping[str, Mapping[str, Any]] | None = None,
     **settings: Any,
 ) -> Iterator[Swarm]:
-    """`victims` daemons and the observer, all started and connected.
+    """Start `victims` daemons and the observer, and wait until they are connected.
 
-    `more`: settings of single ones, by name.
+    `more` holds extra settings by daemon name.
     """
     names = [f"victim{i}" for i in range(victims)]
     common = {**SETTINGS, **settings}
@@ -151,7 +150,7 @@ def swarm(
         made.peers = {member.name: member.status()["peer_id"] for member in made.all}
         made.connected(60.0)
         for member in made.victims:
-            del member.settings["join"]  # a member finds the others again by what it has kept
+            del member.settings["join"]  # a member reconnects from its saved peers
         yield made
     finally:
         close_all(made.all)

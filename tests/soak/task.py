@@ -1,9 +1,9 @@
-"""What soaking daemons learn: on which side of a line a point is.
+"""The soak tests' task: classify points by their side of a line.
 
-Each has points of its own, so no two models are the same.
+Each daemon has its own points, so no two models are equal.
 
-The optimizer is its own: to make one of torch's for the first time takes 1.2 s of a CPU (it imports
-torch's compiler), a third of a start, and there are hundreds of starts here.
+The optimizer is handwritten. Creating the first torch optimizer imports torch's compiler and takes
+1.2 CPU seconds. That is a third of a start, and a soak has hundreds of starts.
 """
 
 from __future__ import annotations
@@ -24,9 +24,7 @@ MOMENTUM = 0.9
 
 
 class Momentum(Optimizer):
-    """Gradient descent with momentum; a velocity for each parameter is its state, which a
-    checkpoint has to keep.
-    """
+    """Gradient descent with momentum. Checkpoints must preserve its velocities."""
 
     def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
         self.defaults: dict[str, Any] = {}
@@ -64,10 +62,10 @@ class Momentum(Optimizer):
 def make_task(shard: Shard) -> Task:
     """A model of 42 parameters that is learned in milliseconds."""
     test = _points(0)
-    mine = _points(1 + shard.index)
+    local_points = _points(1 + shard.index)
     return Task(
         model=nn.Sequential(nn.Linear(2, 8), nn.ReLU(), nn.Linear(8, 2)),
-        train_data=mine,
+        train_data=local_points,
         test_data=test,
         loss=nn.functional.cross_entropy,
         optimizer=Momentum,

@@ -1,5 +1,6 @@
-"""SIGTERM at any instant, also during start, join, transfer and checkpoint: exit 0 within 5 s, and
-nothing is left.
+"""After SIGTERM at any time, a daemon must exit with status 0 within 5 s and leave nothing behind.
+
+This includes signals during startup, joining, transfers and checkpoints.
 
 Files that appear in the data directory show which phase the daemon is in. Before its first file, a
 process has no signal handler and nothing to clean up, so a signal may simply kill it. That case is
@@ -29,16 +30,16 @@ from tests.support.processes import PLAIN, descendants
 TERMS = "sigterm"
 STOP_S_MAX = 5.0  # issue 5
 START_S_MAX = 60.0
-INSTANT_S_MAX = 10.0  # for a moment to come; without it the signal is sent all the same
+INSTANT_S_MAX = 10.0  # longest wait for a phase; the signal is then sent anyway
 ORPHAN_S_MAX = 2.0
 INITIAL_WEIGHTS_FILE = "lock"  # each process writes its id into it
 _LOST = re.compile(r"no last checkpoint|can't be saved|can't hand over")
 
 
 def terms(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
-    """`count` signals, shared by the victims; as many at once as there are CPUs.
+    """Spread `count` signals over the victims, with one victim per CPU at a time.
 
-    All are learning again at the end.
+    All daemons are training again at the end.
     """
     took: list[float] = []
     shares = [
@@ -63,7 +64,7 @@ def terms(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
 
 
 class _Ended:
-    """One daemon that is told to stop again and again."""
+    """A daemon that is terminated repeatedly."""
 
     def __init__(
         self, daemon: Daemon, outcome: Outcome, took: list[float], rng: random.Random
@@ -81,7 +82,10 @@ class _Ended:
         ]
 
     def often(self, times: int) -> None:
-        """The moments in turn; the first ends the process that runs already."""
+        """Cycle through the phases.
+
+        The first signal goes to the process that is already running.
+        """
         for number in range(times):
             name, moment = self._moments[(number + self._rng.randrange(2)) % len(self._moments)]
             if number:
@@ -111,14 +115,15 @@ class _Ended:
         self._after(self._rng.uniform(0, 3.0))
 
     def _join(self, watch: Watch) -> None:
-        """The training process has written its first model: now the transport begins to listen, and
-        the core to dial.
+        """Wait for the first model file.
+
+        The transport then starts to listen, and the core to dial.
         """
         watch.until(lambda change: len(change.name) == 2 * DIGEST_BYTES, START_S_MAX)
         self._after(self._rng.uniform(0, 0.5))
 
     def _seen(self, watch: Watch, kind: str, part: str) -> None:
-        """A file is written or a model comes in, once it runs."""
+        """Wait until the running daemon writes a file or receives a model."""
         self._ready_and(0.0)
 
         def fits(change: Change) -> bool:
@@ -128,7 +133,7 @@ class _Ended:
         self._after(self._rng.choice((0.0, self._rng.uniform(0, 0.02))))
 
     def _ready_and(self, seconds: float) -> float:
-        """Wait until it runs; a random time up to `seconds`."""
+        """Wait until the daemon is ready, then for a random time up to `seconds`."""
         self._daemon.ready()
         return self._rng.uniform(0, seconds)
 
@@ -155,23 +160,23 @@ class _Ended:
         complaints += [f"{seconds:.1f} s"] if seconds > STOP_S_MAX else []
         complaints += [f"left {left}" for left in disk.left_over(daemon.directory)]
         complaints += [f"port {port} is still open"] if port in _listening() else []
-        said = daemon.said(log_at)
-        complaints += troubles(said) + [line for line in said.splitlines() if _LOST.search(line)]
+        log_text = daemon.said(log_at)
+        complaints += troubles(log_text) + [
+            line for line in log_text.splitlines() if _LOST.search(line)
+        ]
         complaints += _orphans(daemon.pid, below)
         text = f"{daemon.name} during {moment}: {'; '.join(complaints)}"
         self._outcome.tried(TERMS, text if complaints else "")
 
 
 def _orphans(pid: int, below: dict[int, str]) -> list[str]:
-    """Processes that outlived the daemon `pid`: those it had, and training processes that say they
-    are its.
-    """
-    theirs = {
+    """Return surviving children of the daemon `pid`, and training processes that name it."""
+    daemon_owned = {
         **below,
         **{child: line for child, line in _trainers() if line.split()[-2:-1] == [str(pid)]},
     }
     found = []
-    for child, line in theirs.items():
+    for child, line in daemon_owned.items():
         try:
             gone(child, ORPHAN_S_MAX, line[-80:])
         except SoakError as error:
@@ -201,9 +206,9 @@ def _trainers() -> list[tuple[int, str]]:
 
 
 def _port(daemon: Daemon) -> int | None:
-    """Where it listens, when it is known to."""
-    theirs = {int(path.readlink().name.split("[")[1][:-1]) for path in _sockets(daemon.pid)}
-    return next((port for inode, port in _listeners() if inode in theirs), None)
+    """Return the listening port, if it is known."""
+    daemon_owned = {int(path.readlink().name.split("[")[1][:-1]) for path in _sockets(daemon.pid)}
+    return next((port for inode, port in _listeners() if inode in daemon_owned), None)
 
 
 def _sockets(pid: int) -> list[Path]:

@@ -1,8 +1,6 @@
-"""Two halves of a swarm of real daemons learn apart by sparse updates, and have one ledger and one
-model once they meet again.
+"""Partitioned daemons in `sparse` mode converge to one ledger and one model after healing.
 
-Four daemons live in four network namespaces, and the line between the halves breaks
-(`tests.soak.apart`).
+The four daemons run in separate network namespaces (`tests.soak.apart`).
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from tests.support import nat_lab
 
 WHY_NO_NAMESPACES = nat_lab.why_not()
 SPARSE: dict[str, Any] = {"mode": "sparse", "cycle_s": 0.25}
-NEW = 3  # entries that each makes meanwhile
+NEW = 3  # entries that each daemon publishes meanwhile
 
 pytestmark = [
     pytest.mark.long,
@@ -30,12 +28,12 @@ pytestmark = [
 
 
 def own_entries(made: Villagers) -> list[int]:
-    """How many entries each has made."""
+    """Return the number of entries that each daemon has published."""
     return [member.status()["ledger"]["own_steps"] for member in made.daemons]
 
 
 def all_publish(made: Villagers) -> None:
-    """Wait until each has made `NEW` entries more."""
+    """Wait until each daemon has published `NEW` more entries."""
     for member, before in zip(made.daemons, own_entries(made), strict=True):
 
         def enough(status: Status, count: int = before + NEW) -> bool:
@@ -44,7 +42,7 @@ def all_publish(made: Villagers) -> None:
         member.until(enough, f"{NEW} more entries")
 
 
-def test_halves_that_learned_apart_by_sparse_updates_end_with_one_model(tmp_path: Path) -> None:
+def test_sparse_halves_converge_after_partition(tmp_path: Path) -> None:
     with villagers(tmp_path, **SPARSE) as made:
         all_publish(made)
         made.cut()

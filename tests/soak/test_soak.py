@@ -1,8 +1,8 @@
-"""The short form of the soak: three real daemons behind faulty proxies, paused, killed and told to
-stop; one on a full disk; four in a divided village. `python -m tests.soak` is the long form.
+"""The short form of the soak tests. `python -m tests.soak` is the long form.
 
-One swarm serves all, in the order of this file: each leaves it learning. The village needs nothing
-but time, so it runs beside.
+Three real daemons run behind faulty proxies and are paused, killed and terminated. The tests share
+this swarm, run in file order, and each leaves it training. Another daemon runs on a full disk. Four
+more are partitioned; that test mostly waits, so it runs in the background.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ VICTIMS = 2  # and the observer
 KILLS = 6
 TERMS = 3
 FAULTY_S = 5.0
-# What trains isn't asked here: see tests/p2pnode/training/test_crashes.py.
+# Training itself is covered by tests/p2pnode/training/test_crashes.py.
 CHEAP = {"trainer": "plain", "cycle_s": 0.25}
 PAUSES_S = [2.0, 2.0]
 
 WHY_NO_NAMESPACES = nat_lab.why_not()
 WHY_NO_TMPFS = full_disk.why_not()
-# On a machine that does much else; else 40 s in all.
+# For a busy machine. Normally the whole file takes 40 s.
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
 def divided(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Future[Outcome]]:
-    """The village's fate, told in time."""
+    """Run the partition scenario in the background."""
     with ThreadPoolExecutor(1) as pool:
         yield pool.submit(apart, tmp_path_factory.mktemp("village"), Outcome("namespaces"), **CHEAP)
 
@@ -55,53 +55,53 @@ def behind(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Swarm, li
 
 @pytest.fixture
 def swarm(behind: tuple[Swarm, list[Proxy]]) -> Iterator[Swarm]:
-    """The swarm, of which nobody has anything to complain about afterwards."""
+    """The shared swarm. Its logs and error counters are checked at the end."""
     yield behind[0]
     assert not [*behind[0].errors(), *behind[0].wrong()]
 
 
 @pytest.mark.skipif(bool(WHY_NO_NAMESPACES), reason=WHY_NO_NAMESPACES)
-def test_the_village_is_divided(divided: Future[Outcome]) -> None:
-    """So that it is under way while the others run; `test_a_divided_village_…` waits for it."""
+def test_partition_scenario_starts(divided: Future[Outcome]) -> None:
+    """Start it early. `test_partitioned_swarm_reconnects_and_merges` waits for the result."""
     assert not divided.cancelled()
 
 
-def test_links_that_are_cut_delayed_stalled_and_throttled_leave_nothing(
+def test_link_faults_leak_no_resources(
     behind: tuple[Swarm, list[Proxy]],
 ) -> None:
     faulty(*behind, FAULTY_S, Outcome("proxy")).judge()
 
 
-def test_a_daemon_that_is_stopped_for_a_while_rejoins_and_nobody_waits_for_it(swarm: Swarm) -> None:
+def test_paused_daemon_rejoins_without_blocking_others(swarm: Swarm) -> None:
     pauses(swarm, PAUSES_S, Outcome("pauses")).judge()
 
 
-def test_a_training_process_that_is_killed_is_replaced_and_the_node_stays(swarm: Swarm) -> None:
+def test_killed_training_process_is_replaced(swarm: Swarm) -> None:
     trainer_deaths(swarm, 1, Outcome("trainer")).judge()
 
 
 @pytest.mark.skipif(
     "P2PNODE_HANGS" not in os.environ, reason="takes half a minute; P2PNODE_HANGS=1 has it done"
 )
-def test_a_training_process_that_hangs_is_replaced(swarm: Swarm) -> None:
+def test_hung_training_process_is_replaced(swarm: Swarm) -> None:
     hangs(swarm, int(os.environ["P2PNODE_HANGS"]), Outcome("hangs")).judge()
 
 
-def test_a_daemon_killed_at_any_instant_has_lost_nothing_and_learns_on(swarm: Swarm) -> None:
+def test_daemon_resumes_without_loss_after_sigkill(swarm: Swarm) -> None:
     kills(swarm, KILLS, Outcome("kills")).judge()
 
 
-def test_a_daemon_told_to_stop_at_any_instant_ends_at_once_and_leaves_nothing(swarm: Swarm) -> None:
+def test_daemon_exits_promptly_and_cleanly_on_sigterm(swarm: Swarm) -> None:
     terms(swarm, TERMS, Outcome("terms")).judge()
 
 
 @pytest.mark.skipif(bool(WHY_NO_TMPFS), reason=WHY_NO_TMPFS)
-def test_a_full_disk_is_a_state_and_ends_when_there_is_room(tmp_path: Path) -> None:
+def test_daemon_reports_and_recovers_from_full_disk(tmp_path: Path) -> None:
     full_disk.full_disk(tmp_path, 1, Outcome("disk"), **CHEAP).judge()
 
 
 @pytest.mark.skipif(bool(WHY_NO_NAMESPACES), reason=WHY_NO_NAMESPACES)
-def test_a_divided_village_is_one_again_by_itself_and_merges_across(
+def test_partitioned_swarm_reconnects_and_merges(
     divided: Future[Outcome],
 ) -> None:
     divided.result().judge()

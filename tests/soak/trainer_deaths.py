@@ -18,14 +18,12 @@ from tests.soak.swarm import Swarm, linked
 
 DEATHS = "trainer deaths"
 RESUME_S_MAX = 30.0  # issue 5
-# After that we stop waiting; anything beyond RESUME_S_MAX is a failure all the same.
+# When to stop waiting. Anything beyond RESUME_S_MAX is already a failure.
 LOADED_S_MAX = 90.0
 
 
 def trainer_deaths(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
-    """`count` deaths of training processes, of all daemons in turn; as many at once as there are
-    CPUs.
-    """
+    """Kill `count` training processes, cycling through the daemons, one per CPU at a time."""
     took: list[float] = []
     rng = random.Random(f"trainer {seed}")
     with ThreadPoolExecutor(max(1, min(cpu_count() or 1, len(swarm.victims)))) as pool:
@@ -64,7 +62,7 @@ def _deaths(
 
 
 def _after(daemon: Daemon, before: dict[str, object], began: float) -> str:
-    """What is wrong with how it goes on, or ''."""
+    """Check that training resumes. Return a description of the failure, or ''."""
     trainer = before["trainer"]
     assert isinstance(trainer, dict)
     try:

@@ -1,4 +1,4 @@
-"""Being told at once when a file of a directory changes: Linux's inotify.
+"""Watches directories for file changes with inotify.
 
 Each `Watch` holds one inotify(7) descriptor, so this works only on Linux.
 """
@@ -39,9 +39,9 @@ class Change:
 
 
 class Watch:
-    """Changes in `directories` (those that aren't there are left out) since it was made.
+    """Changes in `directories` since the watch was created. Missing directories are skipped.
 
-    Close it, or use it as a context.
+    Close it, or use it as a context manager.
     """
 
     def __init__(self, directories: Iterable[Path]) -> None:
@@ -58,7 +58,7 @@ class Watch:
         os.close(self._fd)
 
     def until(self, fits: Callable[[Change], bool], seconds: float) -> Change | None:
-        """The next change that fits, as soon as it happens; None when none did within `seconds`."""
+        """Wait for the next matching change. Return None after `seconds`."""
         end = time.monotonic() + seconds
         while select.select([self._fd], [], [], max(0.0, end - time.monotonic()))[0]:
             for change in self._read():

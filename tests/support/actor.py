@@ -1,9 +1,8 @@
-"""Plays a daemon for `p2pnode demo`: what the demo starts, asks and ends, there in a tenth of a
-second.
+"""A fake daemon for the tests of `p2pnode demo`. It starts in a tenth of a second.
 
-Owns a process with a child of its own, as a daemon has, and its end of the conversation: a line of
-JSON, and a control socket. `SILENT` in its environment names nodes that never say that they have
-started. Its arguments are those of `python -m p2pnode run`.
+Like a real daemon, it has a child process, prints a JSON line when it is ready, and serves a
+control socket. The environment variable `SILENT` lists nodes that never report that they are ready.
+The arguments are those of `python -m p2pnode run`.
 """
 
 from __future__ import annotations
@@ -19,13 +18,13 @@ ADDRESS = "/ip4/127.0.0.1/tcp/1/p2p/12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1N
 
 
 async def main() -> None:
-    """Until a signal, or the end of stdin."""
+    """Run until a signal arrives or stdin is closed."""
     directory = Path(sys.argv[sys.argv.index("--data-dir") + 1])
-    told = asyncio.Event()
+    stop_requested = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, told.set)
+        asyncio.get_running_loop().add_signal_handler(number, stop_requested.set)
     # Nor does it outlive a test.
-    asyncio.get_running_loop().add_reader(0, lambda: os.read(0, 4096) or told.set())
+    asyncio.get_running_loop().add_reader(0, lambda: os.read(0, 4096) or stop_requested.set())
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readline()
@@ -40,7 +39,7 @@ async def main() -> None:
     async with await asyncio.start_unix_server(answer, "control.sock"):
         if directory.name not in os.environ.get("SILENT", ""):
             print(json.dumps({"addresses": [ADDRESS]}), flush=True)
-        await told.wait()
+        await stop_requested.wait()
     child.kill()
     await child.wait()
 

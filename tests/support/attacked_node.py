@@ -1,6 +1,4 @@
-"""What the tests of a node under attack share: strangers in their own process, an honest peer's
-exchange, what a node holds.
-"""
+"""Helpers for tests of a node under attack: attacker processes, honest traffic, resource usage."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ import trio
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from tests.support.transports import Node
 
-# 10: the counts of docs/figures/hostile-connections.md.
+# Set to 10 to reproduce the counts in docs/figures/hostile-connections.md.
 SCALE = int(os.environ.get("HOSTILE_SCALE", "1"))
 
 
@@ -37,7 +35,7 @@ def engine(node: Node) -> Any:
 
 @dataclass
 class Attack:
-    """Strangers at work."""
+    """A running attack."""
 
     held: int
     refused: int
@@ -45,7 +43,7 @@ class Attack:
     process: asyncio.subprocess.Process = field(repr=False)
 
     async def left(self) -> int:
-        """How many connections are open when nobody closes them any more."""
+        """Return the number of open connections, once it has stopped falling."""
         assert self.process.stdout is not None
         async with asyncio.timeout(10 + 20 * SCALE):
             found: dict[str, float] = json.loads(await self.process.stdout.readline())
@@ -68,8 +66,8 @@ async def strangers(phase: str, node: Node, count: int, sources: int) -> AsyncIt
     assert process.stdout is not None
     try:
         async with asyncio.timeout(60 * SCALE):
-            said = json.loads(await process.stdout.readline())
-        yield Attack(said["held"], said["refused"], said["took_s"], process)
+            summary = json.loads(await process.stdout.readline())
+        yield Attack(summary["held"], summary["refused"], summary["took_s"], process)
     finally:
         if process.returncode is None:
             process.kill()
@@ -77,12 +75,12 @@ async def strangers(phase: str, node: Node, count: int, sources: int) -> AsyncIt
 
 
 async def exchange(honest: Node, node: Node) -> float:
-    """A link, a frame there and back, and the end of it; the seconds it took."""
+    """Open a link, exchange a frame each way, and close it. Return the seconds taken."""
     began = time.monotonic()
     ups = len(honest.all(PeerUp))
     frames = len(honest.all(Frame))
     downs = len(honest.all(PeerDown))
-    theirs = len(node.all(Frame))
+    node_frames = len(node.all(Frame))
     for failed in itertools.count(len(honest.all(DialFailed)) + 1):
         honest.transport.dial(node.peer, node.transport.addresses)
         await honest.until(
@@ -92,7 +90,7 @@ async def exchange(honest: Node, node: Node) -> float:
             break
         await asyncio.sleep(0.1)
     honest.transport.send(node.peer, b"hello")
-    await node.next(Frame, theirs + 1)
+    await node.next(Frame, node_frames + 1)
     node.transport.send(honest.peer, b"hello yourself")
     await honest.next(Frame, frames + 1)
     took = time.monotonic() - began
@@ -103,7 +101,7 @@ async def exchange(honest: Node, node: Node) -> float:
 
 @asynccontextmanager
 async def most(figure: Callable[[], int]) -> AsyncIterator[list[int]]:
-    """The highest that `figure` is during the block, in a list of one."""
+    """Track the maximum of `figure` during the block, in a one-element list."""
     found = [0]
 
     async def watch() -> None:
@@ -127,7 +125,7 @@ def tasks(task: Any) -> Iterator[Any]:
 
 @dataclass(frozen=True)
 class Usage:
-    """What a node holds of this process and its thread."""
+    """The resources that a node uses in this process and its thread."""
 
     files: int
     tasks: int
@@ -144,20 +142,21 @@ async def usage(node: Node) -> Usage:
 
 
 def objects() -> int:
-    """How many there are in this process that the collector knows."""
+    """Count the objects that the garbage collector tracks."""
     gc.collect()
     return len(gc.get_objects())
 
 
 def alive(*kinds: type) -> int:
-    """How many instances of these there are in this process."""
+    """Count the live instances of these classes."""
     gc.collect()
     return sum(type(thing) in kinds for thing in gc.get_objects())
 
 
 async def forgotten(*kinds: type, but: int, seconds: float = 10) -> bool:
-    """Whether all instances of these but so many are gone soon: a loop that waits may still hold
-    the last one it saw.
+    """Return whether the number of live instances soon falls to the allowed count.
+
+    A waiting loop may still reference the last instance that it handled.
     """
     until = time.monotonic() + seconds
     while alive(*kinds) > but and time.monotonic() < until:  # noqa: ASYNC110  (the collector has no event)
@@ -166,12 +165,12 @@ async def forgotten(*kinds: type, but: int, seconds: float = 10) -> bool:
 
 
 def resident() -> int:
-    """Bytes of memory that this process has."""
+    """Return the resident memory of this process, in bytes."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 async def settled(node: Node, before: Usage, seconds: float = 10) -> Usage:
-    """What is held when connections have been closed; no later than `seconds`."""
+    """Return the usage after connections have closed. Wait at most `seconds`."""
     until = time.monotonic() + seconds
     while True:
         now = await usage(node)

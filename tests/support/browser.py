@@ -32,7 +32,7 @@ MESSAGE_BYTES_MAX = 64 << 20  # a screenshot
 
 
 class Page:
-    """One tab. `errors`: what its console, its scripts and its requests complained of."""
+    """A browser tab. `errors` collects the errors of its console, scripts and requests."""
 
     def __init__(self, socket: aiohttp.ClientWebSocketResponse, session: str) -> None:
         self._socket = socket
@@ -42,7 +42,7 @@ class Page:
         self.errors: list[str] = []
 
     async def listen(self) -> None:
-        """Take answers and events until the browser ends."""
+        """Receive replies and events until the browser exits."""
         async for message in self._socket:
             reply = message.json()
             if (waiting := self._answers.pop(reply.get("id"), None)) is not None:
@@ -66,7 +66,7 @@ class Page:
                     self.errors.append(f"{entry['text']} {entry.get('url', '')}")
 
     async def do(self, method: str, **params: Any) -> Any:
-        """One command of the protocol, and its result."""
+        """Send a protocol command and return its result."""
         number = next(self._numbers)
         answer = self._answers[number] = asyncio.get_running_loop().create_future()
         await self._socket.send_json(
@@ -78,7 +78,7 @@ class Page:
         return reply["result"]
 
     async def look(self, width: int, height: int, *, dark: bool) -> None:
-        """Have a screen of this size, and this color scheme."""
+        """Emulate a screen size and a color scheme."""
         await self.do(
             "Emulation.setDeviceMetricsOverride",
             width=width,
@@ -90,11 +90,11 @@ class Page:
         await self.do("Emulation.setEmulatedMedia", features=[scheme])
 
     async def open(self, url: str) -> None:
-        """Go there."""
+        """Navigate to a page."""
         await self.do("Page.navigate", url=url)
 
     async def run(self, script: str) -> Any:
-        """The value of a JavaScript expression, awaited. Fails when it throws."""
+        """Evaluate and await a JavaScript expression. Fail if it throws."""
         reply = await self.do(
             "Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True
         )
@@ -115,8 +115,8 @@ class Page:
 
 @asynccontextmanager
 async def browser() -> AsyncIterator[Page]:
-    """A new browser with one empty page."""
-    assert CHROMIUM is not None, "tests that need it are skipped without"
+    """Start a browser with an empty page."""
+    assert CHROMIUM is not None, "tests must be skipped without Chromium"
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
         process = await asyncio.create_subprocess_exec(
             *(CHROMIUM, *FLAGS, f"--user-data-dir={directory}", "about:blank"),
@@ -126,7 +126,7 @@ async def browser() -> AsyncIterator[Page]:
         try:
             async with asyncio.timeout(COME_S):
                 while b"DevTools listening on " not in (line := await process.stderr.readline()):
-                    assert line, "chromium ended before it could be asked for anything"
+                    assert line, "chromium exited during startup"
             address = line.decode().partition("listening on ")[2].strip()
             async with (
                 aiohttp.ClientSession() as client,

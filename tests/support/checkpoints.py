@@ -22,7 +22,7 @@ from tests.support.core import Bench
 
 
 class Desk:
-    """A keeper, and a core that says what it is told to."""
+    """A checkpoint writer, and a fake core whose state the test controls."""
 
     def __init__(self, records: DiskWriter, directory: Path) -> None:
         self.records = records

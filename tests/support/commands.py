@@ -1,9 +1,7 @@
-"""Commands without a process: `main` as the entry point calls it, with arguments, environment and
-directory of its own.
+"""Run CLI commands in this process, each with its own arguments, environment and directory.
 
-Owns what it changes, and puts it back. For what a command says and how it ends: a process spends a
-second of a slow core on the same imports. What needs one (signals, a terminal, a daemon) starts it
-with `processes.py`.
+All three are restored afterward. Use this to test output and exit status, because a new process
+spends a second on imports. Tests of signals, terminals and daemons use `processes.py`.
 """
 
 from __future__ import annotations
@@ -26,14 +24,14 @@ from tests.support.processes import ROOT, environment
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 commands.application = cache(commands.application)
-# Else each call makes all commands again, which takes longer than most do.
+# Otherwise each call rebuilds all commands, which takes longer than running most of them.
 typer.main.get_command = cache(typer.main.get_command)
 
 
 def command(*args: str | Path, cwd: Path = ROOT, **env: str) -> subprocess.CompletedProcess[str]:
-    """Run one command to its end, as `processes.p2pnode` does.
+    """Run a command to completion, like `processes.p2pnode`.
 
-    Only from the main thread, and where no event loop runs.
+    Call this only from the main thread, and with no running event loop.
     """
     words = [str(arg) for arg in args]
     variables = environment(**env)

@@ -1,9 +1,8 @@
-"""Cores under a microscope: one core fed by hand (`Bench`), and several pumped in virtual time
-(`Swarm`).
+"""Test drivers for one core (`Bench`) and for several cores in virtual time (`Swarm`).
 
-Owns only what the protocol tests share: events in, effects out, real frames, a model that is random
-bytes. It must not grow into a simulator: latency is one constant, nothing is lost, and
-`simulations/` is where wires, rules and misfortune live.
+Events go in and effects come out. Frames are real, and a model is random bytes. This is
+deliberately not a simulator: latency is constant and nothing is lost. Link models and faults belong
+in `simulations/`.
 """
 
 from __future__ import annotations
@@ -81,8 +80,8 @@ SCOPE = swarm_digest(SWARM) + SCHEMA
 SIZE = 1000  # bytes of a model: one chunk
 LATENCY_S = 0.01
 TRAIN_S = 0.5
-# Events between two looks into a core's tables, which cost as much as an event: what is too full
-# stays so.
+# Events between two checks of a core's tables. A check costs as much as an event, and an overfull
+# table stays overfull.
 LOOK_EVERY = 7
 
 
@@ -104,13 +103,13 @@ def address(number: int) -> str:
 
 
 def contact(number: int) -> Contact:
-    """Node `number` as others tell of it."""
+    """Return the contact record of node `number`."""
     return Contact(identity(number).peer, (address(number),))
 
 
 @cache
 def blob(name: object, size: int = SIZE) -> bytes:
-    """Some model's bytes."""
+    """Return the bytes of a fake model."""
     return random.Random(str(name)).randbytes(size)
 
 
@@ -130,8 +129,9 @@ def offer_of(
     pull: bool = False,
     samples: int = 100,
 ) -> SignedOffer:
-    """A good offer of node `author`; its model is `blob(name)`, by default one of its own for each
-    sequence number.
+    """Return a valid offer by node `author` for the model `blob(name)`.
+
+    By default, each sequence number has a different model.
     """
     key = identity(author)
     digest = digest_of((author, sequence) if name is None else name, size)
@@ -150,9 +150,7 @@ SWARM_ID = swarm_id_of(identity(0).peer, bytes(INVITATION_KEY_BYTES))
 
 
 def admission(member: int, at: int = 1, by: int = 0) -> SignedRecord:
-    """The record that node `by` has let `member` into the swarm of this id, which node 0 has
-    created.
-    """
+    """Return the record that node `by` admitted `member` to a swarm created by node 0."""
     key = identity(by)
     peer = identity(member).peer
     seed = at.to_bytes(4, "big")
@@ -164,8 +162,9 @@ def admission(member: int, at: int = 1, by: int = 0) -> SignedRecord:
 
 
 def arrival(member: int, by: int, at: int | None = None) -> ev.Admit:
-    """The event that `member` has proved an invitation by node `by`, at node `at` (default: the
-    same).
+    """Return the event that `member` proved an invitation from node `by`.
+
+    The proof is presented at node `at`, which defaults to `by`.
     """
     peer = identity(member).peer
     host = identity(by if at is None else at).peer
@@ -179,16 +178,16 @@ def arrival(member: int, by: int, at: int | None = None) -> ev.Admit:
 
 
 def ban(member: int, by: int = 0, secret: bytes = b"") -> SignedRecord:
-    """The record that node `by` has shut `member` out of that swarm."""
-    said = Ban(identity(member).peer, identity(by).peer, secret, b"", b"")
-    return sign_record(identity(by), RecordKind.BAN, SWARM_ID, said)
+    """Return the record that node `by` banned `member`."""
+    unsigned = Ban(identity(member).peer, identity(by).peer, secret, b"", b"")
+    return sign_record(identity(by), RecordKind.BAN, SWARM_ID, unsigned)
 
 
 def roster_of(*members: int, limits: Limits = LAPTOP) -> Roster:
-    """What a node of that swarm knows of its members: node 0, and these."""
+    """Return a roster that contains node 0 and the given members."""
     records = [
         sign_creator_admission(identity(0), bytes(INVITATION_KEY_BYTES)),
-        *(admission(one, at) for at, one in enumerate(members, 1)),
+        *(admission(member, at) for at, member in enumerate(members, 1)),
     ]
     return Roster(SWARM_ID, [(RecordKind.ADMISSION, record) for record in records], limits)
 
@@ -212,11 +211,10 @@ def make_core(
     classes: tuple[str, ...] = (),
     roster: Roster | None = None,
 ) -> Core:
-    """A core for node `number`: newborn, or with what another remembered.
+    """Create a core for node `number`, either fresh or from saved state.
 
-    `modes`: their settings, for any other mix of them.
-
-    `roster`: of an invited swarm (`roster_of`); in an open one everybody is a member.
+    `modes` holds the settings for a custom combination of modes. `roster` (see `roster_of`) makes
+    the swarm invitation-only; in an open swarm, every peer is a member.
     """
     fixed = None if neighbors is None else tuple(map(contact, neighbors))
     if modes is None:
@@ -247,21 +245,21 @@ def make_core(
 
 
 def gossip_mode(core: Core) -> GossipMode:
-    """Its gossip learning."""
+    """Return the core's gossip mode."""
     mode = core.mode(GossipMode)
     assert mode is not None, "this core exchanges no models"
     return mode
 
 
 def ledger_mode(core: Core) -> LedgerMode:
-    """Its learning by a ledger."""
+    """Return the core's ledger mode."""
     mode = core.mode(LedgerMode)
     assert mode is not None, "this core has no ledger"
     return mode
 
 
 class Bench:
-    """One core (node 0) and whoever the test plays.
+    """Drives a single core (node 0), while the test plays its peers.
 
     Every call returns the effects of that one event.
     """
@@ -282,11 +280,11 @@ class Bench:
         return self.last
 
     def tick(self, after: float = 0.0) -> list[fx.Effect]:
-        """Only time passes."""
+        """Advance time without any other event."""
         return self.do(ev.Tick(), after)
 
     def wait(self, seconds: float) -> list[fx.Effect]:
-        """Time passes in the steps that the core asks for."""
+        """Advance time, from one deadline of the core to the next."""
         end = self.now + seconds
         seen = []
         while self.core.deadline <= end:
@@ -294,10 +292,7 @@ class Bench:
         return seen + self.tick(end - self.now)
 
     def restart(self, after: float = 0.0, **options: Any) -> None:
-        """The process ends and another begins, `after` seconds later, with what this one remembers.
-
-        Its model is new.
-        """
+        """Restart the core from its saved state, `after` seconds later, with a new model."""
         memory = after_downtime(
             decode_saved_state(encode_saved_state(self.core.saved_state(self.now)), self.limits),
             after,
@@ -334,12 +329,12 @@ class Bench:
         return self.say(number, Hello(swarm_digest(swarm), schema, (address(number),)))
 
     def open(self, number: int, *, dialed: bool = False) -> None:
-        """A greeted link, not (yet) in the active view."""
+        """Open a link and complete the greeting. The peer is not active yet."""
         self.up(number, dialed=dialed)
         self.hello(number)
 
     def befriend(self, *numbers: int) -> None:
-        """These become active peers."""
+        """Make these nodes active peers."""
         for number in numbers:
             self.open(number)
             self.say(number, Neighbor(urgent=False, newcomer=False))
@@ -358,7 +353,7 @@ class Bench:
         self.chunk(author, (author, sequence))
 
     def train(self, name: object, size: int = SIZE) -> list[fx.Effect]:
-        """The training cycle that the core asked for is done."""
+        """Complete the training cycle that the core requested."""
         rest_s = gossip_mode(self.core)._rounds.deadline - self.now  # infinite while it is training
         if 0 < rest_s < math.inf:
             self.tick(rest_s)
@@ -366,7 +361,7 @@ class Bench:
         return self.do(ev.Trained(digest_of(name, size), size, 20, 1.0))
 
     def round(self, name: object, size: int = SIZE) -> list[fx.Effect]:
-        """One whole round: train, and merge what is there (always kept)."""
+        """Run a round: train, then merge the received models. The merge is always accepted."""
         seen = list(self.train(name, size))
         for merge in self.of(fx.Merge, seen):
             seen += self.do(
@@ -385,9 +380,11 @@ class Bench:
         return [effect for effect in effects if isinstance(effect, kind)]
 
     def said(self, number: int, effects: list[fx.Effect] | None = None) -> list[Message]:
-        """What was sent to node `number`, by default in the last call."""
+        """Return the messages sent to node `number`, by default during the last call."""
         sent = self.of(fx.Send, self.last if effects is None else effects)
-        return [decode(one.data, self.limits) for one in sent if one.peer == identity(number).peer]
+        return [
+            decode(send.data, self.limits) for send in sent if send.peer == identity(number).peer
+        ]
 
     @property
     def active(self) -> set[PeerId]:
@@ -395,12 +392,12 @@ class Bench:
 
     @property
     def gossip(self) -> GossipStatus:
-        """How gossip learning goes."""
+        """The state of gossip learning."""
         return gossip_mode(self.core).status()
 
     @property
     def ledger(self) -> LedgerMode:
-        """Its learning by a ledger."""
+        """The core's ledger mode."""
         return ledger_mode(self.core)
 
     def score(self, number: int) -> float:
@@ -412,7 +409,7 @@ class Bench:
 class Swarm:
     """Several cores in virtual time.
 
-    `frozen` nodes neither hear nor speak while their links stay up.
+    `frozen` nodes neither send nor receive, but their links stay up.
     """
 
     cores: dict[int, Core]
@@ -443,21 +440,19 @@ class Swarm:
             self.at(self.now, number, ev.Tick())
 
     def at(self, time: float, number: int, event: ev.Event, link: int = 0) -> None:
-        """Node `number` is told of `event` at `time`, unless the link of that number is gone by
-        then.
-        """
+        """Schedule `event` for node `number` at `time`, unless its link has closed by then."""
         heapq.heappush(self._heap, (time, next(self._order), number, event, link))
 
-    def cut(self, one: int, other: int, after: float = 0.0) -> None:
-        """The link between the two breaks; both are told."""
-        link = self._links.get(frozenset((one, other)))
+    def cut(self, first: int, other: int, after: float = 0.0) -> None:
+        """Break the link between two nodes, and notify both."""
+        link = self._links.get(frozenset((first, other)))
         if link is not None and link not in self._closing:
             self._closing.add(link)
-            self.at(self.now + after, one, ev.PeerDown(identity(other).peer, "cut"))
-            self.at(self.now + after, other, ev.PeerDown(identity(one).peer, "cut"))
+            self.at(self.now + after, first, ev.PeerDown(identity(other).peer, "cut"))
+            self.at(self.now + after, other, ev.PeerDown(identity(first).peer, "cut"))
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance virtual time."""
         end = self.now + seconds
         while self._heap and self._heap[0][0] <= end:
             self.now, _, number, event, link = heapq.heappop(self._heap)
@@ -491,13 +486,11 @@ class Swarm:
         return sha256("\n".join(map(repr, plain)).encode()).hexdigest()
 
     def heard(self, number: int, event: ev.Event, link: int) -> None:
-        """Node `number` is about to be told of `event`, which came over the link of that number (0:
-        none).
-        """
+        """Hook called before node `number` handles `event`. Link number 0 means no link."""
 
     def _carry_out(self, number: int, effect: fx.Effect) -> None:
         self.counts[type(effect).__name__] += 1
-        mine = self.blobs[number]
+        stored = self.blobs[number]
         match effect:
             case fx.Dial(peer, addresses):
                 self._dial(number, peer, addresses)
@@ -506,7 +499,9 @@ class Swarm:
             case fx.Send(peer, data):
                 self._deliver(number, peer, data)
             case fx.SendBlob(peer, digest, first, chunks):
-                for frame in blob_frames(digest, mine[digest], self._trees[digest], first, chunks):
+                for frame in blob_frames(
+                    digest, stored[digest], self._trees[digest], first, chunks
+                ):
                     self._deliver(number, peer, frame)
             case fx.WriteChunk(digest, size, offset, data, leaf):
                 assert leaf == self._trees[digest].levels[0][offset // CHUNK_BYTES]
@@ -514,18 +509,18 @@ class Swarm:
                 assert offset not in part, "a chunk is written once"
                 part[offset] = bytes(data)
                 if sum(map(len, part.values())) == size:
-                    mine[digest] = b"".join(part[at] for at in sorted(part))
+                    stored[digest] = b"".join(part[at] for at in sorted(part))
             case fx.Discard(digest):
-                mine.pop(digest, None)
+                stored.pop(digest, None)
                 self._parts.pop((number, digest), None)
             case fx.Train(steps) if self.train:
                 digest = self._new_model(number, self.now)
                 self.learned[number].add(digest)
                 self.at(self.now + TRAIN_S, number, ev.Trained(digest, self.size, steps, 1.0))
             case fx.Merge(_, inputs):
-                assert all(Tree.of(mine[one.digest]).digest == one.digest for one in inputs), (
-                    "merging what isn't there"
-                )
+                assert all(
+                    Tree.of(stored[model.digest]).digest == model.digest for model in inputs
+                ), "merging what isn't there"
                 digest = self._new_model(number, ("merged", self.now))
                 self.at(
                     self.now + 0.1,

@@ -1,4 +1,4 @@
-"""Every table of a core that a stranger can grow: how full it is, and its bound (S4)."""
+"""The size and limit of every core table that a remote peer can grow (invariant S4)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from p2pnode.protocols.presence.mode import PresenceMode
 
 
 def tables(core: Core) -> dict[str, tuple[int, int]]:
-    """Every table that a stranger can grow: how full it is, and its bound."""
+    """Return the size and limit of each table."""
     limits = core._limits
     members = core._membership
     transfers = core._transfers
@@ -71,15 +71,15 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         ),
         "being read": (len(core._server._reading), limits.serve_readers_max),
         "holdings": (len(core._refs), held),
-        "fetch bytes": (sum(one.size for one in (*fetches, *parked)), limits.fetch_bytes_max),
+        "fetch bytes": (sum(fetch.size for fetch in (*fetches, *parked)), limits.fetch_bytes_max),
         "window": (
-            max((len(s.requested) for one in fetches for s in one.sources.values()), default=0),
+            max((len(s.requested) for fetch in fetches for s in fetch.sources.values()), default=0),
             limits.window_chunks,
         ),
-        "owed by the parked": (sum(len(one.sources) for one in parked), 0),
-        "sources": (max((len(one.sources) for one in fetches), default=0), per_link),
+        "owed by the parked": (sum(len(fetch.sources) for fetch in parked), 0),
+        "sources": (max((len(fetch.sources) for fetch in fetches), default=0), per_link),
         "former sources": (
-            max((len(one.former) for one in (*fetches, *parked)), default=0),
+            max((len(fetch.former) for fetch in (*fetches, *parked)), default=0),
             limits.links_max,
         ),
         "admissions": (len(roster.roster._admissions), 2 * limits.roster_max),
@@ -92,16 +92,17 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
 
 
 def gossip_tables(core: Core) -> dict[str, tuple[int, int]]:
-    """The same for gossip learning, where models are exchanged."""
+    """Return sizes and limits for gossip learning, if it is enabled."""
     gossip = core.mode(GossipMode)
     limits = core._limits
     if gossip is None:
         return {}
     fetcher = gossip._fetcher
     fetch_bytes = sum(
-        one.size for one in (*core._transfers.fetching.values(), *core._transfers.parked.values())
+        fetch.size
+        for fetch in (*core._transfers.fetching.values(), *core._transfers.parked.values())
     )
-    sources = [len(one.sources) for one in fetcher.candidates.values()]
+    sources = [len(candidate.sources) for candidate in fetcher.candidates.values()]
     return {
         "candidates": (len(fetcher.candidates), limits.offers_max),
         "candidate sources": (max(sources, default=0), limits.links_max + limits.fetches_max),
@@ -117,7 +118,7 @@ def gossip_tables(core: Core) -> dict[str, tuple[int, int]]:
 
 
 def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
-    """The same for learning by a ledger, where there is a ledger."""
+    """Return sizes and limits for the ledger, if there is one."""
     scalars = core.mode(LedgerMode)
     limits = core._limits
     if scalars is None:
@@ -168,7 +169,7 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
 
 
 def modest_tables(core: Core) -> dict[str, tuple[int, int]]:
-    """The same for MoDeST."""
+    """Return sizes and limits for MoDeST."""
     modest = core.mode(ModestMode)
     limits = core._limits
     if modest is None:
@@ -185,7 +186,7 @@ def modest_tables(core: Core) -> dict[str, tuple[int, int]]:
 
 
 def presence_tables(core: Core) -> dict[str, tuple[int, int]]:
-    """The same for what members say of themselves."""
+    """Return sizes and limits for the members' presence records."""
     presence = core.mode(PresenceMode)
     limits = core._limits
     if presence is None:
@@ -197,7 +198,7 @@ def presence_tables(core: Core) -> dict[str, tuple[int, int]]:
 
 
 def check_tables(core: Core) -> None:
-    """S4: every table within its limit."""
+    """Assert that every table is within its limit (S4)."""
     every = (
         tables(core)
         | gossip_tables(core)

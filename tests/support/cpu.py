@@ -1,4 +1,4 @@
-"""CPU time as a core of its own would need it.
+"""Corrects CPU time for contention on a shared core.
 
 The same work takes twice as long while a neighbor uses the core too.
 """
@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import time
 
-# The work in `slowdown` on a server's core without a neighbor, Python 3.11 (measured; with one
-# 0.0077).
+# Seconds for the work in `slowdown`, measured on an idle server core with Python 3.11. On a shared
+# core it took 0.0077.
 ALONE_S = 0.0042
 
 
 def slowdown() -> float:
-    """Return how many times slower than a core of its own this one is just now; at least 1."""
+    """Return how many times slower this core is right now than a dedicated core; at least 1."""
     began = time.thread_time()
     for number in range(20_000):
         b"".join([memoryview(b"p2pnode")[number % 7 :]])

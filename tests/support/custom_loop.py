@@ -1,6 +1,4 @@
-"""A training loop that a node has started: it trains all the time, and `LoopTrainer` answers beside
-it.
-"""
+"""A custom loop that a node starts. It trains continuously while `LoopTrainer` serves requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Daemons as processes: started with a config, told to stop, and what they say."""
+"""Start and stop daemon processes, and read their status and logs."""
 
 from __future__ import annotations
 
@@ -17,19 +17,21 @@ from tests.support.waiting import COME_S
 
 ROOT = Path(__file__).parents[2]
 TASK = f"{ROOT / 'tests' / 'support' / 'tasks.py'}:make_task"
-# a clean stop takes 5 s at most, where nobody else needs the CPU
+# On an idle machine, a clean stop takes at most 5 s.
 START_S = 60.0
 STOP_S = 15.0
 
-CODE_FROM_DATA = "code from data"  # in a log: what only code that came as bytes or text would do
+CODE_FROM_DATA = "code from data"  # logged when the daemon executes code that came from data
 AUDIT = """
 import os.path, sys
 def audit(event, args):
     if event not in ("exec", "os.system", "pickle.find_class"):
         return
     frame = sys._getframe(1).f_code.co_filename
-    if event == "exec" and (os.path.exists(args[0].co_filename) or frame.endswith(("dataclasses.py", "typing.py"))):
-        return  # an import, or a class or its type hints that one makes
+    if event == "exec" and (
+        os.path.exists(args[0].co_filename) or frame.endswith(("dataclasses.py", "typing.py"))
+    ):
+        return  # an import, or a class or its type hints that an import creates
     print("code from data:", event, args, frame, file=sys.stderr, flush=True)
 """
 RUNNER = (
@@ -44,7 +46,8 @@ PROGRAMS["plain"] = "tests.support.plain_trainer"  # without torch, where nothin
 try:
     def ready(node):
         sys.addaudithook(audit)
-        print(json.dumps({"address": node.status().join, "invitation": node.admission.invitation}), flush=True)
+        document = {"address": node.status().join, "invitation": node.admission.invitation}
+        print(json.dumps(document), flush=True)
     asyncio.run(run_daemon(Config(**json.loads(sys.argv[1])), ready))
 except ConfigError as error:
     sys.exit(f"p2pnode: {error}")
@@ -57,7 +60,7 @@ class SupportsClose(Protocol):
 
 
 class Daemon:
-    """One process; its log is in the data directory."""
+    """A daemon process. Its log is in the data directory."""
 
     def __init__(self, directory: Path, **settings: Any) -> None:
         self.directory = directory
@@ -88,7 +91,7 @@ class Daemon:
         self.began = time.monotonic()
 
     def wait_ready(self) -> str:
-        """An invitation, or an address when the swarm is open."""
+        """Wait for startup. Return an invitation, or an address if the swarm is open."""
         assert self.process.stdout is not None
         line = self.process.stdout.readline().strip()
         assert line, self.log.read_text()
@@ -109,7 +112,7 @@ class Daemon:
         return status
 
     def end(self, number: int = signal.SIGTERM) -> float:
-        """Seconds from the signal to the end."""
+        """Signal the daemon, and return the seconds until it exits."""
         began = time.monotonic()
         self.process.send_signal(number)
         self.process.wait(START_S)
@@ -125,9 +128,7 @@ class Daemon:
 
 
 def close_all(started: Iterable[SupportsClose]) -> None:
-    """Close each of them, also when one says that something was wrong: what stays runs for ever,
-    and slows every other test.
-    """
+    """Close all daemons, even if some raise. A leaked daemon would slow every other test."""
     with ExitStack() as stack:
         for process in started:
             stack.callback(process.close)

@@ -69,7 +69,7 @@ def config_of(directory: Path, **more: Any) -> Config:
 
 
 def named(findings: list[Finding], id: str, about: str | None = None) -> Finding:
-    """The one finding of this check, about this address or file."""
+    """Return the only finding of this check about this address or file."""
     found = [finding for finding in findings if finding.id == id and about in (None, finding.about)]
     assert len(found) == 1, f"{len(found)} findings {id!r} about {about}: {findings}"
     return found[0]
@@ -93,9 +93,9 @@ async def member(
     listen: str = "/ip4/127.0.0.1/tcp/0",
     **reachability: Any,
 ) -> AsyncIterator[str]:
-    """A libp2p node with our protocols that greets with this frame; its best address.
+    """Start a libp2p node that greets with this frame, and yield its best address.
 
-    `heard`: the frames that it got.
+    `heard` collects the frames that it receives.
     """
     seed = seed or os.urandom(32)
 
@@ -124,7 +124,7 @@ async def member(
 
 @contextlib.asynccontextmanager
 async def server(first_words: bytes | None, close: bool) -> AsyncIterator[str]:
-    """A TCP server of another kind."""
+    """Start a TCP server that does not speak libp2p."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if first_words:
@@ -144,7 +144,7 @@ async def server(first_words: bytes | None, close: bool) -> AsyncIterator[str]:
 def web_server() -> Iterator[str]:
     class Silent(http.server.SimpleHTTPRequestHandler):
         def log_message(self, *args: object) -> None:
-            """Nothing."""
+            """Suppress logging."""
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Silent) as web:
         threading.Thread(target=web.serve_forever, daemon=True).start()

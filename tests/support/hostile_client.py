@@ -1,11 +1,11 @@
-"""A stranger with raw sockets: as far into the handshake as wanted, and no further.
+"""A hostile client on raw sockets that stops at any chosen phase of the handshake.
 
-Run it, so that it has its own CPU.
+Run it as a separate process, so that it has its own CPU:
 
 `python -m tests.support.hostile_client PHASE[,PHASE…] PORT COUNT SOURCES` opens COUNT connections
-to 127.0.0.1:PORT for each PHASE, brings them there and holds them. SOURCES is how many addresses of
-127.0.0.0/8 they come from, 4 to a /24. It prints one JSON line when all have been opened, and one
-when the other side has closed them all, or at the end of its standard input.
+to 127.0.0.1:PORT for each PHASE, advances them to that phase and holds them. SOURCES is the number
+of source addresses in 127.0.0.0/8, 4 per /24. It prints a JSON line when all are open, and another
+when the other side has closed them all or stdin ends.
 """
 
 from __future__ import annotations
@@ -63,17 +63,15 @@ def introduction(keys: KeyPair) -> Callable[[bytes], bytes]:
 
 
 class Stranger:
-    """One connection.
+    """A hostile connection.
 
-    Everything blocks, for `COME_S` at most; OSError or EOFError when the other side has had enough.
+    All calls block for at most `COME_S`. They raise OSError or EOFError if the peer disconnects.
     """
 
     def __init__(
         self, port: int, source: str = "127.0.0.1", accepted: socket.socket | None = None
     ) -> None:
-        """`accepted`: a connection of somebody who dialed this stranger; then the other two don't
-        matter.
-        """
+        """Dial, or wrap the inbound connection `accepted` and ignore the other arguments."""
         self.socket = accepted or socket.socket()
         self.socket.settimeout(COME_S)
         if accepted is None:
@@ -83,7 +81,7 @@ class Stranger:
         self._plain = b""
 
     def raw(self, size: int) -> bytes:
-        """Exactly so many bytes from the socket."""
+        """Read an exact number of bytes from the socket."""
         data = b""
         while len(data) < size:
             piece = self.socket.recv(size - len(data))
@@ -93,14 +91,14 @@ class Stranger:
         return data
 
     def send(self, data: bytes) -> None:
-        """All of `data`, encrypted when Noise is done."""
+        """Send all of `data`, encrypted if the Noise handshake is complete."""
         if self._noise is not None:
             data = self._noise.encrypt(data)
             data = len(data).to_bytes(2, "big") + data
         self.socket.sendall(data)
 
     def read(self, size: int) -> bytes:
-        """Exactly so many bytes of content."""
+        """Read an exact number of plaintext bytes."""
         while self._noise is not None and len(self._plain) < size:
             self._plain += self._noise.decrypt(self.raw(int.from_bytes(self.raw(2), "big")))
         if self._noise is None:
@@ -119,7 +117,7 @@ class Stranger:
         assert (self.read_line(), self.read_line()) == ("/multistream/1.0.0", protocol)
 
     def accept(self, protocol: str) -> None:
-        """Negotiate `protocol` with somebody who dialed."""
+        """Negotiate `protocol` on an inbound connection."""
         self.send(line("/multistream/1.0.0"))
         assert (self.read_line(), self.read_line()) == ("/multistream/1.0.0", protocol)
         self.send(line(protocol))
@@ -127,13 +125,13 @@ class Stranger:
     def secure(
         self, seed: bytes, payload: Callable[[bytes], bytes] | None = None, *, dialed: bool = True
     ) -> None:
-        """Noise XX as the identity of `seed`; or with the payload that is made of our X25519 key.
+        """Run Noise XX with the identity of `seed`, or with a payload built from the X25519 key.
 
-        `dialed`: by this stranger.
+        `dialed` is True if this side opened the connection.
         """
         static = X25519PrivateKey.generate()
         public = static.public_key().public_bytes_raw()
-        said = (payload or introduction(create_new_key_pair(seed)))(public)
+        handshake_payload = (payload or introduction(create_new_key_pair(seed)))(public)
         noise = NoiseConnection.from_name(b"Noise_XX_25519_ChaChaPoly_SHA256")
         noise.set_keypair_from_private_bytes(Keypair.STATIC, static.private_bytes_raw())
         if dialed:
@@ -145,27 +143,25 @@ class Stranger:
         noise.start_handshake()
         for number in range(3):
             if (number % 2 == 0) == dialed:
-                message = noise.write_message(said if number else b"")
+                message = noise.write_message(handshake_payload if number else b"")
                 self.socket.sendall(len(message).to_bytes(2, "big") + message)
             else:
                 noise.read_message(self.raw(int.from_bytes(self.raw(2), "big")))
         self._noise = noise
 
     def mux(self, seed: bytes) -> None:
-        """Noise, then Yamux."""
+        """Set up Noise, then Yamux."""
         self.secure(seed)
         self.choose("/yamux/1.0.0")
 
     def stream(self, number: int, data: bytes) -> None:
-        """Open stream `number` (odd) and say `data` on it."""
+        """Open stream `number` (odd) and send `data` on it."""
         self.send(yamux(WINDOW, SYN, number, 0) + yamux(DATA, 0, number, len(data), data))
 
     def greet(
         self, seed: bytes, then: bytes = b"", cut: int = 0, names: tuple[str, str] = (CONTROL, BULK)
     ) -> None:
-        """All of a dial, and `then` on the control stream; the last `cut` bytes of it aren't
-        said.
-        """
+        """Complete a dial and send `then` on the control stream, without the last `cut` bytes."""
         self.mux(seed)
         hello = LinkHello(os.urandom(INSTANCE_BYTES), 1).encode() + then
         self.stream(1, line("/multistream/1.0.0") + line(names[0]) + hello[: len(hello) - cut])
@@ -182,7 +178,7 @@ class Stranger:
         return received
 
     def answer(self, stream: int) -> bytes:
-        """What comes next on `stream`; b'' when it ends."""
+        """Return the next data on `stream`, or b'' at its end."""
         while True:
             _, kind, flags, number, length = struct.unpack(">BBHII", self.read(12))
             data = self.read(length) if kind == DATA else b""
@@ -190,17 +186,17 @@ class Stranger:
                 return data
 
     def leave(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         self.socket.close()
         raise EOFError("gone")
 
     def open_streams(self, flags: int) -> None:
-        """Open one stream after the other until the other side has had enough."""
+        """Open streams until the peer disconnects."""
         for number in range(1, 20_001, 2):
             self.send(yamux(WINDOW, SYN | flags, number, 0))
 
     def ping(self) -> None:
-        """Ping for ever."""
+        """Ping forever."""
         while True:
             self.send(yamux(PING, SYN, 0, 7) * 100)
             self.read(12 * 100)
@@ -248,7 +244,6 @@ def sources(count: int) -> list[str]:
 
 
 def main(phases: str, port: int, count: int, addresses: int) -> None:
-    """See the module."""
     held: dict[int, Stranger] = {}
     refused = 0
     began = time.monotonic()
@@ -281,7 +276,7 @@ def main(phases: str, port: int, count: int, addresses: int) -> None:
 
 
 def gone(stranger: Stranger) -> bool:
-    """Whether the other side has closed. What it says is thrown away."""
+    """Return whether the peer has closed the connection. Received data is discarded."""
     try:
         return not stranger.socket.recv(1 << 16)
     except BlockingIOError:
@@ -291,7 +286,7 @@ def gone(stranger: Stranger) -> bool:
 
 
 def say(what: dict[str, float]) -> None:
-    """One line for whoever started this."""
+    """Print a line for the parent process."""
     sys.stdout.write(json.dumps(what) + "\n")
     sys.stdout.flush()
 

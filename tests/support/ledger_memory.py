@@ -1,10 +1,9 @@
-"""Prints by how many times the size of its model the memory of a process of its own rises while it
-learns from scalars.
+"""Print how much memory learning from scalars takes, as a multiple of the model size.
 
     python -m tests.support.ledger_memory WAY...
 
 WAY is `sums`, or `floats`: the control, which makes each direction in float, as others do. What is
-mapped from a file does not count. Each way has a fork of its own, and a line.
+mapped from a file does not count. Each way runs in its own fork and prints a line.
 Linux only (/proc), since torch's memory is not Python's.
 """
 
@@ -44,14 +43,14 @@ ME, OTHER = (log_id(PeerId(letter * 32), 0) for letter in (b"m", b"o"))
 
 
 def own_memory() -> int:
-    """Bytes of this process that no file stands for."""
+    """Return the bytes of this process's memory that no file backs."""
     found = re.search(r"RssAnon:\s+(\d+) kB", Path("/proc/self/status").read_text())
     assert found, "no RssAnon in /proc/self/status"
     return int(found[1]) * 1024
 
 
 def learn(model: nn.Module, base: Path, directory: Path) -> None:
-    """All that a training process does with a sum."""
+    """Run every operation that a training process performs on a sum."""
     data = (torch.randn(8, WIDTH), torch.randn(8, WIDTH))
     task = Task(
         model, data, data, nn.functional.mse_loss, lambda parameters: torch.optim.SGD(parameters)

@@ -1,4 +1,4 @@
-"""Training processes without the process, in ledger mode, and a ledger to feed them with."""
+"""In-process trainers for the ledger modes, and a ledger that feeds them."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def with_another_recipe(shard: Shard) -> Task:
 
 
 def with_bad_moments(shard: Shard) -> Task:
-    """Every tenth loss isn't finite."""
+    """Make every tenth loss non-finite."""
     task = make_task(shard)
     losses = iter(range(1 << 30))
     loss = task.loss

@@ -1,4 +1,4 @@
-"""What the tests of the ledger on disk share: runs of our own, written and read again."""
+"""Helpers for tests of the stored ledger: write local batches and read them back."""
 
 from __future__ import annotations
 

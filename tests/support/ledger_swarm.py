@@ -47,7 +47,7 @@ from tests.support.core import (
 
 CODE = "log"
 FRAME_OVERHEAD_BYTES = 40
-PROBE_S = 0.02  # a probe takes so long
+PROBE_S = 0.02  # duration of one probe
 _JOBS = (
     fx.Apply,
     fx.TrainLocally,
@@ -71,7 +71,7 @@ def ledger_core(
     start: int = 0,
     **scalars: Any,
 ) -> Core:
-    """A core that learns from scalars; `scalars`: what `ScalarsSettings` shall be otherwise."""
+    """Create a core in `scalars` mode. `scalars` overrides fields of `ScalarsSettings`."""
     saved = SavedState(ledger=restored or SavedLedger())
     return make_core(
         number,
@@ -94,7 +94,7 @@ def signed(author: int, first: int, codes: bytes, start: int = 0) -> SignedBatch
 
 @cache
 def _entries() -> list[bytes]:
-    """Some to draw from: to make each again took most of the time of some tests."""
+    """Return a pool of entries. Generating them on each call dominated some tests' run time."""
     code = code_named(CODE)
     draw = random.Random(0)
     return [code.encode(draw.uniform(-1, 1), 1.0) for _ in range(1000)]
@@ -120,12 +120,12 @@ class Disk:
 
 
 def counts_of(entries: dict[Key, int]) -> dict[LogId, int]:
-    """How many there are of each log."""
+    """Count the entries of each log."""
     return dict(Counter(log for log, _ in entries))
 
 
 def codes_by_log(entries: dict[Key, int]) -> list[tuple[LogId, bytes]]:
-    """The same for the same entries, and short."""
+    """Return a compact value that is equal for equal sets of entries."""
     return [
         (log, bytes([entries[log, step] for step in range(count)]))
         for log, count in sorted(counts_of(entries).items())
@@ -134,7 +134,7 @@ def codes_by_log(entries: dict[Key, int]) -> list[tuple[LogId, bytes]]:
 
 @dataclass
 class Trainer:
-    """The sum: each entry that is in it, by author and step. A job at a time."""
+    """A fake trainer that runs one job at a time. Its sum maps author and step to an entry."""
 
     sum: dict[Key, int] = field(default_factory=dict)
     counts: dict[LogId, int] = field(default_factory=dict)
@@ -165,7 +165,7 @@ class Trainer:
 
 
 class LedgerSwarm(Swarm):
-    """Cores that learn from scalars. `loss`: the share of frames that vanish."""
+    """Cores in `scalars` mode. `loss` is the fraction of frames that are dropped."""
 
     def __init__(
         self,
@@ -184,10 +184,10 @@ class LedgerSwarm(Swarm):
         }
         # Bytes by sender and receiver, with 40 for each frame.
         self.sent: dict[tuple[int, int], int] = {}
-        self.said: dict[Key, int] = {}  # every entry that was ever said, by author and step
+        self.said: dict[Key, int] = {}  # every entry ever published, by author and step
         self.attackers: set[int] = set()
-        self._passed_on: set[bytes] = set()  # signatures of batches that were looked at
-        # How a ledger stood after so many changes.
+        self._passed_on: set[bytes] = set()  # signatures of batches already checked
+        # The state of a ledger after a given number of changes.
         self._stood: dict[tuple[LogId, int], tuple[object, ...]] = {}
         self.apart: dict[int, int] = {}  # which side of a partition a node is on
         self.stopped: set[int] = set()
@@ -217,9 +217,9 @@ class LedgerSwarm(Swarm):
         ]
 
     def settle(self, seconds: float, numbers: Iterable[int] | None = None) -> float:
-        """Wait until all have the same and are settled.
+        """Wait until all nodes are settled and have the same ledger.
 
-        Returns how long that took; fails when it takes longer.
+        Return the time taken, or fail on a timeout.
         """
         chosen = tuple(self.cores if numbers is None else numbers)
         began = self.now
@@ -236,7 +236,7 @@ class LedgerSwarm(Swarm):
         raise AssertionError(f"not settled after {seconds} s: " + "\n".join(map(str, found)))
 
     def check(self, numbers: Iterable[int]) -> None:
-        """The sum of each is its ledger, and the sums are one."""
+        """Assert that each node's sum matches its ledger, and that all sums are equal."""
         sums = [self.trainers[i].sum for i in numbers if i not in self.stopped]
         assert all(entries == sums[0] for entries in sums)
         for number in numbers:
@@ -249,7 +249,7 @@ class LedgerSwarm(Swarm):
                 assert len(self.trainers[number].sum) == ledger.entries
 
     def crash(self, number: int) -> None:
-        """Gone, with everything that wasn't on the disk."""
+        """Crash a node, which loses everything that is not on disk."""
         self.stopped.add(number)
         self.frozen.add(number)
         for other in self.cores:
@@ -258,7 +258,7 @@ class LedgerSwarm(Swarm):
         self._parts = {key: part for key, part in self._parts.items() if key[0] != number}
 
     def restart(self, number: int, **options: Any) -> None:
-        """Back from its disk; what was under way for it before never comes."""
+        """Restart a node from its disk. Events that were pending for it are dropped."""
         disk = self.disks[number]
         self._heap = [item for item in self._heap if item[2] != number]
         self.stopped.discard(number)
@@ -274,7 +274,7 @@ class LedgerSwarm(Swarm):
         )
 
     def part(self, *halves: Iterable[int]) -> None:
-        """From now on frames cross within each only, and links between them break."""
+        """Partition the swarm: links between the groups break, and no frames cross."""
         self.apart = {number: side for side, half in enumerate(halves) for number in half}
         for number in self.apart:
             for other in self.apart:
@@ -304,7 +304,7 @@ class LedgerSwarm(Swarm):
             super()._deliver(number, peer, data)
 
     def _listen(self, number: int, data: bytes) -> None:
-        """No honest node says two things at one step of a log."""
+        """Assert that no honest node publishes two different entries for one step of a log."""
         message = decode(data, LAPTOP)
         assert isinstance(message, SignedBatches)
         for batch in message.batches:
@@ -413,7 +413,7 @@ class LedgerSwarm(Swarm):
 
 
 def small(limits: Limits = LAPTOP, **changes: Any) -> Limits:
-    """Limits with which checkpoints come soon."""
+    """Return limits that trigger checkpoints early."""
     return replace(
         limits,
         **{

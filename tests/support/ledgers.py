@@ -1,9 +1,8 @@
-"""Ledgers with the sum beside them, as a node has the two, and what nodes say to each other about
-entries, without a network.
+"""Ledger replicas that synchronize without a network.
 
-A `Replica` applies what its ledger says to a real `Sums`, as a training process does (a count per
-author of what is in it, so that nothing is ever added twice), keeps a disk from which it can be
-restored, and makes and adopts checkpoints.
+A `Replica` applies its ledger to a real `Sums`, as a training process does. It counts the applied
+entries per author, so that none is added twice. It also has a disk to restore from, and creates and
+adopts checkpoints.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ SWARM = b"swarm's 16 bytes"
 SCOPE = SWARM + b"schema: 16 bytes"
 RECIPE = Recipe(lr=0.01, epsilon=0.001, scale=1.0, code="linear", schedule="linear", horizon=300)
 PARAMETERS = 130  # more than a block of the keystream
-FULL = 1 << 62  # bytes: all there is
+FULL = 1 << 62  # a byte limit that is never reached
 
 
 def sum_of(values: Tensor) -> Sums:
@@ -128,7 +127,7 @@ class Replica:
         )
 
     def check(self) -> None:
-        """The sum holds what the ledger says, no more and no less."""
+        """Assert that the sum contains exactly the ledger's entries."""
         in_sum = {author: count for author, count in self.counts.items() if count}
         above = {span.log: span.first + len(span.codes) for span in self.ledger.ranges_after({})}
         bases = {prefix.log: prefix.count for prefix in self.ledger.checkpoint_vector}
@@ -145,7 +144,7 @@ class Replica:
             self.take(self.ledger.add(batch, now=0.0))
 
     def train(self, codes: bytes) -> None:
-        """Measure entries: they are in the sum at once, then in the ledger and on disk."""
+        """Create entries. They reach the sum first, then the ledger and the disk."""
         first = self.ledger.next_step
         log = self.ledger.own_log
         self._put(self.sums, EntryRange(log, first, codes), 1)
@@ -158,7 +157,7 @@ class Replica:
         return batches
 
     def compact(self, vector: Sequence[PrefixHash]) -> None:
-        """As a training process makes a checkpoint: a copy of the sum without its tail."""
+        """Create a checkpoint as a training process does: a copy of the sum without its tail."""
         sums = sum_of(self.sums.values)
         for span in self.ledger.ranges_after({prefix.log: prefix.count for prefix in vector}):
             self._put(sums, span, -1)
@@ -175,7 +174,7 @@ class Replica:
         return True
 
     def _store_checkpoint(self, checkpoint: LedgerCheckpoint) -> None:
-        """A checkpoint is durable, and what it holds is trimmed from the disk."""
+        """Store a checkpoint, and trim the entries that it covers from the disk."""
         below = {prefix.log: prefix.count for prefix in checkpoint.vector}
         self.checkpoint = checkpoint
         self.disk.vector = checkpoint.vector
@@ -186,9 +185,7 @@ class Replica:
         ]
 
     def restart(self) -> None:
-        """All but the disk is lost: a new log begins, and nothing is missing but what was never
-        said.
-        """
+        """Restart from the disk with a new log. Only unpublished entries are lost."""
         self.starts += 1
         restored = Ledger(
             self.peer,
@@ -212,7 +209,7 @@ class Replica:
         self.take(LedgerChange(restored.ranges_after({})))
 
     def ask(self, other: Replica) -> bool:
-        """Learn from what another says of its proofs and rows; whether there was something."""
+        """Fetch missing proofs and entries from another replica. Return whether there were any."""
         before = self.state
         for proof in other.ledger.proofs:
             self.take(self.ledger.add_proof(proof))
@@ -236,7 +233,7 @@ class Replica:
         )
 
     def agrees(self, other: Replica) -> bool:
-        """Whether rows and proofs say that there is nothing to ask."""
+        """Return whether rows and proofs show that there is nothing to fetch."""
         kinds = {self.ledger.compare(row).kind for row in other.ledger.rows()}
         return (
             kinds <= {LogRelation.SAME} and self.ledger.proofs_digest == other.ledger.proofs_digest
@@ -244,7 +241,7 @@ class Replica:
 
 
 def meet_until_quiet(replicas: Sequence[Replica]) -> int:
-    """Every node asks every node until nobody learns anything; how many rounds that took."""
+    """Synchronize all pairs until nothing changes. Return the number of rounds."""
     for rounds in range(4 * len(replicas) + 20):
         if not sum(
             replica.ask(other) for replica in replicas for other in replicas if replica is not other
@@ -254,7 +251,7 @@ def meet_until_quiet(replicas: Sequence[Replica]) -> int:
 
 
 def check_equal(replicas: Sequence[Replica]) -> None:
-    """One digest, one state, and nothing to ask."""
+    """Assert that all replicas have the same digest and state, and nothing to fetch."""
     for replica in replicas:
         replica.check()
         assert all(replica.agrees(other) for other in replicas)
@@ -286,7 +283,7 @@ def forged(original: SignedBatch) -> SignedBatch:
 
 
 def fault(call: Callable[..., object], *arguments: object) -> RemoteError:
-    """What a peer is blamed for when `call` hears from it."""
+    """Return the violation that `call` attributes to the peer."""
     try:
         call(*arguments)
     except RemoteError as error:
@@ -295,7 +292,7 @@ def fault(call: Callable[..., object], *arguments: object) -> RemoteError:
 
 
 def other(first: int, last: int, step: int) -> SignedBatch:
-    """A batch of ALICE that says something else at `step`."""
+    """Return a batch by ALICE with a conflicting entry at `step`."""
     codes = bytearray(codes_of(2, first, last))
     codes[step - first] ^= 1
     return run_of(2, first, bytes(codes))

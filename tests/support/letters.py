@@ -1,5 +1,6 @@
-"""Hypothesis strategies for letters, without its own table of them: making that takes each test
-process four seconds.
+"""Hypothesis strategies for characters.
+
+They avoid Hypothesis's Unicode table, which takes each test process four seconds to build.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from hypothesis import strategies as st
 ANY = st.one_of(st.integers(0, 0x7F), st.integers(0x80, 0xD7FF), st.integers(0xE000, 0x10FFFF)).map(
     chr
 )
-"""Any letter that UTF-8 has: control characters, marks that join, right-to-left ones and those that nobody has yet."""
+"""Any UTF-8 character, including control, combining, right-to-left and unassigned ones."""
 
 VISIBLE = st.one_of(
     st.integers(0x21, 0x7E),
@@ -17,4 +18,4 @@ VISIBLE = st.one_of(
     st.integers(0x4E00, 0x9FFF),
     st.integers(0x1F600, 0x1F64F),
 ).map(chr)
-"""Latin, Chinese and faces: printed, and no space."""
+"""Printable Latin, Chinese and emoji characters, without whitespace."""

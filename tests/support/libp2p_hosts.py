@@ -1,4 +1,4 @@
-"""libp2p hosts on loopback, ours and stock ones, that meet and echo."""
+"""Helpers that connect p2pnode and stock libp2p hosts on loopback and echo data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LIMITS = TransportLimits()
 LOOPBACK = Multiaddr("/ip4/127.0.0.1/tcp/0")
 ECHO = TProtocol("/test/echo")
 
-# a host without an engine gives no connection a link: pending ones may stay
+# A host without an engine never turns a connection into a link, so pending ones may remain.
 WITHOUT_LINKS = TransportLimits(pending_bytes_max=1 << 60, link_setup_s_max=86_400)
 
 

@@ -47,8 +47,9 @@ class _LinkEnd:
 
 
 class MemoryNetwork:
-    """Connects memory transports in one asyncio loop: no sockets, no clock but for deadlines, and
-    the same order in every run.
+    """Connects memory transports in one asyncio loop, in the same order in every run.
+
+    There are no sockets, and the clock is used only for deadlines.
 
     `freeze` and `kill` imitate two faults of real peers: a stopped process (SIGSTOP) and a killed
     one (SIGKILL).
@@ -63,9 +64,7 @@ class MemoryNetwork:
             host.frozen |= host.peer == peer
 
     def kill(self, peer: PeerId) -> None:
-        """Make `peer` disappear without a goodbye: others see broken links, and its own driver gets
-        no event.
-        """
+        """Remove `peer` abruptly. Others see broken links, and its own driver gets no event."""
         for host in self.hosts.values():
             if host.peer == peer:
                 host.vanish(LinkFailure.CONNECTION_LOST)

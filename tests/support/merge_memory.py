@@ -1,5 +1,4 @@
-"""Prints by how many MiB the resident memory of a process of its own rises while one merge runs, a
-line for each rule.
+"""Print the growth of resident memory (MiB) during one merge, with a line for each rule.
 
     python -m tests.support.merge_memory RULE...
 
@@ -28,7 +27,7 @@ RECEIVED = 4
 
 
 class Lazy(Mapping[str, Tensor]):
-    """A model whose tensors of `numel` elements come into being when they are asked for."""
+    """A model whose tensors, of `numel` elements each, are created on access."""
 
     def __init__(self, numel: int) -> None:
         self.numel = numel
@@ -60,7 +59,7 @@ def merge(rule: str, own: Mapping[str, Tensor], numel: int) -> Mapping[str, Tens
 
 
 def risen(rule: str) -> float:
-    # torch's code is read from disk when it first runs, and is memory then.
+    # torch's code is paged in when it first runs, and then counts as resident memory.
     merge(rule, dict(Lazy(1 << 15)), 1 << 15)
     large = TENSOR_MIB << 18
     own = dict(Lazy(large))

@@ -1,4 +1,4 @@
-"""A network namespace of the test's own, where there are rights for that."""
+"""A private network namespace for a test, if the process has the privileges."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ CLONE_NEWNET = 0x40000000
 
 @pytest.fixture
 def namespace() -> Iterator[None]:
-    """A network of this thread's own with nothing but loopback: nobody else's multicast, and nobody
-    hears ours.
-    """
+    """Move this thread to a loopback-only network, so that no multicast enters or leaves."""
     libc = ctypes.CDLL(None, use_errno=True)
     before = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
     try:
@@ -32,5 +30,5 @@ def namespace() -> Iterator[None]:
 
 
 def shell(line: str) -> bool:
-    """Run a line in this thread's network; whether it worked."""
+    """Run a shell command in this thread's network. Return whether it succeeded."""
     return subprocess.run(line, shell=True, capture_output=True, check=False).returncode == 0

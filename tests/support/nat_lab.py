@@ -1,18 +1,17 @@
-"""A small internet on one machine: a public place and homes behind routers, each a network
-namespace of its own.
+"""A small internet on one machine: a public host and home networks behind NAT routers.
 
-This manages the namespaces, which live as long as a process that holds them open, and the routers:
-network address translation in user space between two TUN devices, so that no packet filter needs to
-be installed and the kind of translation can be chosen. Nothing of it touches the machine's own
-network. Needs the rights to make namespaces and TUN devices: `why_not` says what is missing.
+Each is a network namespace that lives as long as the process that holds it open. Routers translate
+addresses in user space between two TUN devices, so no packet filter is needed and the NAT type can
+be chosen. The machine's own network is untouched. Creating namespaces and TUN devices needs
+privileges; `why_not` reports what is missing.
 
-Words of RFC 4787: *mapping* is endpoint-independent when an inner address and port has one outer
-port whoever it talks to ("cone"), and endpoint-dependent when it has another one for each
-("symmetric"). *Filtering* is the strict kind of home routers in both: only who was written to from
-that port may answer, anyone else is dropped without a word.
+Terms follow RFC 4787. *Mapping* is endpoint-independent ("cone") if an inner address and port have
+the same outer port for every destination, and endpoint-dependent ("symmetric") otherwise.
+*Filtering* is strict in both cases, as in home routers: only endpoints that were contacted from a
+port may reply to it, and other packets are dropped silently.
 
-Run as a program it is the router: `python -m tests.support.nat_lab INNER_PID CONE|SYMMETRIC
-OUTER_IP INNER_DEVICE OUTER_DEVICE`.
+Run as a program, this module is the router: `python -m tests.support.nat_lab INNER_PID
+CONE|SYMMETRIC OUTER_IP INNER_DEVICE OUTER_DEVICE`.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ from pathlib import Path
 from tests.support.waiting import COME_S
 
 ROOT = Path(__file__).resolve().parents[2]
-PUBLIC = "45.0.0.1"  # the public place; looks global, and is seen by nobody but the lab
-HOME = "192.168.1.2"  # every home has the same inner address, as in life
+PUBLIC = "45.0.0.1"  # looks globally routable, but exists only in the lab
+HOME = "192.168.1.2"  # all homes share one inner address, as real ones often do
 CONE = "cone"
 SYMMETRIC = "symmetric"
-DELAY_S = 0.01  # in each router, each way: homes are 40 ms apart, there and back
+DELAY_S = 0.01  # per router and direction: the round trip between homes is 40 ms
 MTU = 9000  # fewer packets through Python than with 1500
 TUN_SET_INTERFACE = 0x400454CA  # linux/if_tun.h: TUNSETIFF, and the next two are its flags
 TUN = 0x0001
@@ -51,7 +50,7 @@ READY_S_MAX = 10.0
 
 
 def why_not() -> str:
-    """What is missing for a lab here, or ''."""
+    """Return why a lab cannot run on this machine, or '' if it can."""
     if sys.platform != "linux":
         return "network namespaces are Linux's"
     if not os.access("/dev/net/tun", os.R_OK | os.W_OK):
@@ -85,11 +84,14 @@ class Place:
     pid: int
 
     def inside(self, command: Sequence[str]) -> list[str]:
-        """`command` as it is run in this place."""
+        """Wrap `command` so that it runs in this namespace."""
         return ["nsenter", "--target", str(self.pid), "--net", *command]
 
     def run(self, *command: str) -> str:
-        """Run a short command in this place; what it printed. Raises CalledProcessError."""
+        """Run a short command in this namespace and return its output.
+
+        Raises CalledProcessError.
+        """
         return subprocess.run(
             self.inside(command), check=True, capture_output=True, text=True, timeout=COME_S
         ).stdout
@@ -97,14 +99,14 @@ class Place:
 
 @dataclass(slots=True)
 class Lab:
-    """The public place, and homes added to it."""
+    """The public host and the home networks added to it."""
 
     public: Place
     _stack: ExitStack
     _numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     def home(self, kind: str) -> Place:
-        """One more home, behind a router that maps as `kind` says (CONE or SYMMETRIC)."""
+        """Add a home network behind a NAT of this `kind` (CONE or SYMMETRIC)."""
         number = next(self._numbers)
         place = self._stack.enter_context(namespace(f"home {number}", HOME))
         inner = f"lan{number}"
@@ -133,7 +135,7 @@ class Lab:
 
 @contextmanager
 def lab() -> Iterator[Lab]:
-    """A lab with nobody in it but the public place. Everything in it ends with the block."""
+    """Create a lab with only the public host. Everything in it ends with the block."""
     with ExitStack() as stack:
         public = stack.enter_context(namespace("public", PUBLIC))
         public.run("ip", "address", "add", f"{PUBLIC}/32", "dev", "lo")
@@ -143,7 +145,7 @@ def lab() -> Iterator[Lab]:
 
 @contextmanager
 def namespace(name: str, address: str) -> Iterator[Place]:
-    """A namespace of its own with nothing in it but loopback; it ends with the block."""
+    """Create a loopback-only namespace that ends with the block."""
     holder = subprocess.Popen(
         ["unshare", "--net", "sh", "-c", "ip link set lo up && echo ready && exec sleep 600"],
         stdout=subprocess.PIPE,
@@ -169,7 +171,7 @@ def _end(process: subprocess.Popen[str]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Flow:
-    """Who talks to whom, seen from inside."""
+    """The endpoints of a flow, as seen from inside."""
 
     protocol: int
     inner: tuple[bytes, int]
@@ -177,9 +179,9 @@ class Flow:
 
 
 class Router:
-    """The translation alone: packets in, packets out.
+    """Translates packets, without any I/O.
 
-    Never forgets a mapping: a lab lives for a minute.
+    Mappings never expire, because a lab lives for only a minute.
     """
 
     def __init__(self, kind: str, outer: str) -> None:
@@ -191,7 +193,7 @@ class Router:
         self._open: set[tuple[int, int, tuple[bytes, int]]] = set()
 
     def outward(self, packet: bytearray) -> bool:
-        """Translate a packet from inside; False: drop it."""
+        """Translate an outbound packet. Return False to drop it."""
         if (flow := _flow(packet)) is None:
             return False
         key = (
@@ -208,8 +210,9 @@ class Router:
         return True
 
     def inward(self, packet: bytearray) -> bool:
-        """Translate a packet from outside; False: drop it, nobody inside has written to where it
-        comes from.
+        """Translate an inbound packet.
+
+        Return False to drop it, if its source was never contacted.
         """
         if (flow := _flow(packet)) is None:
             return False
@@ -264,7 +267,7 @@ def _tun(name: str) -> int:
 
 
 def _route(inner_pid: int, kind: str, address: str, inner: str, outer: str) -> None:
-    """Be a router between the namespace we are in and that of `inner_pid`, until killed."""
+    """Route between the current namespace and that of `inner_pid`, until killed."""
     devices = _tun(inner), _tun(outer)
     there = ["nsenter", "--target", str(inner_pid), "--net"]
     for command in (

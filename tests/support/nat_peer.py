@@ -1,5 +1,6 @@
-"""One transport as a program, for the namespaces of `tests/support/nat_lab.py`: commands come as
-lines, events go as JSON lines.
+"""Runs a transport inside a namespace of `tests/support/nat_lab.py`.
+
+It reads commands from stdin and prints events as JSON lines.
 
 `python -m tests.support.nat_peer NUMBER LISTEN [relay] [VIA...]`; commands: `dial ADDRESS`, `send
 PEER COUNT` (chunks), `status`.
@@ -24,7 +25,7 @@ CHUNK = bytes(256 * 1024)
 
 
 def say(**what: object) -> None:
-    """One line to whoever started us."""
+    """Print a line for the parent process."""
     print(json.dumps(what), flush=True)
 
 

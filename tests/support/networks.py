@@ -1,4 +1,4 @@
-"""Small networks that are merged, and what they make of an input."""
+"""Small neural networks for merge tests, and their outputs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pnode.protocols.encoding.tensors import Model, state_of
 
 
 class Residual(nn.Module):
-    """By shapes alone a chain 6-6-6-3."""
+    """A residual network whose shapes alone suggest a plain 6-6-6-3 chain."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -50,7 +50,7 @@ def convolutions() -> nn.Sequential:
 
 
 def made(module: nn.Module, seed: int, dtype: torch.dtype = torch.float64) -> nn.Module:
-    """Every tensor of a module drawn again, variances positive."""
+    """Randomize every tensor of a module, keeping variances positive."""
     rng = torch.Generator().manual_seed(seed)
     for name, value in state_of(module.to(dtype)).items():
         if value.is_floating_point():
@@ -60,7 +60,7 @@ def made(module: nn.Module, seed: int, dtype: torch.dtype = torch.float64) -> nn
 
 
 def network(kind: int, seed: int) -> tuple[nn.Module, Tensor]:
-    """One of some architectures with its weights drawn from `seed`, and inputs for it."""
+    """Return a network with weights drawn from `seed`, and inputs for it."""
     rng = torch.Generator().manual_seed(seed)
     if kind == 0:
         return made(convolutions(), seed), torch.randn(

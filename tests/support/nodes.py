@@ -1,7 +1,7 @@
-"""Nodes in one process over the in-memory transport, and waiting for what they should come to.
+"""Run nodes in one process over the in-memory transport, and wait for their states.
 
-They learn in this process too, unless a test asks for a process of their own: that imports torch
-first.
+Training runs in this process too, unless a test requests a separate process, which must import
+torch first.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ QUICK: dict[str, Any] = {
     "mdns": False,
     "upnp": False,
     "mode": "models",
-    "open": True,  # who may come in: see test_joining.py and test_non_members.py
+    "open": True,  # admission is covered by test_joining.py and test_non_members.py
 }
 
 

@@ -1,9 +1,8 @@
-"""An overlay without learning: real cores that only keep each other's company, over the simulator's
-wires and rules.
+"""An overlay of real cores on the simulator's network, without learning.
 
-Owns what the tests of probing and healing share: nodes that vanish, come back, move, pause or are
-slow, and a look from outside at who has whom. Nothing is trained, so that hours of virtual time
-take seconds. It must never decide what a core decides.
+The tests of failure detection and healing use it. Nodes can vanish, return, move, pause or be slow,
+and the test can inspect their views. Nothing is trained, so hours of virtual time take seconds. All
+protocol decisions are left to the cores.
 """
 
 from __future__ import annotations
@@ -31,15 +30,15 @@ from tests.support.core_tables import check_tables
 
 SWARM = "overlay"
 SCHEMA = b"schema of tests!"
-SILENCE = "no sign of life"  # why a peer is dropped that is taken for dead
+SILENCE = "no sign of life"  # the reason given when a peer is presumed dead
 
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """A peer was given up for dead. `really`: what it was, dead, paused or healthy.
+    """A peer was declared dead. `really` is its true state: dead, paused or healthy.
 
-    `others_reach`: another active peer of ours would have had an answer from it, so that an
-    indirect probe would have kept it.
+    `others_reach` is True if another active peer could have reached it, so that an indirect ping
+    would have kept it.
     """
 
     at: float
@@ -50,9 +49,9 @@ class Death:
 
 
 class Machine:
-    """One node: a core on the network.
+    """A core on the network.
 
-    While it is paused what comes in waits; `service_s`: what each event takes.
+    Events are queued while it is paused. Handling an event takes `service_s`.
     """
 
     def __init__(self, overlay: Overlay, index: int, who: int, core: Core) -> None:
@@ -70,13 +69,13 @@ class Machine:
         self._wakes_at = float("inf")
 
     def handle(self, event: ev.Event) -> None:
-        """Something happened to this node; it may take a while until it looks."""
+        """Deliver an event to this node, which may handle it later."""
         if self.alive:
             self._waiting.append(event)
             self._work()
 
     def wake(self) -> None:
-        """See to it that the core is ticked in time."""
+        """Schedule a tick for the core's next deadline."""
         due = max(self.core.deadline, self._world.now)
         if self.alive and due < self._wakes_at:
             self._wakes_at = due
@@ -87,14 +86,14 @@ class Machine:
             return
         self._wakes_at = float("inf")
         if self.core.deadline <= self._world.now:
-            # The worst case: the timer is looked at before what has come meanwhile.
+            # The worst case: the timer fires before the queued events are handled.
             self._waiting.appendleft(ev.Tick())
             self._work()
         else:
             self.wake()
 
     def pause(self, seconds: float) -> None:
-        """Nothing is looked at for so long."""
+        """Stop handling events for a while."""
         self.paused_until = max(self.paused_until, self._world.now + seconds)
 
     def _work(self) -> None:
@@ -139,9 +138,7 @@ class Machine:
 
 
 class Overlay:
-    """Nodes 0 … count - 1 that are told of `bootstraps` only, all up within `start_s`, on one world
-    with its rules.
-    """
+    """Nodes 0 to count - 1 in one world. They start within `start_s` and know only `bootstraps`."""
 
     def __init__(
         self,
@@ -175,9 +172,9 @@ class Overlay:
     def start(
         self, index: int, known: tuple[Contact, ...] | None = None, who: int | None = None
     ) -> None:
-        """A node comes up, or up again with what it remembers.
+        """Start a node, or restart it from its saved state.
 
-        `who`: with the key of another number, which has moved here.
+        `who` selects the key of another node, which has moved to this address.
         """
         self._lives[index] += 1
         who = index if who is None else who
@@ -205,19 +202,21 @@ class Overlay:
         node = self.nodes[index] = Machine(self, index, who, core)
         self.network.attach(node)
         node.wake()
-        told = tuple(
-            self.contact(one).addresses[0] for one in range(self.bootstraps) if one != index
+        bootstrap_addresses = tuple(
+            self.contact(bootstrap).addresses[0]
+            for bootstrap in range(self.bootstraps)
+            if bootstrap != index
         )
-        if told:
-            node.handle(ev.Join(told))
+        if bootstrap_addresses:
+            node.handle(ev.Join(bootstrap_addresses))
 
     def contact(self, index: int) -> Contact:
-        """Where a node is dialed that hasn't moved."""
+        """Return the contact of a node that has not moved."""
         peer = identity(index).peer
         return Contact(peer, (address_of(index, peer),))
 
     def vanish(self, index: int) -> tuple[Contact, ...]:
-        """The power of a node fails. What its disk remembers of others is returned."""
+        """Cut a node's power, and return the peers saved on its disk."""
         node = self.nodes[index]
         known = node.core.status(self.world.now).known
         node.alive = False
@@ -225,11 +224,11 @@ class Overlay:
         return known
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance virtual time."""
         self.world.run(self.world.now + seconds)
 
     def reported(self, by: int, kind: fx.ReportKind, peer: PeerId | None, text: str) -> None:
-        """A core said something to people."""
+        """Handle a report from a core."""
         self.counts[kind.name] += 1
         if kind is fx.ReportKind.LEFT and text == SILENCE and peer is not None:
             self.deaths.append(self._death(by, self._number[peer]))
@@ -239,7 +238,8 @@ class Overlay:
         node = self.nodes[peer]
         paused = now < node.paused_until
         helped = any(
-            self.talk(by, one) and self.talk(one, peer) for one in self.active(by) - {peer}
+            self.talk(by, neighbor) and self.talk(neighbor, peer)
+            for neighbor in self.active(by) - {peer}
         )
         really = "dead" if not node.alive else "paused" if paused else "healthy"
         return Death(now, by, peer, really, node.alive and not paused and helped)
@@ -252,7 +252,7 @@ class Overlay:
         return [index for index, node in sorted(self.nodes.items()) if node.alive]
 
     def active(self, index: int) -> set[int]:
-        """Whom a node has as active peers, among those who are up."""
+        """Return a node's active peers that are up."""
         peers = (self._number[peer] for peer in self.nodes[index].core._membership.active)
         return {other for other in peers if self.nodes[other].alive}
 
@@ -260,29 +260,29 @@ class Overlay:
         """Pairs of live nodes that have each other as active peers."""
         views = {index: self.active(index) for index in self.living}
         return [
-            (one, other)
-            for one, view in views.items()
+            (viewer, other)
+            for viewer, view in views.items()
             for other in view
-            if one < other and one in views[other]
+            if viewer < other and viewer in views[other]
         ]
 
     def parts(self) -> int:
-        """How many parts the overlay of the living has."""
+        """Count the connected components among live nodes."""
         return components(self.living, self.edges(), self.living)
 
     def alone(self) -> list[int]:
-        """Live nodes without an active peer that has them too."""
+        """Return the live nodes that have no mutual active peer."""
         linked = {index for pair in self.edges() for index in pair}
         return [index for index in self.living if index not in linked]
 
     def check(self) -> None:
-        """S4, for everybody."""
+        """Check the table limits (S4) of every node."""
         for index in self.living:
             check_tables(self.nodes[index].core)
 
-    def talk(self, one: int, other: int) -> bool:
+    def talk(self, first: int, other: int) -> bool:
         """Whether frames pass both ways between two nodes at this moment."""
-        ways = ((one, other), (other, one))
+        ways = ((first, other), (other, first))
         packets = (
             Packet(PacketKind.FRAME, source, target, self.world.now) for source, target in ways
         )

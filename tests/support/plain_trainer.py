@@ -40,13 +40,13 @@ SIZE = 64
 
 
 def blob_of(model: bytes) -> tuple[Digest, int, tuple[bytes, ...]]:
-    """As others know it."""
+    """Return the model as peers receive it."""
     tree = Tree.of(model)
     return tree.digest, SIZE, tree.levels[0]
 
 
 def _steps(step: Callable[[], None], count: int, connection: Connection) -> int:
-    """Make so many steps, or fewer where somebody waits. Returns how many."""
+    """Take the requested steps, or fewer if interrupted. Return the number taken."""
     done = 0
     while done < count and not (done and connection.interrupt.is_set()):
         step()
@@ -56,16 +56,16 @@ def _steps(step: Callable[[], None], count: int, connection: Connection) -> int:
 
 
 def begin(start: Start, connection: Connection) -> Answer:
-    """The model, and what answers for it."""
+    """Create the model and its request handler."""
     task = start.settings.task
-    told: dict[str, Any] = {}
+    task_globals: dict[str, Any] = {}
     if task.endswith(".py"):
-        told = runpy.run_path(task)
+        task_globals = runpy.run_path(task)
     else:
-        split_task_spec(task)  # a typo is told by whoever trains
-    told.get("begin", lambda: None)()
-    step: Callable[[], None] = told.get("step", lambda: None)
-    schema = told.get("SCHEMA", bytes(SCHEMA_BYTES))
+        split_task_spec(task)  # the training process is responsible for reporting a typo
+    task_globals.get("begin", lambda: None)()
+    step: Callable[[], None] = task_globals.get("step", lambda: None)
+    schema = task_globals.get("SCHEMA", bytes(SCHEMA_BYTES))
     model = bytes(SIZE)
     steps = 0
     if start.last is not None:
@@ -81,7 +81,7 @@ def begin(start: Start, connection: Connection) -> Answer:
         return blob
 
     def change_to(changed: bytes) -> tuple[tuple[Digest, int, tuple[bytes, ...]], str]:
-        """The model as others get it, and why it is still the one before: a full disk."""
+        """Return the published model, and the reason if it is unchanged (a full disk)."""
         nonlocal model
         before = model
         model = changed

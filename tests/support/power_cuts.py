@@ -1,13 +1,11 @@
-"""A disk that can lose power after every step: what was written is logged, and the directory
-rebuilt as it might be found.
+"""Simulates a power cut after any disk operation, by logging writes and rebuilding the directory.
 
-Owns the log and the model of a disk. Steps come from `p2pnode.storage.durable` and from SQLite
-itself (`sqlite_steps`): its writes, syncs, truncations and deletions are logged and passed on. The
-model is harsher than most disks: a name lasts only after its directory was synced (until then a
-prefix of the directory's changes may be there), and of data that weren't synced every sector of 512
-bytes is there or not on its own.
+Operations come from `p2pnode.storage.durable` and from SQLite (`sqlite_steps`). Writes, syncs,
+truncations and deletions are logged and then performed. The model is harsher than most disks. A
+name is durable only after its directory is synced; until then, any prefix of the directory's
+changes may survive. Each 512-byte sector of unsynced data survives or is lost independently.
 
-Source: ALICE (Pillai et al., OSDI 2014) and TigerBeetle's storage faults for the model.
+The model follows ALICE (Pillai et al., OSDI 2014) and TigerBeetle's storage faults.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ FATES: tuple[Fate, ...] = ("dropped", "torn", "kept")
 
 @dataclass(frozen=True)
 class Step:
-    """Something that changed the disk, or, as `ack`, was told to be durable."""
+    """A change to the disk, or an `ack` that something is durable."""
 
     kind: Literal[
         "create",
@@ -65,7 +63,7 @@ class Inode:
     pending: list[Step] = field(default_factory=list)
 
     def found(self, fate: Fate, rng: random.Random) -> bytes:
-        """Its content after the power was cut."""
+        """Return the content after a power cut."""
         data = bytearray(self.synced)
         for step in self.pending:
             if step.kind == "truncate":
@@ -83,19 +81,19 @@ class Inode:
 
 
 class Disk:
-    """What is in the cache, and what lasts."""
+    """The cached and the durable state of a disk."""
 
     def __init__(self, base: str, begin: dict[str, bytes | None]) -> None:
         self.base = base
         # None: a directory.
         self.names = {path: None if data is None else Inode(data) for path, data in begin.items()}
         self.lasting: dict[str, Inode | None] = dict(self.names)
-        # Of each directory, changes of names that weren't synced.
+        # The unsynced name changes of each directory.
         self.pending: dict[str, list[Step]] = {}
         self._made: dict[int, Inode | None] = {}  # what a pending step has put under a name
 
     def take(self, step: Step) -> None:
-        """One step further."""
+        """Apply a step."""
         match step.kind:
             case "write" | "truncate":
                 self._inode(step.path).pending.append(step)
@@ -140,7 +138,7 @@ class Disk:
                 names[step.path] = self._made[id(step)]
 
     def cut(self, fate: Fate, rng: random.Random) -> dict[str, bytes | None]:
-        """Paths and contents after the power was cut here; None: a directory."""
+        """Return paths and contents after a power cut at this point. None marks a directory."""
         names = dict(self.lasting)
         for steps in self.pending.values():
             count = {"dropped": 0, "kept": len(steps), "torn": rng.randint(0, len(steps))}[fate]
@@ -159,7 +157,7 @@ class Disk:
 
 
 def laid_out(found: dict[str, bytes | None], base: str, target: Path) -> None:
-    """Make `target` what was found of the directory `base`."""
+    """Recreate in `target` what survived of the directory `base`."""
     target.mkdir(mode=0o700)
     for path, data in sorted(found.items()):
         place = target / os.path.relpath(path, base)
@@ -181,11 +179,11 @@ class Log:
     def __init__(self, base: Path, failing: range = range(0)) -> None:
         self.base = str(base)
         self.steps: list[Step] = []
-        self.tried = 0  # steps that were asked for
+        self.tried = 0  # number of attempted steps
         self._failing = failing
 
     def refuses(self, path: Path | str) -> bool:
-        """Whether the disk won't do the next step: it is full, or broken for a while."""
+        """Return whether the next step fails, as on a full or temporarily broken disk."""
         if not str(path).startswith(self.base):
             return False
         self.tried += 1
@@ -199,12 +197,12 @@ class Log:
         offset: int = 0,
         data: bytes = b"",
     ) -> None:
-        """Note a step, if it is ours."""
+        """Record a step if it is below `base`."""
         if str(path).startswith(self.base):
             self.steps.append(Step(kind, str(path), str(other), offset, data))
 
     def ack(self, what: str, told: Any) -> None:
-        """Somebody was told that `what` is durable."""
+        """Record that `what` was acknowledged as durable."""
         self.steps.append(Step("ack", what, told=told))
 
 
@@ -287,7 +285,7 @@ def _log_durable(log: Log, patch: pytest.MonkeyPatch) -> None:
 
 
 def reaches_sqlite(directory: Path) -> int:
-    """How many steps of SQLite's a small database takes: none, and the wrapper doesn't work."""
+    """Count SQLite's steps for a small database. Zero means that the wrapper doesn't work."""
     with (
         logged(directory) as log,
         contextlib.closing(sqlite3.connect(directory / "small.db")) as db,

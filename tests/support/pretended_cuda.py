@@ -1,8 +1,7 @@
-"""A CUDA device where there is none: real tensors on the CPU, of which some count as being on the
-device.
+"""A fake CUDA device: real CPU tensors, some of which are marked as being on the device.
 
-Operations that mix both fail as they would there. It shows whether code puts its tensors in the
-right place; nothing of what a GPU computes, nor how fast.
+Operations that mix devices fail as they would on a GPU. This shows whether code puts its tensors on
+the right device, but nothing about a GPU's arithmetic or speed.
 """
 
 from __future__ import annotations
@@ -33,9 +32,9 @@ CROSSES = frozenset(  # these take tensors of two devices; `__set__` is that of 
 
 
 class PretendedCuda(TorchFunctionMode):
-    """In here `device="cuda"` works.
+    """A context in which `device="cuda"` works.
 
-    A tensor's place is kept with its storage, which its views share.
+    A tensor's device is recorded with its storage, which its views share.
     """
 
     def __init__(self) -> None:
@@ -52,7 +51,7 @@ class PretendedCuda(TorchFunctionMode):
         named = getattr(function, "__name__", "")
         if function == Tensor.device.__get__:  # type: ignore[attr-defined]
             return _place(args[0]) or CPU
-        if named == "_parse_to":  # what a module's `to` reads its arguments with
+        if named == "_parse_to":  # `Module.to` parses its arguments with this
             return function(*args, **(kwargs or {}))
         given = [*tree_flatten((args, kwargs or {}))[0]]
         wanted = next(
@@ -92,7 +91,7 @@ class PretendedCuda(TorchFunctionMode):
 
 
 def _place(tensor: Tensor) -> torch.device | None:
-    """Where it counts as being; None where that isn't known, as within `vmap`."""
+    """Return a tensor's pretended device, or None if it is unknown, as inside `vmap`."""
     with torch._C.DisableTorchFunction():
         try:
             return getattr(tensor.untyped_storage(), "pretended", None)
@@ -110,7 +109,7 @@ def _put(tensor: Tensor, place: torch.device) -> None:
 
 @contextmanager
 def pretended_cuda() -> Iterator[PretendedCuda]:
-    """In here torch finds a CUDA device."""
+    """Make torch report a CUDA device during the block."""
     with pytest.MonkeyPatch.context() as patch, PretendedCuda() as mode:
         patch.setattr(torch.cuda, "is_available", lambda: True)
         patch.setattr(torch.cuda, "get_rng_state", lambda device: torch.get_rng_state())

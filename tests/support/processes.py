@@ -1,8 +1,7 @@
-"""Real processes in tests: start the command as a user does, see what it started, and leave nothing
-behind.
+"""Run the CLI in real processes, inspect their children, and clean up.
 
-Owns what a process test may do: signals go only to processes that the test started, by id. Linux
-only, as the daemon's tests are: descendants are read from /proc.
+Signals go only to processes that the test started, by id. This works only on Linux, like the
+daemon's tests, because descendants are read from /proc.
 """
 
 from __future__ import annotations
@@ -31,9 +30,7 @@ COMMAND_S_MAX = 90.0  # for a whole command on a loaded machine with two cores
 
 
 def environment(**more: str) -> dict[str, str]:
-    """The environment of a fresh user: no settings of whoever runs the tests, a cheap torch, no
-    word to the local network.
-    """
+    """Return a fresh user's environment: no inherited settings, a cheap torch, no LAN traffic."""
     kept = {
         name: value
         for name, value in os.environ.items()
@@ -63,7 +60,7 @@ def p2pnode(*args: str | Path, cwd: Path = ROOT, **env: str) -> subprocess.Compl
 
 
 def state_of(directory: Path) -> str:
-    """What a daemon says of itself: `running` once it takes part; empty when none answers."""
+    """Return the daemon's state (`running` once it has started), or '' if none responds."""
     try:
         return str(ask(directory, {"do": "status"}, 1)["state"])
     except (NotRunning, TimeoutError):
@@ -78,9 +75,9 @@ def running(
     told: str | None = None,
     command: Sequence[str] = P2PNODE,
 ) -> Iterator[subprocess.Popen[str]]:
-    """A command that goes on; killed at the end if it is still there.
+    """Start a long-running command, and kill it at the end if it is still alive.
 
-    `told`: what it finds on its stdin, which stays open.
+    `told` is written to its stdin, which stays open.
     """
     process = subprocess.Popen(
         [*command, *map(str, args)],
@@ -108,7 +105,7 @@ def running(
 def plain_daemon(
     *flags: str | Path, env: Mapping[str, str] | None = None, told: str | None = None
 ) -> Iterator[subprocess.Popen[str]]:
-    """`p2pnode run` whose trainer needs no torch: for all that isn't about learning."""
+    """Start `p2pnode run` with a trainer that needs no torch, for tests that need no learning."""
     with running(
         "run", "--set", "trainer=plain", *flags, env=env, told=told, command=P2PNODE_PLAIN
     ) as process:
@@ -126,7 +123,7 @@ def alive(pid: int) -> bool:
 
 
 def called(name: str) -> list[int]:
-    """The processes whose command line begins so. Ray gives a process the name of what it runs."""
+    """Find processes by command-line prefix. Ray names a process after what it runs."""
     found = []
     for directory in Path("/proc").iterdir():
         with contextlib.suppress(OSError):  # it has ended
@@ -167,7 +164,7 @@ SOMEBODY = "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X"
 
 
 def bad_input(done: subprocess.CompletedProcess[str], *words: str) -> None:
-    """Status 2, one sentence on stderr with these words in it, nothing on stdout."""
+    """Assert exit status 2, an empty stdout, and one sentence with these words on stderr."""
     assert done.returncode == ExitStatus.BAD_INPUT, (done.stdout, done.stderr)
     assert done.stdout == ""
     assert "Traceback" not in done.stderr

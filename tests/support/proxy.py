@@ -35,7 +35,7 @@ FAULTS = (CUT, RESET, DELAY, STALL, THROTTLE, REFUSE)
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """What a proxy does for `seconds`. `delay_s`: of each piece; `bytes_per_s`: while throttled."""
+    """A fault that lasts `seconds`. `delay_s` is per piece; `bytes_per_s` is the throttled rate."""
 
     kind: str = PASS
     seconds: float = 0.0
@@ -44,7 +44,7 @@ class Fault:
 
 
 def plan(seed: int, seconds: float, proxies: int) -> Iterator[tuple[float, int, Fault]]:
-    """When which proxy does what, in the order of time; the last fault ends at `seconds`."""
+    """Return a schedule of faults, sorted by time. The last fault ends at `seconds`."""
     rng = random.Random(seed)
     at = 0.0
     while True:
@@ -57,9 +57,7 @@ def plan(seed: int, seconds: float, proxies: int) -> Iterator[tuple[float, int, 
 
 
 class Proxy:
-    """Listens on a port of 127.0.0.1 and carries to `target`, a port that may be known later, until
-    it is closed.
-    """
+    """Forwards from a port on 127.0.0.1 to the port `target`, which may be set later."""
 
     def __init__(self, target: int = 0) -> None:
         self.target = target
@@ -76,9 +74,7 @@ class Proxy:
         self.port: int = self._server.sockets[0].getsockname()[1]
 
     def apply(self, fault: Fault) -> None:
-        """From now on do this, until something else is said; cuts and resets fall on all links
-        there are.
-        """
+        """Apply a fault until the next call. Cuts and resets affect all current connections."""
         self._call(self._apply(fault))
 
     def close(self) -> None:
@@ -121,7 +117,7 @@ class Proxy:
         try:
             await self._carry(reader, writer)
         except (OSError, TimeoutError, asyncio.CancelledError):
-            pass  # a link that ends in whatever way is what we are for
+            pass  # broken connections are expected here
         finally:
             _end(writer, False)
             self._tasks.discard(task)
@@ -158,7 +154,7 @@ class Proxy:
                 self.carried += len(data)
 
     async def _hold(self, size: int) -> None:
-        """Let a piece wait as long as the fault says."""
+        """Delay a piece as the current fault requires."""
         fault = self._fault
         if fault.kind == DELAY:
             await asyncio.sleep(fault.delay_s)

@@ -18,7 +18,7 @@ from p2pnode.protocols.wire.identity import Identity
 from tests.support.transports import Node, seed
 from tests.support.waiting import COME_S
 
-# Announced by nodes that play to be unreachable: nobody listens there.
+# Announced by nodes that pretend to be unreachable. Nothing listens there.
 NOWHERE = ("/ip4/127.0.0.1/tcp/1",)
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 
@@ -74,7 +74,7 @@ def circuits(node: Node) -> tuple[str, ...]:
 
 
 async def link(dialer: Node, listener: Node) -> None:
-    """Dial through a relay and wait until both know."""
+    """Dial through a relay, and wait until both ends report the link."""
     before = len(dialer.all(PeerUp)), len(listener.all(PeerUp))
     dialer.transport.dial(listener.peer, circuits(listener))
     await dialer.next(PeerUp, before[0] + 1)
@@ -82,7 +82,7 @@ async def link(dialer: Node, listener: Node) -> None:
 
 
 async def ask(node: Node, server: Node, talk: Callable[[Any, Any], Awaitable[Any]]) -> Any:
-    """Have `talk(host, connection)` run at `node` over a connection to `server` of its own."""
+    """Run `talk(host, connection)` on `node`, over a dedicated connection to `server`."""
     location, _, peer_id = server.transport.local_addresses[0].partition("/p2p/")  # type: ignore[attr-defined]
 
     async def run() -> Any:

@@ -1,6 +1,4 @@
-"""Tasks that learn from a reward, for tests and measurements: `p2pnode simulate` takes them as
-`tests.support.rewards:NAME`.
-"""
+"""Reward-based tasks, available to `p2pnode simulate` as `tests.support.rewards:NAME`."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from p2pnode.tasks.digits import digits
 
 
 def right(outputs: Tensor, targets: Tensor) -> float:
-    """The share of right answers, computed outside torch."""
+    """Return the fraction of correct answers, computed outside torch."""
     return float((outputs.numpy().argmax(1) == targets.numpy()).mean())
 
 

@@ -1,4 +1,4 @@
-"""Schemas for Hypothesis to draw, models of them, and these as bytes."""
+"""Hypothesis strategies for schemas and matching models, and helpers to serialize them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DTYPES = sorted(FLOATS | INTEGERS, key=str)
 
 @st.composite
 def schemas(draw: st.DrawFn) -> Schema:
-    """Up to eight tensors: 0-dim, empty, odd sizes, any dtype that travels."""
+    """Draw up to eight tensors: 0-dim, empty or odd-sized, of any supported dtype."""
     names = draw(st.lists(st.text(letters.ANY, max_size=8), min_size=1, max_size=8, unique=True))
     shape = st.lists(st.integers(0, 5), max_size=3).map(tuple)
     return Schema(
@@ -55,12 +55,12 @@ def models(draw: st.DrawFn) -> tuple[Schema, dict[str, Tensor]]:
 
 
 def plain_bytes(schema: Schema, model: Model) -> bytes:
-    """A model as it travels between nodes that agreed on nothing else."""
+    """Serialize a model in the default encoding."""
     return b"".join(Plain().encode(schema, model))
 
 
 def bits(value: Tensor) -> bytes:
-    """A tensor's elements as they lie in memory: NaN equals itself, and 0 isn't -0."""
+    """Return a tensor's raw bits, so that NaN equals itself and 0 differs from -0."""
     return bytes(value.contiguous().reshape(-1).view(torch.uint8).tolist())
 
 

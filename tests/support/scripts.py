@@ -18,8 +18,8 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
-# what a first optimizer imports, and what the examples of the documents ask of their frameworks,
-# where these are installed
+# Modules that the first optimizer imports, and the frameworks that the documented examples use, if
+# installed.
 IMPORTS = (
     "torch._dynamo",
     "transformers.trainer",
@@ -38,7 +38,7 @@ _forks.set_forkserver_preload(list(IMPORTS))
 
 
 def run_script(path: Path, *arguments: str | Path) -> None:
-    """What `python path arguments` does."""
+    """Do the equivalent of `python path arguments`."""
     sys.argv = [str(path), *map(str, arguments)]
     runpy.run_path(str(path), run_name="__main__")
 
@@ -47,11 +47,9 @@ def run_script(path: Path, *arguments: str | Path) -> None:
 def forked(
     work: Callable[..., None], *arguments: Any, output: Path, count: int = 1, **environment: object
 ) -> Iterator[list[BaseProcess]]:
-    """A process that does `work`, on this machine alone, and is killed at the end; what it prints
-    goes into the file `output`.
+    """Run `work` in a fork that stays on this machine, prints to `output` and is killed at the end.
 
-    `count`: of processes that do it together, as `torchrun` starts them. The first one's words are
-    kept.
+    `count` processes run together, as under `torchrun`. Only the first one's output is kept.
     """
     job = (
         {}

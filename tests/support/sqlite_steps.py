@@ -1,9 +1,9 @@
-"""SQLite's steps on the disk: its default VFS wrapped, so that each is told of, or refused.
+"""Wraps SQLite's default VFS, so that each disk operation can be logged or made to fail.
 
-Owns the wrapper, and puts back what it found. Python's own module is dynamically linked to the
-library on most systems; where it isn't, tests that need this are skipped.
+The original VFS is restored afterward. Python's sqlite3 module is dynamically linked to the library
+on most systems; elsewhere, tests that need this wrapper are skipped.
 
-Source: SQLite's VFS interface (sqlite3.h), and what unixOpen and unixSync do.
+Source: SQLite's VFS interface (sqlite3.h), and the behavior of unixOpen and unixSync.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ import pytest
 
 
 class Steps(Protocol):
-    """Who is told of steps, and may have them refused."""
+    """Receives disk operations, and can make them fail."""
 
     def add(
         self, kind: Any, path: str, other: str = "", offset: int = 0, data: bytes = b""
     ) -> None:
-        """A step that was done."""
+        """Record a completed step."""
 
     def refuses(self, path: str) -> bool:
-        """Whether the disk won't do the next step."""
+        """Return whether the next step must fail."""
 
 
 _OK = sqlite3.SQLITE_OK
@@ -76,7 +76,7 @@ def _default_vfs() -> Any:
     import _sqlite3
 
     try:
-        library = c.CDLL(_sqlite3.__file__)  # a symbol is looked for in what it is linked with, too
+        library = c.CDLL(_sqlite3.__file__)  # symbol lookup includes the linked libraries
         find = library.sqlite3_vfs_find
     except (OSError, AttributeError) as error:
         pytest.skip(f"SQLite's functions can't be reached in this Python ({error})")

@@ -1,9 +1,7 @@
-"""The life of a data directory, from its first day on, and what must be true of it whenever it is
-opened again.
+"""A scripted history of a data directory, and the invariants that must hold when it is reopened.
 
-Owns the story that crash points and flipped bits are tried on: checkpoints with what belongs to
-them, the ledger, peers, bans, keys, a clean stop, another start. What the store has confirmed is
-told through `ack`.
+The crash-point and bit-flip tests run this scenario. It covers checkpoints, the ledger, peers,
+bans, keys, a clean stop and a restart. `ack` records what the store has confirmed as durable.
 """
 
 from __future__ import annotations
@@ -48,7 +46,7 @@ def run_of(author: PeerId, first: int, count: int) -> SignedBatch:
 
 
 def checkpoint(store: Store, ack: Ack) -> None:
-    """What the training process and `CheckpointWriter` do, one after the other."""
+    """Write a checkpoint as the training process and `CheckpointWriter` do."""
     number, path = store.checkpoints.next()
     content = b"".join(
         number.to_bytes(4, "big") + random.Random(n).randbytes(700) for n in range(3)
@@ -76,7 +74,7 @@ def log_runs(ledger: LedgerStore, batches: tuple[SignedBatch, ...], ack: Ack) ->
 
 
 def record_of(kind: RecordKind, record: SignedRecord) -> AccessChange:
-    """What the core has the store keep when somebody came or was banned."""
+    """Return the record that the core stores for an admission or a ban."""
     return AccessChange(
         record=StoreRecord(
             kind, record, MEMBERSHIP_DECODERS[kind].unpack(record.body, LAPTOP), by_us=True
@@ -85,9 +83,9 @@ def record_of(kind: RecordKind, record: SignedRecord) -> AccessChange:
 
 
 def admission(us: Identity, ring: keyring.Keyring, member: PeerId) -> AccessChange:
-    """The creator has let `member` in."""
+    """Return the record that the creator admitted `member`."""
     invitation = ring.invite(us, (), int(time.time()) + 3600)
-    said = Admission(
+    unsigned = Admission(
         member,
         invitation.invite,
         us.peer,
@@ -95,12 +93,12 @@ def admission(us: Identity, ring: keyring.Keyring, member: PeerId) -> AccessChan
         sign_ticket(invitation.seed, ring.swarm_id, member, us.peer),
     )
     return record_of(
-        RecordKind.ADMISSION, sign_record(us, RecordKind.ADMISSION, ring.swarm_id, said)
+        RecordKind.ADMISSION, sign_record(us, RecordKind.ADMISSION, ring.swarm_id, unsigned)
     )
 
 
 def plainly(work: Callable[[], Any]) -> Any:
-    """Do it once. Others, that do it until it succeeds, may be given in its place."""
+    """Run an operation once. Callers may substitute a function that retries."""
     return work()
 
 
@@ -108,9 +106,9 @@ Insist = Callable[[Callable[[], Any]], Any]
 
 
 def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
-    """From nothing to a clean stop."""
+    """Run from an empty directory to a clean stop."""
     store: Store = insist(lambda: Store(directory))
-    # So that a short life sees the log flow back, and begin again.
+    # Make the write-ahead log checkpoint and restart even in a short scenario.
     store._db.execute("PRAGMA wal_autocheckpoint = 6")
     us = Identity(store.seed)
     me = us.peer
@@ -145,7 +143,7 @@ def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
 
 
 def second_day(directory: Path, ack: Ack, insist: Insist = plainly) -> Store:
-    """Another start, and no clean stop: the process dies in the midst of it. The store is open."""
+    """Restart, and leave the store open as if the process had died."""
     store: Store = insist(lambda: Store(directory))
     insist(lambda: store.ledger.load(SCOPE))
     insist(lambda: checkpoint(store, ack))
@@ -175,8 +173,8 @@ class Told:
             self.last[what] = told
 
     def faults(self, directory: Path) -> list[str]:
-        """What isn't as it must be, in a directory that is opened after a mishap. [] is what is
-        wanted.
+        """Return the invariants that a directory violates after a crash, or [] if there are
+        none.
         """
         try:
             store = Store(directory)
@@ -225,7 +223,7 @@ class Told:
 
     @staticmethod
     def _of_use(store: Store) -> Iterable[str]:
-        """It must go on, not only open."""
+        """Check that the store is still usable, not only that it opens."""
         try:
             store.put_note("here", "again")
         except (OSError, sqlite3.Error, AssertionError) as error:

@@ -1,6 +1,6 @@
-"""A task that is learned in milliseconds: on which side of a line a point is.
+"""A task that is learned in milliseconds: classify points by their side of a line.
 
-For tests of everything around the learning.
+It is for tests of everything except learning itself.
 """
 
 from __future__ import annotations
@@ -19,21 +19,20 @@ from p2pnode.tasks.task import Shard, Task
 
 
 def make_task(shard: Shard) -> Task:
-    """Even-numbered nodes have only points of one class, odd ones only of the other: alone, all say
-    the same to everything.
+    """Give even-numbered nodes one class and odd-numbered nodes the other.
+
+    A node that trains alone therefore predicts the same class for every input.
     """
     return _task(shard, width=8)
 
 
 def make_wide_task(shard: Shard) -> Task:
-    """The same with a model of another schema."""
+    """Make the task with a model of another schema."""
     return _task(shard, width=9)
 
 
 def make_failing_task(shard: Shard) -> Task:
-    """The same, but it passes every check at the start, and no training cycle of 20 steps ever
-    comes to its end.
-    """
+    """Make a task that passes the startup checks, but never completes a cycle of 20 steps."""
     left = iter(range(10))
 
     def loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -49,10 +48,12 @@ def make_failing_task(shard: Shard) -> Task:
 def _task(shard: Shard, width: int, rate: float = 0.05) -> Task:
     points = torch.randn(800, 2, generator=torch.Generator().manual_seed(0))
     labels = (points.sum(1) > 0).long()
-    mine = labels[:600] == shard.index % 2 if shard.count > 1 else torch.ones(600, dtype=torch.bool)
+    is_local = (
+        labels[:600] == shard.index % 2 if shard.count > 1 else torch.ones(600, dtype=torch.bool)
+    )
     return Task(
         model=nn.Sequential(nn.Linear(2, width), nn.ReLU(), nn.Linear(width, 2)),
-        train_data=(points[:600][mine], labels[:600][mine]),
+        train_data=(points[:600][is_local], labels[:600][is_local]),
         test_data=(points[600:], labels[600:]),
         loss=nn.functional.cross_entropy,
         optimizer=lambda parameters: torch.optim.SGD(parameters, rate),
@@ -61,7 +62,7 @@ def _task(shard: Shard, width: int, rate: float = 0.05) -> Task:
 
 
 def make_slow_task(shard: Shard) -> Task:
-    """The same, but a step takes half a second, as one of a large model does."""
+    """Make a task whose steps take half a second, like those of a large model."""
 
     def loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         if torch.is_grad_enabled():
@@ -74,7 +75,7 @@ def make_slow_task(shard: Shard) -> Task:
 
 
 def make_large_task(shard: Shard) -> Task:
-    """The same with a model of 400 kB: two chunks."""
+    """Make a task with a 400 kB model, which takes two chunks."""
     return _task(shard, width=20_000, rate=1e-5)
 
 
@@ -137,7 +138,7 @@ def bfloat(shard: Shard) -> Task:
 
 
 class _Noisy(Dataset[tuple[torch.Tensor, torch.Tensor]]):
-    """Every access draws from each generator there is."""
+    """Draws from every random number generator on each access."""
 
     def __init__(self, shard: Shard) -> None:
         self._inputs, _ = _data(shard)

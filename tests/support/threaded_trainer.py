@@ -62,7 +62,7 @@ class ThreadedTrainer:
             return TrainingSession(self._settings, self._blobs, interrupt=self._interrupt)
 
     async def ask(self, request: Request[Result]) -> Result:
-        assert self._session is not None, "it was started"
+        assert self._session is not None, "the trainer was not started"
         answer: Result = await self._do(partial(self._session.answer, request))
         return answer
 

@@ -1,4 +1,4 @@
-"""A blob on its way into one core, chunk by chunk, as a test says it."""
+"""Helpers that feed a blob to a core, chunk by chunk."""
 
 from __future__ import annotations
 
@@ -20,9 +20,7 @@ TREE = Tree.of(DATA)
 
 
 def fetching(*sources: int, window: int = 4, **limits: float) -> Bench:
-    """A core of big models that fetches `blob("big")` of node 1, and knows that the others have it
-    too.
-    """
+    """Return a core that is fetching `blob("big")` from node 1, and knows other sources."""
     bench = Bench(size=BIG, limits=replace(LAPTOP, window_chunks=window, **limits))  # type: ignore[arg-type]
     bench.tick()
     bench.befriend(*sources)
@@ -37,13 +35,13 @@ def send(bench: Bench, number: int, index: int) -> list[fx.WriteChunk]:
 
 
 def asked(bench: Bench, number: int, effects: list[fx.Effect] | None = None) -> list[int]:
-    """Indices asked of a node, in the last call by default."""
+    """Return the chunk indices requested from a node, by default during the last call."""
     wants = [m for m in bench.said(number, effects) if isinstance(m, Want)]
     return [index for want in wants for index in range(want.first, want.first + want.count)]
 
 
 def pass_time(bench: Bench, seconds: float, *alive: int) -> None:
-    """Time passes, and these peers give signs of life."""
+    """Advance time while these peers stay responsive."""
     end = bench.now + seconds
     while bench.now < end:
         bench.wait(min(4.0, end - bench.now))

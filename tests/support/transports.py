@@ -85,20 +85,20 @@ class Node:
         return [event for event in self.events if isinstance(event, kind)]
 
     async def until(self, condition: Callable[[], bool], seconds: float = COME_S) -> None:
-        """Wait until `condition()`; it is asked after every event."""
+        """Wait until `condition()` is true. It is checked after every event."""
         async with asyncio.timeout(seconds):
             while not condition():
                 self.happened.clear()
                 await self.happened.wait()
 
     async def next(self, kind: type[E], count: int = 1, seconds: float = COME_S) -> E:
-        """The `count`-th event of a kind, as soon as it is there."""
+        """Wait for the `count`-th event of a kind, and return it."""
         await self.until(lambda: len(self.all(kind)) >= count, seconds)
         return self.all(kind)[count - 1]
 
 
 class World(ABC):
-    """Where the transports of one test live."""
+    """The environment of one test's transports."""
 
     def __init__(self) -> None:
         self.nodes: list[Node] = []
@@ -126,7 +126,7 @@ class World(ABC):
         return dialer, listener
 
     async def link(self, dialer: Node, listener: Node) -> None:
-        """Let `dialer` dial `listener` and wait until both know."""
+        """Dial `listener` from `dialer`, and wait until both report the link."""
         before = len(dialer.all(PeerUp)), len(listener.all(PeerUp))
         dialer.transport.dial(listener.peer, listener.transport.addresses)
         await dialer.next(PeerUp, before[0] + 1)
@@ -158,11 +158,11 @@ class World(ABC):
 
     @abstractmethod
     def nowhere(self) -> str:
-        """An address, without /p2p/, where nobody listens."""
+        """Return an address, without /p2p/, on which nothing listens."""
 
 
 class MemoryWorld(World):
-    """Everything in this loop."""
+    """In-memory transports in the current event loop."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -192,16 +192,16 @@ class MemoryWorld(World):
 
 
 class Remotes:
-    """The process that peers are forked from, started when the first is wanted.
+    """The process that remote peers are forked from, started on first use.
 
-    It ends with this one, and they with it.
+    It exits with the test process, and the peers exit with it.
     """
 
     def __init__(self) -> None:
         self._origin: subprocess.Popen[str] | None = None
 
     def fork(self, number: int) -> tuple[int, str]:
-        """Its process id and its address."""
+        """Fork a peer, and return its process id and address."""
         if self._origin is None:
             command = [sys.executable, "-m", "tests.support.transports"]
             self._origin = subprocess.Popen(
@@ -273,10 +273,10 @@ async def _remote(number: int) -> None:
 
 
 def _fork_remotes() -> None:
-    """One for each line of stdin, until it ends."""
+    """Fork a peer for each line of stdin."""
     import p2pnode.network.libp2p.transport  # noqa: F401 - for all of them
 
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for them
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap children automatically
     started = []
     for line in sys.stdin:
         if pid := os.fork():

@@ -1,4 +1,4 @@
-"""A link that takes as much as a test lets it."""
+"""A link whose capacity the test controls."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CHUNKS = 12
 
 
 class Reader:
-    """The other end of a link: what arrived, as messages."""
+    """The receiving end of a link, which collects decoded messages."""
 
     def __init__(self) -> None:
         self.events: list[object] = []
@@ -38,7 +38,7 @@ async def settle() -> None:
 
 @pytest.fixture
 async def link(tmp_path: Path) -> tuple[Uploads, MemoryTransport, Reader, Tree]:
-    """Uploads whose transport takes four chunks at a time, and who reads them."""
+    """Create uploads over a transport that accepts four chunks at a time, and their reader."""
     network = MemoryNetwork()
     reader = Reader()
     limits = TransportLimits(bulk_queue_bytes_max=4 * (CHUNK_BYTES + 4096))

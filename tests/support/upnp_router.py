@@ -1,5 +1,6 @@
-"""A small Internet Gateway Device on loopback: enough of UPnP for miniupnpc to find it, ask it and
-be refused by it.
+"""A minimal Internet Gateway Device on loopback.
+
+It implements enough of UPnP for miniupnpc to discover it, send requests and get errors.
 
 Source: UPnP Device Architecture 1.1 §1.3 (search), §2.3 (description), §3.2 (control);
 WANIPConnection:1 §2.4.
@@ -59,7 +60,7 @@ class FakeRouter:
                 self.wfile.write(text.encode())
 
             def log_message(self, format: str, *args: object) -> None:
-                """Say nothing."""
+                """Suppress logging."""
 
         self._http = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._http.daemon_threads = True
@@ -117,7 +118,7 @@ class FakeRouter:
             search.close()
 
     def act(self, action: str, given: dict[str, str]) -> tuple[int, str]:
-        """The answer to one request."""
+        """Return the response to a request."""
         port = int(given.get("NewExternalPort", 0))
         lease = int(given.get("NewLeaseDuration", 0))
         match action:

@@ -1,7 +1,4 @@
-"""How a test waits for what must come: long, since a slow machine is no fault.
-
-Only what never comes fails here.
-"""
+"""Wait for a condition with a generous timeout, so that a slow machine fails no test."""
 
 from __future__ import annotations
 
@@ -11,20 +8,20 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-# `tests.planted` waits less: there, much never comes.
+# `tests.planted` uses a shorter timeout, because many of its waits are expected to fail.
 COME_S = float(os.environ.get("COME_S", "120"))
 
 
 async def until(true: Callable[[], Any], what: str = "what this test waits for") -> None:
-    """Look fifty times a second, in a running loop."""
+    """Poll fifty times per second, inside a running event loop."""
     end = time.monotonic() + COME_S
-    while not true():  # nodes and transports tell of themselves when asked
+    while not true():  # nodes and transports must be polled
         assert time.monotonic() < end, f"{what} has not come within {COME_S:.0f} s"
         await asyncio.sleep(0.02)
 
 
 def wait_for(true: Callable[[], Any], what: str) -> None:
-    """Look ten times a second, where no loop runs."""
+    """Poll ten times per second, outside an event loop."""
     end = time.monotonic() + COME_S
     while not true():
         assert time.monotonic() < end, f"{what} has not come within {COME_S:.0f} s"
