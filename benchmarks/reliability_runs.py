@@ -102,7 +102,7 @@ RUNS = (
     ),
     Run(
         "swarm",
-        "python -m pytest -q --timeout=0 tests/simulations/test_seeds.py -k no_seed_breaks",
+        "python -m pytest -q --timeout=0 tests/simulations/test_seeds.py -k no_seed_violates",
         (
             Row(
                 "swarm seeds",
@@ -129,7 +129,7 @@ RUNS = (
     ),
     Run(
         "disaster",
-        "python -m pytest -q --timeout=0 tests/simulations/test_disasters.py -k alone_for_a_minute",
+        "python -m pytest -q --timeout=0 tests/simulations/test_disasters.py -k within_a_minute",
         (
             Row(
                 "disaster",
