@@ -7,6 +7,7 @@ from pathlib import Path
 
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.loop.notices import notify
+from p2pnode.monitoring.alert_rules import no_peers_alert
 from p2pnode.monitoring.alerts import AlertTracker, Severity
 from p2pnode.monitoring.client import fetch_status
 
@@ -19,9 +20,12 @@ class AlertReporter:
 
     Args:
         directory: The node's data directory.
+        is_invited: Whether the loop joined by invitation, and therefore expects a peer.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, is_invited: bool) -> None:
+        self._is_invited = is_invited
+        self._is_peer_overdue = False
         self._directory = directory
         self._tracker = AlertTracker()
         self._wakeup = threading.Event()
@@ -31,8 +35,12 @@ class AlertReporter:
     def start(self) -> None:
         self._thread.start()
 
-    def poll_soon(self) -> None:
-        """Poll without waiting for the rest of the interval. This does not block."""
+    def on_alone(self) -> None:
+        """Report at once if the first rounds brought no update. This does not block.
+
+        A short script would otherwise end within the node's grace period, without a warning.
+        """
+        self._is_peer_overdue = self._is_invited
         self._wakeup.set()
 
     def stop(self) -> None:
@@ -52,7 +60,12 @@ class AlertReporter:
                 status = fetch_status(self._directory, STATUS_TIMEOUT_S)
             except (ControlError, NotRunning, TimeoutError):
                 continue  # `NodeProcess` reports a node that has exited.
-            raised, _ = self._tracker.update(status.alerts)
+            alerts = list(status.alerts)
+            if status.peers:
+                self._is_peer_overdue = False
+            elif self._is_peer_overdue:
+                alerts.append(no_peers_alert(self._directory))
+            raised, _ = self._tracker.update(alerts)
             for alert in raised:
                 if alert.severity is not Severity.INFO and not self._stopped:
                     notify(f"{alert.severity}: {alert}")

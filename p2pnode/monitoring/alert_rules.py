@@ -252,6 +252,17 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
         )
 
 
+def no_peers_alert(directory: Path) -> Alert:
+    """Return the alert for a node without peers. A training loop may raise it before the node."""
+    doctor = command("doctor", directory)
+    return _alert(
+        AlertCode.NO_PEERS,
+        Severity.WARNING,
+        "no peer is connected",
+        remedy=f"invite one or name one with --join; {doctor} checks the connections",
+    )
+
+
 def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
     if status.identity_in_use_s is not None:
         yield _alert(
@@ -270,13 +281,7 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
         )
     grace_s = JOINING_GRACE_S if status.access is AccessState.JOINING else NO_PEERS_GRACE_S
     if not status.peers and status.uptime_s > grace_s:
-        doctor = command("doctor", Path(status.data_dir))
-        yield _alert(
-            AlertCode.NO_PEERS,
-            Severity.WARNING,
-            "no peer is connected",
-            remedy=f"invite one or name one with --join; {doctor} checks the connections",
-        )
+        yield no_peers_alert(Path(status.data_dir))
     for source in status.discovery:
         if source.error:
             yield _alert(

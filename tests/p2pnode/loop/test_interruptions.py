@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -23,10 +24,10 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 
 import p2pnode
 from p2pnode.errors import ErrorCode
-from p2pnode.loop import node_process
+from p2pnode.loop import alert_reporter, node_process
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
-from p2pnode.monitoring.client import ask
+from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.protocols.encoding.tensors import parameters_of
 from p2pnode.storage.directory import SOCKET_FILE, lock_holder, socket_address
 from p2pnode.training.attached import LOOP_SOCKET
@@ -244,3 +245,27 @@ def test_join_fails_if_the_daemon_is_suspended(
             silent.listen()
         with raises(ErrorCode.NOT_RUNNING):
             p2pnode.join(network(), data_dir=tmp_path)
+
+
+def test_invited_loop_reports_missing_peers_after_its_first_rounds(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A short script would end before the node's grace period does, so the node is no help."""
+
+    def status_without_alerts(directory: Path, timeout: float) -> p2pnode.NodeStatus:
+        return replace(fetch_status(directory, timeout), alerts=())
+
+    monkeypatch.setattr(alert_reporter, "fetch_status", status_without_alerts)
+    with p2pnode.join(network(), data_dir=tmp_path / "inviter", config=ALONE) as inviter:
+        invitation = inviter.invite()
+
+    model = network()
+    with p2pnode.join(
+        model, invitation=invitation, data_dir=tmp_path / "guest", config=ALONE
+    ) as guest:
+
+        def has_warned() -> bool:
+            trained(model, guest, 20)
+            return f"[{p2pnode.AlertCode.NO_PEERS}]" in capsys.readouterr().err
+
+        wait_for(has_warned, "the warning")
