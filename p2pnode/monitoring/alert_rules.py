@@ -259,7 +259,7 @@ def no_peers_alert(directory: Path) -> Alert:
         AlertCode.NO_PEERS,
         Severity.WARNING,
         "no peer is connected",
-        remedy=f"invite one or name one with --join; {doctor} checks the connections",
+        remedy=f"invite a peer, or join with a peer's invitation; {doctor} checks the connections",
     )
 
 

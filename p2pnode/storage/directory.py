@@ -200,7 +200,8 @@ class Lock:
                 os.close(self._fd)
                 raise InUseError(
                     f"the data directory {directory} is in use by process {holder}; stop it "
-                    f"({command('stop', directory)}) or choose another --data-dir",
+                    f"({command('stop', directory)}) or choose another --data-dir (in Python, "
+                    "`data_dir`)",
                     code=ErrorCode.DATA_DIR_IN_USE,
                     subject=str(directory),
                 ) from None

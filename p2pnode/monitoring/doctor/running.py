@@ -72,7 +72,7 @@ def check_running(status: NodeStatus) -> Iterator[Finding]:
     yield from _check_nat(status.nat or NatStatus())
     ledger = status.ledger
     if ledger is not None and not ledger.held_back and not ledger.diverged:
-        yield ok("ledger", f"entries of {ledger.authors} nodes, {ledger.missing} missing")
+        yield ok("ledger", f"authors: {ledger.authors}, missing entries: {ledger.missing}")
 
 
 def _check_nat(nat: NatStatus) -> Iterator[Finding]:
