@@ -37,7 +37,7 @@ class DistanceWeighting:
     """Remembers the distances of the models that a node received recently."""
 
     def __init__(self) -> None:
-        self._history: tuple[float, ...] = ()  # Oldest first.
+        self.history: tuple[float, ...] = ()  # Oldest first.
 
     def assess(
         self, schema: Schema, local: Model, received: Sequence[Model]
@@ -75,8 +75,8 @@ class DistanceWeighting:
                 is unusually far away.
         """
         finite = [distance for distance in model_distances if math.isfinite(distance)]
-        recent = [*self._history, *finite]
-        self._history = tuple(recent[-HISTORY_LENGTH:])
+        recent = [*self.history, *finite]
+        self.history = tuple(recent[-HISTORY_LENGTH:])
         typical = quantiles(recent, n=4, method="inclusive")[0] if len(recent) > 1 else sum(recent)
         limit = DISTANCE_TOLERANCE * typical
         if typical == 0 or not any(distance > limit for distance in finite):

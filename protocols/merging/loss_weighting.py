@@ -37,24 +37,24 @@ class LossWeighting:
 
     def __init__(self, untrained: float) -> None:
         self._untrained = untrained
-        self._history: tuple[float, ...] = ()  # Oldest first.
+        self.history: tuple[float, ...] = ()  # Oldest first.
 
     def should_evaluate(self, merged: float, current: float) -> bool:
         """Return True if a merge with these losses calls for evaluating each model separately."""
         if not math.isfinite(self._untrained):
             return False
         undoes_little = merged - current <= MAX_REGRESSION * max(0.0, self._untrained - current)
-        return not undoes_little or any(loss > self._tolerated_loss for loss in self._history)
+        return not undoes_little or any(loss > self._tolerated_loss for loss in self.history)
 
     def weight_factors(self, losses: Sequence[float]) -> list[float]:
         """Record the losses, and return the factor by which to scale each model's weight."""
-        self._history = (*self._history, *filter(math.isfinite, losses))[-HISTORY_LENGTH:]
+        self.history = (*self.history, *filter(math.isfinite, losses))[-HISTORY_LENGTH:]
         return [_weight_factor(loss, self._tolerated_loss) for loss in losses]
 
     @property
     def _tolerated_loss(self) -> float:
         """The highest loss at which a model keeps its full weight."""
-        return self._untrained + LOSS_TOLERANCE * max(0.0, min(self._history, default=0.0))
+        return self._untrained + LOSS_TOLERANCE * max(0.0, min(self.history, default=0.0))
 
 
 def _weight_factor(loss: float, tolerated: float) -> float:

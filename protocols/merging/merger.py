@@ -7,7 +7,7 @@ non-finite loss is never kept.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Protocol
 
@@ -168,6 +168,26 @@ class Merger:
         if result.kept:
             self.after_merge(previous)
         return result
+
+    def state_dict(self) -> dict[str, list[str]]:
+        """Return what earlier merges have taught the checks, for a checkpoint.
+
+        Floats are written in hexadecimal, because JSON has no NaN or infinity.
+        """
+        floats = {
+            "distances": self.distance_weighting.history,
+            "losses": self.loss_weighting.history,
+            "baseline": (self.validation.baseline,),
+        }
+        return {name: [float(value).hex() for value in values] for name, values in floats.items()}
+
+    def load_state_dict(self, state: Mapping[str, Sequence[str]]) -> None:
+        """Restore a value that `state_dict` returned."""
+        self.distance_weighting.history = tuple(map(float.fromhex, state["distances"]))
+        self.loss_weighting.history = tuple(map(float.fromhex, state["losses"]))
+        baseline = float.fromhex(state["baseline"][0])
+        if math.isfinite(baseline):
+            self.validation.baseline = baseline
 
     def before_merge(self, host: ModelHost) -> ModelReader | None:
         """Return a reader of the current model if `after_merge` will need it."""

@@ -31,6 +31,8 @@ from p2pnode.training.packing import Json, Tensors
 
 MERGED_PREFIX = "merged"  # In a checkpoint: the last merged model, if steps were made since.
 
+MERGER_STATE_KEY = "merger"
+
 
 class ModelsLearner(Learner):
     """Alternates between local steps and merges with peers' models."""
@@ -138,10 +140,12 @@ class ModelsLearner(Learner):
     def save_state(self, tensors: Tensors) -> dict[str, Json]:
         merged = self._last_merged() or {}
         tensors |= {f"{MERGED_PREFIX}.{name}": value for name, value in merged.items()}
-        return {}
+        return {MERGER_STATE_KEY: self.merger.state_dict()}
 
     def load_state(self, file: CheckpointFile) -> None:
-        """Do nothing: the merged model in a checkpoint is only there for `p2pnode export`."""
+        """Restore the merge checks. The merged model is only there for `p2pnode export`."""
+        if state := file.state.get(MERGER_STATE_KEY):
+            self.merger.load_state_dict(state)
 
     def _last_merged(self) -> State | None:
         """Return the last merged model, or None unless exactly one round has followed it."""

@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from hypothesis import Phase, given, settings
+from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
@@ -102,6 +102,8 @@ numbers = count()
     max_examples=CUTS, deadline=None, database=None, derandomize=True, phases=(Phase.generate,)
 )
 @given(task=st.sampled_from(TASKS), before=plans, after=plans, alone=st.booleans())
+# The merges after the checkpoint are weighted by the history of those before it.
+@example(task="tests.support.tasks:augmented", before=[0, 3, 4], after=[0, 0, 1, 2, 4], alone=True)
 def test_resumed_training_equals_uninterrupted_training(
     tmp_path_factory: pytest.TempPathFactory,
     task: str,
