@@ -96,10 +96,13 @@ class Linear:
                 loss, accuracy, _ = self.score(*self.test)
                 return m.Evaluation(loss, accuracy, None, len(self.test[0]), seconds=0.0)
             case m.SaveModel(path, metadata):
-                self.write(path, metadata, ConfigError)
+                try:
+                    self.write(path, metadata)
+                except DiskError as error:  # The user chose this path.
+                    raise ConfigError(str(error), code=ErrorCode.UNWRITABLE_FILE) from None
                 return None
             case m.WriteCheckpoint(path, metadata):
-                data = self.write(path, metadata, DiskError)
+                data = self.write(path, metadata)
                 return m.CheckpointResult(sha256(data).digest(), len(data), self.steps, seconds=0.0)
         raise AssertionError(f"{type(request).__name__} is for models that are a sum of entries")
 
@@ -164,9 +167,7 @@ class Linear:
         (self.blobs / tree.digest.hex()).write_bytes(self.weights.tobytes())
         return tree.digest, SIZE, tree.levels[0]
 
-    def write(
-        self, path: Path, metadata: dict[str, str], failure: type[ConfigError | DiskError]
-    ) -> bytes:
+    def write(self, path: Path, metadata: dict[str, str]) -> bytes:
         data = save(
             {"weights": self.weights, "steps": np.array(self.steps)},
             {**metadata, "steps": str(self.steps)},
@@ -175,7 +176,7 @@ class Linear:
             path.write_bytes(data)
         except OSError as error:
             message = f"{path} can't be written: {error}; free some space there"
-            raise failure(message, code=ErrorCode.UNWRITABLE_FILE) from None
+            raise DiskError(message) from None
         return data
 
 

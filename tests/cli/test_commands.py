@@ -25,6 +25,7 @@ from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.training import PROGRAMS
 from tests.support.commands import command
+from tests.support.errors import printed_code
 from tests.support.processes import (
     P2PNODE,
     PLAIN,
@@ -310,7 +311,9 @@ def test_data_directory_defaults_to_the_environment_variable(tmp_path: Path) -> 
     directory.mkdir(mode=0o700)
     (directory / "config.toml").write_text("models.fan_out = 0\n")
     environ = {"P2PNODE_DATA_DIR": str(directory), "XDG_DATA_HOME": str(tmp_path)}
-    bad_input(command("dashboard", **environ), f"{directory} is no data directory of a node")
+    dashboard = command("dashboard", **environ)
+    bad_input(dashboard, str(directory))
+    assert printed_code(dashboard.stderr) is ErrorCode.NO_NODE_DATA
     findings = json.loads(command("doctor", "--json", **environ).stdout)["findings"]
     assert [
         str(directory) in finding["text"]

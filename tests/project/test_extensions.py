@@ -106,7 +106,7 @@ def add(example: Example, tree: Path) -> list[Path]:
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Make a writable copy of what the tests import, with bytecode to avoid recompiling."""
     copy = tmp_path_factory.mktemp("extensions")
-    for directory in (*SOURCE_DIRS, "tests"):
+    for directory in (*SOURCE_DIRS, "tests", "examples", "benchmarks"):
         shutil.copytree(
             ROOT / directory,
             copy / directory,

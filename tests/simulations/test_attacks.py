@@ -133,7 +133,7 @@ def test_ipm_undoes_ten_times_the_progress() -> None:
 @pytest.mark.long
 def test_noise_matches_only_the_models_spread() -> None:
     attacked = received("noise").first
-    honest = received("none").initial
+    honest = received("none").start
     weights = "0.weight"
     assert float(attacked[weights].std()) == pytest.approx(float(honest[weights].std()), rel=0.05)
     assert (

@@ -14,7 +14,7 @@ from torch import nn
 
 import p2pnode
 from p2pnode.config.invitation import decode
-from p2pnode.monitoring.client import ask
+from p2pnode.monitoring.client import fetch_status
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access
 from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
@@ -103,7 +103,7 @@ def test_daemon_adopts_initial_weights_of_a_loop_and_non_member_gets_none(
             try:
                 assert daemon.stdout is not None
                 assert daemon.stdout.readline()
-                wait_for(lambda: ask(tmp_path / "b", {"do": "status"}).peers, "a link")
+                wait_for(lambda: fetch_status(tmp_path / "b").peers, "a link")
             finally:
                 daemon.terminate()
     assert (tmp_path / "b" / INITIAL_WEIGHTS_FILE).read_bytes() == (

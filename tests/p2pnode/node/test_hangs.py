@@ -88,11 +88,11 @@ async def test_unexpected_exception_does_not_stop_training(
     commit = CheckpointWriter.commit
     failed = []
 
-    async def once(self: CheckpointWriter, *args: Any) -> None:
+    async def once(self: CheckpointWriter, *args: Any, **kwargs: Any) -> None:
         if not failed:
             failed.append(True)
             raise RuntimeError("can't start new thread")  # as at the process limit
-        await commit(self, *args)
+        await commit(self, *args, **kwargs)
 
     monkeypatch.setattr(CheckpointWriter, "commit", once)
     async with make("a") as node:

@@ -11,13 +11,14 @@ import random
 import re
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from p2pnode.errors import NotRunning
-from p2pnode.monitoring.client import ask
+from p2pnode.monitoring.client import fetch_status
 from tests.support.commands import command
 from tests.support.daemons import START_S, STOP_S, TASK, Daemon, close_all
 
@@ -61,11 +62,12 @@ def steps_of(directory: Path, seconds: float = START_S) -> int:
     """Return the number of entries that the daemon has computed, once it reports it."""
     end = time.monotonic() + seconds
     while True:
-        try:
-            return int(ask(directory, {"do": "status"})["ledger"]["own_steps"])
-        except (NotRunning, TimeoutError, KeyError):  # KeyError: it responds, but is still starting
-            assert time.monotonic() < end, "no daemon"
-            time.sleep(0.02)
+        with suppress(NotRunning, TimeoutError):
+            ledger = fetch_status(directory).ledger
+            if ledger is not None:  # It is None while the daemon starts.
+                return ledger.own_steps
+        assert time.monotonic() < end, "no daemon"
+        time.sleep(0.02)
 
 
 @pytest.mark.long

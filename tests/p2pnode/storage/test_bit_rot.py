@@ -74,7 +74,7 @@ def with_half(store: Store) -> None:
     blobs.write(tree.digest, size, 0, data[:CHUNK_BYTES], tree.levels[0][0])
     signed = sign_offer(OTHER, b"scope", Offer(OTHER.peer, 9, 10, 5, tree.digest, size), pull=False)
     partial = Partial(signed, 1.0, (0,))
-    checkpoint(store, [b"second" * 300], lambda *_: None)
+    checkpoint(store, lambda *_: None)
     newest = store.checkpoints.newest
     assert newest is not None
     store._db.execute("PRAGMA wal_autocheckpoint = 40")
