@@ -20,6 +20,7 @@ from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import wait_for
 
 pytestmark = [
+    pytest.mark.timeout(900),  # Two members take 215 s on two busy cores.
     pytest.mark.long,
     pytest.mark.skipif(
         not find_spec("trl"), reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
