@@ -15,10 +15,12 @@ from p2pnode.protocols.api.jobs import (  # isort: skip
     AccountPrivacy as AccountPrivacy,
     Adopt as Adopt,
     Apply as Apply,
-    Compact as Compact,
     Fingerprint as Fingerprint,
+    Inspect as Inspect,
     MergeInput as MergeInput,
     Merge as Merge,
+    RollBack as RollBack,
+    SaveSum as SaveSum,
     Train as Train,
     TrainLocally as TrainLocally,
 )
@@ -101,7 +103,11 @@ class StoreRecord:
 
 @dataclass(frozen=True, slots=True)
 class AppendLedger:
-    """Store batches and proofs. The core does not wait: peers restore what a crash loses."""
+    """Store batches and proofs.
+
+    The core does not wait, and the driver may skip batches to spare the disk: peers restore what a
+    crash loses.
+    """
 
     batches: tuple[SignedBatch, ...]
     proofs: tuple[EquivocationProof, ...] = ()
@@ -109,9 +115,16 @@ class AppendLedger:
 
 @dataclass(frozen=True, slots=True)
 class TrimLedger:
-    """Forget the batches below `vector`: a durable ledger checkpoint holds them."""
+    """Make the file of the last `SaveSum` the node's ledger checkpoint, and drop old batches.
+
+    Attributes:
+        vector: The version vector of that file.
+        retained: For each log with uncompacted entries, its base and its entry count. Stored
+            batches outside these ranges are deleted.
+    """
 
     vector: tuple[PrefixHash, ...]
+    retained: tuple[tuple[PrefixHash, int], ...] = ()
 
 
 class ReportKind(Enum):
@@ -132,6 +145,10 @@ class ReportKind(Enum):
     FORKED = "forked"  # An author signed two entries for one position, which ends that log.
     # Equal ledgers gave different sums: a bug, or faulty hardware on one side.
     DIVERGED = "diverged"
+    CHECKPOINT_ADOPTED = "checkpoint_adopted"  # A peer's checkpoint replaced the shared model.
+    CHECKPOINT_REJECTED = "checkpoint_rejected"  # It was unusable, or failed validation.
+    CHECKPOINT_PROVEN = "checkpoint_proven"  # An adopted checkpoint has passed its probation.
+    ROLLED_BACK = "rolled_back"  # The shared model returned to this node's own checkpoint.
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +158,7 @@ class Report:
     Attributes:
         text: For people only. Programs read the other fields.
         penalty: The points given for a `PEER_FAULT`.
-        authors: The authors of the models concerned.
+        authors: The authors of the models concerned, or the sources of a checkpoint.
         violation: The cause of a `PEER_FAULT`.
     """
 
@@ -168,8 +185,10 @@ Effect = (
     | Apply
     | Fingerprint
     | AppendLedger
-    | Compact
+    | SaveSum
     | TrimLedger
+    | Inspect
     | Adopt
+    | RollBack
     | AccountPrivacy
 )

@@ -10,10 +10,12 @@ from dataclasses import field
 from p2pnode.protocols.api.jobs import (  # isort: skip
     Adopted as Adopted,
     Applied as Applied,
-    Compacted as Compacted,
     Fingerprinted as Fingerprinted,
+    Inspected as Inspected,
     Merged as Merged,
     PrivacySpent as PrivacySpent,
+    RolledBack as RolledBack,
+    SumSaved as SumSaved,
     Trained as Trained,
     TrainedLocally as TrainedLocally,
 )
@@ -140,6 +142,15 @@ class Pause:
 
 
 @dataclass(frozen=True, slots=True)
+class SaveRequested:
+    """The driver wants the sum on disk. A `SaveSum` follows once the current job has ended.
+
+    Nothing follows while an adopted checkpoint is on probation, because the saved sum is the state
+    to roll back to.
+    """
+
+
+@dataclass(frozen=True, slots=True)
 class ModelImproving:
     """The model has started or stopped improving.
 
@@ -165,7 +176,16 @@ class PauseModels:
 
 
 LedgerEvent = (
-    TrainedLocally | Applied | Fingerprinted | Compacted | Adopted | Pause | ModelImproving
+    TrainedLocally
+    | Applied
+    | Fingerprinted
+    | SumSaved
+    | Inspected
+    | Adopted
+    | RolledBack
+    | SaveRequested
+    | Pause
+    | ModelImproving
 )
 
 Event = (

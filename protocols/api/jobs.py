@@ -10,6 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
+from enum import Enum
 from typing import Generic, TypeVar
 
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
@@ -218,6 +219,14 @@ class Ignored:
     shared_accuracy: float = math.nan
 
 
+class Verdict(Enum):
+    """The outcome of evaluating a peer's checkpoint on local data."""
+
+    GOOD = "good"  # About as good as the previous shared model, or there is no data to tell.
+    SUSPECT = "suspect"  # Clearly worse. Peers with other data are honest, so training may fix it.
+    BAD = "bad"  # Useless, or training has not fixed it.
+
+
 @dataclass(frozen=True, slots=True)
 class TrainedLocally:
     """The result of `TrainLocally`: new ledger entries, which are already in the sum.
@@ -230,6 +239,7 @@ class TrainedLocally:
         codes: The entries, which all have the same size.
         loss: The mean training loss, or NaN if there are no entries.
         steps: All local optimizer steps so far, if the mode uses an optimizer.
+        probation: `GOOD` or `BAD` in the round that ends a checkpoint's probation; see `Adopt`.
     """
 
     first: int
@@ -241,6 +251,7 @@ class TrainedLocally:
     trouble: str = ""
     ignored: Ignored | None = None
     spent: PrivacySpent | None = None
+    probation: Verdict | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,10 +279,18 @@ class Applied:
 
 @dataclass(frozen=True, slots=True)
 class Apply(Request[Applied]):
-    """Remove the entries in `retract` from the sum, then add those in `add`. This is idempotent."""
+    """Change the sum. This is idempotent.
+
+    Attributes:
+        add: Entries to add.
+        retract: Entries to remove first.
+        forget: Logs whose entries stay in the sum, but which are dropped from its entry counts
+            before anything is added.
+    """
 
     add: tuple[EntryRange, ...]
     retract: tuple[EntryRange, ...] = ()
+    forget: tuple[LogId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,10 +306,10 @@ class Fingerprint(Request[Fingerprinted]):
 
 
 @dataclass(frozen=True, slots=True)
-class Compacted:
-    """Result of a compaction: the ledger checkpoint is durable, and also blob `digest`.
+class SumSaved:
+    """The result of `SaveSum`: the ledger checkpoint is durable, and is also blob `digest`.
 
-    With a `reason`, nothing has changed.
+    If there is a `reason`, it could not be written.
     """
 
     digest: Digest
@@ -300,35 +319,77 @@ class Compacted:
 
 
 @dataclass(frozen=True, slots=True)
-class Compact(Request[Compacted]):
-    """Make a durable ledger checkpoint of the sum as it was at `vector`.
+class SaveSum(Request[SumSaved]):
+    """Write the current sum as a ledger checkpoint.
 
-    `tail`: all entries in the sum above it, to be left out.
+    Attributes:
+        vector: Describes exactly the entries in the sum, and replaces its entry counts. It may be
+            empty, and may include `FORGOTTEN_LOGS`.
     """
 
     vector: tuple[PrefixHash, ...]
-    tail: tuple[EntryRange, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Inspected:
+    """The result of `Inspect`.
+
+    Attributes:
+        vector: The checkpoint's version vector, or empty if the file is unusable.
+        verdict: `BAD` also if the file is unusable.
+        reason: The evidence for a verdict other than `GOOD`, for the user.
+    """
+
+    vector: tuple[PrefixHash, ...]
+    verdict: Verdict
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Inspect(Request[Inspected]):
+    """Validate a peer's ledger checkpoint, and evaluate it on local data. Nothing changes."""
+
+    digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class Adopted:
-    """Result of an adoption: the sum is now that of `vector`, durably.
+    """The result of `Adopt`. If there is a `reason`, nothing has changed."""
 
-    With a `reason`, nothing has changed.
-
-    `again`: the ledger checkpoint isn't at fault (our disk is full), so another try may succeed.
-    """
-
-    vector: tuple[PrefixHash, ...]
     reason: str = ""
-    again: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Adopt(Request[Adopted]):
-    """Replace our sum by that of ledger checkpoint `digest`, fetched and verified.
+    """Replace the sum with a peer's inspected checkpoint. Nothing is written to disk.
 
-    Our entries above its checkpoint are applied again afterwards.
+    Attributes:
+        digest: The checkpoint's blob.
+        keep: The fraction, from 0 to 1, of the difference between the previous and the new shared
+            model that becomes unpublished local progress. Existing progress is kept in any case.
+        probation_rounds: If positive, the checkpoint is on probation: a later `TrainedLocally`
+            reports `GOOD` as soon as the shared model has recovered, and gives a final verdict
+            after this many rounds. A probation that is under way continues in any case, with its
+            original baseline.
     """
 
     digest: Digest
+    keep: float = 0.0
+    probation_rounds: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class RolledBack:
+    """The sum is that of the last `SaveSum` that `TrimLedger` has confirmed, or else zero.
+
+    This is the result of `RollBack`. It may also answer any other ledger job, if the training
+    process has crashed and its sum cannot be rebuilt. That job has then not been done.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class RollBack(Request[RolledBack]):
+    """Return to this node's own ledger checkpoint, and discard local progress and any probation."""
+
+
+LedgerJob = TrainLocally | Apply | Fingerprint | SaveSum | Inspect | Adopt | RollBack

@@ -361,7 +361,7 @@ class Broadcast:
                         state.forked.setdefault(row.tag, comparison.first)
                 case LogRelation.BELOW:
                     needs_checkpoint = True
-                    if len(state.bases) < self._limits.ledger_authors_max:
+                    if len(state.bases) < self._limits.ledger_logs_max:
                         state.bases[row.tag] = row.base
                 case LogRelation.AHEAD:
                     state.record_count(
@@ -381,7 +381,7 @@ class Broadcast:
         omitted.
         """
         state.vector_tags.update(dict.fromkeys(row.tag for row in vector.rows))
-        if len(state.vector_tags) > 2 * self._limits.ledger_authors_max:
+        if len(state.vector_tags) > 2 * self._limits.ledger_logs_max:
             state.vector_tags.clear()
         wanted = set(ahead)
         is_last_part = not vector.more

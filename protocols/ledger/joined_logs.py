@@ -13,7 +13,7 @@ from p2pnode.protocols.ledger.author_log import SIZE_BYTES, STEPS_MAX, TOTAL_SIZ
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.identity import LogId, author_of, is_past, past_id
 
-# Per author. The most authors that can agree on a checkpoint then still fit `ledger_authors_max`.
+# Per author. The most authors that can agree on a checkpoint then still fit `ledger_logs_max`.
 LOGS_KEPT = 8
 PAST_CONTEXT = b"p2pnode/1 past\x00"
 

@@ -160,7 +160,7 @@ class Ledger(LogTable):
         self._proofs: dict[LogId, EquivocationProof] = {}
         self._disputed: dict[LogId, int] = {}  # The first step of each forked log's void blocks.
         self._buckets = TokenBuckets[PeerId](
-            limits.entries_per_s_max, limits.entries_burst_max, limits.ledger_authors_max
+            limits.entries_per_s_max, limits.entries_burst_max, limits.ledger_logs_max
         )
         self._early = EarlyBatches(limits.early_bytes_max)
 
@@ -399,7 +399,7 @@ class Ledger(LogTable):
         author = author_of(log)
         is_stranger = self._ban_step(log) == 0 and author not in self._members.banned
         has_enough_proofs = self.is_retired(log) and self.count_forks(author) >= LOGS_KEPT
-        is_full = len(self._proofs) >= self._limits.ledger_authors_max
+        is_full = len(self._proofs) >= self._limits.ledger_logs_max
         if is_stranger or has_enough_proofs or is_full or self._is_disputed(log, step):
             return NO_CHANGE
         check_batch(proof.first, self._scope, self._verify)
@@ -577,7 +577,7 @@ class Ledger(LogTable):
 
     def _has_room(self, log: LogId) -> bool:
         num_logs = len(self.author_logs(author_of(log)))
-        return log in self or (len(self) < self._limits.ledger_authors_max and num_logs < LOGS_MAX)
+        return log in self or (len(self) < self._limits.ledger_logs_max and num_logs < LOGS_MAX)
 
     def _make_proof(self, log: AuthorLog, step: int, batch: SignedBatch) -> EquivocationProof:
         """Pair a batch with the stored batch that it contradicts at `step`."""

@@ -291,7 +291,7 @@ class LogTable(dict[LogId, AuthorLog]):
         counts = {prefix.log: prefix.count for prefix in vector}
         if len(counts) < len(vector):
             return CheckpointRefusal.DUPLICATE_LOG
-        if len(counts.keys() | self.keys()) > self._limits.ledger_authors_max:
+        if len(counts.keys() | self.keys()) > self._limits.ledger_logs_max:
             return CheckpointRefusal.TOO_MANY_LOGS
         me = author_of(self.own_log)
         if any(author_of(log) == me and start_of(log) > START_MAX for log in counts):

@@ -111,7 +111,7 @@ class PeerLedgerState:
     def record_count(self, tag: bytes, count: int, local_count: int, limits: Limits) -> None:
         """Record that the peer has at least `count` entries of a log."""
         known = self.counts.get(tag)
-        if known is None and len(self.counts) >= limits.ledger_authors_max:
+        if known is None and len(self.counts) >= limits.ledger_logs_max:
             return
         if known is None or count > known:
             self.counts[tag] = count

@@ -149,7 +149,7 @@ class RangeRepair:
         return self._missing_since[tag][1]
 
     def _mark_missing(self, tag: bytes, local_count: int, since: float) -> None:
-        if len(self._missing_since) >= self._limits.ledger_authors_max:
+        if len(self._missing_since) >= self._limits.ledger_logs_max:
             self._missing_since.clear()
         self._missing_since[tag] = local_count, since
 

@@ -12,14 +12,6 @@ class HoldReason(Enum):
     """Why a node is not publishing. Each value is an explanation for the user."""
 
     CATCHING_UP = "it lacks many entries of other nodes, and fetches them first"
-    TOO_MANY_LOGS = (
-        "it has started too often since the ledger was last compacted; compaction needs more than "
-        "half of the participants"
-    )
-    LEDGER_FULL = (
-        "the ledger is full until it is compacted; compaction needs more than half of the "
-        "participants"
-    )
     SLOW_LINKS = "the links are too slow for more; the next entry contains all steps since the last"
     BYZANTINE_BOUND = "its next entry waits until others have contributed as much"
 
@@ -47,8 +39,14 @@ class LedgerStatus:
         settled: True if nothing is pending, unpublished or missing, and `state_digest` is current.
         forked: Authors who signed two different entries for one step.
         diverged: How often a peer reported a different sum for the same ledger.
-        compacted_entries: Number of entries in the checkpoint.
-        epoch: The current compaction epoch.
+        compacted_entries: Number of entries that are in the sum but no longer in memory.
+        compactions: Number of compactions since the start.
+        participants: Number of members that have published recently, including this node.
+        conflicts: Peers whose history cannot be merged with this node's, each with the time on the
+            driver's clock since which that is known. One side will adopt the other's checkpoint.
+        adoptions: Number of checkpoints that have been adopted since the start.
+        on_probation: The sources of an adopted checkpoint that has not proved itself yet.
+        distrusted: Peers whose checkpoints are currently refused, because their last one was bad.
         link_entries: New entries times active peers: the denominator of bytes per gradient.
         batches: Number of new batches, received or produced.
         copies: Number of batches that were pushed to this node a second time.
@@ -73,7 +71,12 @@ class LedgerStatus:
     forked: tuple[PeerId, ...]
     diverged: int
     compacted_entries: int
-    epoch: int
+    compactions: int
+    participants: int
+    conflicts: tuple[tuple[PeerId, float], ...]
+    adoptions: int
+    on_probation: tuple[PeerId, ...]
+    distrusted: tuple[PeerId, ...]
     link_entries: int
     batches: int
     copies: int

@@ -15,10 +15,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from p2pnode.protocols.wire.identity import LogId
+from p2pnode.protocols.wire.identity import LOG_ID_BYTES, LogId
 from p2pnode.protocols.wire.merkle import Digest
 
 CHAIN_BYTES = 32
+# In a checkpoint's version vector, this stands for all logs that are too old to be listed.
+FORGOTTEN_LOGS = LogId(bytes(LOG_ID_BYTES))
 
 
 class EntryCode(Protocol):
@@ -26,9 +28,8 @@ class EntryCode(Protocol):
 
     Attributes:
         name: Identifies the code in settings and recipes.
-        entry_bytes: Size of an entry in its canonical form, which is used in memory and for
-            hashing.
-        log_block: Number of entries between two cached links of a log's hash chain.
+        entry_bytes: Size of an entry in its canonical form, in which it is applied.
+        log_block: A fork voids entries from a multiple of this step on.
     """
 
     name: str
@@ -51,8 +52,10 @@ class EntryCode(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SignedBatch:
-    """`count` consecutive entries of a log, starting at step `first`, packed and signed
-    together.
+    """`count` consecutive entries of a log, starting at step `first`. It fits into one frame.
+
+    An update is one signed record. If it needs several batches, they are its chunks: the signature
+    covers the root of a Merkle tree over them, and `path` holds the hashes that lead to that root.
     """
 
     log: LogId
@@ -60,11 +63,12 @@ class SignedBatch:
     count: int
     payload: bytes
     signature: bytes
+    path: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
 class EquivocationProof:
-    """Proof of a fork: two batches of one log, both signed by its author, that differ at a step."""
+    """Proof of a fork: two different batches of one log that share a step, both validly signed."""
 
     first: SignedBatch
     second: SignedBatch
@@ -114,12 +118,14 @@ class SavedLedger:
 
     Attributes:
         vector: The version vector of the checkpoint.
-        batches: All stored batches above the checkpoint, in any order.
+        batches: Stored batches, below or above the checkpoint, in any order and possibly with gaps.
         proofs: All known proofs of equivocation.
         ledger_checkpoint: Digest and size of the checkpoint's blob, if there is one.
+        bases: The bases in `TrimLedger.retained`, at which the logs' stored batches begin.
     """
 
     vector: tuple[PrefixHash, ...] = ()
     batches: tuple[SignedBatch, ...] = ()
     proofs: tuple[EquivocationProof, ...] = ()
     ledger_checkpoint: tuple[Digest, int] | None = None
+    bases: tuple[PrefixHash, ...] = ()

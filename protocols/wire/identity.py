@@ -38,17 +38,7 @@ _PEER_TEXT_CHARACTERS = 52
 
 def log_id(author: PeerId, start: int) -> LogId:
     """Return the id of the log that `author` began in run `start`. Later logs sort higher."""
-    return LogId(author + (start << 1).to_bytes(START_BYTES, "big"))
-
-
-def past_id(log: LogId) -> LogId:
-    """Return the id that stands for `log` and all earlier logs. It sorts just after `log`."""
-    return LogId(log[:-1] + bytes((log[-1] | 1,)))
-
-
-def is_past(log: LogId) -> bool:
-    """Return True if an id stands for several logs."""
-    return bool(log[-1] & 1)
+    return LogId(author + start.to_bytes(START_BYTES, "big"))
 
 
 def author_of(log: LogId) -> PeerId:
@@ -58,7 +48,7 @@ def author_of(log: LogId) -> PeerId:
 
 def start_of(log: LogId) -> int:
     """Return the number of the start that began a log."""
-    return int.from_bytes(log[KEY_BYTES:], "big") >> 1
+    return int.from_bytes(log[KEY_BYTES:], "big")
 
 
 class Identity:

@@ -84,7 +84,7 @@ class Limits:
     redial_alone_s_max: float = 5.0  # Longest backoff while the node has no active peer.
     refused_s: float = 300.0  # Backoff for a peer of another swarm or schema.
     lost_max: int = 32  # Unreachable former peers, kept to reconnect after a partition.
-    lost_s_max: float = 604_800.0  # Lost peers expire after a week, like authors (`gone_s_max`).
+    lost_s_max: float = 604_800.0  # Lost peers expire after a week.
     reach_s: float = 10.0  # A full view redials a lost peer or a seed this often.
     contacts_known_max: int = 256  # Remembered backoffs and refusals. Strangers can add rows.
 
@@ -175,12 +175,14 @@ class Limits:
     # ledger mode: the ledger
     # Entries per signature. At up to four bytes each, a proof of two batches fits into a frame.
     batch_entries_max: int = 1024
-    # Authors whose entries are stored. Bounds the memory that strangers' keys can use. Not tuned.
-    ledger_authors_max: int = 4096
-    # Total size of the batches above the checkpoint: years of one author's entries. At this limit,
-    # a node stops accepting and producing entries.
-    ledger_bytes_max: int = 64 << 20
-    # Total size of batches that arrived before their predecessor: 50 large batches. Not tuned.
+    # Logs that are listed, at 80 bytes each in a checkpoint. Each start of a member begins one.
+    # Those that have been idle longest are forgotten. Not tuned.
+    ledger_logs_max: int = 8192
+    # Memory for uncompacted batches. The ledger is compacted each time that a third of it has
+    # arrived. `sparse` raises it for large models. Not tuned.
+    ledger_bytes_max: int = 8 << 20
+    # Total size of batches that arrived before their predecessor. `sparse` raises it for large
+    # models. Not tuned.
     early_bytes_max: int = 1 << 18
     # Rate limit per author. A small model produces a few hundred entries per second.
     entries_per_s_max: float = 1000.0
@@ -215,36 +217,25 @@ class Limits:
     lag_s_max: float = 60.0  # Longest time that catching up may delay training. Not tuned.
     # Wait for a peer's ledger after a start: twice the time to replace a link. Not tuned.
     startup_grace_s: float = 10.0
-    # An author that is silent for longer no longer limits the pace of others. Not tuned.
-    company_s: float = 60.0
     # Interval between hashes of the sum. Each is one pass over it, so far below 0.1% of the time.
     fingerprint_s: float = 60.0
     # The shortest such interval while training is paused, so that users can see that nodes agree.
     fingerprint_paused_s: float = 1.0
 
-    # ledger mode: compaction and checkpoints
-    # Entries above the checkpoint that trigger compaction. A newcomer applies at most about this
-    # many.
-    compaction_entries_min: int = 1 << 16
-    # An author that is silent for longer no longer delays compaction, and must fetch a checkpoint
-    # when it returns. Not tuned.
-    away_s_max: float = 3600.0
-    # Compaction requires a majority of the authors seen within this time: a week. Not tuned.
-    gone_s_max: float = 604_800.0
-    compaction_s_min: float = 60.0  # Shortest interval between compactions. Not tuned.
-    # Interval between stable vectors sent to a peer. A vector counts once it is unchanged for two
-    # intervals. Not tuned.
-    stable_vector_s: float = 5.0
-    # Authors per stable vector. Those with the most entries to compact are chosen.
-    stable_vector_positions_max: int = 136
-    # Contributors to a stable vector; more authors than that can't agree on a checkpoint.
-    stable_vector_contributors_max: int = 320
-    # How long to collect checkpoint offers before choosing the one that most peers have.
-    checkpoint_offer_wait_s: float = 5.0
+    # ledger mode: checkpoints
+    # A node that lacks more entries than this when it meets a peer fetches a checkpoint instead.
+    # `sparse` lowers it to the entries that cost as much as two checkpoints. Not tuned.
+    catch_up_entries_max: int = 1 << 16
+    # How long two histories must conflict before a node gives up its own, and how long it waits for
+    # an offer. Meanwhile other peers may deliver what is missing. Not tuned.
+    checkpoint_wait_s: float = 4.0
+    # Rate limit on checkpoints that are written because a peer asks: 0.1 GB per hour. Not tuned.
+    checkpoint_bytes_per_s_max: float = 30e3
+    checkpoints_burst_max: int = 8
     # Longest duration of a checkpoint fetch, the same as for a model (`fetch_s_max`).
     checkpoint_fetch_s_max: float = 21_600.0
-    # Delay before retrying an adoption that failed on a full disk, so that the user can free space.
-    # Not tuned.
+    # How long a peer's checkpoints are refused after a bad one; this doubles each time. Also the
+    # delay before a failed write is repeated. Not tuned.
     checkpoint_retry_s: float = 60.0
 
     def __post_init__(self) -> None:
@@ -269,11 +260,6 @@ class Limits:
             raise ValueError(
                 "a proof of two batches of batch_entries_max does not fit into frame_bytes_max"
             )
-        if (
-            42 * self.stable_vector_positions_max + 20 * self.stable_vector_contributors_max + 16
-            > self.frame_bytes_max
-        ):
-            raise ValueError("a full stable vector does not fit into frame_bytes_max")
 
 
 LAPTOP = Limits()
@@ -291,5 +277,5 @@ EDGE = replace(
     fetch_bytes_max=128 << 20,
     window_chunks=4,
     serve_models_max=4,
-    ledger_bytes_max=16 << 20,
+    ledger_bytes_max=4 << 20,
 )

@@ -109,7 +109,7 @@ class LedgerChecks:
         limits = self._limits
         if ledger is None:
             return
-        self._checks.check_table(node, "authors", ledger.authors, limits.ledger_authors_max)
+        self._checks.check_table(node, "authors", ledger.authors, limits.ledger_logs_max)
         self._checks.check_table(
             node, "bytes of the ledger", ledger.memory_bytes, limits.ledger_bytes_max
         )

@@ -124,7 +124,7 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
     if scalars is None:
         return {}
     sides = list(scalars.peer_states.values())
-    authors = limits.ledger_authors_max
+    authors = limits.ledger_logs_max
 
     def most(name: str) -> int:
         return max((len(getattr(side, name)) for side in sides), default=0)

@@ -184,7 +184,7 @@ def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
     tight = small(
         limits,
         penalty_half_life_s=0.1,
-        ledger_authors_max=40,
+        ledger_logs_max=40,
         ledger_bytes_max=200_000,
         compaction_entries_min=512,
     )

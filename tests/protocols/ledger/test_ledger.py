@@ -193,7 +193,7 @@ def test_rate_limits_each_author() -> None:
 
 def test_limits_authors_and_memory() -> None:
     ledger = ledger_of(
-        batch(2, 0, 10), batch(3, 0, 10), limits=replace(LAPTOP, ledger_authors_max=2)
+        batch(2, 0, 10), batch(3, 0, 10), limits=replace(LAPTOP, ledger_logs_max=2)
     )
     assert ledger.add(batch(4, 0, 10), 0.0) is NO_CHANGE
     assert (
