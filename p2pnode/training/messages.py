@@ -21,20 +21,23 @@ from p2pnode.protocols.api.jobs import (
     Adopted,
     Applied,
     Apply,
-    Compact,
-    Compacted,
     Fingerprint,
     Fingerprinted,
+    Inspect,
+    Inspected,
     Merge,
     Merged,
     MergeInput,
     PrivacySpent,
     Request,
     Result,
+    SaveSum,
+    SumSaved,
     Train,
     Trained,
     TrainedLocally,
     TrainLocally,
+    Verdict,
 )
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
@@ -46,20 +49,23 @@ __all__ = [
     "Adopted",
     "Applied",
     "Apply",
-    "Compact",
-    "Compacted",
     "Fingerprint",
     "Fingerprinted",
+    "Inspect",
+    "Inspected",
     "Merge",
     "MergeInput",
     "Merged",
     "PrivacySpent",
     "Request",
     "Result",
+    "SaveSum",
+    "SumSaved",
     "Train",
     "TrainLocally",
     "Trained",
     "TrainedLocally",
+    "Verdict",
 ]
 
 
@@ -257,24 +263,28 @@ class SaveModel(Request[None]):
 class RestoreResult:
     """The ledger checkpoint that was loaded and is now a blob, if any, and warnings to log."""
 
-    ledger_checkpoint: Compacted | None
+    ledger_checkpoint: SumSaved | None
     warnings: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreSum(Request[RestoreResult]):
-    """Start the sum from this node's ledger checkpoint, or from a newer cached sum.
+    """Replace the sum with this node's ledger checkpoint, or with zero. This ends any probation.
 
-    The later entries follow in `Apply` requests, up to the counts in `ends`. The request fails with
-    ConfigError if the ledger checkpoint is missing or damaged.
+    The request fails with ConfigError if the ledger checkpoint is missing or damaged.
+
+    Attributes:
+        ends: The entry counts that the `Apply` requests which follow will reach.
+        discard_progress: Whether the local model becomes the shared model, as `RollBack` requires.
     """
 
     ledger_checkpoint: Digest | None
     ends: tuple[tuple[LogId, int], ...]
+    discard_progress: bool = False
 
 
 # The requests of the modes with a ledger.
-EntryRequest = TrainLocally | Apply | Fingerprint | Compact | Adopt | RestoreSum
+EntryRequest = TrainLocally | Apply | Fingerprint | SaveSum | Inspect | Adopt | RestoreSum
 
 REQUESTS: tuple[type[Request[Any]], ...] = (
     Start,
@@ -287,7 +297,8 @@ REQUESTS: tuple[type[Request[Any]], ...] = (
     TrainLocally,
     Apply,
     Fingerprint,
-    Compact,
+    SaveSum,
+    Inspect,
     Adopt,
     RestoreSum,
     AccountPrivacy,
