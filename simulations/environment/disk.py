@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from random import Random
 
+from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.api.saved_state import (
     EMPTY_SAVED_STATE,
     SavedState,
@@ -64,6 +65,7 @@ class SimulatedDisk:
     batches: dict[tuple[LogId, int, int], SignedBatch] = field(default_factory=dict)
     proofs: list[EquivocationProof] = field(default_factory=list)
     ledger_checkpoint: bytes = b""
+    bases: tuple[PrefixHash, ...] = ()  # Where the stored batches of each log begin.
     # Membership records.
     records: list[tuple[RecordKind, SignedRecord]] = field(default_factory=list)
     checkpoints: list[SimulatedCheckpoint] = field(default_factory=list)  # Oldest first.
@@ -79,15 +81,30 @@ class SimulatedDisk:
         self._pending_writes.append(change)
 
         def synced() -> None:
-            if change in self._pending_writes:
-                self._pending_writes.remove(change)
-                change()
+            while change in self._pending_writes:  # No write overtakes an earlier write.
+                self._pending_writes.pop(0)()
 
         world.at(max(world.now, self.full_until) + seconds, synced)
 
     def add_checkpoint(self, checkpoint: SimulatedCheckpoint) -> None:
         """Store a checkpoint, and delete the oldest."""
         self.checkpoints = [*self.checkpoints, checkpoint][-CHECKPOINTS_KEPT:]
+
+    def append(self, effect: AppendLedger) -> None:
+        """Store batches and proofs."""
+        for batch in effect.batches:
+            self.batches[batch.log, batch.first, batch.count] = batch
+        self.proofs.extend(effect.proofs)
+
+    def trim(self, effect: TrimLedger, checkpoint: bytes) -> None:
+        """Replace the ledger checkpoint, and delete the batches that are not retained."""
+        retained = {base.log: range(base.count, count) for base, count in effect.retained}
+        self.ledger_checkpoint = checkpoint
+        self.bases = tuple(base for base, _ in effect.retained)
+        for key, batch in list(self.batches.items()):
+            steps = retained.get(batch.log, range(0))
+            if batch.first + batch.count <= steps.start or batch.first >= steps.stop:
+                del self.batches[key]
 
     def crash(self, randomness: Random, *, torn: bool) -> None:
         """Simulate a power failure. `torn`: the newest checkpoint can't be read afterwards."""
@@ -118,7 +135,7 @@ class SimulatedDisk:
             else None
         )
         return SavedLedger(
-            vector, tuple(self.batches.values()), tuple(self.proofs), digest_and_size
+            vector, tuple(self.batches.values()), tuple(self.proofs), digest_and_size, self.bases
         )
 
     def saved_state(self, now: float, limits: Limits) -> SavedState:
