@@ -23,7 +23,7 @@ from p2pnode.cli.demo import Plan, start
 from p2pnode.cli.demo_nodes import DemoNode, stop
 from p2pnode.cli.demo_targets import SharedModelTarget
 from p2pnode.monitoring.client import ask_async
-from p2pnode.node.scheduling import CHECKPOINT_S_MAX, CHECKPOINT_S_MIN, WEAR_BYTES_PER_S
+from p2pnode.node.scheduling import CHECKPOINT_BYTES_PER_S, CHECKPOINT_S_MAX, CHECKPOINT_S_MIN
 
 FILE = Path(__file__).resolve()
 WIDTHS = {"small": 32, "medium": 500, "large": 1600}  # of the hidden layers
@@ -110,7 +110,7 @@ async def measure(name: str, seconds: float, directory: Path) -> str:
         await stop(team)
     written = after.bytes_written - before.bytes_written
     # As with these limits.
-    every_s = min(CHECKPOINT_S_MAX, max(CHECKPOINT_S_MIN, 2 * size / WEAR_BYTES_PER_S))
+    every_s = min(CHECKPOINT_S_MAX, max(CHECKPOINT_S_MIN, 2 * size / CHECKPOINT_BYTES_PER_S))
     day = (written / seconds + size / every_s) * DAY_S
     updates = after.ledger_entries - before.ledger_entries
     figures = f"{4 * parameters / 1e6:.2f} | {most / 1e6:.0f} | {size / 1e6:.2f} | {day / 1e9:.1f}"

@@ -142,7 +142,8 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
 
 def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
     parts = [
-        f"{count(status.ledger_entries)} of {counted(ledger.authors, 'node')}",
+        f"{count(status.ledger_entries)} of {counted(ledger.authors, 'node')} "
+        f"({count(ledger.participants)} active)",
         f"{count(ledger.own_steps)} made here",
     ]
     if ledger.unpublished:
@@ -155,7 +156,11 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
     yield "updates" if status.mode == "sparse" else "gradients", f"{', '.join(parts)}; {cost}"
 
     progress = "paused" if ledger.paused else "learning"
-    if ledger.missing:
+    if ledger.adoptions:
+        progress += f", {counted(ledger.adoptions, 'checkpoint')} adopted"
+    if ledger.conflicts:
+        progress += f", in conflict with {counted(len(ledger.conflicts), 'peer')}"
+    elif ledger.missing:
         progress += f", {count(ledger.missing)} missing"
     elif ledger.settled:
         progress += ", in sync with its peers"

@@ -1,4 +1,4 @@
-"""Show the node's alerts on the training loop's stderr, because users rarely read its log."""
+"""Show the node's alerts and adoptions on the loop's stderr, because users rarely read its log."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from p2pnode.loop.notices import notify
 from p2pnode.monitoring.alert_rules import no_peers_alert
 from p2pnode.monitoring.alerts import AlertTracker, Severity
 from p2pnode.monitoring.client import fetch_status
+from p2pnode.monitoring.status import NodeStatus
 
 POLL_INTERVAL_S = 2.0
 STATUS_TIMEOUT_S = 5.0
 
 
 class AlertReporter:
-    """Polls the node in a background thread, and prints each warning and error once.
+    """Polls the node in a background thread, and prints each warning, error and adoption once.
 
     Args:
         directory: The node's data directory.
@@ -28,6 +29,7 @@ class AlertReporter:
         self._is_peer_overdue = False
         self._directory = directory
         self._tracker = AlertTracker()
+        self._last_event = 0  # The number of the last `CheckpointEvent` that was shown.
         self._wakeup = threading.Event()
         self._stopped = False
         self._thread = threading.Thread(target=self._run, name="p2pnode-alerts", daemon=True)
@@ -44,28 +46,40 @@ class AlertReporter:
         self._wakeup.set()
 
     def stop(self) -> None:
-        """Stop reporting, and wait for a poll in progress."""
+        """Stop reporting, after a last poll for adoptions."""
         self._stopped = True
         self._wakeup.set()
         if self._thread.is_alive():
             self._thread.join(STATUS_TIMEOUT_S)
 
     def _run(self) -> None:
-        while True:
+        is_last_poll = False
+        while not is_last_poll:
             self._wakeup.wait(POLL_INTERVAL_S)
             self._wakeup.clear()
-            if self._stopped:
-                return
+            is_last_poll = self._stopped
             try:
                 status = fetch_status(self._directory, STATUS_TIMEOUT_S)
             except (ControlError, NotRunning, TimeoutError):
+                is_last_poll = self._stopped
                 continue  # `NodeProcess` reports a node that has exited.
-            alerts = list(status.alerts)
-            if status.peers:
-                self._is_peer_overdue = False
-            elif self._is_peer_overdue:
-                alerts.append(no_peers_alert(self._directory))
-            raised, _ = self._tracker.update(alerts)
-            for alert in raised:
-                if alert.severity is not Severity.INFO and not self._stopped:
-                    notify(f"{alert.severity}: {alert}")
+            self._show_events(status)
+            if not self._stopped:
+                self._show_alerts(status)
+
+    def _show_events(self, status: NodeStatus) -> None:
+        for event in status.ledger.events if status.ledger else ():
+            if event.number > self._last_event:
+                self._last_event = event.number
+                notify(event.message)
+
+    def _show_alerts(self, status: NodeStatus) -> None:
+        alerts = list(status.alerts)
+        if status.peers:
+            self._is_peer_overdue = False
+        elif self._is_peer_overdue:
+            alerts.append(no_peers_alert(self._directory))
+        raised, _ = self._tracker.update(alerts)
+        for alert in raised:
+            if alert.severity is not Severity.INFO:
+                notify(f"{alert.severity}: {alert}")

@@ -27,6 +27,8 @@ from p2pnode.network.status import AccessState, NatMapping, ReachabilityState, U
 # member's address, so it should connect sooner. Not tuned.
 NO_PEERS_GRACE_S = 60.0
 JOINING_GRACE_S = 15.0
+# A conflict normally ends with one download of a checkpoint. Not tuned.
+CONFLICT_GRACE_S = 120.0
 
 _STORAGE_NAMES = {
     StoragePart.STATE: "the node's state",
@@ -49,6 +51,7 @@ def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
         _machine_alerts,
         _limit_alerts,
         _ledger_alerts,
+        _checkpoint_alerts,
         _link_alerts,
         _nat_alerts,
     )
@@ -220,6 +223,7 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.INFO,
             f"this node's updates are not being published: {ledger.held_back}",
             remedy="check again in a few minutes",
+            subject=ledger.held_back,  # So that each change of the reason is logged.
         )
     if ledger.diverged:
         yield _alert(
@@ -240,7 +244,7 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.NO_BYZANTINE_BOUND,
             Severity.INFO,
-            f"any of the {ledger.authors} members could spoil the model",
+            f"any of the {ledger.participants} members could spoil the model",
             remedy="a swarm created with --set byzantine_max=2 tolerates two malicious members",
         )
     if ledger.outgrown:
@@ -249,6 +253,40 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.INFO,
             "with this many members, `modest` mode would use less bandwidth",
             remedy="`p2pnode renew NEW_DIR` switches to it if `mode` is auto",
+        )
+
+
+def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
+    ledger = status.ledger
+    if ledger is None:
+        return
+    for conflict in ledger.conflicts:
+        if conflict.since_s >= CONFLICT_GRACE_S:
+            yield _alert(
+                AlertCode.LEDGER_CONFLICT,
+                Severity.WARNING,
+                f"this node and {conflict.peer_id} have had different shared models for "
+                f"{conflict.since_s / 60:.0f} minutes, and exchange no updates",
+                remedy="one of them must fetch and accept the other's; see `status` on both",
+                subject=conflict.peer_id,
+            )
+    if ledger.on_probation:
+        sources = ", ".join(ledger.on_probation)
+        yield _alert(
+            AlertCode.CHECKPOINT_ON_PROBATION,
+            Severity.WARNING,
+            f"the shared model adopted from {sources} is worse on local data than the previous one",
+            remedy="it is rolled back unless training repairs it, and also by a restart",
+            subject=",".join(ledger.on_probation),
+        )
+    for peer in ledger.distrusted:
+        ban = command(f"peers ban {peer}", Path(status.data_dir))
+        yield _alert(
+            AlertCode.CHECKPOINT_SOURCE_DISTRUSTED,
+            Severity.WARNING,
+            f"the last shared model from {peer} was rejected, so its next ones are refused for now",
+            remedy=f"{_COMPARE_DATA}, or run {ban}",
+            subject=peer,
         )
 
 

@@ -275,16 +275,49 @@ class RoundStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Conflict:
+    """A peer whose history cannot be merged with this node's, and for how long that is known."""
+
+    peer_id: str
+    since_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CheckpointEvent:
+    """Something that happened to a peer's ledger checkpoint.
+
+    Attributes:
+        number: Counts these events from 1, since the node's start.
+        kind: `checkpoint_adopted`, `checkpoint_rejected`, `checkpoint_proven` or `rolled_back`.
+        sources: The ids of the peers that the checkpoint came from.
+        message: The line in the node's log.
+    """
+
+    number: int
+    kind: str
+    sources: tuple[str, ...]
+    message: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LedgerProgress:
     """The ledger of `sparse` and `scalars` mode. Counts are of entries unless noted.
 
     Attributes:
+        authors: Number of members that have ever published.
+        participants: Number of members that have published recently, including this node.
         own_steps: Entries that this node has made, including unpublished ones.
         pending: Accepted, but not applied yet.
         waiting: Held back by the Byzantine bound.
         held_back: Why this node does not publish, if it doesn't.
         missing: Reported by peers, but not received yet.
         held: Approximate memory use, in bytes.
+        compacted: In the shared model, but no longer in memory.
+        compactions: Number of compactions since the start.
+        adoptions: Number of peers' checkpoints that were adopted since the start.
+        on_probation: The sources of an adopted checkpoint that has not proved itself yet.
+        distrusted: Peers whose checkpoints are refused for now, because their last one was bad.
+        events: The latest events that concern peers' checkpoints, oldest first.
         forked: Authors that signed two different entries at one position.
         diverged: How often a peer had different parameters for the same ledger.
         link_bytes: All traffic except TCP and IP headers.
@@ -296,6 +329,7 @@ class LedgerProgress:
     """
 
     authors: int = 0
+    participants: int = 0
     own_steps: int = 0
     unpublished: int = 0
     pending: int = 0
@@ -304,7 +338,12 @@ class LedgerProgress:
     missing: int = 0
     held: int = 0
     compacted: int = 0
-    epoch: int = 0
+    compactions: int = 0
+    adoptions: int = 0
+    conflicts: tuple[Conflict, ...] = ()
+    on_probation: tuple[str, ...] = ()
+    distrusted: tuple[str, ...] = ()
+    events: tuple[CheckpointEvent, ...] = ()
     forked: tuple[str, ...] = ()
     diverged: int = 0
     link_bytes: int = 0

@@ -7,7 +7,12 @@ import time
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, DiskError
 from p2pnode.node.progress import TrainingProgress
-from p2pnode.node.scheduling import SAVE_TIME_SHARE_MAX, next_due_time, wear_interval_s
+from p2pnode.node.scheduling import (
+    BEST_MODEL_BYTES_PER_S,
+    SAVE_TIME_SHARE_MAX,
+    next_due_time,
+    wear_interval_s,
+)
 from p2pnode.storage.best_model import BestModel, Score
 from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import SaveModel
@@ -15,7 +20,7 @@ from p2pnode.training.trainer import Trainer
 
 
 class BestModelSaver:
-    """Keeps `best` up to date, within the same limits on time and disk wear as checkpoints."""
+    """Keeps `best` up to date, within limits on time and disk wear."""
 
     def __init__(
         self, config: Config, trainer: Trainer, best: BestModel, progress: TrainingProgress
@@ -42,7 +47,9 @@ class BestModelSaver:
         await self._save(score)
         self._not_before = next_due_time(
             started,
-            interval_s=wear_interval_s(self._config, progress.model_size),
+            interval_s=wear_interval_s(
+                self._config, progress.model_size, bytes_per_s=BEST_MODEL_BYTES_PER_S
+            ),
             time_share=SAVE_TIME_SHARE_MAX,
         )
 

@@ -26,7 +26,7 @@ from p2pnode.network.fault_log import until_woken
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.transport import Transport
 from p2pnode.node.components import Components
-from p2pnode.node.report_log import log_report
+from p2pnode.node.report_log import CheckpointEvents, log_report
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import DialFailed, Event, Frame, Join, PeerDown, PeerUp, Tick
@@ -66,6 +66,7 @@ class CoreDriver:
         blobs_failure: Why peers' models can't be written, or None.
         refusals: Peers that persistently refuse a link.
         merged_with: Authors of the last merge, whether or not it was kept.
+        checkpoint_events: The latest adoptions, rejections and rollbacks of ledger checkpoints.
     """
 
     def __init__(self) -> None:
@@ -81,6 +82,7 @@ class CoreDriver:
         self._warned_about_own_address = False
         self.refusals: dict[PeerId, RefusedLink] = {}
         self.merged_with: tuple[PeerId, ...] = ()
+        self.checkpoint_events = CheckpointEvents()
         self._unconnected = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
 
@@ -232,7 +234,7 @@ class CoreDriver:
             case fx.Hangup(peer, reason):
                 parts.uploads.forget(peer)
                 parts.transport.hangup(peer, reason)
-            case fx.Apply(add):
+            case fx.Apply(add) if add:
                 authors = {author_of(entries.log) for entries in add}
                 self.merged_with = tuple(sorted(authors - {parts.identity.peer}))
                 parts.history.record_merge(self.merged_with)
@@ -241,22 +243,26 @@ class CoreDriver:
                 fx.Train()
                 | fx.Merge()
                 | fx.TrainLocally()
+                | fx.Apply()
                 | fx.Fingerprint()
-                | fx.Compact()
+                | fx.SaveSum()
+                | fx.Inspect()
                 | fx.Adopt()
+                | fx.RollBack()
                 | fx.AccountPrivacy()
             ):
                 parts.jobs.put(effect)
             case fx.AppendLedger() | fx.TrimLedger():
                 assert parts.ledger_writer is not None, "a core without a ledger logs nothing"
                 if isinstance(effect, fx.AppendLedger):
-                    parts.ledger_writer.log(effect)
+                    parts.ledger_writer.append(effect)
                 else:
                     parts.ledger_writer.trim(effect, parts.jobs.ledger_jobs.accept_newest())
             case fx.StoreRecord():
                 self._store_record(effect, parts)
             case fx.Report():
                 self._track_report(effect)
+                self.checkpoint_events.record(effect)
                 parts.history.on_report(effect)
                 log_report(effect, self.links.get(effect.peer, "-") if effect.peer else "-")
 

@@ -63,6 +63,7 @@ class Evaluator:
 
     Attributes:
         on_evaluated: Called after each evaluation, once `progress.metrics` is up to date.
+        last_duration_s: Duration of the last evaluation.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class Evaluator:
         post_event: Callable[[Event], None],
     ) -> None:
         self.on_evaluated: Callable[[], None] = lambda: None
+        self.last_duration_s = 0.0
         self._config = config
         self._trainer = trainer
         self._progress = progress
@@ -112,6 +114,7 @@ class Evaluator:
         duration_s = None
         try:
             duration_s = await self._evaluate()
+            self.last_duration_s = duration_s
             await self._best_model_saver.save_if_best()
         except Exception as error:
             reason = str(error) or repr(error)

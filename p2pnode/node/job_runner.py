@@ -13,21 +13,23 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 from p2pnode.config.config import Config
-from p2pnode.node.ledger_jobs import LedgerJob, LedgerJobs, describe_failed_rounds
+from p2pnode.node.checkpoint_scheduler import CheckpointScheduler
+from p2pnode.node.ledger_jobs import LedgerJobs, describe_failed_rounds
 from p2pnode.node.privacy_summary import describe_privacy_spent
 from p2pnode.node.progress import FailureKind, TrainingProgress, finite_or_none
 from p2pnode.node.round_length import RoundLength
 from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
 from p2pnode.protocols.api.effects import (
     AccountPrivacy,
-    Adopt,
-    Compact,
     Fingerprint,
+    Inspect,
     Merge,
+    SaveSum,
     Train,
     TrainLocally,
 )
 from p2pnode.protocols.api.events import Event, Merged, Trained
+from p2pnode.protocols.api.jobs import LedgerJob
 from p2pnode.storage.blobs import Blobs
 from p2pnode.training.errors import TrainerError, log_level_for
 from p2pnode.training.messages import Ready
@@ -36,11 +38,6 @@ from p2pnode.training.trainer import Trainer
 log = logging.getLogger(__name__)
 
 DIVERGENCES_MAX = 3  # This many in a row are no accident.
-_LEDGER_FAILURES: dict[type, FailureKind] = {
-    TrainLocally: FailureKind.DIVERGENCE,
-    Compact: FailureKind.COMPACTION,
-    Adopt: FailureKind.ADOPTION,
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,12 +61,14 @@ class JobRunner:
         *,
         blobs: Blobs,
         ledger_jobs: LedgerJobs,
+        checkpoints: CheckpointScheduler,
         progress: TrainingProgress,
         post_event: Callable[[Event], None],
     ) -> None:
         self._trainer = trainer
         self._blobs = blobs
         self._ledger_jobs = ledger_jobs
+        self._checkpoints = checkpoints
         self._progress = progress
         self._post_event = post_event
         self._batch_size = ready.batch_size
@@ -98,7 +97,7 @@ class JobRunner:
             job: The job.
             back_off: Waits for a number of seconds. It is called while training keeps diverging.
         """
-        if not isinstance(job, Fingerprint | Compact | AccountPrivacy):
+        if not isinstance(job, Fingerprint | SaveSum | Inspect | AccountPrivacy):
             self._progress.metrics.tested = False
         match job:
             case Train():
@@ -113,8 +112,7 @@ class JobRunner:
             case TrainLocally():
                 await self._train_locally(job)
             case _:
-                duration_s = await self._run_ledger_job(job)
-                self._progress.spent_s["exchanging"] += duration_s
+                await self._run_ledger_job(job)
 
     def abandon_merge(self, job: Merge, error: TrainerError) -> None:
         """Report a failed merge to the core as one that left the model unchanged."""
@@ -198,7 +196,9 @@ class JobRunner:
     async def _train_locally(self, job: TrainLocally) -> None:
         progress = self._progress
         steps_before = self._ledger_jobs.last_round.steps
-        duration_s = await self._run_ledger_job(job)
+        started = time.monotonic()
+        progress.set_failure(FailureKind.DIVERGENCE, await self._ledger_jobs.run(job))
+        duration_s = time.monotonic() - started
         result = self._ledger_jobs.last_round
         steps_taken = result.steps - steps_before if steps_before else job.count
         self._ledger_step_s = duration_s / max(1, steps_taken)
@@ -208,10 +208,12 @@ class JobRunner:
         progress.record_data_problem(result.trouble)
         progress.unsaved_steps += job.count
 
-    async def _run_ledger_job(self, job: LedgerJob) -> float:
-        """Run `job`, and return its duration in seconds."""
+    async def _run_ledger_job(self, job: LedgerJob) -> None:
         started = time.monotonic()
-        reason = await self._ledger_jobs.run(job)
-        if (kind := _LEDGER_FAILURES.get(type(job))) is not None:
-            self._progress.set_failure(kind, reason)
-        return time.monotonic() - started
+        failure = await self._ledger_jobs.run(job)
+        duration_s = time.monotonic() - started
+        self._progress.spent_s["exchanging"] += duration_s
+        if isinstance(job, SaveSum):
+            saved = self._ledger_jobs.ledger_checkpoint
+            size = saved[1] if saved else 0
+            self._checkpoints.record_sum(size=size, duration_s=duration_s, failure=failure)

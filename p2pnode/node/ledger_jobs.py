@@ -1,8 +1,8 @@
-"""Run the jobs of the ledger modes: local rounds, peers' entries, fingerprints and compaction.
+"""Run the jobs of the ledger modes: local rounds, peers' entries, fingerprints and checkpoints.
 
 Each job's result goes to the core as an event. This module also tracks which ledger checkpoint is
-current. If the disk refuses a compaction or an adoption, the core is notified and retries it later.
-All other errors propagate.
+current. The core is notified if the disk refuses a checkpoint, or if a crash of the training
+process has set the sum back. All other errors propagate.
 """
 
 from __future__ import annotations
@@ -13,27 +13,30 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from p2pnode.errors import DiskError
-from p2pnode.protocols.api.effects import Adopt, Apply, Compact, Fingerprint, TrainLocally
-from p2pnode.protocols.api.events import (
-    Adopted,
+from p2pnode.protocols.api.events import Event, LedgerEvent
+from p2pnode.protocols.api.jobs import (
     Applied,
-    Compacted,
-    Event,
-    LedgerEvent,
+    Apply,
+    LedgerJob,
+    RollBack,
+    RolledBack,
+    SaveSum,
+    SumSaved,
     TrainedLocally,
+    TrainLocally,
 )
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.ledger_store import LedgerCheckpointFile, ledger_checkpoint_path
+from p2pnode.training.errors import SumLost
+from p2pnode.training.messages import RestoreResult, RestoreSum
 from p2pnode.training.privacy.disclosure import Disclosure
 from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
 FAILED_ROUNDS_MAX = 3  # This many in a row are no accident.
-
-LedgerJob = TrainLocally | Apply | Fingerprint | Compact | Adopt
 
 
 class LedgerJobs:
@@ -43,13 +46,14 @@ class LedgerJobs:
         trainer: The started trainer.
         blobs: Serves ledger checkpoints to peers.
         post_event: Passes a result to the core.
-        ledger_checkpoint: The current ledger checkpoint, if the ledger has been compacted.
-        entries: Returns the core's entries since that checkpoint.
+        ledger_checkpoint: The current ledger checkpoint, if there is one.
+        entries: Returns the entries in the sum above that checkpoint; see `LedgerMode.entries`.
         steps: Local steps taken in earlier runs.
 
     Attributes:
         last_round: The result of the last `TrainLocally` job.
         merges: How often peers' entries have been applied.
+        is_restored: True once `restore` has succeeded.
     """
 
     def __init__(
@@ -60,7 +64,7 @@ class LedgerJobs:
         post_event: Callable[[Event], None],
         disclosure: Disclosure,
         ledger_checkpoint: LedgerCheckpointFile | None,
-        entries: Callable[[], tuple[EntryRange, ...]],
+        entries: Callable[[], tuple[EntryRange, ...] | None],
         steps: int = 0,
     ) -> None:
         self._trainer = trainer
@@ -70,6 +74,9 @@ class LedgerJobs:
         self._entries = entries
         self.ledger_checkpoint = ledger_checkpoint
         self._newest = ledger_checkpoint
+        # What the sum must hold before the core's first job. More entries may arrive meanwhile.
+        self._initial_entries = entries()
+        self.is_restored = False
         self._failed_rounds = 0
         self.last_round = TrainedLocally(0, b"", math.nan, 0.0, steps)
         self.merges = 0
@@ -79,45 +86,70 @@ class LedgerJobs:
 
         The node is already running meanwhile, because applying the entries may take hours.
         """
-        result = await self._trainer.restore(
-            lambda: (self.ledger_checkpoint[0] if self.ledger_checkpoint else None, self._entries())
-        )
-        if result.ledger_checkpoint is not None:
-            self._blobs.own(result.ledger_checkpoint.digest, result.ledger_checkpoint.leaves)
+        self._serve(await self._trainer.restore(self._contents))
+        self.is_restored = True
+        self._initial_entries = ()
 
     async def run(self, job: LedgerJob) -> str:
         """Run `job`. Return why the disk refused it or training keeps failing, if either is so."""
-        try:
-            result: LedgerEvent = await self._trainer.ask(job)  # type: ignore[arg-type]
-        except DiskError as error:
-            if isinstance(job, Compact):
-                self._post_event(Compacted(Digest(b""), 0, str(error)))
-            elif isinstance(job, Adopt):
-                self._post_event(Adopted((), str(error), again=True))
-            else:
-                raise
-            return str(error)
+        result = await self._ask(job)
+        failure = ""
         match result:
-            case TrainedLocally(codes=codes) if isinstance(job, TrainLocally):
-                self.last_round = result
-                # A round may also be empty because the node ignores all others or has no work.
-                is_silent = not job.count or math.isfinite(result.loss)
-                self._failed_rounds = 0 if codes or is_silent else self._failed_rounds + 1
-            case Applied():
-                if isinstance(job, Apply) and job.add:
-                    self.merges += 1
-            case Compacted(digest, size):
+            case TrainedLocally() if isinstance(job, TrainLocally):
+                failure = self._record_round(job, result)
+                result = self._disclosure.round(result)
+            case Applied() if isinstance(job, Apply) and job.add:
+                self.merges += 1
+            case SumSaved(digest, size, reason=""):
                 self._blobs.own(digest, result.leaves)
                 self._newest = digest, size
-            case Adopted(reason="") if isinstance(job, Adopt):
-                self._newest = job.digest, self._blobs.size(job.digest)
-        self._post_event(
-            self._disclosure.round(result) if isinstance(result, TrainedLocally) else result
-        )
-        if isinstance(result, Compacted | Adopted):
-            self._remove_refused_checkpoint()
-        diverges = isinstance(job, TrainLocally) and self._failed_rounds >= FAILED_ROUNDS_MAX
-        return describe_failed_rounds(self.last_round.trouble) if diverges else ""
+            case SumSaved(reason=reason):
+                failure = reason
+        self._post_event(result)
+        self._remove_refused_checkpoint()
+        return failure
+
+    def skip_round(self, job: TrainLocally) -> None:
+        """Report a round without steps or entries, so that the core issues its next job."""
+        self._post_event(TrainedLocally(job.first, b"", math.nan, 0.0, self.last_round.steps))
+
+    async def _ask(self, job: LedgerJob) -> LedgerEvent:
+        try:
+            if isinstance(job, RollBack):
+                restore = RestoreSum(self._checkpoint_digest, (), discard_progress=True)
+                self._serve(await self._trainer.ask(restore))
+                return RolledBack()
+            result: LedgerEvent = await self._trainer.ask(job)  # type: ignore[arg-type]
+        except SumLost as error:
+            log.warning("%s; peers may still have the updates since then", error)
+            return RolledBack()
+        except DiskError as error:
+            if not isinstance(job, SaveSum):
+                raise
+            return SumSaved(Digest(b""), 0, str(error))
+        return result
+
+    def _record_round(self, job: TrainLocally, result: TrainedLocally) -> str:
+        """Return why training keeps failing, if it does."""
+        self.last_round = result
+        # A round may also be empty because the node ignores all others or has no work.
+        is_silent = not job.count or math.isfinite(result.loss)
+        self._failed_rounds = 0 if result.codes or is_silent else self._failed_rounds + 1
+        if self._failed_rounds < FAILED_ROUNDS_MAX:
+            return ""
+        return describe_failed_rounds(result.trouble)
+
+    @property
+    def _checkpoint_digest(self) -> Digest | None:
+        return self.ledger_checkpoint[0] if self.ledger_checkpoint else None
+
+    def _contents(self) -> tuple[Digest | None, tuple[EntryRange, ...] | None]:
+        entries = self._entries() if self.is_restored else self._initial_entries
+        return self._checkpoint_digest, entries
+
+    def _serve(self, result: RestoreResult) -> None:
+        if (saved := result.ledger_checkpoint) is not None:
+            self._blobs.own(saved.digest, saved.leaves)
 
     def _remove_refused_checkpoint(self) -> None:
         """Delete the newest ledger checkpoint if the core has not accepted it."""
@@ -129,7 +161,7 @@ class LedgerJobs:
             self._newest = self.ledger_checkpoint
 
     def accept_newest(self) -> LedgerCheckpointFile:
-        """Make the last ledger checkpoint that was written or adopted current, and return it."""
+        """Make the last ledger checkpoint that was written current, and return it."""
         assert self._newest is not None, "a trim follows a ledger checkpoint"
         self.ledger_checkpoint = self._newest
         return self.ledger_checkpoint

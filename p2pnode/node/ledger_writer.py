@@ -1,54 +1,98 @@
-"""Save the ledger in the background, with many entries per transaction (group commit).
+"""Save the ledger in the background, with many batches per transaction (group commit).
 
-Nothing depends on these writes being durable, because peers resend what a power cut loses. On a
-full disk, the same write is retried until there is space.
+Batches are stored only up to a byte rate, which limits both disk wear and the memory of pending
+writes. The rest is skipped: the next ledger checkpoint contains it, and peers resend what a crash
+loses before then. On a full disk, the same write is retried until there is space.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable
+import time
 from contextlib import suppress
-from functools import partial
+from dataclasses import dataclass, field
 
 from p2pnode.node.disk_writer import DiskWriter
+from p2pnode.node.scheduling import BATCH_BURST_BYTES, BATCH_BYTES_PER_S
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
-from p2pnode.storage.ledger_store import LedgerCheckpointFile, LedgerStore
+from p2pnode.protocols.api.token_buckets import TokenBucket
+from p2pnode.protocols.wire.entries import EquivocationProof, SignedBatch
+from p2pnode.protocols.wire.identity import LogId
+from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.storage.ledger_store import LedgerCheckpointFile, LedgerStore, retained_ranges
 
 WAIT_S = 60.0  # Between writes, each of which costs about 60 kB however small it is (measured).
+ROW_BYTES = 180  # A stored batch's log id, signature and index entry.
+
+
+@dataclass(slots=True)
+class _Write:
+    """Changes that are written together: first the trim, then the batches and proofs.
+
+    Attributes:
+        superseded: The ledger checkpoints of earlier trims that were never written.
+    """
+
+    trim: tuple[TrimLedger, LedgerCheckpointFile] | None = None
+    superseded: set[Digest] = field(default_factory=set)
+    batches: list[SignedBatch] = field(default_factory=list)
+    batch_bytes: int = 0
+    proofs: dict[LogId, EquivocationProof] = field(default_factory=dict)
 
 
 class LedgerWriter:
-    """Writes `AppendLedger` and `TrimLedger` effects in order. Start `run` as a task."""
+    """Writes `AppendLedger` and `TrimLedger` effects. Start `run` as a task."""
 
     def __init__(self, disk: DiskWriter, store: LedgerStore) -> None:
         self._disk = disk
         self._store = store
-        self._pending: deque[Callable[[], None]] = deque()
-        self._batch: list[AppendLedger] = []  # The last pending write, while it can still grow.
+        self._pending = _Write()
+        self._in_progress: _Write | None = None
+        self._bucket = TokenBucket(BATCH_BYTES_PER_S, BATCH_BURST_BYTES)
+        self._is_skipping = False
         self._write_now = asyncio.Event()
         self._lock = asyncio.Lock()
 
-    def log(self, effect: AppendLedger) -> None:
-        """Write the effect within a minute."""
-        if not self._batch:
-            self._pending.append(partial(self._store.log, self._batch))
-        self._batch.append(effect)
+    def append(self, effect: AppendLedger) -> None:
+        """Write the effect within a minute, except for batches beyond the rate limit."""
+        pending = self._pending
+        for proof in effect.proofs:
+            pending.proofs[proof.first.log] = proof
+        for batch in effect.batches:
+            size = _stored_bytes(batch)
+            # Batches behind a gap are useless until a checkpoint has closed it.
+            self._is_skipping = (
+                self._is_skipping
+                or pending.batch_bytes + size > BATCH_BURST_BYTES
+                or not self._bucket.take(time.monotonic(), size)
+            )
+            if not self._is_skipping:
+                pending.batches.append(batch)
+                pending.batch_bytes += size
 
     def trim(self, effect: TrimLedger, ledger_checkpoint: LedgerCheckpointFile) -> None:
-        """Write the effect soon. `ledger_checkpoint` then replaces the compacted entries."""
-        self._batch = []
-        self._pending.append(partial(self._store.trim, effect.vector, ledger_checkpoint))
+        """Write the effect soon, which makes `ledger_checkpoint` current."""
+        pending = self._pending
+        if pending.trim is not None:
+            _, (digest, _) = pending.trim
+            pending.superseded.add(digest)
+        pending.trim = effect, ledger_checkpoint
+        ranges = retained_ranges(effect)
+        pending.batches = [
+            batch for batch in pending.batches if batch.first in ranges.get(batch.log, ())
+        ]
+        pending.batch_bytes = sum(map(_stored_bytes, pending.batches))
+        self._is_skipping = False
         self._write_now.set()
 
     async def settle(self) -> None:
-        """Write all pending effects."""
+        """Write all effects that have been passed in so far."""
         async with self._lock:
-            while self._pending:
-                self._batch = []
-                await self._disk.retry_until_written(self._pending[0])
-                self._pending.popleft()
+            await self._finish_write()  # That of a canceled call.
+            if self._pending != _Write():
+                self._in_progress = self._pending
+                self._pending = _Write()
+                await self._finish_write()
 
     async def run(self) -> None:
         """Write periodically until canceled."""
@@ -58,3 +102,18 @@ class LedgerWriter:
                     await self._write_now.wait()
             self._write_now.clear()
             await self.settle()
+
+    async def _finish_write(self) -> None:
+        if (write := self._in_progress) is not None:
+            await self._disk.retry_until_written(lambda: self._write(write))
+            self._in_progress = None
+
+    def _write(self, write: _Write) -> None:
+        """Runs in the disk's thread, and may be repeated."""
+        if write.trim is not None:
+            self._store.trim(*write.trim, write.superseded)
+        self._store.append(write.batches, write.proofs.values())
+
+
+def _stored_bytes(batch: SignedBatch) -> int:
+    return ROW_BYTES + len(batch.payload) + len(batch.path)

@@ -27,6 +27,7 @@ from p2pnode.node import dial_diagnosis
 from p2pnode.node.assembly import Overrides, build_node
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
+from p2pnode.node.ledger_writer import LedgerWriter
 from p2pnode.node.reports import (
     NodeReport,
     ReportStream,
@@ -52,7 +53,7 @@ log = logging.getLogger(__name__)
 SAVE_CONTACTS_S = 30.0  # Interval for saving the known peers.
 ALERT_CHECK_INTERVAL_S = 2.0
 # Time limits when the node stops.
-LEDGER_S_MAX = 0.5  # For writing the last entries.
+LEDGER_S_MIN = 0.5  # For the last entries, plus what the final checkpoint left of its time.
 GOODBYE_S_MAX = 0.8  # For closing the links.
 CLOSE_S_MAX = 2.3  # For everything except saving the model.
 
@@ -244,16 +245,14 @@ class Node:
     async def _leave_swarm(self, parts: Components) -> None:
         await self._save_contacts(parts)
         settled = await parts.jobs.finish()
-        saving = asyncio.create_task(self._save_final_checkpoint(parts, settled))
+        deadline = time.monotonic() + parts.jobs.save_s_max
+        await self._save_final_checkpoint(parts, settled)  # After `Leave`, the core has no jobs.
         self._driver.post_event(Leave())
         with suppress(TimeoutError):
             async with asyncio.timeout(GOODBYE_S_MAX):
                 await self._driver.until_unconnected()
-        if parts.ledger_writer is not None:  # This includes the entries published on leaving.
-            with suppress(TimeoutError):
-                async with asyncio.timeout(LEDGER_S_MAX):
-                    await parts.ledger_writer.settle()
-        await saving
+        if parts.ledger_writer is not None:
+            await _settle_ledger(parts.ledger_writer, max(0.0, deadline - time.monotonic()))
 
     async def _save_final_checkpoint(self, parts: Components, settled: bool) -> None:
         if not settled:
@@ -407,7 +406,10 @@ class Node:
 
     async def checkpoint(self) -> None:
         """Write a checkpoint now. See `TrainingQueue.save` for the errors."""
-        await self._running.jobs.save()
+        parts = self._running
+        await parts.jobs.save()
+        if parts.ledger_writer is not None:
+            await parts.ledger_writer.settle()
 
     async def reports(self) -> AsyncIterator[NodeReport]:
         """Yield a report after each evaluation until the node stops. A slow reader misses some."""
@@ -435,6 +437,15 @@ class Node:
         if self.state is not NodeState.STOPPING:
             self._alert_log.update(status.alerts)
         return status
+
+
+async def _settle_ledger(writer: LedgerWriter, spare_s: float) -> None:
+    """Commit the final ledger checkpoint, and the entries that were published on leaving."""
+    try:
+        async with asyncio.timeout(LEDGER_S_MIN + spare_s):
+            await writer.settle()
+    except TimeoutError:
+        log.warning("the ledger could not be saved in time; its latest updates may be lost here")
 
 
 def _is_lost_write(alert: Alert) -> bool:

@@ -22,8 +22,6 @@ class FailureKind(Enum):
     DIVERGENCE = auto()
     TRAINED_MODEL_WRITE = auto()
     MERGED_MODEL_WRITE = auto()
-    COMPACTION = auto()
-    ADOPTION = auto()
 
 
 @dataclass(slots=True, kw_only=True)

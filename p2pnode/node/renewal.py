@@ -26,9 +26,9 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import join_or_create
 from p2pnode.node.trainer_setup import trainer_settings
+from p2pnode.protocols.api.effects import SaveSum, TrimLedger
 from p2pnode.protocols.sparse.model import UNIT, SparseModel
-from p2pnode.protocols.wire.entries import CHAIN_BYTES, PrefixHash
-from p2pnode.protocols.wire.identity import PeerId, log_id
+from p2pnode.protocols.wire.entries import CHAIN_BYTES, FORGOTTEN_LOGS, PrefixHash
 from p2pnode.storage import checkpoints
 from p2pnode.storage.best_model import export_best
 from p2pnode.storage.checkpoints import Checkpoint
@@ -41,6 +41,9 @@ from p2pnode.training.model_files import load_state
 from p2pnode.training.session import TrainingSession
 
 INITIAL_AGE = 1000  # The model's claimed age, so that new members adopt it. Not tuned.
+# The work that a sum claims, because the history with more work wins a conflict. A new member would
+# have to train alone for days to match it.
+INITIAL_ROUNDS = 1_000_000
 
 
 def recreate(old: Path, settings: Config) -> Config:
@@ -104,11 +107,11 @@ def _begin_with(path: Path, settings: TrainerSettings, store: Store) -> None:
         ) from None
     if isinstance(learner, SparseLearner):
         _initialize_sum(learner.model, saved)
-        prefix = PrefixHash(log_id(PeerId(settings.author), 1), 1, bytes(CHAIN_BYTES))
-        learner.model.counts = {prefix.log: prefix.count}
-        compacted = learner.store.compact([prefix], [])
+        count = INITIAL_ROUNDS * learner.model.code.slices
+        vector = (PrefixHash(FORGOTTEN_LOGS, count, bytes(CHAIN_BYTES)),)
+        sum_file = learner.answer(SaveSum(vector))
         store.ledger.load(settings.swarm + learner.digest)
-        store.ledger.trim((prefix,), (compacted.digest, compacted.size))
+        store.ledger.trim(TrimLedger(vector), (sum_file.digest, sum_file.size))
     elif isinstance(learner, ModelsLearner):
         _check_shapes(saved, dict(session.data.task.model.state_dict()))
         load_state(session.data.task.model, saved)

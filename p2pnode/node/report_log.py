@@ -1,10 +1,11 @@
-"""Log the core's reports, one line each."""
+"""Log the core's reports, one line each, and remember those about ledger checkpoints."""
 
 from __future__ import annotations
 
 import logging
 from logging import DEBUG, INFO, WARNING
 
+from p2pnode.monitoring.status import CheckpointEvent
 from p2pnode.network.fault_log import peer_fault
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
@@ -36,6 +37,46 @@ LINES = {
     ReportKind.MERGE_REFUSED: (INFO, "merge refused: %(text)s, of %(authors)s"),
     ReportKind.TRANSFER_FAILED: (INFO, "transfer failed: %(text)s"),
 }
+# These reports change or protect the shared model, so a training loop shows them too.
+CHECKPOINT_LINES = {
+    ReportKind.CHECKPOINT_ADOPTED: (INFO, "adopted the shared model of %(authors)s"),
+    ReportKind.CHECKPOINT_REJECTED: (WARNING, "rejected the shared model of %(authors)s"),
+    ReportKind.CHECKPOINT_PROVEN: (INFO, "the shared model of %(authors)s has passed probation"),
+    ReportKind.ROLLED_BACK: (WARNING, "rolled the shared model back to this node's checkpoint"),
+}
+CHECKPOINT_EVENTS_MAX = 8  # Readers of the status poll far more often than that many occur.
+
+
+class CheckpointEvents:
+    """Remembers the reports about ledger checkpoints for the status.
+
+    Attributes:
+        latest: The most recent events, oldest first.
+    """
+
+    def __init__(self) -> None:
+        self.latest: tuple[CheckpointEvent, ...] = ()
+
+    def record(self, report: fx.Report) -> None:
+        """Remember `report` if it concerns a ledger checkpoint."""
+        if report.kind not in CHECKPOINT_LINES:
+            return
+        event = CheckpointEvent(
+            number=self.latest[-1].number + 1 if self.latest else 1,
+            kind=report.kind.value,
+            sources=tuple(map(peer_text, report.authors)),
+            message=_describe_checkpoint_report(report),
+        )
+        self.latest = (*self.latest, event)[-CHECKPOINT_EVENTS_MAX:]
+
+
+def _describe_checkpoint_report(report: fx.Report) -> str:
+    _, template = CHECKPOINT_LINES[report.kind]
+    authors = ", ".join(map(peer_text, report.authors))
+    message = template % {"authors": authors}
+    if report.kind is ReportKind.ROLLED_BACK and authors:
+        message += f", from that of {authors}"
+    return f"{message}: {report.text}" if report.text else message
 
 
 def log_report(report: fx.Report, address: str) -> None:
@@ -43,6 +84,9 @@ def log_report(report: fx.Report, address: str) -> None:
     peer = peer_text(report.peer) if report.peer is not None else "-"
     if report.kind is ReportKind.PEER_FAULT:
         peer_fault(peer, address, report.text, report.penalty)
+    elif report.kind in CHECKPOINT_LINES:
+        level, _ = CHECKPOINT_LINES[report.kind]
+        peers_log.log(level, "%s", _describe_checkpoint_report(report))
     elif report.kind in LINES:
         authors = ", ".join(map(peer_text, report.authors))
         level, template = LINES[report.kind]

@@ -108,7 +108,12 @@ def collect_report(parts: Components, uptime_s: float) -> NodeReport:
 def measurements(parts: Components, report: NodeReport, errors: int) -> dict[str, float]:
     """Return the values for metric sinks: the known figures of `report`, and failure counts."""
     known = {name: value for name, value in asdict(report).items() if value is not None}
-    gossip = parts.core.status(time.monotonic()).of(GossipStatus) or GossipStatus()
+    core = parts.core.status(time.monotonic())
+    gossip = core.of(GossipStatus) or GossipStatus()
+    if (ledger := core.of(LedgerStatus)) is not None:
+        known["participants"] = ledger.participants
+        known["compactions"] = ledger.compactions
+        known["adoptions"] = ledger.adoptions
     return {
         **known,
         "merges_refused": gossip.merges_refused,

@@ -12,9 +12,14 @@ RETRY_S_MAX = 60.0
 
 SAVE_TIME_SHARE_MAX = 0.1  # For checkpoints, and again for the best model. Not tuned.
 DISK_BYTES_PER_S = 50e6  # A slow disk, assumed until a write has been timed. Not tuned.
-# Average write rate for checkpoints, and again for the best model. This is 0.36 GB per hour each,
-# which a laptop's disk tolerates for years.
-WEAR_BYTES_PER_S = 100e3
+
+# Limits on disk wear. With the ledger checkpoints that peers ask for (0.11 GB per hour; see
+# `Limits`), they keep a model of 25 M parameters below 1 GB per hour, which a laptop's disk
+# tolerates for years. benchmarks/measure_disk_writes.py measures the total.
+CHECKPOINT_BYTES_PER_S = 100e3  # 0.36 GB per hour, including the sum.
+BEST_MODEL_BYTES_PER_S = 50e3  # 0.18 GB per hour.
+BATCH_BYTES_PER_S = 4e3  # 0.014 GB per hour, which SQLite's log and pages about triple.
+BATCH_BURST_BYTES = 1 << 20  # The first minute of a small model, whose rounds run back to back.
 EDGE_WEAR_FACTOR = 2  # The flash memory of a small board wears out sooner.
 # A power cut loses a minute of training, or up to an hour with a large model.
 CHECKPOINT_S_MIN = 60.0
@@ -38,12 +43,13 @@ def next_due_time(
     return started + max(interval_s, duration_s / time_share)
 
 
-def wear_interval_s(config: Config, size: int) -> float:
+def wear_interval_s(config: Config, size: int, *, bytes_per_s: float) -> float:
     """Return how long to wait after writing `size` bytes, to limit disk wear."""
     factor = EDGE_WEAR_FACTOR if config.limits == "edge" else 1
-    return min(CHECKPOINT_S_MAX, size / WEAR_BYTES_PER_S * factor)
+    return min(CHECKPOINT_S_MAX, size / bytes_per_s * factor)
 
 
 def checkpoint_interval_s(config: Config, size: int) -> float:
     """Return the time until the next checkpoint, given that the last one had `size` bytes."""
-    return config.checkpoint_every_s or max(CHECKPOINT_S_MIN, wear_interval_s(config, size))
+    interval_s = wear_interval_s(config, size, bytes_per_s=CHECKPOINT_BYTES_PER_S)
+    return config.checkpoint_every_s or max(CHECKPOINT_S_MIN, interval_s)

@@ -22,6 +22,7 @@ from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.status import (
     SHORT_ID_LENGTH,
     BannedPeer,
+    Conflict,
     DownloadStatus,
     IgnoredMembers,
     LedgerProgress,
@@ -91,7 +92,7 @@ def collect_status(
     report = collect_report(parts, uptime_s)
     status = replace(status, **asdict(report))
     status = _with_training(status, parts, driver, core, now)
-    status = _with_ledger(status, parts, core.of(LedgerStatus))
+    status = _with_ledger(status, parts, driver, core, now)
     status = _with_membership(status, parts, driver, core, now)
     status = _with_network(status, parts, driver, core, now)
     status = _with_storage(status, parts, driver)
@@ -168,7 +169,10 @@ def _privacy(budget: PrivacyBudgetStatus | None, config: Config) -> PrivacyStatu
     )
 
 
-def _with_ledger(status: NodeStatus, parts: Components, ledger: LedgerStatus | None) -> NodeStatus:
+def _with_ledger(
+    status: NodeStatus, parts: Components, driver: CoreDriver, core: CoreStatus, now: float
+) -> NodeStatus:
+    ledger = core.of(LedgerStatus)
     if ledger is None or parts.ledger_writer is None:
         return status
     wire_bytes = parts.transport.total.wire_bytes
@@ -176,6 +180,7 @@ def _with_ledger(status: NodeStatus, parts: Components, ledger: LedgerStatus | N
     is_bounded = parts.config.byzantine_max > 0
     summary = LedgerProgress(
         authors=ledger.authors,
+        participants=ledger.participants,
         own_steps=ledger.own_steps,
         unpublished=ledger.unpublished,
         pending=ledger.pending,
@@ -184,7 +189,15 @@ def _with_ledger(status: NodeStatus, parts: Components, ledger: LedgerStatus | N
         missing=ledger.missing,
         held=ledger.memory_bytes,
         compacted=ledger.compacted_entries,
-        epoch=ledger.epoch,
+        compactions=ledger.compactions,
+        adoptions=ledger.adoptions,
+        conflicts=tuple(
+            Conflict(peer_id=peer_text(peer), since_s=round(now - since, 3))
+            for peer, since in ledger.conflicts
+        ),
+        on_probation=tuple(peer_text(peer) for peer in ledger.on_probation),
+        distrusted=tuple(peer_text(peer) for peer in ledger.distrusted),
+        events=driver.checkpoint_events.latest,
         forked=tuple(peer_text(author) for author in ledger.forked),
         diverged=ledger.diverged,
         link_bytes=wire_bytes,
@@ -193,9 +206,9 @@ def _with_ledger(status: NodeStatus, parts: Components, ledger: LedgerStatus | N
         paused=ledger.paused,
         evaluated=parts.jobs.progress.metrics.tested,
         lacks_byzantine_bound=(
-            not is_sparse and not is_bounded and ledger.authors > MAX_TRUSTED_AUTHORS
+            not is_sparse and not is_bounded and ledger.participants > MAX_TRUSTED_AUTHORS
         ),
-        outgrown=is_sparse and not is_bounded and ledger.authors > SPARSE_AUTHORS_MAX,
+        outgrown=is_sparse and not is_bounded and ledger.participants > SPARSE_AUTHORS_MAX,
     )
     return replace(
         status,

@@ -4,6 +4,9 @@ Every job reads or changes the model, so jobs never overlap. The core receives a
 the next job starts, which keeps the metadata that is saved with a model true of that model.
 Evaluations and checkpoints run between jobs.
 
+In the ledger modes, a checkpoint's local model is valid only together with the sum that it belongs
+to. The queue therefore asks the core for a `SaveSum` job, and writes the checkpoint right after it.
+
 The queue never gives up. A failing trainer is reported in the status, and its job is retried with
 exponential backoff. Requests to save the model are still served in the meantime.
 """
@@ -28,9 +31,11 @@ from p2pnode.node.job_runner import CoreJob, Job, JobRunner, RestoreLedger
 from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.progress import FailureKind, TrainingProgress
 from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
-from p2pnode.protocols.api.effects import Merge, Train, TrainLocally
-from p2pnode.protocols.api.events import Event
+from p2pnode.protocols.api.effects import Merge, SaveSum, Train, TrainLocally
+from p2pnode.protocols.api.events import Event, SaveRequested
+from p2pnode.protocols.api.jobs import LedgerJob
 from p2pnode.protocols.core.status import CoreStatus
+from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.storage.best_model import BestModel
 from p2pnode.storage.blobs import Blobs
 from p2pnode.training.errors import LoopEnded, TrainerError, last_line, log_level_for
@@ -44,7 +49,10 @@ log = logging.getLogger(__name__)
 STOP_TIMEOUT_FACTOR = 4.0
 SETTLE_S_MIN = 1.5
 SAVE_S_MIN = 1.2
-CHECKPOINT_SIZE_FACTOR = 4  # The model, and optimizer state of up to three times its size.
+# The model, optimizer state of up to three times its size, and the sum, which is also hashed.
+CHECKPOINT_SIZE_FACTOR = 6
+# The job that the core has already issued, and the few that may take precedence over `SaveSum`.
+JOBS_BEFORE_SAVE_MAX = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +102,7 @@ class TrainingQueue:
             ready,
             blobs=blobs,
             ledger_jobs=ledger_jobs,
+            checkpoints=self.checkpoints,
             progress=self.progress,
             post_event=post_event,
         )
@@ -106,8 +115,12 @@ class TrainingQueue:
             post_event=post_event,
         )
         self._trainer = trainer
+        self._post_event = post_event
+        self._snapshot = snapshot
         self._uses_ledger = not config.mode_spec.exchanges_models
         self._queue: asyncio.Queue[Job | _SaveRequest] = asyncio.Queue()
+        # The core's ledger job, until it starts. A checkpoint may run it ahead of the queue.
+        self._ledger_job: LedgerJob | None = None
         self._pending_saves: set[asyncio.Future[None]] = set()
         self._suspended = False
         self._idle = asyncio.Event()
@@ -121,8 +134,13 @@ class TrainingQueue:
 
     @property
     def settle_s_max(self) -> float:
-        """Seconds that the current job may take to end after an interrupt."""
-        return max(SETTLE_S_MIN, STOP_TIMEOUT_FACTOR * self._runner.expected_interrupt_s)
+        """Seconds that the current job, evaluation or checkpoint may take after an interrupt."""
+        expected_s = max(
+            self._runner.expected_interrupt_s,
+            self._evaluator.last_duration_s,
+            self.checkpoints.last_duration_s,
+        )
+        return max(SETTLE_S_MIN, STOP_TIMEOUT_FACTOR * expected_s)
 
     @property
     def save_s_max(self) -> float:
@@ -133,6 +151,8 @@ class TrainingQueue:
 
     def put(self, job: CoreJob) -> None:
         """Queue a job. The core requests one at a time, which bounds the queue."""
+        if isinstance(job, LedgerJob):
+            self._ledger_job = job
         self._queue.put_nowait(job)
 
     def set_suspended(self, suspended: bool) -> None:
@@ -204,10 +224,21 @@ class TrainingQueue:
                 await self._evaluate_and_checkpoint_if_due()
         if isinstance(job, _SaveRequest):
             await self._serve_save(job)
-        elif job is not None and not self.progress.is_stopping:
+        elif job is not None and not self.progress.is_stopping and self._claim(job):
             await self._run_with_retries(job)
+            if isinstance(job, SaveSum) and not self.progress.is_stopping:
+                await self.checkpoints.write_if_due()
         if self._queue.empty() and not self.progress.is_stopping and not isinstance(job, Train):
             await self._evaluate_and_checkpoint_if_due()
+
+    def _claim(self, job: Job) -> bool:
+        """Mark `job` as started. Return False if a checkpoint has already run it."""
+        if not isinstance(job, LedgerJob):
+            return True
+        if job is not self._ledger_job:
+            return False
+        self._ledger_job = None
+        return True
 
     async def _next_job(self) -> Job | _SaveRequest | None:
         """Wait for a job. Return None if an evaluation becomes due first."""
@@ -221,7 +252,47 @@ class TrainingQueue:
 
     async def _evaluate_and_checkpoint_if_due(self) -> None:
         await self._evaluator.evaluate_if_due()
-        await self.checkpoints.write_if_due()
+        if not self._uses_ledger:
+            await self.checkpoints.write_if_due()
+        elif self.checkpoints.is_due:
+            self._request_sum()
+
+    def _request_sum(self) -> None:
+        if not isinstance(self._ledger_job, SaveSum):
+            self._post_event(SaveRequested())
+
+    async def _save_sum_now(self) -> None:
+        """Run the core's jobs up to a `SaveSum`, without training.
+
+        Nothing is saved while an adopted checkpoint is on probation, or while a job keeps failing.
+
+        Raises:
+            DiskError: The sum could not be written.
+        """
+        if not self.ledger_jobs.is_restored:
+            return
+        self._request_sum()
+        for _ in range(JOBS_BEFORE_SAVE_MAX + 1):
+            job = self._ledger_job
+            if job is None or self._is_on_probation:
+                return
+            self._ledger_job = None
+            if isinstance(job, TrainLocally):
+                self.ledger_jobs.skip_round(job)
+                continue
+            try:
+                await self._runner.run(job, back_off=self._back_off)
+            except Exception:
+                self._ledger_job = job  # It is still in the queue, which retries it.
+                raise
+            if isinstance(job, SaveSum):
+                self.checkpoints.check_sum()
+                return
+
+    @property
+    def _is_on_probation(self) -> bool:
+        ledger = self._snapshot().of(LedgerStatus)
+        return ledger is not None and bool(ledger.on_probation)
 
     async def _run_with_retries(self, job: Job) -> None:
         delay_s = RETRY_S_MIN
@@ -278,6 +349,7 @@ class TrainingQueue:
         """Write the model, and pass the outcome to the caller if it is still waiting."""
         try:
             if request.path is None:
+                await self._save_sum_now()
                 await self.checkpoints.write()
             else:
                 metadata = self.progress.model_metadata()

@@ -42,22 +42,22 @@ TABLES: Mapping[str, str] = {
         "NOT NULL"
     ),
     "allowed": f"{_PEER}, seen REAL NOT NULL",
-    # the version vector is one value: a ledger with half of it would apply gradients twice
+    # The version vector is one value: with half of it, a ledger would apply entries twice.
     "ledger": (
-        "id INTEGER PRIMARY KEY CHECK (id = 1), scope BLOB NOT NULL, snapshot BLOB, size INTEGER, "
-        "cut BLOB NOT NULL"
+        "id INTEGER PRIMARY KEY CHECK (id = 1), scope BLOB NOT NULL, checkpoint BLOB, "
+        "size INTEGER, vector BLOB NOT NULL, bases BLOB NOT NULL"
     ),
     # Not WITHOUT ROWID: in SQLite 3.40, quick_check reports such a table as damaged if its key
     # isn't its first columns (tested)
-    "runs": (
-        "author BLOB NOT NULL, first INTEGER NOT NULL, count INTEGER NOT NULL, payload BLOB NOT "
-        "NULL, signature BLOB NOT NULL, PRIMARY KEY (author, first, count)"
+    "batches": (
+        "log BLOB NOT NULL, first INTEGER NOT NULL, count INTEGER NOT NULL, payload BLOB NOT NULL, "
+        "signature BLOB NOT NULL, path BLOB NOT NULL, PRIMARY KEY (log, first)"
     ),
     "proofs": (
-        "author BLOB NOT NULL, first INTEGER NOT NULL, count INTEGER NOT NULL, payload BLOB NOT "
-        "NULL, signature BLOB NOT NULL, other_first INTEGER NOT NULL, other_count INTEGER NOT "
-        "NULL, other_payload BLOB NOT NULL, other_signature BLOB NOT NULL, PRIMARY KEY "
-        "(signature, other_signature)"
+        "log BLOB PRIMARY KEY, first INTEGER NOT NULL, count INTEGER NOT NULL, "
+        "payload BLOB NOT NULL, signature BLOB NOT NULL, path BLOB NOT NULL, "
+        "other_first INTEGER NOT NULL, other_count INTEGER NOT NULL, other_payload BLOB NOT NULL, "
+        "other_signature BLOB NOT NULL, other_path BLOB NOT NULL"
     ),
 }
 # Peers can't resend all of these.
@@ -125,6 +125,8 @@ def _connect(path: Path) -> sqlite3.Connection:
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = FULL")
         db.execute("PRAGMA fullfsync = ON")  # For macOS.
+        # Some builds overwrite deleted pages with zeros, which would double the ledger's writes.
+        db.execute("PRAGMA secure_delete = FAST")
     except BaseException as error:
         db.close()
         if _indicates_damage(error):

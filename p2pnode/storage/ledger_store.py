@@ -1,22 +1,26 @@
 """Store the ledger: signed batches, equivocation proofs and the current ledger checkpoint.
 
 Each ledger checkpoint has a file of its own, so a single database commit decides which is current.
+Stored batches only supplement that checkpoint: those above it shorten what a crash loses, and those
+below it can be served to peers after a restart. They may have gaps.
 """
 
 from __future__ import annotations
 
 import sqlite3
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from itertools import starmap
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.protocols.api.effects import AppendLedger
+from p2pnode.protocols.api.effects import TrimLedger
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger, SignedBatch
-from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, is_past, log_id
-from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
+from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, leaf
 from p2pnode.storage import durable
 from p2pnode.storage.database import (
     insert,
@@ -24,15 +28,14 @@ from p2pnode.storage.database import (
 )
 
 LEDGER_CHECKPOINT_PREFIX = "ledger-checkpoint-"
+_SUFFIX = ".safetensors"
 MARK = struct.Struct(">40sQ32s")  # One element of a version vector: log, count, hash chain.
-# Several times `Limits.batch_entries_max`. This bounds the rows to search.
-BATCH_ENTRIES_MAX = 4096
 
 LedgerCheckpointFile = tuple[Digest, int]  # Digest and size in bytes.
 
 
 def ledger_checkpoint_path(directory: Path, digest: bytes) -> Path:
-    return directory / f"{LEDGER_CHECKPOINT_PREFIX}{digest.hex()[:32]}.safetensors"
+    return directory / f"{LEDGER_CHECKPOINT_PREFIX}{digest.hex()[:32]}{_SUFFIX}"
 
 
 def pack_vector(vector: Iterable[PrefixHash]) -> bytes:
@@ -46,16 +49,26 @@ def unpack_vector(data: durable.Buffer) -> tuple[PrefixHash, ...]:
 
 
 class LedgerStore:
-    """The ledger's tables. A write is durable when it returns, or raises `sqlite3.Error`."""
+    """The ledger's tables. A write is durable when it returns, or raises `sqlite3.Error`.
 
-    def __init__(self, db: sqlite3.Connection, directory: Path) -> None:
+    Args:
+        db: The node's database.
+        directory: The data directory, which holds the ledger checkpoint.
+        warnings: Receives a message if that checkpoint is missing or damaged.
+    """
+
+    def __init__(self, db: sqlite3.Connection, directory: Path, warnings: list[str]) -> None:
         self._db = db
         self._directory = directory
+        self._warnings = warnings
         self.scope = b""  # Set by `load`.
         self._current: Digest | None = None  # The ledger checkpoint that the database names.
 
     def load(self, scope: bytes, *, replacing: bool = False) -> SavedLedger:
         """Return the saved ledger.
+
+        A damaged ledger checkpoint is quarantined and reported. The ledger then starts without it,
+        like that of a new member.
 
         Args:
             scope: The swarm's digest followed by the schema digest.
@@ -68,10 +81,10 @@ class LedgerStore:
             with self._db:
                 if replacing:
                     self._db.execute("DELETE FROM ledger")
-                    self._db.execute("DELETE FROM runs")
+                    self._db.execute("DELETE FROM batches")
                     self._db.execute("DELETE FROM proofs")
-                insert(self._db, "ledger", 1, scope, None, None, b"")
-        [(_, saved_scope, digest, size, vector)] = rows(self._db, "ledger")
+                insert(self._db, "ledger", 1, scope, None, None, b"", b"")
+        [(_, saved_scope, digest, size, vector, bases)] = rows(self._db, "ledger")
         if saved_scope != scope:
             raise ConfigError(
                 f"the ledger in {self._directory} is of another swarm, task or recipe; go back to "
@@ -79,87 +92,121 @@ class LedgerStore:
                 code=ErrorCode.LEDGER_MISMATCH,
             )
         self.scope = scope
-        self._current = digest
-        batches = rows(self._db, "runs", "ORDER BY author, first")
-        proofs = rows(self._db, "proofs", "ORDER BY signature")
-        restored = SavedLedger(
-            vector=unpack_vector(vector),
-            batches=tuple(starmap(SignedBatch, batches)),
+        saved = SavedLedger(
+            batches=tuple(starmap(SignedBatch, rows(self._db, "batches", "ORDER BY log, first"))),
             proofs=tuple(
-                EquivocationProof(SignedBatch(*row[:5]), SignedBatch(row[0], *row[5:]))
-                for row in proofs
+                EquivocationProof(SignedBatch(log, *row[:5]), SignedBatch(log, *row[5:]))
+                for log, *row in rows(self._db, "proofs", "ORDER BY log")
             ),
-            ledger_checkpoint=None if digest is None else (digest, size),
         )
-        # If no ledger checkpoint is named, keep the files: a backup of the database may need them.
-        if digest is not None:
-            current = ledger_checkpoint_path(self._directory, digest)
-            for path in set(self._directory.glob(f"{LEDGER_CHECKPOINT_PREFIX}*")) - {current}:
-                durable.unlink(path)
-        return restored
+        # Without a usable checkpoint, keep all files: a backup of the database may need them.
+        if digest is None or not self._check_file(digest):
+            return saved
+        self._current = digest
+        current = ledger_checkpoint_path(self._directory, digest)
+        for path in set(self._directory.glob(f"{LEDGER_CHECKPOINT_PREFIX}*{_SUFFIX}")) - {current}:
+            durable.unlink(path)
+        return replace(
+            saved,
+            vector=unpack_vector(vector),
+            ledger_checkpoint=(digest, size),
+            bases=unpack_vector(bases),
+        )
+
+    def _check_file(self, digest: Digest) -> bool:
+        """Return True if a ledger checkpoint is intact. Otherwise quarantine and report it."""
+        path = ledger_checkpoint_path(self._directory, digest)
+        damage = _find_damage(path, digest)
+        if damage is None:
+            return True
+        warning = f"the shared model in {path.name} is unreadable: {damage}"
+        with suppress(OSError):
+            quarantined = durable.quarantine_path(path)
+            durable.rename(path, quarantined)
+            warning += f"; it was quarantined as {quarantined.name}"
+        self._warnings.append(
+            f"{warning}; it is fetched from a peer, or learned again if no peer has it "
+            "(`p2pnode export --best` and `p2pnode renew` still have the best model)"
+        )
+        return False
 
     def ends_of(self, author: PeerId) -> dict[LogId, int]:
-        """Return the number of stored entries in each of an author's logs."""
+        """Return the number of entries that are known to exist in each of an author's logs."""
         ends = {
             prefix.log: prefix.count
-            for *_, vector in rows(self._db, "ledger")
+            for *_, vector, _ in rows(self._db, "ledger")
             for prefix in unpack_vector(vector)
             if author_of(prefix.log) == author
         }
         for log, first, count, *_ in rows(
-            self._db, "runs", "WHERE substr(author, 1, 32) = ?", (author,)
+            self._db, "batches", "WHERE substr(log, 1, 32) = ?", (author,)
         ):
             ends[log] = max(ends.get(log, 0), first + count)
         return ends
 
-    def log(self, effects: Sequence[AppendLedger]) -> None:
-        """Write the effects in one transaction."""
-        with self._db:
-            for effect in effects:
-                for batch in effect.batches:
-                    insert(self._db, "runs", *_row(batch))
-                    self._forget_covered(batch)
-                # The latest proof names the earliest step, and other peers need no more.
-                for proof in effect.proofs:
-                    self._db.execute("DELETE FROM proofs WHERE author = ?", (proof.first.log,))
-                    insert(self._db, "proofs", *_row(proof.first), *_row(proof.second)[1:])
+    def append(
+        self, batches: Iterable[SignedBatch], proofs: Iterable[EquivocationProof] = ()
+    ) -> None:
+        """Store batches and proofs in one transaction.
 
-    def _forget_covered(self, batch: SignedBatch) -> None:
-        """Delete the batches that `batch` makes redundant, so that overlaps don't accumulate."""
-        last = batch.first + batch.count
-        near = batch.log, batch.first - BATCH_ENTRIES_MAX, last
-        signed = "FROM runs WHERE author = ? AND first BETWEEN ? AND ? "
-        reaching = self._db.execute(
-            f"SELECT first, count {signed} AND first + count >= ? ORDER BY first + count, first "
-            "LIMIT 1",
-            (*near, batch.first),
-        ).fetchone()
-        self._db.execute(
-            f"DELETE {signed} AND first >= ? AND first + count <= ? AND (first, count) NOT IN "
-            "(VALUES (?, ?), (?, ?))",
-            (*near, reaching[0], last, *reaching, batch.first, batch.count),
-        )
-
-    def trim(self, vector: tuple[PrefixHash, ...], ledger_checkpoint: LedgerCheckpointFile) -> None:
-        """Replace all entries up to `vector` with `ledger_checkpoint`."""
+        A proof replaces the previous one of its log, because later proofs name earlier steps.
+        """
         with self._db:
-            insert(self._db, "ledger", 1, self.scope, *ledger_checkpoint, pack_vector(vector))
+            for batch in batches:
+                insert(self._db, "batches", batch.log, *_columns(batch))
+            for proof in proofs:
+                columns = (*_columns(proof.first), *_columns(proof.second))
+                insert(self._db, "proofs", proof.first.log, *columns)
+
+    def trim(
+        self,
+        effect: TrimLedger,
+        ledger_checkpoint: LedgerCheckpointFile,
+        superseded: Iterable[Digest] = (),
+    ) -> None:
+        """Make `ledger_checkpoint` current, and delete the batches that `effect` doesn't retain.
+
+        Args:
+            effect: The version vector of the checkpoint, and the ranges to retain.
+            ledger_checkpoint: Its file, which must be durable.
+            superseded: Checkpoints that were written since the current one. Their files are
+                deleted together with that of the current one.
+        """
+        vector = pack_vector(effect.vector)
+        bases = pack_vector(base for base, _ in effect.retained)
+        ranges = retained_ranges(effect)
+        with self._db:
+            insert(self._db, "ledger", 1, self.scope, *ledger_checkpoint, vector, bases)
+            stored = self._db.execute("SELECT log, first FROM batches").fetchall()
             self._db.executemany(
-                "DELETE FROM runs WHERE author = ? AND first + count <= ?",
-                [(prefix.log, prefix.count) for prefix in vector],
+                "DELETE FROM batches WHERE log = ? AND first = ?",
+                [(log, first) for log, first in stored if first not in ranges.get(log, ())],
             )
-            pasts = [
-                (log_id(author_of(prefix.log), 0), prefix.log)
-                for prefix in vector
-                if is_past(prefix.log)
-            ]
-            self._db.executemany("DELETE FROM runs WHERE author BETWEEN ? AND ?", pasts)
-        before = self._current
+        previous = self._current
         self._current = ledger_checkpoint[0]
-        if before not in (None, ledger_checkpoint[0]):
-            with suppress(OSError):  # The next start tries again.
-                durable.unlink(ledger_checkpoint_path(self._directory, before))
+        for digest in (previous, *superseded):
+            if digest not in (None, self._current):
+                with suppress(OSError):  # The next start tries again.
+                    durable.unlink(ledger_checkpoint_path(self._directory, digest))
 
 
-def _row(batch: SignedBatch) -> tuple[LogId, int, int, bytes, bytes]:
-    return batch.log, batch.first, batch.count, batch.payload, batch.signature
+def retained_ranges(effect: TrimLedger) -> dict[LogId, range]:
+    """Return, for each log, the steps at which a batch must begin to be retained."""
+    return {base.log: range(base.count, count) for base, count in effect.retained}
+
+
+def _columns(batch: SignedBatch) -> tuple[int, int, bytes, bytes, bytes]:
+    return batch.first, batch.count, batch.payload, batch.signature, batch.path
+
+
+def _find_damage(path: Path, digest: Digest) -> str | None:
+    """Return why the file at `path` is not the blob `digest`, or None if it is."""
+    try:
+        with path.open("rb") as file:
+            chunks = iter(partial(file.read, CHUNK_BYTES), b"")
+            leaves = [leaf(chunk) for chunk in chunks]
+    except OSError as error:
+        return str(error.strerror)
+    if not leaves or Tree.of_leaves(leaves).digest != digest:
+        return "its digest is wrong"
+    return None

@@ -82,7 +82,7 @@ class Store:
                     subject=str(directory),
                 ) from None
             self._opened = opened.pop_all()
-        self.ledger = LedgerStore(self._db, directory)
+        self.ledger = LedgerStore(self._db, directory, self.warnings)
         if is_new_database and self.checkpoints.newest:
             self.warnings.append(
                 f"{STATE_FILE} is lost, and with it remembered peers, bans and the ledger"

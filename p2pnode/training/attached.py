@@ -20,10 +20,9 @@ from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.storage.directory import socket_address
 from p2pnode.training.codec import LENGTH_BYTES, decode_answer, decode_frame, encode_request
-from p2pnode.training.entry_ranges import range_ends, split_ranges
+from p2pnode.training.entry_ranges import restore_requests
 from p2pnode.training.errors import LoopEnded, TrainerError
 from p2pnode.training.messages import (
-    Apply,
     CheckpointResult,
     Fingerprint,
     Interrupt,
@@ -31,7 +30,6 @@ from p2pnode.training.messages import (
     Ready,
     Request,
     RestoreResult,
-    RestoreSum,
     Result,
     Start,
     Trained,
@@ -223,12 +221,12 @@ class AttachedLoop:
     async def restore(self, contents: LedgerContents) -> RestoreResult:
         """See `Trainer.restore`."""
         ledger_checkpoint, spans = contents()
-        size = entry_code(self._code).entry_bytes
-        result = await self.ask(
-            RestoreSum(ledger_checkpoint, tuple(range_ends(spans, size).items()))
-        )
-        for part in split_ranges(spans, size):
-            await self.ask(Apply(part))
+        assert spans is not None, "a loop's sum is restored only once, at the start"
+        entry_bytes = entry_code(self._code).entry_bytes
+        restore, parts = restore_requests(ledger_checkpoint, spans, entry_bytes)
+        result = await self.ask(restore)
+        for part in parts:
+            await self.ask(part)
         await self.ask(Fingerprint())  # Marks the end of the entries.
         return result
 

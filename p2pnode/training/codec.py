@@ -17,6 +17,7 @@ import dataclasses
 import os
 import traceback
 from collections.abc import Mapping
+from enum import Enum
 from functools import cache
 from pathlib import Path
 from types import NoneType, UnionType
@@ -120,8 +121,12 @@ def decode_answer(
 
 
 def _to_msgpack(value: Any) -> Any:
-    """Convert a type that msgpack does not know: a path to text, a dataclass to a list."""
-    return os.path.abspath(value) if isinstance(value, Path) else _field_values(value)
+    """Convert a type that msgpack does not know: a path, an enum or a dataclass."""
+    if isinstance(value, Path):
+        return os.path.abspath(value)
+    if isinstance(value, Enum):
+        return value.value
+    return _field_values(value)
 
 
 def _field_values(record: Any) -> list[Any]:
@@ -140,6 +145,8 @@ def _from_msgpack(kind: Any, data: Any) -> Any:
             return kind(**{name: _from_msgpack(hints[name], item) for name, item in pairs})
     elif kind is Path and isinstance(data, str):
         return Path(data)
+    elif isinstance(kind, type) and issubclass(kind, Enum):
+        return kind(data)
     elif get_origin(kind) in (Union, UnionType):
         [inner_type] = (option for option in get_args(kind) if option is not NoneType)
         return None if data is None else _from_msgpack(inner_type, data)

@@ -1,32 +1,42 @@
-"""Split and measure the ranges of ledger entries that a trainer receives."""
+"""Build the requests that load a ledger into a trainer."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Sequence
 
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
+from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.training.messages import Apply, RestoreSum
 
-# Limits of one request. With a large model it takes minutes, and a crash repeats all of it.
-PART_BYTES_MAX = 1 << 14
-PART_SPANS_MAX = 1 << 10  # Each range costs a lookup.
+# Bounds the memory of one request, as the core does for its own `Apply` jobs.
+PART_BYTES_MAX = 2 << 20
+
+
+def restore_requests(
+    ledger_checkpoint: Digest | None, spans: Sequence[EntryRange], entry_bytes: int
+) -> tuple[RestoreSum, Iterator[Apply]]:
+    """Return the request that loads a ledger checkpoint, and those that add `spans` to it."""
+    ends = tuple(range_ends(spans, entry_bytes).items())
+    return RestoreSum(ledger_checkpoint, ends), map(Apply, split_ranges(spans, entry_bytes))
 
 
 def split_ranges(spans: Iterable[EntryRange], entry_bytes: int) -> Iterator[tuple[EntryRange, ...]]:
-    """Regroup entries into parts within `PART_BYTES_MAX` and `PART_SPANS_MAX`."""
+    """Regroup entries into parts within `PART_BYTES_MAX`, each with at least one entry."""
+    part_bytes = max(1, PART_BYTES_MAX // entry_bytes) * entry_bytes
     part: list[EntryRange] = []
-    room = PART_BYTES_MAX
+    room = part_bytes
     for span in spans:
         offset = 0
         while offset < len(span.codes):
-            piece = span.codes[offset : offset + room // entry_bytes * entry_bytes]
+            piece = span.codes[offset : offset + room]
             part.append(EntryRange(span.log, span.first + offset // entry_bytes, piece))
             offset += len(piece)
             room -= len(piece)
-            if room < entry_bytes or len(part) == PART_SPANS_MAX:
+            if not room:
                 yield tuple(part)
                 part = []
-                room = PART_BYTES_MAX
+                room = part_bytes
     if part:
         yield tuple(part)
 
@@ -38,16 +48,3 @@ def range_ends(spans: Iterable[EntryRange], entry_bytes: int) -> dict[LogId, int
         end = span.first + len(span.codes) // entry_bytes
         ends[span.log] = max(ends.get(span.log, 0), end)
     return ends
-
-
-def truncate_ranges(
-    spans: Iterable[EntryRange], ends: Mapping[LogId, int], entry_bytes: int
-) -> tuple[EntryRange, ...]:
-    """Drop the entries at or beyond `ends`, and all entries of logs that it lacks."""
-    truncated = []
-    for span in spans:
-        num_entries = ends.get(span.log, 0) - span.first
-        if num_entries > 0:
-            codes = span.codes[: num_entries * entry_bytes]
-            truncated.append(EntryRange(span.log, span.first, codes))
-    return tuple(truncated)

@@ -27,6 +27,13 @@ class LoopEnded(TrainerError):
         super().__init__(message, code=ErrorCode.LOOP_DISCONNECTED)
 
 
+class SumLost(TrainerError):
+    """A new process has only the ledger checkpoint, so a request on the sum was not carried out."""
+
+    def __init__(self) -> None:
+        super().__init__("the shared model is back at its last checkpoint after a crash")
+
+
 def log_level_for(error: BaseException) -> int:
     """Return the level at which to log a failed request."""
     return logging.INFO if isinstance(error, LoopEnded) else logging.ERROR

@@ -4,7 +4,8 @@ Training never runs in the node's process, because a busy Python thread ruins th
 training loop, throughput fell from 402 to 85 MB/s (issue 2). Models are passed as files.
 
 A process that dies or hangs (see `watchdog.py`) is replaced. The new process continues from the
-last published model, with the optimizer of the last checkpoint and with all ledger entries. After
+last published model, with the optimizer of the last checkpoint. Its sum is rebuilt from the ledger
+checkpoint and the entries since; if those have been compacted, `SumLost` reports that. After
 `CRASHES_MAX` crashes in a row, the request fails with `TrainerError`. The design follows Erlang's
 supervisors: one child and a bounded number of restarts.
 """
@@ -25,30 +26,24 @@ from typing import Any
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.protocols.ledger.settings import entry_code
-from p2pnode.protocols.wire.identity import LogId
 from p2pnode.storage.durable import temporary_path
 from p2pnode.training import PROGRAMS
 from p2pnode.training.child import ChildProcess, CrashError
-from p2pnode.training.entry_ranges import range_ends, split_ranges, truncate_ranges
-from p2pnode.training.errors import TrainerError, last_line
+from p2pnode.training.entry_ranges import restore_requests
+from p2pnode.training.errors import SumLost, TrainerError, last_line
 from p2pnode.training.messages import (
-    Adopted,
-    Applied,
-    Apply,
     CheckpointResult,
+    EntryRequest,
     Interrupt,
     Merged,
     Ready,
     Request,
     RestoreResult,
-    RestoreSum,
     Result,
     SaveModel,
     Start,
     Trained,
-    TrainedLocally,
     TrainerSettings,
-    TrainLocally,
     WriteCheckpoint,
 )
 from p2pnode.training.serializer import RequestSerializer
@@ -85,9 +80,7 @@ class TrainingProcess:
         # Its digest and steps are kept up to date, and name the model for the next child.
         self._last: Ready | None = None
         self._ledger_contents: LedgerContents | None = None
-        # Number of entries of each log in the sum. None means the whole ledger.
-        self._applied_counts: dict[LogId, int] | None = None
-        self._is_fresh_replacement = False  # The child has received no entries since it started.
+        self._is_sum_lost = False  # True until `SumLost` has reported it.
         # The newest comes first. The node may never commit it, so its predecessor is kept too.
         self._checkpoints = [settings.resume] if settings.resume else []
         self._hang_detector = HangDetector()
@@ -119,16 +112,10 @@ class TrainingProcess:
 
     async def ask(self, request: Request[Result]) -> Result:
         """See `Trainer.ask`. This starts a child if there is none."""
-        match request:
-            # Send the entries in parts, to keep frames small and a crash cheap.
-            case Apply(add=add, retract=retract):
-                if retract:
-                    await self._send(Apply((), retract))
-                for part in split_ranges(add, self._entry_bytes):
-                    await self._send(Apply(part))
-                applied: Any = Applied()
-                return applied
-        return await self._send(request)
+        path = request.path if isinstance(request, WriteCheckpoint | SaveModel) else None
+        return await self._requests.run(
+            self._retry_after_crashes(type(request).__name__, partial(self._attempt, request), path)
+        )
 
     async def restore(self, contents: LedgerContents) -> RestoreResult:
         """See `Trainer.restore`. Raises ConfigError if the ledger checkpoint is unusable."""
@@ -145,17 +132,6 @@ class TrainingProcess:
         self._stopped = True
         await self._close_child()
         await self._requests.finish()
-
-    @property
-    def _entry_bytes(self) -> int:
-        assert self._last is not None, "a process that learns from entries was started"
-        return entry_code(self._last.code).entry_bytes
-
-    async def _send(self, request: Request[Result]) -> Result:
-        path = request.path if isinstance(request, WriteCheckpoint | SaveModel) else None
-        return await self._requests.run(
-            self._retry_after_crashes(type(request).__name__, partial(self._attempt, request), path)
-        )
 
     async def _retry_after_crashes(
         self, name: str, work: Callable[[], Awaitable[Result]], path: Path | None = None
@@ -192,7 +168,6 @@ class TrainingProcess:
         """Remove the unfinished files of a child that died while writing."""
         directory = self._blobs.parent
         leftovers = [
-            *directory.glob(".sum.*.tmp"),
             *directory.glob(".ledger-checkpoint-*.tmp"),
             *directory.glob("ledger-checkpoint-new.*"),
         ]
@@ -204,17 +179,11 @@ class TrainingProcess:
 
     async def _attempt(self, request: Request[Result]) -> Result:
         """Carry out a request with one child."""
-        if isinstance(request, Apply) and self._applied_counts is not None:
-            for span in request.retract:
-                self._applied_counts[span.log] = min(
-                    span.first, self._applied_counts.get(span.log, 0)
-                )
-            # A fresh child's sum already has the entries that replace these, and must keep them.
-            if request.retract and self._is_fresh_replacement:
-                await self._close_child()
-            self._is_fresh_replacement = False
         if self._child is None:
             await self._replace_child()
+        if self._is_sum_lost and isinstance(request, EntryRequest):
+            self._is_sum_lost = False
+            raise SumLost
         result = await self._ask(request)
         self._record_result(request, result)
         return result
@@ -231,15 +200,6 @@ class TrainingProcess:
                 self._last = replace(self._last, digest=digest, steps=self._last.steps + steps)
             case Merged(digest=digest):
                 self._last = replace(self._last, digest=digest)
-            case TrainedLocally(first=first, codes=codes) if (
-                self._applied_counts is not None and isinstance(request, TrainLocally)
-            ):
-                self._applied_counts[LogId(request.log)] = first + len(codes) // self._entry_bytes
-            case Adopted(vector=vector) if vector:
-                self._applied_counts = {prefix.log: prefix.count for prefix in vector}
-            case Applied() if isinstance(request, Apply) and self._applied_counts is not None:
-                for span_log, end in range_ends(request.add, self._entry_bytes).items():
-                    self._applied_counts[span_log] = max(end, self._applied_counts.get(span_log, 0))
             case CheckpointResult(warnings=warnings) if isinstance(request, WriteCheckpoint):
                 self._checkpoints = [request.path, *filter(os.path.exists, self._checkpoints)][:2]
                 self._warn_once(warnings)
@@ -249,7 +209,6 @@ class TrainingProcess:
         ready = await self._launch()
         if self._ledger_contents is not None:
             await self._restore()
-            self._is_fresh_replacement = True
         return ready
 
     async def _launch(self) -> Ready:
@@ -289,21 +248,22 @@ class TrainingProcess:
         return await self._restore()
 
     async def _restore(self) -> RestoreResult:
-        """Restore exactly the entries that were in the sum, because pending requests rely on it."""
+        """Rebuild the sum, or else load only the ledger checkpoint."""
         assert self._ledger_contents is not None, "restore has named it"
+        assert self._last is not None, "a process that learns from entries was started"
         ledger_checkpoint, spans = self._ledger_contents()
-        if self._applied_counts is not None:
-            spans = truncate_ranges(spans, self._applied_counts, self._entry_bytes)
+        if spans is None or self._is_sum_lost:
+            self._is_sum_lost = True
+            spans = ()
+        entry_bytes = entry_code(self._last.code).entry_bytes
+        restore, parts = restore_requests(ledger_checkpoint, spans, entry_bytes)
         try:
-            counts = range_ends(spans, self._entry_bytes)
-            result = await self._ask(RestoreSum(ledger_checkpoint, tuple(counts.items())))
-            for part in split_ranges(spans, self._entry_bytes):
-                await self._ask(Apply(part))
+            result = await self._ask(restore)
+            for part in parts:
+                await self._ask(part)
         except (ConfigError, DiskError):
             await self._close_child()  # It must not continue with a different sum.
             raise
-        if self._applied_counts is None:
-            self._applied_counts = counts
         for warning in result.warnings:
             log.warning("%s", warning)
         return result

@@ -17,8 +17,9 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.messages import Ready, RestoreResult
 
-# Returns what the sum should hold now: the ledger checkpoint, and the entries beyond it.
-LedgerContents = Callable[[], tuple[Digest | None, tuple[EntryRange, ...]]]
+# Returns what the sum should hold now: the ledger checkpoint, and the entries beyond it. Those are
+# None if the sum cannot be rebuilt from that checkpoint.
+LedgerContents = Callable[[], tuple[Digest | None, tuple[EntryRange, ...] | None]]
 
 
 class Trainer(Protocol):
@@ -45,7 +46,12 @@ class Trainer(Protocol):
         """Load the task."""
 
     async def ask(self, request: Request[Result]) -> Result:
-        """Carry out one request. It runs to its end even if the caller is cancelled."""
+        """Carry out one request. It runs to its end even if the caller is cancelled.
+
+        Raises:
+            SumLost: The request concerns the sum, which a crash has set back to the ledger
+                checkpoint. This is raised once for each such crash.
+        """
 
     async def restore(self, contents: LedgerContents) -> RestoreResult:
         """Load the ledger into the sum, now and whenever a new process replaces a dead one.

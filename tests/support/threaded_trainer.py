@@ -18,14 +18,12 @@ from typing import Any
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.protocols.ledger.settings import entry_code
-from p2pnode.training.entry_ranges import range_ends
+from p2pnode.training.entry_ranges import restore_requests
 from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import (
-    Apply,
     Ready,
     Request,
     RestoreResult,
-    RestoreSum,
     Result,
     Start,
     TrainerSettings,
@@ -67,15 +65,14 @@ class ThreadedTrainer:
         return answer
 
     async def restore(self, history: LedgerContents) -> RestoreResult:
-        (ledger_checkpoint, spans) = history()
+        ledger_checkpoint, spans = history()
+        assert spans is not None, "a thread's sum is restored only once, at the start"
         ready = await self.ask(Start(self._settings, self._blobs))
-        result = await self.ask(
-            RestoreSum(
-                ledger_checkpoint,
-                tuple(range_ends(spans, entry_code(ready.code).entry_bytes).items()),
-            )
-        )
-        await self.ask(Apply(spans))
+        entry_bytes = entry_code(ready.code).entry_bytes
+        restore, parts = restore_requests(ledger_checkpoint, spans, entry_bytes)
+        result = await self.ask(restore)
+        for part in parts:
+            await self.ask(part)
         return result
 
     def interrupt(self) -> None:

@@ -91,6 +91,9 @@ def _local_node(status: NodeStatus) -> dict[str, Any]:
         "mine": status.local_metric,
         "privacy": status.privacy.text if status.privacy else None,
         "ledger_entries": status.ledger_entries,
+        "participants": status.ledger.participants if status.ledger else None,
+        "compactions": status.ledger.compactions if status.ledger else None,
+        "adoptions": status.ledger.adoptions if status.ledger else None,
         "ledger": status.ledger_digest[:DIGEST_DIGITS] if status.ledger_digest else None,
         "bits": status.state_digest[:DIGEST_DIGITS] if status.state_digest else None,
     }

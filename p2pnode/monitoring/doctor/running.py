@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from p2pnode.monitoring.alerts import AlertCode, Severity
 from p2pnode.monitoring.doctor.finding import Finding, fail, ok, unknown, warn
-from p2pnode.monitoring.status import NodeStatus, TrainerState
+from p2pnode.monitoring.status import LedgerProgress, NodeStatus, TrainerState
 from p2pnode.network.status import NatStatus, ReachabilityState, UpnpState
 
 MAX_REFUSALS = 3  # Only the newest are shown.
@@ -30,6 +30,9 @@ _CHECKS = {
     AlertCode.HARMFUL_PEER: "members",
     AlertCode.PEER_FAULTS: "faults",
     AlertCode.PUBLISHING_HELD_BACK: "ledger",
+    AlertCode.LEDGER_CONFLICT: "ledger",
+    AlertCode.CHECKPOINT_ON_PROBATION: "ledger",
+    AlertCode.CHECKPOINT_SOURCE_DISTRUSTED: "ledger",
     AlertCode.STATE_DIVERGED: "ledger",
     AlertCode.LOG_FORKED: "ledger",
     AlertCode.NO_BYZANTINE_BOUND: "swarm",
@@ -70,9 +73,15 @@ def check_running(status: NodeStatus) -> Iterator[Finding]:
             text = f"discovery by {source.source} works, {source.found} found last time"
             yield ok("discovery", text, about=source.source)
     yield from _check_nat(status.nat or NatStatus())
-    ledger = status.ledger
-    if ledger is not None and not ledger.held_back and not ledger.diverged:
-        yield ok("ledger", f"authors: {ledger.authors}, missing entries: {ledger.missing}")
+    if status.ledger is not None and not any(_CHECKS[code] == "ledger" for code in seen):
+        yield _check_ledger(status.ledger)
+
+
+def _check_ledger(ledger: LedgerProgress) -> Finding:
+    if ledger.conflicts:
+        text = f"peers with another shared model: {len(ledger.conflicts)}"
+        return unknown("ledger", text, "one side adopts the other's; check again in a minute")
+    return ok("ledger", f"participants: {ledger.participants}, missing entries: {ledger.missing}")
 
 
 def _check_nat(nat: NatStatus) -> Iterator[Finding]:

@@ -36,6 +36,8 @@ COUNTERS: Mapping[str, tuple[str, str]] = {
     "steps": ("steps", "Local optimizer steps."),
     "merges": ("merges", "Merges of other nodes' work into the model."),
     "merges_refused": ("merges_refused", "Merges that were rolled back."),
+    "compactions": ("compactions", "Compactions of the ledger."),
+    "adoptions": ("adoptions", "Peers' checkpoints that replaced the shared model."),
     "bytes_sent": ("sent_bytes", "Sent to all peers."),
     "bytes_received": ("received_bytes", "Received from all peers."),
     "errors": ("errors", "Internal errors; the log has their tracebacks."),
@@ -47,6 +49,7 @@ COUNTERS: Mapping[str, tuple[str, str]] = {
 GAUGES: Mapping[str, tuple[str, str]] = {
     "age": ("model_age_steps", "Local steps of all nodes that the model has seen."),
     "ledger_entries": ("ledger_entries", "Updates of all nodes that the shared model is made of."),
+    "participants": ("participants", "Members that have published updates recently."),
     "peers": ("peers", "Active peers."),
     "train_loss": ("train_loss", "Mean loss of the last local steps."),
     "test_loss": ("test_loss", "Loss on this node's test data."),

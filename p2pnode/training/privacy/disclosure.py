@@ -33,6 +33,9 @@ class Disclosure:
         """Return the result of a round as the protocols may see it."""
         # NaN means that there is no update, which peers notice anyway.
         loss = 0.0 if math.isfinite(result.loss) else math.nan
+        if isinstance(result, TrainedLocally):
+            # A verdict rests on validation data, so a private trainer never has one.
+            result = replace(result, probation=None)
         return replace(result, loss=loss, samples=self.sample_count(result.samples), trouble="")
 
 

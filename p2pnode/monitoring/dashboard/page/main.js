@@ -149,8 +149,11 @@ function ledgerFacts(nodes) {
   const largest = groups.sort((item, other) => other.length - item.length)[0];
   const same = new Set(largest.map((node) => node.bits)).size === 1;
   const who = largest.length === nodes.length ? `all ${nodes.length}` : `${largest.length} of ${nodes.length}`;
+  const most = (key) => count(Math.max(...nodes.map((node) => node[key] ?? 0)));
+  const adoptions = count(nodes.reduce((total, node) => total + (node.adoptions ?? 0), 0));
   return [
-    ["Ledger", `${count(Math.max(...nodes.map((node) => node.ledger_entries ?? 0)))} entries; ${who} hold the same`],
+    ["Ledger", `${most("ledger_entries")} entries; ${who} hold the same`],
+    ["History", `${most("participants")} publishing; ${most("compactions")} compactions, ${adoptions} adoptions`],
     ["Model", same ? `the same bits on these ${largest.length}` : "bits are still being compared"],
   ];
 }
