@@ -110,6 +110,16 @@ class LoopModel:
         """True if this process holds only a part of the model."""
         return self.ranks is not None and self.ranks.is_sharded
 
+    @property
+    def has_inputs(self) -> bool:
+        """True if inputs have been captured for `copy_forward`."""
+        return self._capture.inputs is not None
+
+    @property
+    def has_losses(self) -> bool:
+        """True if the loop has reported a loss since `clear_losses`."""
+        return bool(self._losses)
+
     # Called by the loop's thread
 
     def step(self, loss: Tensor | float | None) -> None:

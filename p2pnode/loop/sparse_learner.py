@@ -7,6 +7,7 @@ the sum of all entries, as on every other node; it is the model that is evaluate
 
 from __future__ import annotations
 
+import math
 import threading
 from dataclasses import replace
 from typing import Any
@@ -23,19 +24,23 @@ from p2pnode.loop.learner import (
 )
 from p2pnode.loop.notices import notify
 from p2pnode.loop.sparse_steps import LoopSteps, unflatten
+from p2pnode.loop.validation import LoopValidator
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.model import SparseModel, is_adapter
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.initial_weights import read_initial_weights, write_initial_weights
 from p2pnode.training.messages import (
+    Adopted,
     Apply,
     EntryRequest,
     Fingerprint,
     Ready,
     Request,
+    RestoreSum,
     Start,
     TrainedLocally,
     TrainLocally,
@@ -43,7 +48,7 @@ from p2pnode.training.messages import (
 from p2pnode.training.privacy.loop_budget import LoopBudget
 from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.sum_file import compatibility_digest, ledger_scope
-from p2pnode.training.sum_store import SparseSumStore
+from p2pnode.training.sum_store import SumStore
 
 
 class SparseLoopLearner(LoopLearner):
@@ -80,11 +85,12 @@ class SparseLoopLearner(LoopLearner):
             lock=self._lock,
             budget=budget,
         )
-        self._rounds = SparseRounds(self._model, self._steps, compare=self._steps.compare)
-        scope = ledger_scope(settings.swarm, self._digest)
-        self._store = SparseSumStore(
-            self._rounds, scope=scope, blobs=self._blobs, beat=context.beat
+        validator = budget.disclosure.signal(LoopValidator(self._model, self._steps, self._losses))
+        self._rounds = SparseRounds(
+            self._model, self._steps, compare=self._steps.compare, validator=validator
         )
+        scope = ledger_scope(settings.swarm, self._digest)
+        self._store = SumStore(self._rounds, scope=scope, blobs=self._blobs, beat=context.beat)
         write_initial_weights(self._directory, self._loop.model, self._schema, initial)
 
     def ready(self) -> Ready:
@@ -98,6 +104,10 @@ class SparseLoopLearner(LoopLearner):
 
         with self._lock:
             result = self._store.answer(request)
+            if result == Adopted() or (
+                isinstance(request, RestoreSum) and request.discard_progress
+            ):
+                self._steps.forget_losses()
             self._update_loop()
         if self.starting_point is not None:
             if isinstance(request, Apply):
@@ -132,15 +142,19 @@ class SparseLoopLearner(LoopLearner):
         self._steps.optimizer.close()
 
     def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
-        with self._lock:
-            self._store.write_cache()
         self._latest.steps = self._loop.steps
-        return self.exported_tensors(), {"sum": self._digest.hex()}
+        untrained_loss = self._losses.first
+        state = {
+            "sum": self._digest.hex(),
+            "merged": not self._is_alone or self._rounds.is_on_probation,
+            "untrained_loss": untrained_loss if math.isfinite(untrained_loss) else None,
+        }
+        return self.exported_tensors(), state
 
     @property
     def _is_alone(self) -> bool:
         """True if this node has published all entries so far."""
-        authors = {author_of(log) for log in list(self._model.counts)}
+        authors = {author_of(log) for log in list(self._model.counts) if log != FORGOTTEN_LOGS}
         return authors <= {author_of(self._model.log)}
 
     # Startup
@@ -184,7 +198,10 @@ class SparseLoopLearner(LoopLearner):
             weights = self.shared_weights()
             if checkpoint is not None and checkpoint.fits(self._schema, "model"):
                 buffers = self._read_buffers(checkpoint)
-                if self._is_alone and not is_other_run:
+                if not is_other_run:
+                    self._losses.first = checkpoint.state.get("untrained_loss") or math.nan
+                # The ledger may have been rolled back since, which the saved model must not undo.
+                if self._is_alone and not is_other_run and not checkpoint.state.get("merged"):
                     weights = {name: checkpoint.tensor(f"model.{name}").clone() for name in weights}
         return StartingPoint(
             weights=weights,

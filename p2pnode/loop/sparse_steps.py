@@ -11,7 +11,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -86,6 +86,8 @@ class LoopSteps:
     Attributes:
         steps: The loop's step count at the latest copy.
         buffers: The loop's buffers at the latest copy.
+        loss: The loop's recent mean loss at the latest copy, or NaN if it has reported none since
+            the sum was last replaced. A loss that is not finite counts as infinite.
     """
 
     def __init__(
@@ -99,6 +101,7 @@ class LoopSteps:
     ) -> None:
         self.steps = loop.steps
         self.buffers = loop.copy_buffers()
+        self.loss = math.nan
         self.model = model.model
         self.optimizer = OptimizerObserver(loop, model)
         self._loop = loop
@@ -113,7 +116,8 @@ class LoopSteps:
         self._synchronized = model.local.clone()  # The local model as the loop last had it.
         self._round_steps = 0  # Steps between the last two copies.
         self._copied_at = -math.inf
-        self._has_diverged = False
+        self._must_replace = False
+        self._must_clear_losses = False
 
     def is_stale(self, max_age_s: float) -> bool:
         """Return True if the latest copy is more than two rounds behind and `max_age_s` old."""
@@ -132,8 +136,15 @@ class LoopSteps:
         self.synchronize()
         if loop.ended:
             return math.nan
+        if self._must_clear_losses:
+            with self._unlocked():
+                loop.between_steps(loop.clear_losses)
+            self._must_clear_losses = False
 
         def copy_model() -> tuple[State, State, int, float]:
+            if loop.has_losses:
+                recent_loss = loop.mean_loss()
+                self.loss = recent_loss if math.isfinite(recent_loss) else math.inf
             return loop.copy(), loop.copy_buffers(), loop.steps, self._mean_loss()
 
         with self._unlocked():
@@ -144,28 +155,33 @@ class LoopSteps:
         return loss if math.isfinite(loss) else 0.0  # Divergence is detected in the weights.
 
     def give_up_round(self) -> None:
-        """Replace the loop's model at the next `synchronize`, because it is no longer finite."""
-        self._has_diverged = not self._loop.ended  # The loop's end also yields a NaN loss.
+        """Replace the loop's model at the next `synchronize`, instead of adding a change to it."""
+        self._must_replace = not self._loop.ended  # The loop's end also yields a NaN loss.
+
+    def forget_losses(self) -> None:
+        """Disregard the losses that the loop has reported so far, because the sum was replaced."""
+        self.loss = math.nan
+        self._must_clear_losses = True
 
     def compare(self, shared: Tensor) -> ModelComparison:
         """Compare `shared` with the local model by their outputs; the loss function is unknown."""
-        if self._copy_forward is None:
-            return ModelComparison(0.0)
-        vectors = (self._sparse.base, self._sparse.local, shared)
+        outputs = self.outputs([self._sparse.base, self._sparse.local, shared])
+        return ModelComparison(0.0 if outputs is None else output_regression(*outputs))
+
+    def outputs(self, vectors: Sequence[Tensor]) -> list[Tensor] | None:
+        """Return the flat outputs of flat parameter vectors, or None if there are no inputs."""
+        if self._copy_forward is None or not self._loop.has_inputs:
+            return None
         states = [unflatten(self._sparse, vector) for vector in vectors]
         try:
             with self._unlocked():
                 forward = self._loop.between_steps(self._copy_forward)
                 if forward is None:
-                    return ModelComparison(0.0)
-                outputs = [_flatten_outputs(forward(state)) for state in states]
+                    return None
+                return [_flatten_outputs(forward(state)) for state in states]
         except Exception:  # A copy of a user's model may not work by itself.
-            log.debug("could not compare the shared model with the local model", exc_info=True)
-            return ModelComparison(0.0)
-        initial_outputs, local_outputs, shared_outputs = outputs
-        progress = (initial_outputs - local_outputs).norm().clamp(min=1e-9)
-        distance = (shared_outputs - local_outputs).norm()
-        return ModelComparison(OUTPUT_REGRESSION_SCALE * float(distance / progress) ** 2)
+            log.debug("could not compute the outputs of a copy of the model", exc_info=True)
+            return None
 
     def synchronize(self) -> None:
         """Add the effect of the entries since the latest copy to the loop's model.
@@ -174,11 +190,12 @@ class LoopSteps:
             RuntimeError: The loop could not apply the change.
         """
         local = self._rounded_local_model()
-        if self._has_diverged and not self._loop.ended:
+        if self._must_replace and not self._loop.ended:
             weights = unflatten(self._sparse, local)
             with self._unlocked():
                 self._loop.between_steps(lambda: self._loop.replace(weights))
-            notify("your model is no longer finite; continuing from the shared model")
+            if not self._synchronized.isfinite().all():
+                notify("your model is no longer finite; continuing from the shared model")
         elif not torch.equal(local, self._synchronized):
             delta = unflatten(self._sparse, local - self._synchronized)
             with self._unlocked():
@@ -186,7 +203,7 @@ class LoopSteps:
             self._loop.commit()
         else:
             return
-        self._has_diverged = False
+        self._must_replace = False
         self.mark_synchronized()
 
     def mark_synchronized(self) -> None:
@@ -218,6 +235,12 @@ class LoopSteps:
             yield
         finally:
             self._lock.acquire()
+
+
+def output_regression(initial: Tensor, own: Tensor, other: Tensor) -> float:
+    """Estimate the fraction of a model's progress that another model loses, from their outputs."""
+    progress = (initial - own).norm().clamp(min=1e-9)
+    return OUTPUT_REGRESSION_SCALE * float((other - own).norm() / progress) ** 2
 
 
 def unflatten(model: SparseModel, vector: Tensor) -> State:

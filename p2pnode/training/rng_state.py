@@ -22,6 +22,7 @@ class RandomStream(IntEnum):
     SCALAR_BATCH_ORDER = 6
     FINE_TUNING = 7
     OUTLIER_VALIDATION = 9
+    CHECKPOINT_VALIDATION = 10
 
 
 def make_rng(settings: TrainerSettings, stream: RandomStream, *keys: int) -> np.random.Generator:

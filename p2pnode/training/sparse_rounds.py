@@ -20,7 +20,9 @@ from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
 from p2pnode.protocols.sparse.pace import steps_for_entries, swarm_age
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.tasks.running_statistics import remember
+from p2pnode.training.ledger_rounds import LedgerRounds
 from p2pnode.training.steps import Steps
+from p2pnode.training.validation import SumValidator
 
 # If a new model needs more entries than this for one change, the data is not normalized (measured).
 EXCESS_MAX = 8.0
@@ -36,13 +38,14 @@ NOT_NORMALIZED = (
 )
 
 
-class SparseRounds:
+class SparseRounds(LedgerRounds):
     """Trains a local model and publishes its progress over the shared model.
 
     Args:
         model: The local model and the sum of all entries.
         local: Makes optimizer steps on the same model.
         compare: Evaluates a flat parameter vector for the outlier filter.
+        validator: Evaluates peers' checkpoints. By default, no data is used.
         interval_s: Time between rounds. It is filled with steps, at their measured speed.
         steps_per_interval: Replaces that measurement, for callers that run in virtual time.
 
@@ -50,16 +53,19 @@ class SparseRounds:
         saved_state: The result of `state_dict` in a previous process, if there was one.
     """
 
+    model: SparseModel
+
     def __init__(
         self,
         model: SparseModel,
         local: Steps,
         *,
         compare: Callable[[Tensor], ModelComparison],
+        validator: SumValidator | None = None,
         interval_s: float = 0.0,
         steps_per_interval: int | None = None,
     ) -> None:
-        self.model = model
+        super().__init__(model, validator or SumValidator())
         self.local = local
         self.outliers = OutlierFilter(model, compare)
         self.saved_state: Mapping[str, Any] | None = None
@@ -67,6 +73,9 @@ class SparseRounds:
         self._steps_per_interval = steps_per_interval
         self._step_s = math.inf
         self._idle_entries = 0  # Requested since the last step, such as after a loop has ended.
+        self._has_adopted = False
+        # The saved local model and the ledger's entry counts, while the ledger is being replayed.
+        self._resuming: tuple[Tensor, Mapping[LogId, int]] | None = None
 
     def steps_for(self, job: TrainLocally) -> int:
         """Return the number of local steps that `train` would make now."""
@@ -84,6 +93,7 @@ class SparseRounds:
         trained even if no entry is requested.
         """
         started = time.perf_counter()
+        self._resume(is_replayed=True)
         if job.log:
             self.model.log = LogId(job.log)
         steps_before = self.local.steps
@@ -91,7 +101,9 @@ class SparseRounds:
         loss = self._make_steps(job)
         new_steps = self.local.steps - steps_before
         self._idle_entries = 0 if new_steps else self._idle_entries + job.count
-        if math.isfinite(loss):
+        if self.is_on_probation:
+            self.outliers.suspend(self.local.steps)
+        elif math.isfinite(loss):
             self.check_outliers()
 
         codes = b""
@@ -112,6 +124,7 @@ class SparseRounds:
             steps=self.local.steps,
             trouble=NOT_NORMALIZED if self._changes_too_fast(job) else "",
             ignored=self.outliers.ignored,
+            probation=self._advance_probation(),
         )
 
     def check_outliers(self) -> None:
@@ -127,25 +140,62 @@ class SparseRounds:
         return {
             "sum": self.model.digest.hex(),
             "log": self.model.log.hex(),
+            "published": self.model.counts.get(self.model.log, 0),
             **self.outliers.state_dict(),
         }
 
-    def resume(self, local_parameters: Tensor, ends: Mapping[LogId, int]) -> None:
-        """Continue from a checkpoint's local model, once the sum has been restored.
+    def restore(
+        self, counts: Mapping[LogId, int], values: Tensor | None, ends: Mapping[LogId, int]
+    ) -> None:
+        """See `LedgerRounds`. With a `saved_state`, the local model is that of the checkpoint."""
+        if self.saved_state is not None:
+            self._resuming = (self.model.local.clone(), ends)
+        super().restore(counts, values, ends)
+        self._resume(is_replayed=self._is_replayed)
 
-        The local model is kept only if it belongs to exactly that sum. Otherwise this node would
+    def roll_back(self, counts: Mapping[LogId, int], values: Tensor | None) -> None:
+        """See `LedgerRounds`. A node that ignores members has never followed the adopted sum."""
+        self._probation = None
+        self._resuming = None
+        self.model.replace_sum(counts, values)
+        self.model.materialize()
+        self.local.give_up_round()
+        self.outliers.suspend(self.local.steps)
+
+    def _after_apply(self) -> None:
+        """Each entry has moved the local model as it was added."""
+        if self._is_replayed:
+            self._resume(is_replayed=True)
+
+    def _replace_sum(self, counts: Mapping[LogId, int], values: Tensor, keep: float) -> None:
+        self.model.replace_sum(counts, values, keep)
+        self.outliers.suspend(self.local.steps)
+        self._idle_entries = 0
+        self._has_adopted = True
+
+    @property
+    def _is_replayed(self) -> bool:
+        ends = {} if self._resuming is None else self._resuming[1]
+        return all(self.model.counts.get(log, 0) >= end for log, end in ends.items())
+
+    def _resume(self, *, is_replayed: bool) -> None:
+        """Continue from the saved local model, before or after the ledger is replayed.
+
+        That model is kept only if it belongs to exactly the current sum. Otherwise this node would
         publish its peers' work as its own, or publish its own work twice.
-
-        Args:
-            local_parameters: The flat local model from the checkpoint.
-            ends: The number of entries of each log that the ledger holds.
         """
-        saved = self.saved_state or {}
+        if self._resuming is None or self.saved_state is None:
+            return
+        local_parameters, ends = self._resuming
+        saved = self.saved_state
         log = LogId(bytes.fromhex(saved.get("log", "")))
-        has_published_since = ends.get(log, 0) > self.model.counts.get(log, 0)
-        if saved.get("sum") == self.model.digest.hex() and not has_published_since:
+        has_published_since = ends.get(log, 0) > saved.get("published", 0)
+        is_same_sum = saved.get("sum") == self.model.digest.hex() and not has_published_since
+        if is_same_sum:
             self.model.local.copy_(local_parameters)
-        self.outliers.load_state_dict(saved, local_parameters)
+        if is_same_sum or is_replayed:
+            self.outliers.load_state_dict(saved, local_parameters)
+            self._resuming = None
 
     def _num_authors(self, job: TrainLocally) -> int:
         return max(1, job.authors - len(self.model.ignored))
@@ -153,7 +203,7 @@ class SparseRounds:
     def _make_steps(self, job: TrainLocally) -> float:
         """Return the mean loss. If training diverges, return to the shared model and return NaN."""
         restore_buffers = remember(self.local.model.buffers())
-        age = swarm_age(self.model.code, self.model.counts, self.local.steps)
+        age = swarm_age(self.model.code, self.model.counts, self.local.steps, job.authors)
         loss = self.local.learn(self.steps_for(job), age)
         if math.isfinite(loss) and self.model.is_finite:
             return loss
@@ -168,7 +218,7 @@ class SparseRounds:
         return self._idle_entries > MAX_IDLE_PASSES * code.slices * code.block // code.kept
 
     def _changes_too_fast(self, job: TrainLocally) -> bool:
-        if self.saved_state is not None or self.outliers.ignored is not None:
-            return False  # A node that has trained alone has a backlog to publish.
+        if self.saved_state is not None or self._has_adopted or self.outliers.ignored is not None:
+            return False  # A node that has trained apart has a backlog to publish.
         is_checked_round = job.first == EXCESS_ROUND * self.model.code.slices
         return is_checked_round and self.model.excess > EXCESS_MAX

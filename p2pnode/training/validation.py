@@ -1,19 +1,25 @@
-"""Compare the shared model with the local model, on a few held-out samples.
+"""Compare two models on a few held-out samples.
 
-The outlier filter (`protocols/sparse/outliers.py`) acts on the result.
+The outlier filter (`protocols/sparse/outliers.py`) compares the shared model with the local model.
+`ledger_rounds.py` compares a peer's checkpoint with the shared model.
 """
 
 from __future__ import annotations
 
 import math
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import ModelComparison
+from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import (
     autocast,
@@ -23,11 +29,16 @@ from p2pnode.tasks.evaluation import (
     resolve_metric,
     validation_indices,
 )
-from p2pnode.tasks.samples import Samples, call_model
+from p2pnode.tasks.running_statistics import measure_statistics, remember, tracked_statistics
+from p2pnode.tasks.samples import Batch, Samples, call_model
 from p2pnode.tasks.task import Task
 
 NUM_SAMPLES = 100  # With 25, honest members sometimes looked like outliers.
 MIN_PROGRESS = 0.1  # As a fraction of the untrained loss. Less progress counts as this much.
+UNTRAINED_PROGRESS = 0.01  # A model with less progress has none to lose.
+# A loss is absurd above this multiple of the untrained loss. Honest models that were trained on
+# other classes stay far below (docs/figures/meetings.md).
+ABSURD_LOSS_FACTOR = 100.0
 _STATELESS_PACKAGES = ("torch.nn", "p2pnode.tasks")
 
 
@@ -43,7 +54,26 @@ def per_sample_losses(loss: Any, outputs: Any, targets: Any) -> Tensor:
     return losses
 
 
-class _Scores(NamedTuple):
+def progress_lost(untrained_loss: float, own_loss: float, other_loss: float) -> float:
+    """Return the fraction of a model's drop in loss that another model lacks.
+
+    If the first model is worse than the untrained model, the untrained loss is the baseline.
+    """
+    progress = untrained_loss - own_loss
+    lost = other_loss - min(own_loss, untrained_loss)
+    if not math.isfinite(lost):
+        return 0.0
+    return lost / max(progress, MIN_PROGRESS * abs(untrained_loss), 1e-9)
+
+
+def has_progress(untrained_loss: float, loss: float) -> bool:
+    """Return True if both losses are known, and `loss` is noticeably lower."""
+    return untrained_loss - loss > UNTRAINED_PROGRESS * abs(untrained_loss)
+
+
+class Scores(NamedTuple):
+    """A model's results on a `ValidationSet`."""
+
     evaluation_loss: float
     training_loss: float
     accuracy: float  # NaN if the task's metric is not an accuracy.
@@ -62,6 +92,9 @@ class ValidationSet:
         model: The local model. It must still be untrained.
         samples: The data to draw from.
         rng: Chooses the samples.
+
+    Attributes:
+        untrained: The scores of the untrained model.
     """
 
     def __init__(
@@ -75,7 +108,8 @@ class ValidationSet:
         groups = (indices[start : start + size] for start in range(0, len(indices), size))
         self._batches = list(samples.readable(groups))
         self._num_samples = max(1, len(indices))
-        self._untrained_loss = self._score(max_loss=math.inf).evaluation_loss
+        self.untrained = self._score(max_loss=math.inf)
+        self._untrained_loss = self.untrained.evaluation_loss
         self._max_loss = self._untrained_loss + abs(self._untrained_loss)
 
     def compare(self, other_model: AbstractContextManager[None]) -> ModelComparison:
@@ -83,13 +117,48 @@ class ValidationSet:
         local = self._score(self._max_loss)
         with other_model:
             shared = self._score(self._max_loss)
-        regression = min(
-            self._progress_lost(local.evaluation_loss, shared.evaluation_loss),
-            self._progress_lost(local.training_loss, shared.training_loss),
-        )
+        regression = self._regression_by_loss(local, shared)
         if self._is_as_accurate(shared.accuracy, local.accuracy):
             regression = min(regression, 0.0)  # A model that is right as often loses nothing.
         return ModelComparison(regression, local.accuracy, shared.accuracy)
+
+    def score_untrusted(self, *, capped: bool = True) -> Scores:
+        """Score weights that came from a peer. If the task fails on them, they score worst.
+
+        `BCELoss`, for example, raises an error for outputs that are NaN.
+        """
+        max_loss = self._max_loss if capped else math.inf
+        try:
+            return self._score(max_loss)
+        except torch.OutOfMemoryError:
+            raise
+        except (RuntimeError, ValueError, ArithmeticError, AssertionError):
+            return Scores(max_loss, max_loss, 0.0)
+
+    def regression(self, baseline: Scores, other: Scores) -> float:
+        """Return the fraction of the baseline's progress that another model loses, if it has any.
+
+        Accuracy decides where it has improved. The loss of a model that knows half of the classes
+        shows no progress on data that covers all classes.
+        """
+        if self._is_more_accurate(baseline, self.untrained):
+            if self._is_as_accurate(other.accuracy, baseline.accuracy):
+                return 0.0
+            progress = baseline.accuracy - self.untrained.accuracy
+            return (baseline.accuracy - other.accuracy) / progress
+        if not has_progress(self._untrained_loss, baseline.evaluation_loss):
+            return 0.0
+        return self._regression_by_loss(baseline, other)
+
+    def _is_more_accurate(self, scores: Scores, other: Scores) -> bool:
+        is_higher = scores.accuracy > other.accuracy
+        return is_higher and not self._is_as_accurate(other.accuracy, scores.accuracy)
+
+    def _regression_by_loss(self, own: Scores, other: Scores) -> float:
+        return min(
+            progress_lost(self._untrained_loss, own.evaluation_loss, other.evaluation_loss),
+            progress_lost(self._untrained_loss, own.training_loss, other.training_loss),
+        )
 
     def _is_as_accurate(self, shared_accuracy: float, local_accuracy: float) -> bool:
         """Return True if the shared model is at most two standard errors less accurate."""
@@ -99,20 +168,9 @@ class ValidationSet:
         standard_error = math.sqrt(variance / self._num_samples)
         return shared_accuracy >= local_accuracy - 2 * standard_error
 
-    def _progress_lost(self, local_loss: float, shared_loss: float) -> float:
-        """Return the fraction of the local model's drop in loss that the shared model lacks.
-
-        If the local model is worse than the untrained one, the untrained loss is the baseline.
-        """
-        progress = self._untrained_loss - local_loss
-        lost = shared_loss - min(local_loss, self._untrained_loss)
-        if not math.isfinite(lost):
-            return 0.0
-        return lost / max(progress, MIN_PROGRESS * abs(self._untrained_loss), 1e-9)
-
-    def _score(self, max_loss: float) -> _Scores:
+    def _score(self, max_loss: float) -> Scores:
         if not self._batches:
-            return _Scores(math.nan, math.nan, math.nan)
+            return Scores(math.nan, math.nan, math.nan)
         scores = []
         with evaluating(self._model), autocast(self._task, model_device(self._model)):
             for inputs, targets, size in self._batches:
@@ -124,7 +182,7 @@ class ValidationSet:
                         training_loss = self._capped_loss(outputs, targets, size, max_loss)
                 scores.append((evaluation_loss, training_loss, self._accuracy(outputs, targets)))
         means = np.average(scores, axis=0, weights=[batch.size for batch in self._batches])
-        return _Scores(*map(float, means))
+        return Scores(*map(float, means))
 
     def _accuracy(self, outputs: Any, targets: Any) -> float:
         if self._metric.percent and not self._metric.lower_is_better:
@@ -143,3 +201,106 @@ class ValidationSet:
                 return float(losses.nan_to_num(math.inf).clamp(max=max_loss).mean())
         value = float(loss(outputs, targets))
         return value if value <= max_loss else max_loss  # This also caps NaN.
+
+
+@dataclass(frozen=True, slots=True)
+class Assessment:
+    """How a peer's sum performs on local data.
+
+    Attributes:
+        regression: Fraction of the current shared model's progress that it loses.
+        absurdity: The evidence that no training has produced it, or empty.
+        is_useful: True if it is known to be clearly better than the untrained model.
+    """
+
+    regression: float = 0.0
+    absurdity: str = ""
+    is_useful: bool = False
+
+
+class SumValidator:
+    """Evaluates sums of entries. This base class is for a private node, and uses no data."""
+
+    def assess(self, values: Tensor) -> Assessment:
+        """Compare a peer's flat sum with the current sum."""
+        return Assessment()
+
+    def make_monitor(self) -> Callable[[], float]:
+        """Return a function that measures the shared model's regression since this call.
+
+        The function returns NaN if that is unknown.
+        """
+        return lambda: 0.0
+
+
+class TaskValidator(SumValidator):
+    """Evaluates sums with a task's loss and metric. It costs nothing until it is first used.
+
+    Sums are evaluated with the updates of ignored members, because a peer's sum includes them too.
+
+    Args:
+        task: Provides the loss and the metric.
+        model: The model and its sum.
+        samples: The data to draw from.
+        rng: Chooses the samples.
+        statistics_batches: Training data on which each model's running statistics are measured.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        model: SpsaModel | SparseModel,
+        samples: Samples,
+        rng: np.random.Generator,
+        statistics_batches: Sequence[Batch] = (),
+    ) -> None:
+        self._task = task
+        self._model = model
+        self._samples = samples
+        self._rng = rng
+        # In `scalars` mode, running statistics never change.
+        self._statistics_batches = statistics_batches if isinstance(model, SparseModel) else ()
+
+    def assess(self, values: Tensor) -> Assessment:
+        untrained_loss = self._validation.untrained.evaluation_loss
+        if not math.isfinite(untrained_loss):
+            return Assessment()  # There are no samples, or faulty ones.
+        own = self._model.sums.values
+        loss = self._score(values, capped=False).evaluation_loss
+        # A loss near zero, as of a pretrained model, is no scale for the loss of other models.
+        limit = untrained_loss + ABSURD_LOSS_FACTOR * max(1.0, abs(untrained_loss))
+        if not math.isfinite(loss):
+            return Assessment(absurdity="its loss on local data is not finite")
+        if loss > limit and loss > 2 * self._score(own, capped=False).evaluation_loss:
+            return Assessment(
+                absurdity=f"its loss on local data is {loss:.3g}, but {untrained_loss:.3g} for "
+                "the untrained model"
+            )
+        regression = self._validation.regression(self._score(own), self._score(values))
+        return Assessment(regression, is_useful=has_progress(untrained_loss, loss))
+
+    def make_monitor(self) -> Callable[[], float]:
+        baseline = self._score(self._model.sums.values)
+        return lambda: self._validation.regression(baseline, self._score(self._model.sums.values))
+
+    @cached_property
+    def _validation(self) -> ValidationSet:
+        with self._showing(torch.zeros_like(self._model.sums.values)):
+            return ValidationSet(self._task, self._model.model, self._samples, self._rng)
+
+    def _score(self, values: Tensor, *, capped: bool = True) -> Scores:
+        validation = self._validation
+        with self._showing(values):
+            return validation.score_untrusted(capped=capped)
+
+    @contextmanager
+    def _showing(self, values: Tensor) -> Iterator[None]:
+        module = self._model.model
+        restore_statistics = remember(tracked_statistics(module))
+        self._model.beat()
+        try:
+            with self._model.showing_sum(values):
+                measure_statistics(module, self._statistics_batches)
+                yield
+        finally:
+            restore_statistics()

@@ -23,17 +23,21 @@ from p2pnode.protocols.wire.identity import LogId, PeerId, log_id
 from p2pnode.tasks.samples import Indices, Samples, Shuffled, call_model
 from p2pnode.tasks.task import Task
 from p2pnode.tasks.user_errors import RewardError
+from p2pnode.training.ledger_rounds import LedgerRounds
 from p2pnode.training.messages import TrainedLocally, TrainLocally
+from p2pnode.training.validation import SumValidator
 
 COARSE_REWARD = "the reward seldom changes with the model; give a finer one, or a larger batch_size"
 
 
-class ZerothOrderRounds:
+class ZerothOrderRounds(LedgerRounds):
     """Makes this node's entries, one projected gradient per batch.
 
     Attributes:
         saved_state: The result of `state_dict` in a previous process, if there was one.
     """
+
+    model: SpsaModel
 
     def __init__(
         self,
@@ -41,11 +45,12 @@ class ZerothOrderRounds:
         model: SpsaModel,
         samples: Samples,
         *,
+        validator: SumValidator | None = None,
         beat: Callable[[], None] = lambda: None,
     ) -> None:
+        super().__init__(model, validator or SumValidator())
         self.saved_state: Mapping[str, Any] | None = None
         self._task = task
-        self._model = model
         self._samples = samples
         self._beat = beat
         self._order: Shuffled | None = None
@@ -62,7 +67,7 @@ class ZerothOrderRounds:
         """
         started = time.perf_counter()
         if job.log:
-            self._model.log = LogId(job.log)
+            self.model.log = LogId(job.log)
         assert self._num_entries == job.first, "all earlier entries must be in the sum"
         if self._order is None:
             self._order = self._make_order(job.first, rng)
@@ -72,22 +77,22 @@ class ZerothOrderRounds:
         trouble = ""
         for position in range(job.first, job.first + job.count):
             try:
-                gradient, loss = self._measure(position, next(self._order))
+                gradient, loss = self.measure(position, next(self._order))
             except RewardError as error:
                 trouble = str(error)
                 break  # The earlier entries are in the sum, so they must still be returned.
             if not math.isfinite(gradient):
                 break
-            code = self._model.recipe.encode(gradient)
-            self._model.add(EntryRange(self._model.log, position, code))
+            code = self.model.recipe.encode(gradient)
+            self.model.add(EntryRange(self.model.log, position, code))
             codes += code
             losses.append(loss)
             self._beat()
             if interrupt.is_set():
                 break
-        self._model.materialize()
+        self.model.materialize()
 
-        if self._model.reach == REACH_MAX and codes:
+        if self.model.reach == REACH_MAX and codes:
             trouble = COARSE_REWARD
         return TrainedLocally(
             first=job.first,
@@ -95,6 +100,7 @@ class ZerothOrderRounds:
             loss=sum(losses) / len(losses) if losses else math.nan,
             seconds=time.perf_counter() - started,
             trouble=trouble,
+            probation=self._advance_probation(),
         )
 
     def state_dict(self) -> Mapping[str, Any] | None:
@@ -105,7 +111,7 @@ class ZerothOrderRounds:
 
     @property
     def _num_entries(self) -> int:
-        return self._model.counts.get(self._model.log, 0)
+        return self.model.counts.get(self.model.log, 0)
 
     def _make_order(self, first: int, rng: np.random.Generator) -> Shuffled:
         """Return an order of batches that continues the saved one, if that ended at `first`."""
@@ -115,19 +121,20 @@ class ZerothOrderRounds:
                 order.go_to(self.saved_state.get("order", {}))
         return order
 
-    def _measure(self, position: int, indices: Indices) -> tuple[float, float]:
+    def measure(self, position: int, indices: Indices) -> tuple[float, float]:
         """Return a projected gradient and the mean of its two losses.
 
-        The parameters stay perturbed until the model is materialized.
+        The parameters stay perturbed until the model is materialized. Simulated attackers override
+        this.
         """
         inputs, targets, _ = self._samples.take(indices)
         losses: list[float] = []
 
         def compute_loss() -> float:
-            losses.append(float(self._task.loss(call_model(self._model.model, inputs), targets)))
+            losses.append(float(self._task.loss(call_model(self.model.model, inputs), targets)))
             return losses[-1]
 
-        gradient = self._model.probe(
+        gradient = self.model.probe(
             position, compute_loss, materialize=False, relative=bool(self._task.reward)
         )
         return gradient, sum(losses) / 2

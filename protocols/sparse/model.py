@@ -18,7 +18,7 @@ Sources: ALGORITHM.md; Sarfi et al. 2025 (SparseLoCo), arXiv 2508.15706.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from hashlib import sha256
 from typing import Any
 
@@ -42,6 +42,12 @@ AUTHORS_SHARE = 2
 # Does not apply to a single author. At a high learning rate, four nodes that published all of their
 # progress reached 0.61 instead of 0.95.
 SHARE_MAX = 0.5
+# The largest magnitude in a peer's sum. It takes millions of entries in one direction to get there,
+# and billions more to overflow an int64.
+SUM_MAX = 1 << 48
+# The work that is kept at an adoption is limited to what this many entries can change in one
+# parameter, so that a forged sum cannot leave huge values in the local model. Not tuned.
+KEPT_ENTRIES_MAX = 16
 
 # `_largest` first compares groups of this many scores by their maximum. This is the square root of
 # the usual density.
@@ -69,6 +75,8 @@ class SparseModel(EntrySum):
     Raises:
         ValueError: The model has no trainable parameters, or they are not float32.
     """
+
+    unit = UNIT
 
     def __init__(
         self, model: nn.Module, log: LogId, byzantine_max: int = 0, *, adapter: bool = False
@@ -128,6 +136,10 @@ class SparseModel(EntrySum):
         """Return a range of the flat shared model with all updates. It is the same on all nodes."""
         return self.sums.values[first:last].to(torch.float32).mul_(UNIT).add_(self.base[first:last])
 
+    def parameters_of(self, values: Tensor) -> Tensor:
+        """Return the flat model that an integer sum stands for."""
+        return values.to(self.device, torch.float32).mul_(UNIT).add_(self.base)
+
     def local_progress(self, indices: Tensor) -> Tensor:
         """Return the local model minus the shared model at these indices."""
         shared = self.base[indices] + self.sums.values[indices].to(torch.float32).mul_(UNIT)
@@ -186,6 +198,10 @@ class SparseModel(EntrySum):
         finally:
             self._swap(other)
 
+    def showing_sum(self, values: Tensor) -> AbstractContextManager[None]:
+        """Temporarily load the model that a sum stands for into the module."""
+        return self.shown(self.parameters_of(values))
+
     def _swap(self, other: Tensor) -> None:
         """Exchange the values of the local model and `other`, without a third copy."""
         for local_block, other_block in zip(blocks(self.local), blocks(other), strict=True):
@@ -193,21 +209,36 @@ class SparseModel(EntrySum):
             local_block.copy_(other_block)
             other_block.copy_(before)
 
-    @contextmanager
-    def replacing_sum(self) -> Iterator[None]:
-        """Preserve local progress while the sum is replaced.
+    def can_hold(self, values: Tensor) -> bool:
+        """Return True if a peer's sum is in range."""
+        lowest, highest = values.aminmax()
+        return int(lowest) >= -SUM_MAX and int(highest) <= SUM_MAX
 
-        If members are ignored, the whole local model is preserved instead.
+    def replace_sum(
+        self, counts: Mapping[LogId, int], values: Tensor | None, keep: float = 0.0
+    ) -> None:
+        """Replace the sum, and preserve local progress.
+
+        If members are ignored, the whole local model is preserved instead, because their updates
+        cannot be taken out of the new sum.
+
+        Args:
+            counts: The entry counts of the new sum.
+            values: The new sum, or None for zero.
+            keep: This fraction of the previous shared model minus the new shared model is added to
+                the local progress.
         """
-        local = self.local.clone()
-        progress = self.local - self.shared_parameters()
-        yield
         if self.ignored:
+            self.load_sum(counts, values)
             self.ignore([*self.ignored])
-            self.local.copy_(local)
             self.isolate()
-        else:
-            self.local.copy_(self.shared_parameters().add_(progress))
+            return
+        previous = self.shared_parameters()
+        self.load_sum(counts, values)
+        shared = self.shared_parameters()
+        self.local.sub_(previous).add_(shared)
+        limit = KEPT_ENTRIES_MAX * self.code.value_max * UNIT
+        self.local.add_(previous.sub_(shared).mul_(keep).clamp_(-limit, limit))
 
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         for span in spans:

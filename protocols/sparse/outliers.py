@@ -46,6 +46,7 @@ WARMUP_STEPS = 50  # Before this, even honest members can cause a severe regress
 MIN_CHECK_INTERVAL = 25
 CHECK_INTERVAL_DIVISOR = 10  # Later checks are a tenth of the total step count apart.
 GRACE_STEPS = 50  # Time for the model to adjust after the set of members changes.
+ADOPTION_GRACE_STEPS = 500  # Time for two models to blend after an adoption. Not tuned.
 INITIAL_RETRY_DELAY = 500
 MAX_RETRY_DELAY = 8000
 
@@ -132,6 +133,7 @@ class OutlierFilter:
         self._similarities: dict[PeerId, _Similarity] = {}
         self._entries_seen: dict[LogId, int] = {}
         self._steps = 0
+        self._first_check_step = WARMUP_STEPS
         self._next_check_step = WARMUP_STEPS
         self._failed_checks = 0
         self._retry_delay = INITIAL_RETRY_DELAY
@@ -169,7 +171,7 @@ class OutlierFilter:
             steps: Total number of local optimizer steps so far.
         """
         self._steps = steps
-        if steps < WARMUP_STEPS:
+        if steps < self._first_check_step:
             return
         if outliers := self._find_outliers():
             self._model.ignore(outliers)
@@ -178,6 +180,21 @@ class OutlierFilter:
             self._retry_step = steps + self._retry_delay
         elif self._model.ignored and steps >= self._retry_step + GRACE_STEPS:
             self._retry_ignored_members()
+
+    def suspend(self, steps: int) -> None:
+        """Leave the set of ignored members as it is for a while, because the sum was replaced.
+
+        A model from elsewhere loses local progress through no member's fault. If some members are
+        ignored, the node has not followed the new sum, so they are retried right afterward.
+
+        Args:
+            steps: Total number of local optimizer steps so far.
+        """
+        self._steps = steps
+        self._first_check_step = steps + ADOPTION_GRACE_STEPS
+        self._failed_checks = 0
+        if not self.is_isolated or self._retry_step < self._first_check_step:
+            self._retry_step = self._first_check_step
 
     @contextmanager
     def publishing(self) -> Iterator[None]:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from statistics import median
 
 from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
 # Steps between two entries of a slice. Shorter rounds don't help. This value, `STEPS` and
@@ -21,6 +22,7 @@ STEPS = 30  # The maximum, up to 15 authors. Beyond that, it is two steps per au
 RECEIVED_MAX = 1200
 # Steps in an author's first round. Every second round adds a step, up to the usual number.
 FIRST_STEPS = 5
+AGE_AUTHORS_MIN = 3  # The smallest number whose median one attacker does not control.
 
 
 def steps_for_entries(
@@ -52,17 +54,26 @@ def steps_behind(code: SparseCode, authors: int, entries: int) -> int:
     return short * first + (short - 1) ** 2 // 4 + (rounds - short) * usual
 
 
-def swarm_age(code: SparseCode, counts: Mapping[LogId, int], local_steps: int) -> int:
-    """Return the step count for learning-rate schedules, given the entry count of each log.
+def swarm_age(code: SparseCode, counts: Mapping[LogId, int], local_steps: int, authors: int) -> int:
+    """Return the step count for learning-rate schedules, which is at least `local_steps`.
 
-    This is the median over all authors, which resists attackers, but at least `local_steps`.
+    This is a median over authors, which resists attackers. It covers only as many authors as are
+    active, those with the most entries, so that short-lived identities do not distort it.
+
+    Args:
+        code: The layout of entries.
+        counts: The entry count of each log.
+        local_steps: This node's own number of steps.
+        authors: Number of active authors, including this node.
     """
     entries = Counter[PeerId]()
     for log, count in counts.items():
-        entries[author_of(log)] += count
-    if not entries:
+        if log != FORGOTTEN_LOGS:
+            entries[author_of(log)] += count
+    largest = [count for _, count in entries.most_common(max(authors, AGE_AUTHORS_MIN))]
+    if not largest:
         return local_steps
-    return max(local_steps, steps_behind(code, len(entries), int(median(entries.values()))))
+    return max(local_steps, steps_behind(code, len(largest), int(median(largest))))
 
 
 def _bounds(code: SparseCode, authors: int) -> tuple[int, int]:

@@ -5,8 +5,11 @@ The sum holds a prefix of each log: it has no gaps, and no entry is added twice.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
+from torch import Tensor
+
+from p2pnode.protocols.spsa.sums import Sums
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
 
@@ -18,9 +21,15 @@ class EntrySum:
 
     Attributes:
         width: Bytes per entry.
-        counts: Number of entries of each log that are in the sum.
+        sums: The sum for each parameter.
+        unit: The change of a parameter that 1 in its sum stands for.
+        counts: Number of entries of each log that are in the sum. After a checkpoint was loaded or
+            saved, it may include `FORGOTTEN_LOGS`, which has no author.
         beat: Called periodically while entries are added, to feed a watchdog.
     """
+
+    sums: Sums
+    unit: float
 
     def __init__(self, width: int) -> None:
         self.width = width
@@ -75,6 +84,16 @@ class EntrySum:
         self._change(removed, -1)
         self.counts = {log: count for log, count in counts.items() if count}
         return sum(self._end(span) - span.first for span in removed)
+
+    def forget(self, logs: Iterable[LogId]) -> None:
+        """Drop logs from the entry counts. Their entries stay in the sum."""
+        for log in logs:
+            self.counts.pop(log, None)
+
+    def load_sum(self, counts: Mapping[LogId, int], values: Tensor | None) -> None:
+        """Replace the sum with `values`, or with zero. The module's parameters do not change."""
+        self.sums.load(values)
+        self.counts = dict(counts)
 
     def _end(self, span: EntryRange) -> int:
         return span.first + len(span.codes) // self.width

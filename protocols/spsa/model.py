@@ -17,6 +17,7 @@ Sources: Spall 1992 (SPSA), IEEE TAC 37(3); Malladi et al. 2023 (MeZO), arXiv 23
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
 
@@ -78,6 +79,7 @@ class SpsaModel(EntrySum):
         super().__init__(recipe.rule.entry_bytes)
         self.model = model
         self.recipe = recipe
+        self.unit = 2.0**-recipe.shift
         self.swarm = swarm
         self.log = log
         self.reach = 1.0
@@ -159,10 +161,26 @@ class SpsaModel(EntrySum):
         """Compute the parameters from base and sum."""
         self._write_parameters(b"", 0)
 
+    def can_hold(self, values: Tensor) -> bool:
+        """Return True if a peer's sum is in range. Sums of scalars wrap, and are never widened."""
+        return values.dtype == torch.int32
+
+    @contextmanager
+    def showing_sum(self, values: Tensor) -> Iterator[None]:
+        """Temporarily compute the parameters from another sum."""
+        own = self.sums.values
+        self.sums.values = values.to(self.device)
+        try:
+            self.materialize()
+            yield
+        finally:
+            self.sums.values = own
+            self.materialize()
+
     @torch.no_grad()
     def _write_parameters(self, key: bytes, amount: int) -> None:
         """Set the parameters to the sum plus `amount` times the direction of `key`."""
-        unit = 2.0**-self.recipe.shift
+        unit = self.unit
         for first, count, pieces in self._blocks:
             values = self.sums.values
             moved = (

@@ -48,7 +48,7 @@ from p2pnode.simulations.training.data import (
     require_tensors,
     select_samples,
 )
-from p2pnode.simulations.training.fleet import Fleet, batches
+from p2pnode.simulations.training.fleet import Fleet
 from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.members import (
     MALICIOUS_UPDATES,
@@ -413,10 +413,9 @@ class Learners:
                 fitting,
                 self.malicious_update(row),
             )
-        order = batches(len(self._data[row]), task.batch_size, rng)
         spsa = SpsaModel(model, self.recipe, swarm_digest(SWARM), log)
         return ZerothOrderModel(
-            spsa, self._data[row], order, task, is_poisoner=row in scenario.poisoning
+            spsa, self._data[row], rng, task, is_poisoner=row in scenario.poisoning
         )
 
     def malicious_update(self, row: int) -> Callable[[Tensor], Tensor] | None:

@@ -5,24 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from p2pnode.protocols.api.effects import (
+from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
+from p2pnode.protocols.api.events import Event
+from p2pnode.protocols.api.jobs import (
     Adopt,
-    AppendLedger,
-    Apply,
-    Compact,
-    Fingerprint,
-    TrainLocally,
-    TrimLedger,
-)
-from p2pnode.protocols.api.events import (
     Adopted,
     Applied,
-    Compacted,
-    Event,
+    Apply,
+    Fingerprint,
     Fingerprinted,
-    TrainedLocally,
+    Inspect,
+    Inspected,
+    LedgerJob,
+    RollBack,
+    RolledBack,
+    SaveSum,
+    SumSaved,
+    TrainLocally,
+    Verdict,
 )
-from p2pnode.protocols.ledger.joined_logs import join_counts
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.disk import (
@@ -32,9 +33,9 @@ from p2pnode.simulations.environment.disk import (
 )
 from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.violations import ViolationKind
+from p2pnode.training.ledger_rounds import counts_of
 
 APPLY_S = 0.01  # Duration of every job except training.
-LedgerJob = TrainLocally | Apply | Fingerprint | Compact | Adopt
 
 
 class LedgerJobHost(Protocol):
@@ -67,20 +68,13 @@ class SimulatedLedgerJobs:
         self._disk = disk
         self._pace = pace
         self.adopted = 0  # Number of ledger checkpoints that replaced the sum.
-        self._latest_checkpoint = b""  # Compacted or adopted.
+        self._latest_checkpoint = disk.ledger_checkpoint
+        # Saved checkpoints by version vector, until their `TrimLedger` has reached the disk.
+        self._unwritten: list[tuple[tuple[PrefixHash, ...], bytes]] = []
         if disk.ledger_checkpoint:
             self._host.keep(disk.ledger_checkpoint)
-            self._load(disk.ledger_checkpoint)
-
-    def _load(self, ledger_checkpoint: bytes) -> tuple[PrefixHash, ...]:
-        """Load a ledger checkpoint's sum, and return its version vector.
-
-        Raises:
-            ValueError: The checkpoint is invalid or belongs to another model.
-        """
-        vector, values = unpack_ledger_checkpoint(ledger_checkpoint)
-        self.model.adopt({prefix.log: prefix.count for prefix in vector}, values)
-        return vector
+            vector, values = unpack_ledger_checkpoint(disk.ledger_checkpoint)
+            model.restore(counts_of(vector), values)
 
     def seconds(self, effect: LedgerJob) -> float:
         """Return the time that a job takes."""
@@ -91,10 +85,10 @@ class SimulatedLedgerJobs:
         match effect:
             case TrainLocally():
                 self.model.sum.log = effect.log
-                return TrainedLocally(effect.first, *self.model.train(effect))
-            case Apply(add, retract):
+                return self.model.train(effect)
+            case Apply(add, retract, forget):
                 try:
-                    self.model.change(add, retract)
+                    self.model.change(add, retract, forget)
                 except ValueError as error:
                     self._host.violated(
                         ViolationKind.INVALID_APPLY, f"applies an invalid change: {error}"
@@ -102,43 +96,67 @@ class SimulatedLedgerJobs:
                 return Applied()
             case Fingerprint():
                 return Fingerprinted(self.model.sum.digest)
-            case Compact(vector, tail):
-                counts, values = self.model.without(tail)
-                below = {prefix.log: prefix.count for prefix in vector}
-                if join_counts(counts, below) != below:
-                    self._host.violated(
-                        ViolationKind.INVALID_COMPACTION,
-                        "compacts a sum that doesn't match the version vector",
-                    )
-                self._latest_checkpoint = pack_ledger_checkpoint(vector, values)
-                return Compacted(
-                    self._host.keep(self._latest_checkpoint), len(self._latest_checkpoint)
-                )
-            case Adopt(digest):
-                if (data := self._host.held(digest)) is None:
-                    return Adopted((), "it isn't here")
-                try:
-                    vector = self._load(data)
-                except ValueError as error:
-                    return Adopted((), str(error))
-                self._latest_checkpoint = data
-                self.adopted += 1
-                return Adopted(vector)
+            case SaveSum(vector):
+                return self._save(vector)
+            case Inspect(digest):
+                return self._inspect(digest)
+            case Adopt():
+                return self._adopt(effect)
+            case RollBack():
+                return self._roll_back()
 
     def written(self, effect: AppendLedger | TrimLedger) -> None:
         """Apply a completed write to the disk."""
-        disk = self._disk
         match effect:
-            case AppendLedger(batches, proofs):
-                disk.batches.update(
-                    {(batch.log, batch.first, batch.count): batch for batch in batches}
-                )
-                disk.proofs.extend(proofs)
+            case AppendLedger():
+                self._disk.append(effect)
             case TrimLedger(vector):
-                floor = {prefix.log: prefix.count for prefix in vector}
-                disk.ledger_checkpoint = self._latest_checkpoint
-                disk.batches = {
-                    key: batch
-                    for key, batch in disk.batches.items()
-                    if batch.first + batch.count > floor.get(batch.log, 0)
-                }
+                index = [saved for saved, _ in self._unwritten].index(vector)
+                self._disk.trim(effect, self._unwritten[index][1])
+                del self._unwritten[: index + 1]
+
+    def _save(self, vector: tuple[PrefixHash, ...]) -> SumSaved:
+        try:
+            self.model.rounds.set_vector(vector)
+        except ValueError as error:
+            self._host.violated(
+                ViolationKind.INVALID_COMPACTION, f"saves a sum with a wrong vector: {error}"
+            )
+        data = pack_ledger_checkpoint(vector, self.model.dump())
+        self._latest_checkpoint = data
+        self._unwritten.append((vector, data))
+        return SumSaved(self._host.keep(data), len(data))
+
+    def _inspect(self, digest: Digest) -> Inspected:
+        try:
+            vector, values = self._read(digest)
+        except ValueError as error:
+            return Inspected((), Verdict.BAD, str(error))
+        return Inspected(vector, *self.model.inspect(values))
+
+    def _adopt(self, job: Adopt) -> Adopted:
+        try:
+            vector, values = self._read(job.digest)
+            self.model.adopt(
+                counts_of(vector), values, keep=job.keep, probation_rounds=job.probation_rounds
+            )
+        except ValueError as error:
+            return Adopted(str(error))
+        self.adopted += 1
+        return Adopted()
+
+    def _roll_back(self) -> RolledBack:
+        if self._latest_checkpoint:
+            self._host.keep(self._latest_checkpoint)
+            vector, values = unpack_ledger_checkpoint(self._latest_checkpoint)
+            self.model.roll_back(counts_of(vector), values)
+        else:
+            self.model.roll_back({}, None)
+        return RolledBack()
+
+    def _read(self, digest: Digest) -> tuple[tuple[PrefixHash, ...], bytes]:
+        """Return a fetched checkpoint's version vector and sum, or raise ValueError."""
+        data = self._host.held(digest)
+        if data is None:
+            raise ValueError("it isn't here")
+        return unpack_ledger_checkpoint(data)

@@ -7,36 +7,35 @@ after a restart, the core reads the entries from the disk and has all of them ap
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
+from torch import Tensor
 
-from p2pnode.protocols.api.effects import (
-    TrainLocally,
-)
+from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally, Verdict
 from p2pnode.protocols.encoding.tensors import State, state_of
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.simulations.training.state import cloned
+from p2pnode.training.ledger_rounds import LedgerRounds
 
 
 class LedgerModel(ABC):
-    """A node's model in a ledger mode.
+    """A node's model in a ledger mode. Sums are passed as the bytes that `dump` returns.
 
     Attributes:
         sum: The model, together with the sum of the entries that it has applied.
+        rounds: The daemon's code that changes this sum.
     """
 
     sum: SpsaModel | SparseModel
+    rounds: LedgerRounds
 
     @abstractmethod
-    def train(self, effect: TrainLocally) -> tuple[bytes, float]:
-        """Train, and return the new entries with the mean loss.
-
-        Each entry is applied before the next is created. If training diverges, there are fewer.
-        """
+    def train(self, effect: TrainLocally) -> TrainedLocally:
+        """Carry out `TrainLocally`. The result's `seconds` are 0, because time is virtual."""
 
     def steps(self, effect: TrainLocally) -> int:
         """Return the number of training steps that this job takes."""
@@ -50,37 +49,57 @@ class LedgerModel(ABC):
         """Return a copy of the model's tensors."""
         return cloned(state_of(self.sum.model))
 
-    def change(self, add: Sequence[EntryRange], retract: Sequence[EntryRange]) -> None:
-        """Retract some entries from the sum, and add others.
+    def change(
+        self, add: Sequence[EntryRange], retract: Sequence[EntryRange], forget: Sequence[LogId] = ()
+    ) -> None:
+        """Carry out `Apply`.
 
         Raises:
             ValueError: A log would have a gap.
         """
-        self.sum.retract(*retract)
-        self.sum.add(*add)
+        self.rounds.apply(add, retract, forget)
 
-    def without(self, tail: Sequence[EntryRange]) -> tuple[dict[LogId, int], bytes]:
-        """Return the entry counts and the encoded sum as they would be without `tail`."""
-        values = self.sum.sums.values.clone()
-        counts = dict(self.sum.counts)
-        self.sum.retract(*tail)
-        result = dict(self.sum.counts), self.sum.sums.narrow().numpy().tobytes()
-        self.sum.sums.load(values)
-        self.sum.counts = counts
-        return result
+    def dump(self) -> bytes:
+        """Return the sum's values."""
+        return self.sum.sums.narrow().cpu().numpy().tobytes()
 
-    def adopt(self, counts: dict[LogId, int], values: bytes) -> None:
-        """Replace the sum with a ledger checkpoint's.
+    def inspect(self, values: bytes) -> tuple[Verdict, str]:
+        """Return the verdict on a peer's sum, and the evidence for it."""
+        try:
+            decoded = self._decode(values)
+        except ValueError as error:
+            return Verdict.BAD, str(error)
+        return self.rounds.inspect(decoded)
+
+    def adopt(
+        self,
+        counts: Mapping[LogId, int],
+        values: bytes,
+        *,
+        keep: float = 0.0,
+        probation_rounds: int = 0,
+    ) -> None:
+        """Carry out `Adopt`.
 
         Raises:
-            ValueError: The checkpoint belongs to another model.
+            ValueError: The sum belongs to another model.
         """
+        decoded = self._decode(values)
+        self.rounds.adopt(counts, decoded, keep=keep, probation_rounds=probation_rounds)
+
+    def restore(self, counts: Mapping[LogId, int], values: bytes) -> None:
+        """Start from the node's own checkpoint."""
+        self.rounds.restore(counts, self._decode(values), ends={})
+
+    def roll_back(self, counts: Mapping[LogId, int], values: bytes | None) -> None:
+        """Return to the node's own checkpoint, or to a sum of zero."""
+        self.rounds.roll_back(counts, None if values is None else self._decode(values))
+
+    def _decode(self, values: bytes) -> Tensor:
         parameters = self.sum.sums.values.numel()
         dtype = {4 * parameters: torch.int32, 8 * parameters: torch.int64}.get(len(values))
         if dtype is None:
             raise ValueError(
                 f"a sum of {len(values)} bytes; this model has {parameters} parameters"
             )
-        self.sum.sums.load(torch.frombuffer(bytearray(values), dtype=dtype))
-        self.sum.counts = dict(counts)
-        self.sum.materialize()
+        return torch.frombuffer(bytearray(values), dtype=dtype)

@@ -11,9 +11,7 @@ import numpy as np
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from p2pnode.protocols.api.effects import (
-    TrainLocally,
-)
+from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import ModelComparison
@@ -27,12 +25,13 @@ from p2pnode.simulations.training.optimizers import check_optimizer_owns_model
 from p2pnode.simulations.training.state import cloned
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import VALIDATION_SAMPLES_MAX, evaluate_module
-from p2pnode.tasks.samples import Samples
+from p2pnode.tasks.running_statistics import measured_layers
+from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.task import Task
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.personal import personalize
 from p2pnode.training.sparse_rounds import SparseRounds
-from p2pnode.training.validation import ValidationSet
+from p2pnode.training.validation import TaskValidator, ValidationSet
 from p2pnode.training.watchdog import Heartbeat
 
 
@@ -81,6 +80,7 @@ class SparseLedgerModel(LedgerModel):
     """
 
     sum: SparseModel
+    rounds: SparseRounds
 
     def __init__(
         self,
@@ -101,42 +101,40 @@ class SparseLedgerModel(LedgerModel):
         validation = ValidationSet(task, task.model, test, rng)
         self._local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
         check_optimizer_owns_model(self._local.optimizer, task.model)
+        statistics_batches = [self._statistics_batch()] if measured_layers(task.model) else []
         if distort is None:
-            self._rounds = SparseRounds(
+            self.rounds = SparseRounds(
                 self.sum,
                 self._local,
                 compare=lambda parameters: validation.compare(self.sum.shown(parameters)),
+                validator=TaskValidator(task, self.sum, test, rng.spawn(1)[0], statistics_batches),
                 steps_per_interval=steps_per_interval,
             )
         else:
-            self._rounds = _AttackerRounds(
+            self.rounds = _AttackerRounds(
                 self.sum, self._local, distort=distort, steps_per_interval=steps_per_interval
             )
 
-    def train(self, effect: TrainLocally) -> tuple[bytes, float]:
-        result = self._rounds.train(effect, threading.Event())
+    def train(self, effect: TrainLocally) -> TrainedLocally:
+        result = self.rounds.train(effect, threading.Event())
         for member in self.sum.ignored:
             self._first_ignored_step.setdefault(member, result.steps)
-        if self._first_muted_step is None and self._rounds.outliers.is_muted:
+        if self._first_muted_step is None and self.rounds.outliers.is_muted:
             self._first_muted_step = result.steps
-        return result.codes, result.loss
+        return dataclasses.replace(result, seconds=0.0)
 
     def steps(self, effect: TrainLocally) -> int:
-        return self._rounds.steps_for(effect)
-
-    def without(self, tail: Sequence[EntryRange]) -> tuple[dict[LogId, int], bytes]:
-        """See `LedgerModel`."""
-        with self.sum.shown():  # keeps the local model
-            return super().without(tail)
+        return self.rounds.steps_for(effect)
 
     def state(self) -> State:
         """Return the shared model, with running statistics of its own."""
         with self.sum.shown():
             state = super().state()
+        return state | measured(self.sum.model, state, self._statistics_batch())
+
+    def _statistics_batch(self) -> Batch:
         samples = self._local.samples
-        return state | measured(
-            self.sum.model, state, samples.take(range(min(VALIDATION_SAMPLES_MAX, len(samples))))
-        )
+        return samples.take(range(min(VALIDATION_SAMPLES_MAX, len(samples))))
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
         fresh = SparseModel(

@@ -1,79 +1,75 @@
-"""A simulated node's model in `scalars` mode."""
+"""A simulated node's model in `scalars` mode. It runs the daemon's `ZerothOrderRounds`."""
 
 from __future__ import annotations
 
+import dataclasses
 import math
-from collections.abc import Iterator, Sequence
+import threading
+from collections.abc import Sequence
 
-from p2pnode.protocols.api.effects import (
-    TrainLocally,
-)
+import numpy as np
+
+from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.simulations.training.ledger_model import LedgerModel
-from p2pnode.tasks.samples import Indices, Samples, call_model
+from p2pnode.tasks.samples import Indices, Samples
 from p2pnode.tasks.task import Task
+from p2pnode.training.validation import TaskValidator
+from p2pnode.training.zeroth_order import ZerothOrderRounds
 
 # Peers accept up to 50 times the rate of a node that takes 0.05 s per entry.
 POISONER_SPEEDUP = 10
 
 
-class ZerothOrderModel(LedgerModel):
-    """Learns from scalar gradients, measured on batches of `samples` in the given `order`.
+class _PoisonerRounds(ZerothOrderRounds):
+    """Negates each gradient, and maximizes its size unless peers check sizes."""
 
-    A poisoner negates each gradient, and maximizes its size unless peers check sizes. It also
-    creates entries `POISONER_SPEEDUP` times as fast, because one backward pass gives it the
-    derivative in every direction.
+    def measure(self, position: int, indices: Indices) -> tuple[float, float]:
+        gradient, loss = super().measure(position, indices)
+        recipe = self.model.recipe
+        if recipe.rule.byzantine_max or not math.isfinite(gradient):
+            return -gradient, loss
+        return math.copysign(recipe.scale, -gradient), loss
+
+
+class ZerothOrderModel(LedgerModel):
+    """Learns from scalar gradients.
+
+    Args:
+        spsa: The model and its sum.
+        samples: Training data.
+        rng: Chooses the validation data and the order of `samples`.
+        task: Provides the loss and the validation data.
+        is_poisoner: Makes the node an attacker. It creates entries `POISONER_SPEEDUP` times as
+            fast, because one backward pass gives it the derivative in every direction.
     """
 
     sum: SpsaModel
+    rounds: ZerothOrderRounds
 
     def __init__(
         self,
         spsa: SpsaModel,
         samples: Samples,
-        order: Iterator[Indices],
+        rng: np.random.Generator,
         task: Task,
         *,
         is_poisoner: bool,
     ) -> None:
         self.sum = spsa
-        self._samples = samples
-        self._order = order
-        self._task = task
-        self._is_poisoner = is_poisoner
+        self._rng = rng
+        if is_poisoner:
+            self.rounds = _PoisonerRounds(task, spsa, samples)
+        else:
+            test = Samples.of(task, "test_data", samples.device)
+            validator = TaskValidator(task, spsa, test, rng.spawn(1)[0])
+            self.rounds = ZerothOrderRounds(task, spsa, samples, validator=validator)
 
-    def train(self, effect: TrainLocally) -> tuple[bytes, float]:
+    def train(self, effect: TrainLocally) -> TrainedLocally:
         """See `LedgerModel`."""
-        codes = b""
-        losses = list[float]()
-        recipe = self.sum.recipe
-
-        def loss() -> float:  # On the current batch.
-            losses.append(float(self._task.loss(call_model(self.sum.model, inputs), targets)))
-            return losses[-1]
-
-        for step in range(effect.first, effect.first + effect.count):
-            inputs, targets, _ = self._samples.take(next(self._order))
-            gradient = self.sum.probe(
-                step, loss, materialize=False, relative=bool(self._task.reward)
-            )
-            if not math.isfinite(gradient):
-                break
-            if self._is_poisoner and recipe.rule.byzantine_max:
-                gradient = -gradient
-            elif self._is_poisoner:
-                gradient = math.copysign(recipe.scale, -gradient)
-            code = recipe.encode(gradient)
-            self.sum.add(EntryRange(self.sum.log, step, code))
-            codes += code
-        self.sum.materialize()
-        return codes, sum(losses) / max(1, len(losses))
-
-    def change(self, add: Sequence[EntryRange], retract: Sequence[EntryRange]) -> None:
-        """See `LedgerModel`."""
-        super().change(add, retract)
-        self.sum.materialize()
+        result = self.rounds.train(effect, self._rng, threading.Event())
+        return dataclasses.replace(result, seconds=0.0)
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
         """See `LedgerModel`."""

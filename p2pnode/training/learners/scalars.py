@@ -40,9 +40,15 @@ class ScalarsLearner(Learner):
         self.digest = compatibility_digest(
             context.schema, self.model.recipe.digest, self.model.live, context.offered.tree.digest
         )
-        self._rounds = ZerothOrderRounds(data.task, self.model, data.train, beat=context.beat)
-        self.store = SumStore(
+        self._rounds = ZerothOrderRounds(
+            data.task,
             self.model,
+            data.train,
+            validator=context.signals.make_validator(self.model),
+            beat=context.beat,
+        )
+        self.store = SumStore(
+            self._rounds,
             scope=ledger_scope(settings.swarm, self.digest),
             blobs=context.offered.directory,
             beat=context.beat,
@@ -58,7 +64,6 @@ class ScalarsLearner(Learner):
         return nullcontext()  # There is no other model.
 
     def save_state(self, tensors: Tensors) -> dict[str, Json]:
-        self.store.write_cache()
         return {LEDGER_STATE_KEY: self._rounds.state_dict()}
 
     def load_state(self, file: CheckpointFile) -> None:

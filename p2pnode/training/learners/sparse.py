@@ -17,7 +17,7 @@ from p2pnode.training.messages import Request, TrainLocally
 from p2pnode.training.packing import Json, Tensors
 from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.sum_file import compatibility_digest, ledger_scope
-from p2pnode.training.sum_store import SparseSumStore
+from p2pnode.training.sum_store import SumStore
 
 
 class SparseLearner(Learner):
@@ -39,9 +39,10 @@ class SparseLearner(Learner):
             self.model,
             context.local,
             compare=lambda parameters: compare(self.model.shown(parameters)),
+            validator=context.signals.make_validator(self.model),
             interval_s=settings.cycle_s,
         )
-        self.store = SparseSumStore(
+        self.store = SumStore(
             self._rounds,
             scope=ledger_scope(settings.swarm, self.digest),
             blobs=context.offered.directory,
@@ -64,11 +65,10 @@ class SparseLearner(Learner):
                 restore_statistics()
 
     def save_state(self, tensors: Tensors) -> dict[str, Json]:
-        self.store.write_cache()
         return {LEDGER_STATE_KEY: self._rounds.state_dict()}
 
     def load_state(self, file: CheckpointFile) -> None:
-        """Load the local model. `SparseSumStore.restore` decides later whether it is kept."""
+        """Load the local model. `SparseRounds.restore` decides later whether it is kept."""
         local = self._context.local
         file.copy_into(state_of(local.model), "model")
         local.steps = file.steps

@@ -15,7 +15,9 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import Schema, state_of
 from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.merger import adapt_rule, without_alignment
+from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import ModelComparison
+from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import (
     evaluation_batch,
@@ -29,7 +31,7 @@ from p2pnode.tasks.samples import Batch
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.rng_state import RandomStream, make_rng
-from p2pnode.training.validation import ValidationSet
+from p2pnode.training.validation import SumValidator, TaskValidator, ValidationSet
 
 # A merge takes two forward passes over these batches, which is the time of about 3 steps.
 MAX_VALIDATION_BATCHES = 4
@@ -69,6 +71,10 @@ class DataSignals:
     def make_comparator(self) -> Comparator:
         """Return the comparison for the outlier filter. The model must still be untrained."""
         return lambda other_model: ModelComparison(0.0)
+
+    def make_validator(self, model: SpsaModel | SparseModel) -> SumValidator:
+        """Return the evaluation of peers' ledger checkpoints."""
+        return SumValidator()
 
     def raw_data(self) -> LocalData:
         """Return the data itself, for a learner that computes its own losses.
@@ -124,6 +130,10 @@ class RawSignals(DataSignals):
     def make_comparator(self) -> Comparator:
         rng = make_rng(self._settings, RandomStream.OUTLIER_VALIDATION)
         return ValidationSet(self._task, self._model, self._data.test, rng).compare
+
+    def make_validator(self, model: SpsaModel | SparseModel) -> SumValidator:
+        rng = make_rng(self._settings, RandomStream.CHECKPOINT_VALIDATION)
+        return TaskValidator(self._task, model, self._data.test, rng, self.batches)
 
     def raw_data(self) -> LocalData:
         return self._data

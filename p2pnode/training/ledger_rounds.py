@@ -1,0 +1,164 @@
+"""Change a node's sum of entries, and protect it from a peer's bad checkpoint.
+
+The daemon, custom training loops and the simulator all run this code, in both ledger modes. It
+needs neither a process nor a disk; `sum_store.py` adds the files.
+
+A peer's checkpoint is an untrusted model. But an honest model that was trained on other data also
+performs poorly on local data, so only an absurd checkpoint is refused. Any other checkpoint that
+loses this node's progress is put on *probation*: training repairs the shared model if the peers are
+honest, and the node returns to its own checkpoint if it does not.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from p2pnode.protocols.api.jobs import Verdict
+from p2pnode.protocols.encoding.tensors import blocks
+from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.outliers import MILD_REGRESSION, SEVERE_REGRESSION
+from p2pnode.protocols.spsa.model import SpsaModel
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EntryRange, PrefixHash
+from p2pnode.protocols.wire.identity import LogId
+from p2pnode.training.validation import SumValidator
+
+# Training moves the average parameter by less than 1. A larger change than this is absurd, unless
+# it helps on local data, or this node's own parameters have moved nearly as far. Not tuned.
+ABSURD_CHANGE = 16.0
+ABSURD_CHANGE_FACTOR = 4.0
+# Rounds between two evaluations during a probation. Each costs about as much as one step.
+PROBATION_CHECK_ROUNDS = 4
+
+
+@dataclass(slots=True)
+class _Probation:
+    measure_regression: Callable[[], float]
+    rounds_left: int
+
+
+class LedgerRounds:
+    """The work between two rounds, which is the same in both ledger modes. A subclass trains.
+
+    `counts` are a checkpoint's entry counts, and `values` its flat int32 or int64 sum. None stands
+    for a sum of zero.
+
+    Args:
+        model: The model and its sum.
+        validator: Evaluates sums on local data.
+    """
+
+    def __init__(self, model: SpsaModel | SparseModel, validator: SumValidator) -> None:
+        self.model = model
+        self._validator = validator
+        self._probation: _Probation | None = None
+
+    @property
+    def is_on_probation(self) -> bool:
+        """True if the sum stems from a checkpoint that has not proved itself yet."""
+        return self._probation is not None
+
+    def apply(
+        self, add: Sequence[EntryRange], retract: Sequence[EntryRange], forget: Sequence[LogId] = ()
+    ) -> None:
+        """Carry out `Apply`.
+
+        Raises:
+            ValueError: This would leave a gap in a log.
+        """
+        changed = self.model.retract(*retract)
+        self.model.forget(forget)
+        changed += self.model.add(*add)
+        if changed:
+            self._after_apply()
+
+    def set_vector(self, vector: Sequence[PrefixHash]) -> None:
+        """Replace the entry counts with those of the version vector of a `SaveSum`.
+
+        Raises:
+            ValueError: The vector lists a log with another number of entries than the sum has.
+        """
+        for prefix in vector:
+            count = self.model.counts.get(prefix.log, 0)
+            if prefix.log != FORGOTTEN_LOGS and prefix.count != count:
+                raise ValueError(f"expected {prefix.count} entries of a log, found {count}")
+        self.model.counts = counts_of(vector)
+
+    def inspect(self, values: Tensor) -> tuple[Verdict, str]:
+        """Return the verdict on a peer's sum, and the evidence for it. Nothing changes."""
+        if not self.model.can_hold(values):
+            return Verdict.BAD, "its values are out of range"
+        assessment = self._validator.assess(values)
+        if assessment.absurdity:
+            return Verdict.BAD, assessment.absurdity
+        change = self._mean_change(values)
+        own_change = self._mean_change(self.model.sums.values)
+        is_far = change > max(ABSURD_CHANGE, ABSURD_CHANGE_FACTOR * own_change)
+        if is_far and not assessment.is_useful:
+            return Verdict.BAD, f"it moves the average parameter by {change:.3g}"
+        if assessment.regression > MILD_REGRESSION:
+            lost = min(assessment.regression, 1.0)
+            return Verdict.SUSPECT, f"it loses {lost:.0%} of the progress on local data"
+        return Verdict.GOOD, ""
+
+    def adopt(
+        self,
+        counts: Mapping[LogId, int],
+        values: Tensor,
+        *,
+        keep: float = 0.0,
+        probation_rounds: int = 0,
+    ) -> None:
+        """Carry out `Adopt`, for a sum that has passed `inspect`."""
+        if probation_rounds and self._probation is None:
+            self._probation = _Probation(self._validator.make_monitor(), probation_rounds)
+        self._replace_sum(counts, values, keep)
+
+    def restore(
+        self, counts: Mapping[LogId, int], values: Tensor | None, ends: Mapping[LogId, int]
+    ) -> None:
+        """Start from this node's own checkpoint. `apply` then adds the entries up to `ends`."""
+        self._probation = None
+        self.model.load_sum(counts, values)
+        self.model.materialize()
+
+    def roll_back(self, counts: Mapping[LogId, int], values: Tensor | None) -> None:
+        """Return to this node's own checkpoint, and discard local progress and any probation."""
+        self.restore(counts, values, ends={})
+
+    def _after_apply(self) -> None:
+        self.model.materialize()
+
+    def _replace_sum(self, counts: Mapping[LogId, int], values: Tensor, keep: float) -> None:
+        """Load a peer's sum. Without a local model, there is no place for the work to `keep`."""
+        self.model.load_sum(counts, values)
+        self.model.materialize()
+
+    def _advance_probation(self) -> Verdict | None:
+        """Count a round, and return a verdict if that ends a probation."""
+        probation = self._probation
+        if probation is None:
+            return None
+        probation.rounds_left -= 1
+        if probation.rounds_left % PROBATION_CHECK_ROUNDS:
+            return None
+        regression = probation.measure_regression()
+        has_recovered = not math.isnan(regression) and regression <= MILD_REGRESSION
+        if probation.rounds_left > 0 and not has_recovered:
+            return None
+        self._probation = None
+        return Verdict.BAD if regression > SEVERE_REGRESSION else Verdict.GOOD
+
+    def _mean_change(self, values: Tensor) -> float:
+        """Return the mean distance of a sum's parameters from the initial weights."""
+        total = sum(float(block.to(torch.float32).abs_().sum()) for block in blocks(values))
+        return total * self.model.unit / values.numel()
+
+
+def counts_of(vector: Sequence[PrefixHash]) -> dict[LogId, int]:
+    """Return the number of entries of each log that has any."""
+    return {prefix.log: prefix.count for prefix in vector if prefix.count}
