@@ -12,6 +12,7 @@ from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
 from p2pnode.protocols.ledger.messages import Equivocation
 from p2pnode.protocols.ledger.participants import Participants
 from p2pnode.protocols.ledger.peer_state import PeerLedgerState
+from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.ledger.sum_jobs import SumJobs
 from p2pnode.protocols.wire.entries import EquivocationProof, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId, author_of
@@ -39,14 +40,14 @@ class ChangeDispatcher:
         broadcast: Broadcast,
         participants: Participants,
         peer_states: Mapping[PeerId, PeerLedgerState],
-        entry_bytes: int,
+        settings: LedgerSettings,
     ) -> None:
         self._ledger = ledger
         self._jobs = jobs
         self._broadcast = broadcast
         self._participants = participants
         self._peer_states = peer_states
-        self._entry_bytes = entry_bytes
+        self._settings = settings
         self._unsaved_batches: list[SignedBatch] = []
         self._unsaved_proofs: list[EquivocationProof] = []
         self.link_entries = 0
@@ -59,8 +60,10 @@ class ChangeDispatcher:
         for batch in change.batches:
             self._unsaved_batches.append(batch)
             self._broadcast.push_to_peers(batch, source)
-            self._participants.on_entries(author_of(batch.log), turn.now)
-        self._count_entries(sum(len(entries.codes) for entries in change.add) // self._entry_bytes)
+            self._jobs.on_new_entries(batch.log)
+            self.link_entries += batch.count * len(self._peer_states)
+            if self._settings.ends_update(batch.end):
+                self._participants.on_update(author_of(batch.log), turn.now)
 
         if change.proof is not None:
             self._unsaved_proofs.append(change.proof)
@@ -70,13 +73,10 @@ class ChangeDispatcher:
                 turn.faults.append((author, fault))
             self._broadcast.broadcast_proof(Equivocation(change.proof), source, turn)
 
-    def dispatch_own(self, batches: tuple[SignedBatch, ...], turn: Turn) -> None:
-        """Act on batches that this node has just signed."""
-        self.dispatch(LedgerChange(batches=batches), turn)
-        self._count_entries(sum(batch.count for batch in batches))
-
-    def save(self, turn: Turn) -> None:
-        """Ask the driver to store all new batches and proofs."""
+    def save(self, turn: Turn, *, with_batches: bool) -> None:
+        """Ask the driver to store all new proofs, and the new batches unless they are skipped."""
+        if not with_batches:
+            self._unsaved_batches = []
         if self._unsaved_batches or self._unsaved_proofs:
             turn.add(AppendLedger(tuple(self._unsaved_batches), tuple(self._unsaved_proofs)))
             self._unsaved_batches = []
@@ -85,6 +85,3 @@ class ChangeDispatcher:
     def is_repeat_offender(self, author: PeerId) -> bool:
         """Return True if an author has forked too many logs for it to be an accident."""
         return self._ledger.count_forks(author) >= MAX_FORKS
-
-    def _count_entries(self, count: int) -> None:
-        self.link_entries += count * len(self._peer_states)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
+from p2pnode.protocols.ledger.author_log import memory_bytes
 from p2pnode.protocols.wire.entries import SignedBatch
 from p2pnode.protocols.wire.identity import LogId
-
-OVERHEAD_BYTES = 256  # Approximate memory per queued batch, excluding its payload.
 
 
 class EarlyBatches:
@@ -29,7 +28,7 @@ class EarlyBatches:
         """Queue a batch whose signature has been verified."""
         self._batches[batch.log, batch.first] = batch
         self._firsts.setdefault(batch.log, set()).add(batch.first)
-        self.memory_bytes += OVERHEAD_BYTES + len(batch.payload)
+        self.memory_bytes += memory_bytes(batch)
         while self.memory_bytes > self._bytes_max:
             self.pop(*next(iter(self._batches)))
 
@@ -41,7 +40,7 @@ class EarlyBatches:
         """Remove and return the batch that begins at step `first`; None if there is none."""
         batch = self._batches.pop((log, first), None)
         if batch is not None:
-            self.memory_bytes -= OVERHEAD_BYTES + len(batch.payload)
+            self.memory_bytes -= memory_bytes(batch)
             self._firsts[log].discard(first)
             if not self._firsts[log]:
                 del self._firsts[log]

@@ -1,53 +1,120 @@
 """Sign and verify batches, and check proofs of equivocation. None of this needs a ledger.
 
-A proof consists of two batches of one log that differ at a step. Only the author's own signatures
-can produce one; any other input raises a `RemoteError` against the peer that sent it.
+An update costs one signature, however large it is. Its batches are the leaves of a Merkle tree,
+whose root is signed. Each batch carries its path to the root, so that it can be verified, applied
+and forwarded before the rest arrives. A leaf includes its position in the log, so the two children
+of a node are hashed in sorted order, and a path needs no directions.
 
-Source: Haeberlen et al. 2007 (PeerReview), section 4.
+An honest author signs each step once. A proof of equivocation therefore consists of two different
+batches of one log that share a step. Only the author's own signatures can produce one; any other
+input raises a `RemoteError` against the peer that sent it.
+
+Sources: Wong and Lam 1999 (tree chaining); Haeberlen et al. 2007 (PeerReview), section 4.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
+from hashlib import sha256
+
 from p2pnode.protocols.errors import RemoteError, Violation
-from p2pnode.protocols.ledger.author_log import STEPS_MAX, first_difference
-from p2pnode.protocols.wire.entries import EntryCode, EquivocationProof, SignedBatch
+from p2pnode.protocols.ledger.author_log import STEPS_MAX
+from p2pnode.protocols.ledger.log_table import is_valid_log
+from p2pnode.protocols.wire.entries import (
+    PATH_HASH_BYTES,
+    EntryCode,
+    EquivocationProof,
+    SignedBatch,
+)
 from p2pnode.protocols.wire.fields import malformed
-from p2pnode.protocols.wire.identity import Identity, LogId, Verify, author_of, is_past, log_id
-from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.identity import Identity, Verify, author_of, log_id
+from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 
-BATCH_CONTEXT = b"p2pnode/1 run\x00"
+BATCH_CONTEXT = b"p2pnode/1 update\x00"
+VERIFIED_MAX = 256  # Remembered signatures, of updates whose batches may still be arriving.
 
 
-def _body(log: LogId, first: int, count: int, payload: bytes) -> bytes:
-    return log + first.to_bytes(8, "big") + count.to_bytes(4, "big") + payload
+def _leaf(batch: SignedBatch) -> bytes:
+    position = batch.first.to_bytes(8, "big") + batch.count.to_bytes(4, "big")
+    return sha256(b"\x00" + position + batch.payload).digest()
+
+
+def _parent(left: bytes, right: bytes) -> bytes:
+    return sha256(b"\x01" + min(left, right) + max(left, right)).digest()
+
+
+def _root(batch: SignedBatch) -> bytes:
+    node = _leaf(batch)
+    for offset in range(0, len(batch.path), PATH_HASH_BYTES):
+        node = _parent(node, batch.path[offset : offset + PATH_HASH_BYTES])
+    return node
+
+
+def _tree(leaves: Sequence[bytes]) -> tuple[bytes, list[bytes]]:
+    """Return the root of a tree, and the path of each leaf."""
+    if len(leaves) == 1:
+        return leaves[0], [b""]
+    middle = len(leaves) // 2
+    left, left_paths = _tree(leaves[:middle])
+    right, right_paths = _tree(leaves[middle:])
+    paths = [path + right for path in left_paths] + [path + left for path in right_paths]
+    return _parent(left, right), paths
+
+
+def sign_update(
+    identity: Identity, scope: bytes, batches: Sequence[SignedBatch]
+) -> tuple[SignedBatch, ...]:
+    """Return one or more batches of one of this node's logs, with their paths and one signature.
+
+    Args:
+        identity: The author.
+        scope: Digests of swarm and schema (32 bytes). They are signed but not sent.
+        batches: The batches. Their signatures and paths are ignored.
+    """
+    root, paths = _tree([_leaf(batch) for batch in batches])
+    signature = identity.sign(BATCH_CONTEXT + scope, batches[0].log + root)
+    return tuple(
+        replace(batch, signature=signature, path=path)
+        for batch, path in zip(batches, paths, strict=True)
+    )
 
 
 def sign_batch(
     identity: Identity, scope: bytes, first: int, count: int, payload: bytes, start: int = 0
 ) -> SignedBatch:
-    """Sign consecutive entries of one of this node's logs.
-
-    Args:
-        identity: The author.
-        scope: Digests of swarm and schema (32 bytes). They are signed but not sent.
-        first: The step of the first entry.
-        count: The number of entries.
-        payload: The entries, as packed by the swarm's code.
-        start: The number of the node's start that began the log.
-    """
-    log = log_id(identity.peer, start)
-    signature = identity.sign(BATCH_CONTEXT + scope, _body(log, first, count, payload))
-    return SignedBatch(log, first, count, payload, signature)
+    """Sign an update of a single batch, in the log that the node began at its start `start`."""
+    unsigned = SignedBatch(log_id(identity.peer, start), first, count, payload, b"")
+    return sign_update(identity, scope, [unsigned])[0]
 
 
-def check_batch(batch: SignedBatch, scope: bytes, verify: Verify) -> None:
-    """Raise `RemoteError` unless the log's author signed this batch for `scope`."""
-    body = _body(batch.log, batch.first, batch.count, batch.payload)
-    if not verify(author_of(batch.log), BATCH_CONTEXT + scope, body, batch.signature):
-        raise RemoteError(
-            "batch with a wrong signature", PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE
-        )
+class BatchVerifier:
+    """Checks batches against the signatures for `scope`, with one call of `verify` per update."""
+
+    def __init__(self, scope: bytes, verify: Verify) -> None:
+        self._context = BATCH_CONTEXT + scope
+        self._verify = verify
+        self._verified: dict[tuple[bytes, bytes], None] = {}
+
+    def is_signed(self, batch: SignedBatch) -> bool:
+        """Return True if the log's author has signed this batch."""
+        body = batch.log + _root(batch)
+        key = (body, batch.signature)
+        if key in self._verified:
+            return True
+        if not self._verify(author_of(batch.log), self._context, body, batch.signature):
+            return False
+        if batch.path:
+            remember(self._verified, key, None, VERIFIED_MAX)
+        return True
+
+    def check(self, batch: SignedBatch) -> None:
+        """Raise `RemoteError` unless the log's author has signed this batch."""
+        if not self.is_signed(batch):
+            raise RemoteError(
+                "batch with a wrong signature", PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE
+            )
 
 
 def unpack_batch(batch: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
@@ -57,13 +124,10 @@ def unpack_batch(batch: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
         RemoteError: The batch is malformed. All nodes reject the same batches, so no honest peer
             would have forwarded it.
     """
-    if (
-        not 1 <= batch.count <= limits.batch_entries_max
-        or not 0 <= batch.first <= STEPS_MAX - batch.count
-    ):
+    if not 1 <= batch.count <= limits.batch_entries_max or batch.first < 0 or batch.end > STEPS_MAX:
         raise malformed(f"batch of {batch.count} entries from step {batch.first} on")
-    if is_past(batch.log):
-        raise malformed("batch of several logs")
+    if not is_valid_log(batch.log):
+        raise malformed("batch of a log with an impossible id")
     try:
         return code.unpack(batch.payload, batch.count)
     except ValueError as error:
@@ -71,27 +135,17 @@ def unpack_batch(batch: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
 
 
 def disputed_step(proof: EquivocationProof, code: EntryCode, limits: Limits) -> int:
-    """Return the first step at which a proof's batches differ. Signatures are not checked.
+    """Return the first step of a proof's batches. Signatures are not checked.
 
     Raises:
         RemoteError: The batches are malformed, or don't contradict each other.
     """
-    start = max(proof.first.first, proof.second.first)
-    end = min(proof.first.first + proof.first.count, proof.second.first + proof.second.count)
-    width = code.entry_bytes
-
-    def overlap(batch: SignedBatch) -> bytes:
-        codes = unpack_batch(batch, code, limits)
-        return codes[(start - batch.first) * width : (end - batch.first) * width]
-
-    left = overlap(proof.first)
-    right = overlap(proof.second)
-    if proof.first.log == proof.second.log and start < end:
-        step = first_difference(left, right, start, width)
-        if step is not None:
-            return step
-    raise RemoteError(
-        "proof of two batches that don't contradict each other",
-        PENALTY_SIGNATURE,
-        code=Violation.MALFORMED,
-    )
+    unpack_batch(proof.first, code, limits)
+    unpack_batch(proof.second, code, limits)
+    if not proof.first.contradicts(proof.second):
+        raise RemoteError(
+            "proof of two batches that don't contradict each other",
+            PENALTY_SIGNATURE,
+            code=Violation.MALFORMED,
+        )
+    return min(proof.first.first, proof.second.first)

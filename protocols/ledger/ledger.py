@@ -1,76 +1,54 @@
-"""The replicated ledger: a grow-only set of signed entries that converges on all honest nodes.
+"""The replicated ledger: signed entries in append-only logs, and proofs of equivocation.
 
-A `Ledger` holds every log and every proof of equivocation. It never sends, waits or applies
-entries; its methods return a `LedgerChange` for the caller to act on. Invalid input from a peer
-raises `RemoteError`. The caller decides whether to trust a checkpoint.
-
-These invariants hold however the input is ordered, split, repeated or overlapped:
+A `Ledger` never sends, waits or applies entries; its methods return a `LedgerChange` for the caller
+to act on. Invalid input from a peer raises `RemoteError`. These invariants hold however the input
+is ordered or repeated:
 
 * A log has no gaps. All nodes reject the same malformed payloads, so a log with an invalid entry
   simply ends there.
 * Two ledgers with the same `digest` have the same entries.
-* Applying each `LedgerChange`, retractions first, keeps a sum equal to `ranges_after({})`.
 
-**Forks.** Two signed batches of one log that differ at a step are a proof of equivocation. A proof
-needs no trust, so it is accepted from any peer. If f is the earliest disputed step, the number of
-entries of that log that count is::
-
-    max(f - f % log_block, base)
-
-The first term only falls, and it falls by whole blocks, so that an author cannot force a million
-single-entry rollbacks. The second only rises. Neither depends on the order of arrival. `base` is
-the position of this node's checkpoint, in which entries can no longer be separated. A peer's claim
-never moves it: otherwise an attacker could fix each half of a swarm on a different branch. Two
-nodes that know the same proofs can therefore tell from their version vectors which of them lacks
-batches, a checkpoint, or an earlier proof (see `log_comparison`).
-
-This requires that checkpoints never cross: of any two, one must have at least as many entries of
-every log as the other. `compaction` ensures this by requiring a majority.
+**Forks and bans** void the end of a log. A proof of equivocation needs no trust, so it is accepted
+from any peer. It voids whole blocks of `log_block` steps, so that an author cannot force a million
+small rollbacks. Compacted entries cannot be voided. If that leaves two nodes with different
+entries, their histories conflict (see `history`), and one adopts the other's checkpoint.
 
 **The local log.** Each start of a node begins a new log, so a restored backup cannot contradict
-anything. New entries are in the sum at once, but are not sent until `sign` has signed them. If a
-running process is rolled back, as a virtual machine can be, a peer may know later or different
-entries of its log. The node then abandons that log and begins another.
+anything. New entries are in the sum at once, but are not sent until `sign` has signed them. The
+node also begins a new log if it gives up entries for a checkpoint, or if a peer knows later or
+different entries of its log, as happens when a virtual machine is rolled back.
 
-Sources: Tarr et al. 2019 (Secure Scuttlebutt); Haeberlen et al. 2007 (PeerReview); Baquero et al.
-2014 (causal stability).
+Sources: Tarr et al. 2019 (Secure Scuttlebutt); Haeberlen et al. 2007 (PeerReview).
 """
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256
 
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.ledger.author_log import (
-    BATCH_BYTES,
-    HEAD_BYTES,
-    LOG_BYTES,
-    STEPS_MAX,
-    AuthorLog,
-    SignedRange,
-)
+from p2pnode.protocols.ledger.author_log import STEPS_MAX, memory_bytes, total_size
 from p2pnode.protocols.ledger.byzantine_bound import ByzantineBound, SizedCode
 from p2pnode.protocols.ledger.early_batches import EarlyBatches
 from p2pnode.protocols.ledger.equivocation import (
-    check_batch,
+    BatchVerifier,
     disputed_step,
-    sign_batch,
+    sign_update,
     unpack_batch,
 )
-from p2pnode.protocols.ledger.joined_logs import LOGS_KEPT
-from p2pnode.protocols.ledger.log_comparison import LogComparison, LogRelation, compare
-from p2pnode.protocols.ledger.log_table import DIGEST_BYTES, LogTable
+from p2pnode.protocols.ledger.log_table import AUTHOR_BYTES, DIGEST_BYTES, LogTable
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.entries import (
-    AuthorSummary,
+    FORGOTTEN_LOGS,
     EntryCode,
     EntryRange,
     EquivocationProof,
     PrefixHash,
+    SavedLedger,
     SignedBatch,
 )
 from p2pnode.protocols.wire.identity import (
@@ -80,7 +58,6 @@ from p2pnode.protocols.wire.identity import (
     PeerId,
     Verify,
     author_of,
-    is_past,
     log_id,
     start_of,
     verify,
@@ -88,11 +65,13 @@ from p2pnode.protocols.wire.identity import (
 from p2pnode.protocols.wire.limits import Limits
 
 OPEN_ROSTER = Roster()
+EMPTY_LEDGER = SavedLedger()
 
-
-# Per author between two compactions, so that a crash-looping node cannot fill the table. Not tuned.
-LOGS_MAX = 512
 OWN_MEMORY_SHARE = 1 / 16  # Reserved for this node's entries, which are never refused. Not tuned.
+PROOFS_PER_AUTHOR_MAX = 8  # So that one author cannot fill the table of proofs.
+# Rate limit on each author's new logs. It allows for a node that crashes every 5 s. Not tuned.
+NEW_LOGS_PER_S_MAX = 0.2
+NEW_LOGS_BURST_MAX = 512.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,35 +79,34 @@ class LedgerChange:
     """The effect of an operation on the ledger.
 
     Attributes:
-        add: Entries to add to the sum.
+        batches: New batches, to be applied, stored and forwarded.
         retract: Entries to remove from the sum first.
         proof: A new or earlier proof of equivocation, to be stored and forwarded.
-        batches: New batches, to be stored and forwarded.
     """
 
-    add: tuple[EntryRange, ...] = ()
+    batches: tuple[SignedBatch, ...] = ()
     retract: tuple[EntryRange, ...] = ()
     proof: EquivocationProof | None = None
-    batches: tuple[SignedBatch, ...] = ()
 
 
 NO_CHANGE = LedgerChange()
 
 
 class Ledger(LogTable):
-    """The logs of all authors. Each batch costs at most one signature check, and a proof two.
+    """The logs of all authors.
 
     Args:
         author: This node.
         scope: Digests of swarm and schema, to which signatures are bound.
         code: The encoding of entries.
         limits: The node's limits.
-        prefixes: The version vector of the saved checkpoint.
-        batches: Saved batches. Corrupted batches are skipped, and later fetched from peers.
-        proofs: Saved proofs of equivocation.
+        saved: The ledger from disk. Corrupted batches are skipped, and later fetched from peers.
         verify: Checks a signature.
         start: The number of this start of the node, which identifies its new log.
         members: The authors whose entries count.
+
+    Attributes:
+        own_log: The log to which this node appends.
 
     Raises:
         ValueError: The saved ledger contradicts itself or the code.
@@ -141,63 +119,62 @@ class Ledger(LogTable):
         code: EntryCode,
         limits: Limits,
         *,
-        prefixes: Iterable[PrefixHash] = (),
-        batches: Iterable[SignedBatch] = (),
-        proofs: Iterable[EquivocationProof] = (),
+        saved: SavedLedger = EMPTY_LEDGER,
         verify: Verify = verify,
         start: int = 0,
         members: Roster = OPEN_ROSTER,
     ) -> None:
-        super().__init__(scope, code, limits, log_id(author, start))
+        super().__init__(scope, limits)
+        self.own_log = log_id(author, start)
         self._me = author
-        self._verify = verify
+        self._code = code
+        self._verifier = BatchVerifier(scope, verify)
         self._members = members
+        self._member_tags: dict[bytes, PeerId] = {}
+        self._unpublished = b""
         self._bound: ByzantineBound | None = None
         if isinstance(code, SizedCode) and code.byzantine_max:
             self._bound = ByzantineBound(code)
-        self._admitted: dict[LogId, int] = {}
-        self._admitted_at = -1  # The value of `changes` for which `_admitted` is valid.
+        self._bound_at = -1  # The value of `changes` when the bound was last updated.
         self._proofs: dict[LogId, EquivocationProof] = {}
         self._disputed: dict[LogId, int] = {}  # The first step of each forked log's void blocks.
-        self._buckets = TokenBuckets[PeerId](
+        self._entry_buckets = TokenBuckets[PeerId](
             limits.entries_per_s_max, limits.entries_burst_max, limits.ledger_logs_max
+        )
+        self._log_buckets = TokenBuckets[PeerId](
+            NEW_LOGS_PER_S_MAX, NEW_LOGS_BURST_MAX, limits.ledger_logs_max
         )
         self._early = EarlyBatches(limits.early_bytes_max)
 
-        self.adopt(prefixes)
         try:
-            self._restore(batches, proofs)
+            self._restore(saved)
         except RemoteError as error:
             raise ValueError(f"the saved ledger doesn't fit this swarm: {error.reason}") from error
         self.apply_membership()
 
-    def _restore(self, batches: Iterable[SignedBatch], proofs: Iterable[EquivocationProof]) -> None:
-        for proof in proofs:
-            if self._is_signed(proof.first) and self._is_signed(proof.second):
-                self._void_fork(disputed_step(proof, self._code, self._limits), proof)
-        intact = filter(self._is_signed, batches)
-        for batch in sorted(intact, key=lambda batch: (batch.log, batch.first, -batch.count)):
-            codes = unpack_batch(batch, self._code, self._limits)
-            if self.is_retired(batch.log):
-                continue
-            log = self.get_or_create(batch.log)
-            step = log.difference(batch.first, codes)
-            if step is not None:
-                self._void_fork(step, self._make_proof(log, step, batch))
-            elif batch.first <= log.end < batch.first + batch.count and log.count < log.limit:
-                self._extend(batch, codes)
+    def _restore(self, saved: SavedLedger) -> None:
+        if not self.can_hold(saved.vector):
+            raise ValueError("the saved checkpoint has a malformed version vector")
+        is_signed = self._verifier.is_signed
+        for proof in saved.proofs:
+            if is_signed(proof.first) and is_signed(proof.second):
+                self._void_fork(proof)
+        batches = sorted(filter(is_signed, saved.batches), key=lambda batch: batch.first)
+
+        # Batches below the checkpoint are only kept for peers. They may not reach up to it.
+        for base in saved.bases:
+            self._reset(base.log, base)
+        self._restore_batches(batches)
+        self.adopt(saved.vector)
+        self._restore_batches(batches)
+
+    def _restore_batches(self, batches: Iterable[SignedBatch]) -> None:
+        for batch in batches:
+            is_next = batch.first == self.count(batch.log)
+            if is_next and batch.end <= self.void_from(batch.log) and self._has_room(batch):
+                self._store(batch, unpack_batch(batch, self._code, self._limits))
 
     # Contents
-
-    @property
-    def logs(self) -> tuple[LogId, ...]:
-        """The ids of all logs, sorted."""
-        return tuple(sorted(self))
-
-    @property
-    def authors(self) -> set[PeerId]:
-        """The authors of all logs."""
-        return set(map(author_of, self))
 
     @property
     def forked_logs(self) -> tuple[LogId, ...]:
@@ -215,129 +192,123 @@ class Ledger(LogTable):
 
     @property
     def proofs_digest(self) -> bytes:
-        """A 16-byte hash of the disputed steps.
-
-        Nodes with the same hash need not exchange proofs.
-        """
+        """A 16-byte hash of the disputed steps. Nodes with the same hash have the same proofs."""
         parts = (log + self._disputed[log].to_bytes(8, "big") for log in self.forked_logs)
         return sha256(b"".join(parts)).digest()[:DIGEST_BYTES]
 
     @property
+    def unpublished(self) -> int:
+        """Number of this node's entries that are in the sum but not signed yet."""
+        return len(self._unpublished) // self._code.entry_bytes
+
+    @property
     def next_step(self) -> int:
         """The step of this node's next entry."""
-        return self[self.own_log].total if self.own_log in self else 0
+        return self.count(self.own_log) + self.unpublished
 
     @property
     def own_entries(self) -> int:
         """Number of this node's entries from all its starts, including unpublished entries."""
-        return sum(self[log].summed_count for log in self.author_logs(self._me))
+        return sum(self.author_counts(self._me).values()) + self.unpublished
 
-    @property
-    def has_too_many_logs(self) -> bool:
-        """True if peers would refuse this node's log, because it has restarted too often."""
-        return sum(log != self.own_log for log in self.author_logs(self._me)) >= LOGS_MAX
+    def resolve(self, tag: bytes) -> LogId | None:
+        """Return the id of the log with this tag, if it has entries or its author is known."""
+        if (log := self.find(tag)) is not None:
+            return log.id
+        author = self._member_tags.get(tag[:AUTHOR_BYTES])
+        return None if author is None else log_id(author, int.from_bytes(tag[AUTHOR_BYTES:], "big"))
 
-    @property
-    def unpublished(self) -> int:
-        """Number of this node's entries that are in the sum but not signed yet."""
-        log = self.get(self.own_log)
-        return 0 if log is None else log.total - log.end
+    def void_from(self, name: LogId) -> int:
+        """Return the step from which a fork or a ban voids a log, or else `STEPS_MAX`."""
+        ban_step = None if author_of(name) == self._me else self._members.end_of(name)
+        return min(self._disputed.get(name, STEPS_MAX), STEPS_MAX if ban_step is None else ban_step)
 
-    def counts(self) -> dict[LogId, int]:
-        """Return the number of valid, signed entries of each log that has any."""
-        return {name: log.count for name, log in self.items() if log.count}
+    def wants(self, tag: bytes) -> bool:
+        """Return True if the next entry of the log with this tag would be stored."""
+        name = self.resolve(tag)
+        if name is None:
+            return self._members.is_open
+        return self.count(name) < self.void_from(name) and self._may_wait(name)
 
-    def signed_count(self, log: LogId) -> int:
-        """Return the number of valid, signed entries of one log."""
-        row = self.row(log)
-        return 0 if row is None else row.count
-
-    def admitted_counts(self) -> dict[LogId, int]:
-        """Return `counts` without the entries that the Byzantine bound holds back. Read-only."""
-        if self._bound is None:
-            return self.counts()
-        if self._admitted_at != self.changes:
-            counts = self._bound.counts(self)
-            self._admitted = {log: count for log, count in counts.items() if count}
-            self._admitted_at = self.changes
-        return self._admitted
-
-    def summed_counts(self) -> dict[LogId, int]:
-        """Return `admitted_counts` plus this node's unpublished entries: the contents of the
-        sum.
-        """
-        counts = self.admitted_counts().copy()
-        own = self.get(self.own_log)
-        if own is not None and own.summed_count > own.count == counts.get(self.own_log, 0):
-            counts[self.own_log] = own.summed_count
-        return counts
-
-    def accepts(self, log: LogId, first: int) -> bool:
-        """Return True if a log's entry at step `first` may be stored, provided it leaves no gap."""
-        if is_past(log) or self.is_retired(log):
-            return False
-        if self._bound is None or log == self.own_log:
-            return True
-        return self._bound.accepts(first, self.admitted_counts().get(log, 0))
-
-    def next_early_step(self, log: LogId) -> int | None:
+    def next_early_step(self, name: LogId) -> int | None:
         """Return the first step after a gap for which a batch is queued, if there is one."""
-        return self._early.next_step(log, self.get_or_empty(log).end)
+        return self._early.next_step(name, self.count(name))
+
+    def batches_from(
+        self, name: LogId, first: int, bytes_max: int, last: int = STEPS_MAX
+    ) -> tuple[SignedBatch, ...]:
+        """Return consecutive batches of a log.
+
+        Args:
+            name: The log.
+            first: The first step to cover. Compacted steps are skipped.
+            bytes_max: Approximate limit on the total size. The first batch may exceed it.
+            last: All batches start before this step.
+        """
+        log = self.live.get(name)
+        if log is None:
+            return ()
+        batches: list[SignedBatch] = []
+        for index in range(log.index_after(first), len(log.stored)):
+            batch = log.stored[index].batch
+            bytes_max -= len(batch.payload) + len(batch.signature) + len(batch.path)
+            if batch.first >= last or (batches and bytes_max < 0):
+                break
+            batches.append(batch)
+        return tuple(batches)
+
+    def decode(self, batches: Sequence[SignedBatch]) -> tuple[EntryRange, ...]:
+        """Return the entries of consecutive batches as one range, or none if there is no batch."""
+        if not batches:
+            return ()
+        codes = b"".join(self._code.unpack(batch.payload, batch.count) for batch in batches)
+        return (EntryRange(batches[0].log, batches[0].first, codes),)
+
+    def ranges_after(self, counts: Mapping[LogId, int]) -> tuple[EntryRange, ...]:
+        """Return the uncompacted entries that belong in the sum, above `counts` (default 0)."""
+        ranges: list[EntryRange] = []
+        for name in sorted(self.live):
+            first = counts.get(name, 0)
+            batches = self.batches_from(name, first, self.memory_bytes, self.admitted(name))
+            ranges += self.decode(batches)
+        return (*ranges, *self._unpublished_range())
+
+    # The Byzantine bound
+
+    def _current_bound(self) -> ByzantineBound | None:
+        if self._bound is not None and self._bound_at != self.changes:
+            self._bound.update(self.logs.values(), self._proofs)
+            self._bound_at = self.changes
+        return self._bound
+
+    def admitted(self, name: LogId) -> int:
+        """Return the number of a log's entries that the Byzantine bound does not hold back."""
+        bound = self._current_bound()
+        if bound is None or name not in self.live:
+            return self.count(name)
+        return bound.admitted(self.live[name])
+
+    @property
+    def waiting(self) -> int:
+        """Number of entries that the Byzantine bound holds back."""
+        return sum(log.count - self.admitted(name) for name, log in self.live.items())
+
+    def _may_wait(self, name: LogId) -> bool:
+        """Return True if the log has room for more entries that the bound holds back."""
+        if self._bound is None:
+            return True
+        return self.count(name) - self.admitted(name) < self._bound.waiting_max
 
     def allowance(self) -> tuple[int, int]:
         """Return how many more entries this node may add, and their maximum total size (0: any)."""
-        if self._bound is None:
+        bound = self._current_bound()
+        if bound is None:
             return STEPS_MAX, 0
-        is_waiting = self.summed_counts().get(self.own_log, 0) < self.next_step
-        count, size_max = self._bound.allowance(self.get_or_empty(self.own_log))
-        if is_waiting:
-            return 0, size_max
-        return count, size_max
-
-    def rows(self) -> tuple[AuthorSummary, ...]:
-        """Return the version vector: one row per log that has entries, sorted by tag."""
-        rows = [self._row(log) for log in self.values() if log.count]
-        return tuple(sorted(rows, key=lambda row: row.tag))
-
-    def row(self, name: LogId) -> AuthorSummary | None:
-        """Return one row of the version vector, or None if the log has no entries."""
-        log = self.get(name)
-        return self._row(log) if log is not None and log.count else None
-
-    def find_log(self, tag: bytes) -> LogId | None:
-        """Return the log with this tag, if it is in the table or has been joined."""
-        log = self.resolve_tag(tag)
-        if log is not None and (log in self or is_past(log) or self.is_retired(log)):
-            return log
-        return None
-
-    # Members
-
-    def _ban_step(self, log: LogId) -> int | None:
-        return None if author_of(log) == self._me else self._members.end_of(log)
-
-    def author_counts(self, author: PeerId) -> dict[LogId, int]:
-        """Return the number of valid, signed entries in each of an author's logs."""
-        return {log: self[log].count for log in self.author_logs(author)}
-
-    def apply_membership(self) -> LedgerChange:
-        """Roll back entries of banned authors. If a ban was lifted, peers send them again."""
-        for member in (*self._members.members, *self._members.banned):
-            self.register_author(member)
-        retracted: list[EntryRange] = []
-        for name in self.logs:
-            ban_step = self._ban_step(name)
-            if self[name].banned_from == ban_step:
-                continue
-            with self.modify(name) as log:
-                old_count = log.summed_count
-                codes = log.codes(max(log.base, log.start), old_count)
-                log.set_ban(ban_step)
-                removed = old_count - log.summed_count
-                if removed > 0:
-                    tail = codes[-removed * self._code.entry_bytes :]
-                    retracted.append(EntryRange(name, log.summed_count, tail))
-        return LedgerChange(retract=tuple(retracted))
+        log = self.logs.get(self.own_log)
+        size = 0 if log is None else total_size(log.chain)
+        if self._unpublished:
+            size += sum(self._code.sizes(self._unpublished))
+        return bound.allowance(count=self.next_step, size=size)
 
     # Input from peers
 
@@ -351,42 +322,50 @@ class Ledger(LogTable):
             RemoteError: No honest node would forward this batch.
         """
         change = self._add_batch(batch, now)
-        latest = change
-        while latest.batches:
-            queued = self._early.pop(batch.log, self.get_or_empty(batch.log).end)
-            if queued is None:
-                break
-            latest = self._add_batch(queued, now)
-            change = replace(
-                change, add=change.add + latest.add, batches=change.batches + latest.batches
-            )
-        return change
+        added = list(change.batches)
+        while added and (queued := self._early.pop(batch.log, self.count(batch.log))):
+            added += self._add_batch(queued, now).batches
+        return replace(change, batches=tuple(added))
 
     def _add_batch(self, batch: SignedBatch, now: float) -> LedgerChange:
+        count = self.count(batch.log)
+        if batch.first < count:
+            known = self.logs[batch.log].contradiction(batch)
+            return NO_CHANGE if known is None else self.add_proof(EquivocationProof(known, batch))
+
         codes = unpack_batch(batch, self._code, self._limits)
-        if self.is_retired(batch.log):
+        if batch.end > self.void_from(batch.log):
             return NO_CHANGE
-        log = self.get_or_empty(batch.log)
-        if batch.first > log.end:
-            if log.void_from is None and not self._early.has(batch):
-                check_batch(batch, self._scope, self._verify)
+        if batch.first > count:
+            if not self._early.has(batch):
+                self._verifier.check(batch)
                 self._early.keep(batch)
             return NO_CHANGE
-
-        step = log.difference(batch.first, codes)
-        if step is not None:
-            if self._is_disputed(batch.log, step):
-                return NO_CHANGE
-            check_batch(batch, self._scope, self._verify)
-            return self._void_fork(step, self._make_proof(log, step, batch))
-
-        new_entries = batch.first + batch.count - log.end
-        if new_entries <= 0 or log.count == log.limit:
+        self._verifier.check(batch)
+        if not self._reserve(batch, now):
             return NO_CHANGE
-        check_batch(batch, self._scope, self._verify)
-        if self.accepts(batch.log, batch.first) and self._reserve(batch.log, new_entries, now):
-            return self._extend(batch, codes)
-        return NO_CHANGE
+        return LedgerChange(batches=(batch,), retract=self._store(batch, codes))
+
+    def _has_room(self, batch: SignedBatch) -> bool:
+        capacity = self._limits.ledger_bytes_max * (1 - OWN_MEMORY_SHARE)
+        return self.memory_bytes + memory_bytes(batch) <= capacity
+
+    def _reserve(self, batch: SignedBatch, now: float) -> bool:
+        """Charge a batch to its author's rate limits. Return False if it exceeds any limit."""
+        author = author_of(batch.log)
+        if not self._has_room(batch) or not self._may_wait(batch.log):
+            return False
+        if batch.log not in self.logs:
+            is_full = len(self.logs) >= self._limits.ledger_logs_max - 1  # One is this node's.
+            if is_full or not self._log_buckets.take(author, now):
+                return False
+        return self._entry_buckets.take(author, now, batch.count)
+
+    def _store(self, batch: SignedBatch, codes: bytes) -> tuple[EntryRange, ...]:
+        """Append a batch that this process has not signed. Return the entries to retract."""
+        discarded = self._begin_log() if batch.log == self.own_log else ()
+        self._append(batch, sum(self._code.sizes(codes)))
+        return discarded
 
     def add_proof(self, proof: EquivocationProof) -> LedgerChange:
         """Void the entries that a proof disputes, unless it adds nothing to the known proofs.
@@ -395,264 +374,151 @@ class Ledger(LogTable):
             RemoteError: The proof is invalid.
         """
         step = disputed_step(proof, self._code, self._limits)
-        log = proof.first.log
-        author = author_of(log)
-        is_stranger = self._ban_step(log) == 0 and author not in self._members.banned
-        has_enough_proofs = self.is_retired(log) and self.count_forks(author) >= LOGS_KEPT
-        is_full = len(self._proofs) >= self._limits.ledger_logs_max
-        if is_stranger or has_enough_proofs or is_full or self._is_disputed(log, step):
+        name = proof.first.log
+        author = author_of(name)
+        if name in self._disputed:
+            is_wanted = step < self._disputed[name]
+        else:
+            is_known = author == self._me or author in self._members
+            is_wanted = (
+                (is_known or author in self._members.banned)
+                and self.count_forks(author) < PROOFS_PER_AUTHOR_MAX
+                and len(self._proofs) < self._limits.ledger_logs_max
+            )
+        if not is_wanted:
             return NO_CHANGE
-        check_batch(proof.first, self._scope, self._verify)
-        check_batch(proof.second, self._scope, self._verify)
-        return self._void_fork(step, proof) if self._has_room(log) else NO_CHANGE
+        self._verifier.check(proof.first)
+        self._verifier.check(proof.second)
+        return self._void_fork(proof)
 
-    def compare(self, row: AuthorSummary) -> LogComparison:
-        """Compare a row of a peer's version vector with the local log."""
-        if not self._members.is_open and self.resolve_tag(row.tag) is None:
-            return LogComparison(LogRelation.SAME)  # Entries of non-members don't count.
-        name = self.find_log(row.tag)
-        if name is None:
-            return compare(None, row)
-        if self.is_retired(name):
-            return LogComparison(LogRelation.AHEAD, name)
-        if not is_past(name):
-            return compare(self[name], row)
-        joined = self.join_logs(name)
-        if joined is not None and (joined.count, joined.chain[:HEAD_BYTES]) == (
-            row.count,
-            row.head,
-        ):
-            return LogComparison(LogRelation.SAME, name)
-        return LogComparison(LogRelation.BELOW, name)
+    def _void_fork(self, proof: EquivocationProof) -> LedgerChange:
+        name = proof.first.log
+        step = disputed_step(proof, self._code, self._limits)
+        block_start = step - step % self._code.log_block
+        self._proofs[name] = proof
+        self._disputed[name] = min(block_start, self._disputed.get(name, STEPS_MAX))
+        discarded = self._begin_log() if name == self.own_log else ()
+        voided = self.decode(self._truncate(name, self._disputed[name]))
+        return LedgerChange(retract=(*discarded, *voided), proof=proof)
 
-    def batches_from(
-        self, name: LogId, first: int, bytes_max: int, last: int = STEPS_MAX
-    ) -> tuple[SignedBatch, ...]:
-        """Return signed batches of a log, to answer a request.
-
-        Void entries are included only if they share a batch with valid entries.
-
-        Args:
-            name: The log.
-            first: The first step to cover. Compacted steps are skipped.
-            bytes_max: Approximate limit on the total size. The first batch may exceed it.
-            last: All batches start before this step.
-        """
-        log = self.get(name)
-        batches: list[SignedBatch] = []
-        if log is None or max(first, log.base) >= log.count:
-            return ()
-        for signed in log.batches_from(max(first, log.base)):
-            if signed.first >= last:
-                break
-            batch = self._signed_batch(log, signed)
-            bytes_max -= len(batch.payload) + len(batch.signature)
-            if batches and bytes_max < 0:
-                break
-            batches.append(batch)
-        return tuple(batches)
-
-    def ranges_after(self, counts: Mapping[LogId, int]) -> tuple[EntryRange, ...]:
-        """Return the uncompacted entries that belong in the sum, above `counts` (default 0)."""
-        ends = self.summed_counts()
-        ranges: list[EntryRange] = []
-        for name in self.logs:
-            log = self[name]
-            ranges += log.span(max(counts.get(name, 0), log.base), ends.get(name, 0))
-        return tuple(ranges)
+    def apply_membership(self) -> LedgerChange:
+        """Roll back entries of banned authors. If a ban was lifted, peers send them again."""
+        known = set(self._member_tags.values())
+        for member in (*self._members.members, *self._members.banned):
+            if member not in known:
+                self._member_tags[self.author_tag(member)] = member
+        retracted: list[EntryRange] = []
+        for name in sorted(self.live):
+            if self.count(name) > (void_from := self.void_from(name)):
+                retracted += self.decode(self._truncate(name, void_from))
+        return LedgerChange(retract=tuple(retracted))
 
     # The local log
 
-    def append_own(self, name: LogId, first: int, codes: bytes) -> LedgerChange:
-        """Append entries that this node has produced and already added to its sum.
-
-        They are retracted if log `name` was abandoned in the meantime.
+    def append_own(self, codes: bytes) -> None:
+        """Append entries that this node has produced for `own_log`, and already added to its
+        sum.
         """
-        log = self.get_or_create(self.own_log)
-        if name != self.own_log:
-            return LedgerChange(retract=(EntryRange(name, first, codes),) if codes else ())
-        assert first == log.total, "one job at a time"
-        with self.modify(self.own_log):
-            log.append(codes)
-        return NO_CHANGE
+        self._unpublished += codes
 
-    def sign(self, identity: Identity, end: int, entries_max: int) -> tuple[SignedBatch, ...]:
-        """Sign this node's entries before step `end`, in batches of at most `entries_max`."""
-        log = self.get(self.own_log)
-        start = start_of(self.own_log)
-        entries_max = min(entries_max, self._limits.batch_entries_max)
-        batches: list[SignedBatch] = []
-        while log is not None and log.end < min(end, log.total):
-            first = log.end
-            last = min(end, log.total, first + entries_max)
-            codes = log.codes(first, last)
-            payload = self._code.pack(codes)
-            batch = sign_batch(identity, self._scope, first, last - first, payload, start)
-            with self.modify(self.own_log):
-                log.extend(first, codes, batch.signature)
-            batches.append(batch)
+    def sign(self, identity: Identity, count: int, batch_entries: int) -> tuple[SignedBatch, ...]:
+        """Sign the oldest `count` unpublished entries as one update, in batches of a given size."""
+        width = self._code.entry_bytes
+        batch_bytes = width * min(batch_entries, self._limits.batch_entries_max)
+        codes = self._unpublished[: count * width]
+        self._unpublished = self._unpublished[count * width :]
 
-        # If the clock was wrong at startup, this log would soon be joined as an old one.
-        newer_logs = [name for name in self.author_logs(identity.peer) if name > self.own_log]
-        if len(newer_logs) > LOGS_KEPT // 2 and not self.unpublished:
-            self._begin_log()
-        return tuple(batches)
+        first = self.count(self.own_log)
+        unsigned = []
+        sizes = []
+        for offset in range(0, len(codes), batch_bytes):
+            part = codes[offset : offset + batch_bytes]
+            step = first + offset // width
+            payload = self._code.pack(part)
+            unsigned.append(SignedBatch(self.own_log, step, len(part) // width, payload, b""))
+            sizes.append(sum(self._code.sizes(part)))
+        batches = sign_update(identity, self._scope, unsigned) if unsigned else ()
+        for batch, size in zip(batches, sizes, strict=True):
+            self._append(batch, size)
+        return batches
+
+    def _unpublished_range(self) -> tuple[EntryRange, ...]:
+        if not self._unpublished:
+            return ()
+        return (EntryRange(self.own_log, self.count(self.own_log), self._unpublished),)
+
+    def _begin_log(self) -> tuple[EntryRange, ...]:
+        """Abandon this node's log for a new one. Return the unpublished entries, which are lost."""
+        discarded = self._unpublished_range()
+        # A clone of this process has other entries, and so chooses another id.
+        salt = sha256(self.own_log + self.digest + self._unpublished).digest()
+        start = start_of(self.own_log) + (1 << START_BITS) + int.from_bytes(salt[:2], "big")
+        while log_id(self._me, start) in self.logs or log_id(self._me, start) in self._proofs:
+            start += 1
+        self.own_log = log_id(self._me, start)
+        self._unpublished = b""
+        return discarded
 
     # Checkpoints
 
-    def head_at(self, name: LogId, count: int) -> bytes | None:
-        """Return the 16-byte hash of a log's first `count` entries, or None if it is unknown."""
-        with suppress(ValueError):
-            return self.prefix_at(name, count).chain[:HEAD_BYTES]
-        return None
-
-    @property
-    def checkpoint_vector(self) -> tuple[PrefixHash, ...]:
-        """The version vector of the current checkpoint."""
-        return self.vector_at({})
-
-    def try_join(self, newest: LogId, counts: Mapping[LogId, int]) -> PrefixHash | None:
-        """Like `join_logs`, but return None if the counts are out of range."""
-        with suppress(ValueError):
-            return self.join_logs(newest, counts)
-        return None
-
-    def join_old(
-        self, vector: Sequence[PrefixHash], pasts: Iterable[PrefixHash], counts: Mapping[LogId, int]
-    ) -> tuple[LedgerChange, tuple[PrefixHash, ...]]:
-        """Retire old logs, and put their joined prefix hashes into a version vector.
+    def adopt(self, vector: Sequence[PrefixHash], merge_max: float = math.inf) -> None:
+        """Continue from a checkpoint that has replaced the sum, and drop the entries that conflict.
 
         Args:
-            vector: The version vector that is about to be compacted.
-            pasts: The joined prefix hashes on which the nodes have agreed.
-            counts: How many entries of each log they include. Later entries are retracted.
-
-        Returns:
-            The retractions, and the new version vector.
+            vector: The checkpoint's version vector. `can_hold` must have accepted it.
+            merge_max: An author's entries above the checkpoint are kept only if there are at most
+                this many. Those that are kept must be applied again.
         """
-        # A proof may have voided entries since the nodes agreed.
-        agreed = [past for past in pasts if self.try_join(past.log, counts) == past]
-        retracted = list[EntryRange]()
-        joined = {prefix.log: prefix for prefix in vector}
-        for past in agreed:
-            for name in self.logs_up_to(past.log):
-                joined.pop(name, None)
-                if self[name].summed_count > (count := counts.get(name, 0)):
-                    with self.modify(name) as log:
-                        retracted += log.span(max(count, log.base), log.summed_count)
-                        log.close_at(count)
-            joined[past.log] = past
-            self._joined[author_of(past.log)] = past.log
-        return LedgerChange(retract=tuple(retracted)), tuple(joined[log] for log in sorted(joined))
+        kept = self._tails_to_keep(vector, merge_max)
+        prefixes = {prefix.log: prefix for prefix in vector}
+        forgotten = prefixes.pop(FORGOTTEN_LOGS, PrefixHash(FORGOTTEN_LOGS, 0, b""))
+        own_head = self._own_head()
+        self._unpublished = b""
+        self._set_forgotten(forgotten.count, int.from_bytes(forgotten.chain, "big"))
 
-    def adopt(self, vector: Iterable[PrefixHash]) -> LedgerChange:
-        """Continue from a checkpoint that has replaced the sum.
-
-        Entries above the checkpoint are kept, even if it is of another branch.
-
-        Returns:
-            A change that adds all those entries again, including unpublished entries.
-
-        Raises:
-            ValueError: There is a `refusal` for the checkpoint. Nothing is changed.
-        """
-        prefixes = tuple(vector)
-        if refusal := self.refusal(prefixes):
-            raise ValueError(f"cannot adopt the checkpoint: {refusal.value}")
-        own_count = next((prefix.count for prefix in prefixes if prefix.log == self.own_log), 0)
-        if own_count > self.get_or_empty(self.own_log).end:
+        for name in sorted((self.logs.keys() | prefixes.keys()) - kept.keys()):
+            prefix = prefixes.get(name)
+            if prefix is not None and self.contains(prefix):
+                self._truncate(name, prefix.count)
+            else:
+                self._reset(name, prefix)
+        if self._own_head() != own_head:
             self._begin_log()
-        self._move_base(prefixes)
-        if self.is_retired(self.own_log):
-            self._begin_log()
-        return LedgerChange(add=self.ranges_after({}))
 
-    # Helpers
+    def _own_head(self) -> PrefixHash | None:
+        log = self.logs.get(self.own_log)
+        return None if log is None else log.prefix_at(log.count)
 
-    def _signed_batch(self, log: AuthorLog, signed: SignedRange) -> SignedBatch:
-        payload = self._code.pack(log.codes(signed.first, signed.last))
-        return SignedBatch(
-            log.id, signed.first, signed.last - signed.first, payload, signed.signature
-        )
+    def losses(self, vector: Sequence[PrefixHash], merge_max: float) -> tuple[int, int]:
+        """Return how many entries `adopt` would drop, and how many it would gain."""
+        counts = {prefix.log: prefix.count for prefix in vector}
+        kept = self._tails_to_keep(vector, merge_max)
+        total = sum(counts.values()) + sum(kept.values())
+        forgotten = counts.get(FORGOTTEN_LOGS, 0)
+        listed = sum(min(log.count, counts.get(name, 0)) for name, log in self.logs.items())
+        # What only one side lists, the other has probably forgotten rather than missed.
+        unlisted = sum(log.count for name, log in self.logs.items() if name not in counts)
+        unlisted_there = sum(count for name, count in counts.items() if name not in self.logs)
+        old = min(self._forgotten_entries + unlisted, forgotten)
+        old = max(old, min(self._forgotten_entries, unlisted_there))
+        shared = min(listed + sum(kept.values()) + old, self.entries, total)
+        return self.entries - shared, total - shared
 
-    def _has_room(self, log: LogId) -> bool:
-        num_logs = len(self.author_logs(author_of(log)))
-        return log in self or (len(self) < self._limits.ledger_logs_max and num_logs < LOGS_MAX)
-
-    def _make_proof(self, log: AuthorLog, step: int, batch: SignedBatch) -> EquivocationProof:
-        """Pair a batch with the stored batch that it contradicts at `step`."""
-        return EquivocationProof(self._signed_batch(log, next(log.batches_from(step))), batch)
-
-    def _reserve(self, log: LogId, new_entries: int, now: float) -> bool:
-        """Charge new entries to their author's rate limit.
-
-        Return False if they exceed any limit.
-        """
-        cost = BATCH_BYTES + new_entries * self._code.entry_bytes
-        if log not in self:
-            cost += LOG_BYTES
-        capacity = self._limits.ledger_bytes_max * (1 - OWN_MEMORY_SHARE)
-        if not self._has_room(log) or self.memory_bytes + cost > capacity:
-            return False
-        return self._buckets.take(author_of(log), now, new_entries)
-
-    def _extend(self, batch: SignedBatch, codes: bytes) -> LedgerChange:
-        """Store a verified batch that leaves no gap."""
-        # If a peer knows more of this node's log, the process has been rolled back.
-        retracted = self._begin_log() if batch.log == self.own_log else ()
-        with self.modify(batch.log) as log:
-            old_count = log.summed_count
-            log.extend(batch.first, codes, batch.signature)
-            added = log.span(old_count, log.summed_count)
-        return LedgerChange(add=added, retract=retracted, batches=(batch,))
-
-    def _begin_log(self, salt: bytes = b"") -> tuple[EntryRange, ...]:
-        """Abandon this node's log, and begin one that is newer than all its known logs.
-
-        Args:
-            salt: Entries that a clone of this process lacks, so that the two choose different ids.
-
-        Returns:
-            The unpublished entries that were discarded.
-        """
-        discarded: tuple[EntryRange, ...] = ()
-        if self.own_log in self:
-            with self.modify(self.own_log) as log:
-                if log.void_from is None:
-                    discarded = log.span(log.end, log.total)
-                log.forget_unpublished()
-        suffix = int.from_bytes(sha256(self.own_log + salt).digest()[:2], "big")
-        newest = start_of(max([self.own_log, *self.author_logs(self._me)]))
-        next_second = (newest >> START_BITS) + 1
-        self.own_log = log_id(self._me, (next_second << START_BITS) + suffix)
-        return discarded
-
-    def _is_disputed(self, log: LogId, step: int) -> bool:
-        """Return True if a known proof disputes this log at the block of `step` or before."""
-        return log in self._disputed and step - step % self._code.log_block >= self._disputed[log]
-
-    def _void_fork(self, step: int, proof: EquivocationProof) -> LedgerChange:
-        name = proof.first.log
-        block_start = step - step % self._code.log_block
-        self._proofs[name] = proof
-        self._disputed[name] = min(block_start, self._disputed.get(name, step))
-        if self.is_retired(name):
-            self.changes += 1
-            return LedgerChange(proof=proof)
-        with self.modify(name) as log:
-            codes = log.codes(log.base, log.summed_count)
-            log.void_at(step)
-        if name == self.own_log:
-            self._begin_log(salt=codes)
-        voided = codes[(log.count - log.base) * self._code.entry_bytes :]
-        retracted = (EntryRange(name, log.count, voided),) if voided else ()
-        return LedgerChange(retract=retracted, proof=proof)
-
-    def _is_signed(self, batch: SignedBatch) -> bool:
-        """Detect disk corruption, for which peers would penalize this node if it forwarded the
-        batch.
-        """
-        with suppress(RemoteError):
-            check_batch(batch, self._scope, self._verify)
-            return True
-        return False
+    def _tails_to_keep(self, vector: Sequence[PrefixHash], merge_max: float) -> dict[LogId, int]:
+        """Return the logs that can continue a checkpoint, and their number of entries above it."""
+        prefixes = {prefix.log: prefix for prefix in vector}
+        # If the checkpoint has forgotten other logs than this node, it may include unlisted ones.
+        forgotten = prefixes.get(FORGOTTEN_LOGS)
+        may_hide_logs = forgotten is not None and not self.contains(forgotten)
+        tails: dict[LogId, int] = {}
+        by_author = Counter[PeerId]()
+        for name, log in self.live.items():
+            prefix = prefixes.get(name)
+            if prefix is not None and self.contains(prefix):
+                tails[name] = log.count - prefix.count
+            elif prefix is None and not log.base.count and not may_hide_logs:
+                tails[name] = log.count
+            by_author[author_of(name)] += tails.get(name, 0)
+        return {
+            name: tail for name, tail in tails.items() if by_author[author_of(name)] <= merge_max
+        }

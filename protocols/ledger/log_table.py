@@ -1,311 +1,288 @@
-"""The table of all logs, with their digest, version vector, entry count and memory use.
+"""The table of all logs, with their digest, and the compaction that keeps it small.
 
-Totals are updated incrementally, so that adding an entry stays cheap with a thousand logs. The
-table also applies checkpoints to the logs. `ledger` decides which entries go into them.
+**Compaction** drops the oldest entries that are already in the sum. It needs no disk and nobody's
+consent: a peer that still lacks those entries fetches a checkpoint instead. A log without entries
+in memory is *idle*, and costs one hash. If there are too many logs, those that have been idle
+longest are *forgotten*, and only their totals remain.
+
+The digest is a sum of one hash per log, so neither step changes it, and it is cheap to update.
+`ledger` decides which entries go into the table.
+
+Source: Bellare and Micciancio 1997 (incremental hashing).
 """
 
 from __future__ import annotations
 
-from bisect import insort
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from enum import Enum
 from hashlib import sha256
-from itertools import takewhile
 
 from p2pnode.protocols.ledger.author_log import (
-    HEAD_BYTES,
     STEPS_MAX,
-    TOTAL_SIZE_MAX,
     AuthorLog,
+    StoredBatch,
+    memory_bytes,
     total_size,
 )
-from p2pnode.protocols.ledger.joined_logs import LOGS_KEPT, join
-from p2pnode.protocols.wire.entries import CHAIN_BYTES, AuthorSummary, EntryCode, PrefixHash
-from p2pnode.protocols.wire.identity import (
-    KEY_BYTES,
-    START_BYTES,
-    LogId,
-    PeerId,
-    author_of,
-    is_past,
-    past_id,
-    start_of,
+from p2pnode.protocols.wire.entries import (
+    CHAIN_BYTES,
+    FORGOTTEN_LOGS,
+    AuthorSummary,
+    PrefixHash,
+    SignedBatch,
 )
+from p2pnode.protocols.wire.identity import KEY_BYTES, LogId, PeerId, author_of, start_of
 from p2pnode.protocols.wire.limits import Limits
 
 AUTHOR_BYTES = 13  # The part of a tag that identifies the author. The rest identifies the start.
 DIGEST_BYTES = 16
-START_MAX = (1 << 55) - (1 << 40)  # The highest start number that leaves room for later logs.
+DIGEST_MODULUS = 1 << (8 * DIGEST_BYTES)
+
+# Compaction begins above the first fraction of a limit, and ends at the second. The remaining third
+# of the memory is for entries that are not in the sum yet. Not tuned.
+MEMORY_LEVELS = (2 / 3, 1 / 3)  # Of `ledger_bytes_max`.
+LIVE_LOG_LEVELS = (1 / 2, 1 / 4)  # Of `ledger_logs_max`, so that a log is idle long before it goes.
+LOG_LEVELS = (7 / 8, 3 / 4)  # Of `ledger_logs_max`.
 
 
-class CheckpointRefusal(Enum):
-    """Why a checkpoint cannot be adopted. Each value is an explanation for the log."""
-
-    MALFORMED = "its version vector is malformed"
-    SIZE_OVERFLOW = "an author's total size is impossible"
-    DUPLICATE_LOG = "it lists a log twice"
-    TOO_MANY_LOGS = "it has more logs than there is room for"
-    START_OVERFLOW = "it holds a log of this node that no later log could follow"
-    BEHIND = "it is behind the local checkpoint"
+def row_hash(row: AuthorSummary) -> int:
+    """Return a log's term in the digest."""
+    if not row.count:
+        return 0
+    digest = sha256(row.tag + row.count.to_bytes(8, "big") + row.head).digest()
+    return int.from_bytes(digest[:DIGEST_BYTES], "big")
 
 
-class LogTable(dict[LogId, AuthorLog]):
-    """Logs by id. To keep the totals correct, use only `get_or_create` and `modify` to change them.
+def is_valid_log(log: LogId) -> bool:
+    """Return True if a tag can name this log. Tags leave out the first byte of the start number."""
+    return log[KEY_BYTES] == 0 and log != FORGOTTEN_LOGS
+
+
+class LogTable:
+    """All logs that have entries.
 
     Attributes:
-        own_log: The log to which this node appends.
-        memory_bytes: Estimated memory use of all logs.
-        entries: Number of valid, signed entries, including compacted entries.
-        changes: Increases whenever entries are signed or voided. Until then, `digest` is unchanged.
+        logs: The logs by id. Other classes only read this.
+        live: The logs that have entries in memory. Other classes only read this.
+        entries: Number of entries, including compacted and forgotten entries.
+        memory_bytes: Estimated memory use of all batches.
+        changes: Increases whenever `digest` may have changed.
+        compactions: How often entries have been compacted.
     """
 
-    def __init__(self, scope: bytes, code: EntryCode, limits: Limits, own_log: LogId) -> None:
-        super().__init__()
+    def __init__(self, scope: bytes, limits: Limits) -> None:
         self._scope = scope
-        self._code = code
         self._limits = limits
-        self.own_log = own_log
-        self.memory_bytes = 0
+        self.logs: dict[LogId, AuthorLog] = {}
+        self.live: dict[LogId, AuthorLog] = {}
         self.entries = 0
+        self.memory_bytes = 0
         self.changes = 0
-        self._authors: dict[bytes, PeerId] = {}  # By the first part of their tags.
-        self._by_author: dict[PeerId, list[LogId]] = {}  # Oldest first.
-        self._joined: dict[PeerId, LogId] = {}  # Each author's newest joined log.
+        self.compactions = 0
+        self._hash_sum = 0
+        self._forgotten_entries = 0
+        self._forgotten_hash = 0
+        self._arrivals = 0
+        self._by_tag: dict[bytes, AuthorLog] = {}
+        self._by_author: dict[PeerId, dict[LogId, AuthorLog]] = {}
 
-        # Caches.
-        self._rows: dict[LogId, AuthorSummary] = {}
-        self._final_prefixes: dict[LogId, PrefixHash] = {}
-        self._stale_authors: set[PeerId] = set()
-        self._sorted_authors: list[PeerId] = []
-        self._digest_parts: dict[PeerId, bytes] = {}
-        self._digest: bytes | None = None
-
-    def _ban_step(self, log: LogId) -> int | None:
-        """Return how many entries of a log count if its author is banned, and otherwise None."""
-        raise NotImplementedError
-
-    def get_or_empty(self, name: LogId) -> AuthorLog:
-        """Return a log, or an empty one that is not stored, so that strangers cannot fill the
-        table.
-        """
-        log = self.get(name)
-        if log is None:
-            code = self._code
-            log = AuthorLog(
-                self._scope, name, width=code.entry_bytes, block=code.log_block, sizes=code.sizes
-            )
-            log.banned_from = self._ban_step(name)
-        return log
-
-    def get_or_create(self, name: LogId) -> AuthorLog:
-        """Return a log, after adding it to the table if necessary."""
-        if name not in self:
-            self[name] = self.get_or_empty(name)
-            self.register_author(author_of(name))
-            self.memory_bytes += self[name].memory_bytes
-            insort(self._by_author.setdefault(author_of(name), []), name)
-        return self[name]
-
-    def register_author(self, author: PeerId) -> None:
-        """Make an author's tags resolvable."""
-        self._authors[self.tag(author)[:AUTHOR_BYTES]] = author
-
-    @contextmanager
-    def modify(self, name: LogId) -> Iterator[AuthorLog]:
-        """Yield a log for modification, and update the totals afterward."""
-        log = self.get_or_create(name)
-        memory_bytes = log.memory_bytes
-        count = log.count
-        signed_state = log.signed_state
-        try:
-            yield log
-        finally:
-            self.memory_bytes += log.memory_bytes - memory_bytes
-            self.entries += log.count - count
-            self._invalidate(name)
-            if log.signed_state != signed_state:
-                self.changes += 1
-
-    def _invalidate(self, log: LogId) -> None:
-        self._rows.pop(log, None)
-        self._final_prefixes.pop(log, None)
-        self._stale_authors.add(author_of(log))
-        self._digest = None
-
-    def tag(self, name: bytes) -> bytes:
-        """Return the 20-byte short name of a log or of an author."""
-        number = name[KEY_BYTES + 1 :] or bytes(START_BYTES - 1)
-        return sha256(self._scope + name[:KEY_BYTES]).digest()[:AUTHOR_BYTES] + number
-
-    def resolve_tag(self, tag: bytes) -> LogId | None:
-        """Return the id of the log with this tag, even if it is absent.
-
-        None if the author is unknown.
-        """
-        author = self._authors.get(tag[:AUTHOR_BYTES])
-        return None if author is None else LogId(author + b"\0" + tag[AUTHOR_BYTES:])
-
-    def author_logs(self, author: PeerId) -> Sequence[LogId]:
-        """Return an author's logs, oldest first."""
-        return self._by_author.get(author, ())
-
-    def logs_up_to(self, newest: LogId) -> list[LogId]:
-        """Return the logs of the same author that are no newer than `newest`."""
-        return [log for log in self.author_logs(author_of(newest)) if log <= newest]
-
-    def _row(self, log: AuthorLog) -> AuthorSummary:
-        if log.id not in self._rows:
-            prefix = self._final_prefix(log.id)
-            head = prefix.chain[:HEAD_BYTES]
-            self._rows[log.id] = AuthorSummary(self.tag(log.id), log.base, prefix.count, head)
-        return self._rows[log.id]
-
-    def _final_prefix(self, log: LogId) -> PrefixHash:
-        """Return the prefix hash of all valid entries of a log."""
-        if log not in self._final_prefixes:
-            self._final_prefixes[log] = self[log].prefix_hash(self[log].count)
-        return self._final_prefixes[log]
-
-    def join_logs(
-        self, newest: LogId, counts: Mapping[LogId, int] | None = None
-    ) -> PrefixHash | None:
-        """Return the joined prefix hash of an author's logs up to `newest`, or None if they are
-        empty.
-
-        Args:
-            newest: The last log to include.
-            counts: How many entries of each log to include. By default, all.
-        """
-        logs = self.logs_up_to(past_id(newest))
-        if counts is None:
-            prefixes = [self._final_prefix(log) for log in logs if self[log].count]
-        else:
-            prefixes = [self[log].prefix_hash(counts[log]) for log in logs if counts.get(log)]
-        return join(prefixes) if prefixes else None
-
-    def is_retired(self, log: LogId) -> bool:
-        """Return True if a log has been joined, or is about to be, and accepts no more entries."""
-        return log < self._joined.get(author_of(log), b"")
-
-    def author_size(self, author: PeerId) -> int:
-        """Return the total size of an author's valid entries."""
-        return sum(total_size(self._final_prefix(log).chain) for log in self.author_logs(author))
+    # Contents
 
     @property
     def digest(self) -> bytes:
-        """A 16-byte hash of all valid, signed entries. Compaction does not change it."""
-        if self._digest is None:
-            for author in self._stale_authors:
-                if author not in self._digest_parts:
-                    insort(self._sorted_authors, author)
-                self._digest_parts[author] = self._digest_part(author)
-            self._stale_authors.clear()
-            parts = [self._digest_parts[author] for author in self._sorted_authors]
-            self._digest = sha256(b"".join(parts)).digest()[:DIGEST_BYTES]
-        return self._digest
+        """A 16-byte hash of all entries."""
+        return (self._hash_sum % DIGEST_MODULUS).to_bytes(DIGEST_BYTES, "big")
 
-    def _digest_part(self, author: PeerId) -> bytes:
-        joined = self.join_logs(self.author_logs(author)[-1])
-        if joined is None:
-            return b""
-        return author + joined.count.to_bytes(8) + joined.chain[:HEAD_BYTES]
+    @property
+    def authors(self) -> set[PeerId]:
+        """The authors of all logs."""
+        return set(self._by_author)
 
-    # Checkpoints
+    @property
+    def uncompacted_entries(self) -> int:
+        """Number of entries in memory."""
+        return sum(log.count - log.base.count for log in self.live.values())
 
-    def prefix_at(self, log: LogId, count: int) -> PrefixHash:
-        """Return the prefix hash of a log's first `count` entries.
+    def tag(self, name: LogId) -> bytes:
+        """Return the 20-byte short name of a log."""
+        if (log := self.logs.get(name)) is not None:
+            return log.tag
+        return self.author_tag(author_of(name)) + name[KEY_BYTES + 1 :]
 
-        Raises:
-            ValueError: The position is unknown, or below the checkpoint.
+    def author_tag(self, author: PeerId) -> bytes:
+        """Return the first `AUTHOR_BYTES` bytes of the tags of an author's logs."""
+        return sha256(self._scope + author).digest()[:AUTHOR_BYTES]
+
+    def find(self, tag: bytes) -> AuthorLog | None:
+        """Return the log with this tag, if it has entries."""
+        return self._by_tag.get(tag)
+
+    def count(self, name: LogId) -> int:
+        """Return the number of entries of a log."""
+        log = self.logs.get(name)
+        return 0 if log is None else log.count
+
+    def counts(self) -> dict[LogId, int]:
+        """Return the number of entries of each log."""
+        return {name: log.count for name, log in self.logs.items()}
+
+    def author_counts(self, author: PeerId) -> dict[LogId, int]:
+        """Return the number of entries in each of an author's logs."""
+        return {name: log.count for name, log in self._by_author.get(author, {}).items()}
+
+    def author_size(self, author: PeerId) -> int:
+        """Return the total size of an author's entries."""
+        return sum(total_size(log.chain) for log in self._by_author.get(author, {}).values())
+
+    # Changes
+
+    @contextmanager
+    def _modify(self, name: LogId) -> Iterator[AuthorLog]:
+        """Yield a log, which may be new, and update the totals and indexes afterward."""
+        log = self.logs.get(name) or AuthorLog(self._scope, name, self.tag(name))
+        before = log.row
+        yield log
+        self.entries += log.count - before.count
+        self._hash_sum += row_hash(log.row) - row_hash(before)
+        self.changes += 1
+        if log.stored:
+            self.live[name] = log
+        else:
+            self.live.pop(name, None)
+        if log.count:
+            self.logs[name] = log
+            self._by_tag[log.tag] = log
+            self._by_author.setdefault(author_of(name), {})[name] = log
+        elif name in self.logs:
+            self._unlist(log)
+
+    def _unlist(self, log: AuthorLog) -> None:
+        author = author_of(log.id)
+        del self.logs[log.id]
+        del self._by_tag[log.tag]
+        del self._by_author[author][log.id]
+        if not self._by_author[author]:
+            del self._by_author[author]
+
+    def _release(self, dropped: Sequence[StoredBatch]) -> None:
+        self.memory_bytes -= sum(memory_bytes(stored.batch) for stored in dropped)
+
+    def _append(self, batch: SignedBatch, size: int) -> None:
+        self._arrivals += 1
+        self.memory_bytes += memory_bytes(batch)
+        with self._modify(batch.log) as log:
+            log.append(batch, size=size, arrival=self._arrivals)
+
+    def _truncate(self, name: LogId, count: int) -> list[SignedBatch]:
+        """Remove and return the batches of a log that end after `count`."""
+        with self._modify(name) as log:
+            dropped = log.truncate(count)
+        self._release(dropped)
+        return [stored.batch for stored in dropped]
+
+    def _reset(self, name: LogId, base: PrefixHash | None) -> None:
+        """Replace a log with one that has only compacted entries, or none."""
+        with self._modify(name) as log:
+            self._release(log.truncate(0))
+            log.base = base or AuthorLog(self._scope, name, log.tag).base
+
+    # Compaction
+
+    def compact(self, applied: Mapping[LogId, int], keep: LogId) -> list[LogId]:
+        """Drop old entries and idle logs, if there are too many.
+
+        Args:
+            applied: How many entries of each log are in the sum. No others are dropped.
+            keep: A log that must not be forgotten.
+
+        Returns:
+            The logs that have been forgotten.
         """
-        if log in self:
-            return self[log].prefix_hash(count)
-        joined = self.join_logs(log) if is_past(log) else None
-        if joined is None or joined.count != count:
-            raise ValueError(f"no hash at {count} in an unknown log")
-        return joined
+        bytes_high, bytes_low = (level * self._limits.ledger_bytes_max for level in MEMORY_LEVELS)
+        live_high, live_low = (level * self._limits.ledger_logs_max for level in LIVE_LOG_LEVELS)
+        if self.memory_bytes > bytes_high or len(self.live) > live_high:
+            self._drop_oldest(applied, bytes_max=bytes_low, live_max=live_low)
 
-    def vector_at(self, counts: Mapping[LogId, int]) -> tuple[PrefixHash, ...]:
-        """Return the version vector at these counts, but never below the checkpoint.
-
-        Raises:
-            ValueError: A count is above the number of valid entries.
-        """
-        positions = (
-            (log, max(counts.get(name, 0), log.base)) for name, log in sorted(self.items())
-        )
-        return tuple(log.prefix_hash(count) for log, count in positions if count)
-
-    def compact(self, vector: Sequence[PrefixHash]) -> None:
-        """Drop the entries below `vector`, once a durable checkpoint holds them.
-
-        Raises:
-            ValueError: `vector` does not match the entries, for example because a proof has voided
-                some in the meantime. Nothing is changed, and the checkpoint must be discarded.
-        """
-        rising = [
-            prefix
-            for prefix in vector
-            if prefix.log not in self or prefix.count > self[prefix.log].base
-        ]
-        for prefix in rising:
-            if self.prefix_at(prefix.log, prefix.count) != prefix:
-                raise ValueError(f"a cut at {prefix.count} that does not match the local entries")
-        self._move_base(rising)
-
-    def joinable_prefixes(self, counts: Mapping[LogId, int]) -> dict[PeerId, PrefixHash]:
-        """Return, by author, the joined prefix hash of all but the newest `LOGS_KEPT` logs."""
-
-        def is_complete(log: LogId) -> bool:
-            return log != self.own_log and counts[log] == self[log].summed_count
-
-        joinable = {}
-        for author, logs in self._by_author.items():
-            older = [log for log in logs if log in counts][:-LOGS_KEPT]
-            complete = list(takewhile(is_complete, older))
-            joined = self.join_logs(complete[-1], counts) if complete else None
-            if joined is not None:
-                joinable[author] = joined
-        return joinable
-
-    def _replace_with_joined(self, past: PrefixHash) -> None:
-        author = author_of(past.log)
-        for name in self.logs_up_to(past.log):
-            log = self.pop(name)
-            self.memory_bytes -= log.memory_bytes
+        logs_high, logs_low = (level * self._limits.ledger_logs_max for level in LOG_LEVELS)
+        if len(self.logs) <= logs_high:
+            return []
+        idle = [log for log in self.logs.values() if not log.stored and log.id != keep]
+        idle.sort(key=lambda log: (log.last_arrival, start_of(log.id), log.id))
+        forgotten = idle[: len(self.logs) - int(logs_low)]
+        for log in forgotten:
+            self._unlist(log)
             self.entries -= log.count
-            self._by_author[author].remove(name)
-            self._invalidate(name)
-        self._joined[author] = past.log
-        with self.modify(past.log) as log:
-            log.adopt(past)
+            self._hash_sum -= row_hash(log.row)
+            self._set_forgotten(
+                self._forgotten_entries + log.count, self._forgotten_hash + row_hash(log.row)
+            )
+        return [log.id for log in forgotten]
 
-    def refusal(self, vector: Sequence[PrefixHash]) -> CheckpointRefusal | None:
-        """Return why a checkpoint with this version vector cannot be adopted, or None if it can."""
-        for prefix in vector:
-            if not 0 < prefix.count <= STEPS_MAX or len(prefix.chain) != CHAIN_BYTES:
-                return CheckpointRefusal.MALFORMED
-        if any(total_size(prefix.chain) > TOTAL_SIZE_MAX for prefix in vector):
-            return CheckpointRefusal.SIZE_OVERFLOW
-        counts = {prefix.log: prefix.count for prefix in vector}
-        if len(counts) < len(vector):
-            return CheckpointRefusal.DUPLICATE_LOG
-        if len(counts.keys() | self.keys()) > self._limits.ledger_logs_max:
-            return CheckpointRefusal.TOO_MANY_LOGS
-        me = author_of(self.own_log)
-        if any(author_of(log) == me and start_of(log) > START_MAX for log in counts):
-            return CheckpointRefusal.START_OVERFLOW
-        joined = {author_of(log): log for log in counts if is_past(log)}
-        for name, log in self.items():
-            if log.base > counts.get(name, 0) and name > joined.get(author_of(name), b""):
-                return CheckpointRefusal.BEHIND
-        return None
+    def _drop_oldest(
+        self, applied: Mapping[LogId, int], *, bytes_max: float, live_max: float
+    ) -> None:
+        candidates = [
+            stored
+            for name, log in self.live.items()
+            for stored in log.stored[: log.index_after(applied.get(name, 0))]
+        ]
+        candidates.sort(key=lambda stored: stored.arrival)
+        for stored in candidates:
+            if self.memory_bytes <= bytes_max and len(self.live) <= live_max:
+                break
+            log = self.live[stored.batch.log]
+            self._release(log.compact(stored.end))
+            if not log.stored:
+                del self.live[log.id]
+        if candidates:
+            self.compactions += 1
 
-    def _move_base(self, vector: Sequence[PrefixHash]) -> None:
-        for prefix in vector:
-            if is_past(prefix.log):
-                self._replace_with_joined(prefix)
-            else:
-                with self.modify(prefix.log) as log:
-                    log.adopt(prefix)
+    def _set_forgotten(self, entries: int, hash_sum: int) -> None:
+        entries = min(entries, STEPS_MAX)
+        self.entries += entries - self._forgotten_entries
+        self._hash_sum += hash_sum - self._forgotten_hash
+        self._forgotten_entries = entries
+        self._forgotten_hash = hash_sum % DIGEST_MODULUS
+        self.changes += 1
+
+    # Version vectors of checkpoints
+
+    @property
+    def _forgotten_prefix(self) -> PrefixHash:
+        chain = self._forgotten_hash.to_bytes(CHAIN_BYTES, "big")
+        return PrefixHash(FORGOTTEN_LOGS, self._forgotten_entries, chain)
+
+    def vector_at(self, applied: Mapping[LogId, int]) -> tuple[PrefixHash, ...]:
+        """Return the version vector of a sum that holds this many entries of each log."""
+        vector = [self._forgotten_prefix]
+        for name in sorted(self.logs):
+            prefix = self.logs[name].prefix_at(applied.get(name, 0))
+            assert prefix is not None, "the sum holds whole batches, and all compacted entries"
+            vector.append(prefix)
+        return tuple(prefix for prefix in vector if prefix.count)
+
+    def contains(self, prefix: PrefixHash) -> bool:
+        """Return True if a log begins with `prefix`, and all its later entries are in memory."""
+        if prefix.log == FORGOTTEN_LOGS:
+            return prefix == self._forgotten_prefix
+        log = self.logs.get(prefix.log)
+        return log is not None and log.prefix_at(prefix.count) == prefix
+
+    def continues(self, vector: Sequence[PrefixHash]) -> bool:
+        """Return True if the table equals the checkpoint at `vector` plus entries in memory."""
+        listed = {prefix.log for prefix in vector}
+        bases = [self._forgotten_prefix, *(log.base for log in self.logs.values())]
+        if any(base.count and base.log not in listed for base in bases):
+            return False
+        return all(self.contains(prefix) for prefix in vector)
+
+    def can_hold(self, vector: Sequence[PrefixHash]) -> bool:
+        """Return True if an untrusted version vector is well-formed and fits into the table."""
+        names = {prefix.log for prefix in vector} - {FORGOTTEN_LOGS}
+        if len({prefix.log for prefix in vector}) < len(vector):
+            return False
+        if len(names) > self._limits.ledger_logs_max or not all(map(is_valid_log, names)):
+            return False
+        return all(
+            0 < prefix.count <= STEPS_MAX and len(prefix.chain) == CHAIN_BYTES for prefix in vector
+        )

@@ -16,7 +16,12 @@ from enum import IntEnum
 from typing import Any, Self
 
 from p2pnode.protocols.wire.codec import HEADER_BYTES
-from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
+from p2pnode.protocols.wire.entries import (
+    PATH_HASH_BYTES,
+    AuthorSummary,
+    EquivocationProof,
+    SignedBatch,
+)
 from p2pnode.protocols.wire.fields import UINT_MAX, malformed
 from p2pnode.protocols.wire.identity import LOG_ID_BYTES, SIGNATURE_BYTES, LogId
 from p2pnode.protocols.wire.limits import Limits
@@ -29,19 +34,23 @@ COUNT_MAX = (1 << 48) - 1
 ROWS_MAX = 250  # Per `VersionVector` message: 12 kB.
 CODE_BYTES_MAX = 4  # The widest scalar entry.
 ENTRY_BYTES_MAX = 5_248  # The largest sparse entry. A proof with two of them fits in a frame.
-BATCH_OVERHEAD_BYTES = LOG_ID_BYTES + 6 + 2 + 2 + SIGNATURE_BYTES
+PATH_HASHES_MAX = 20  # Enough for an update of a million batches.
+BATCH_OVERHEAD_BYTES = LOG_ID_BYTES + 6 + 2 + 2 + 1 + SIGNATURE_BYTES
+FRAME_OVERHEAD_BYTES = 40  # Approximate cost of Noise, yamux, TCP and IP.
 BATCHES_HEADER_BYTES = HEADER_BYTES + 1  # Version, type and `BatchesKind`.
 
-_SUMMARY = struct.Struct(">16s6s16s16s16sB")
+_SUMMARY = struct.Struct(">16sQ16s16s16sB")
 _ROW = struct.Struct(f">{TAG_BYTES}s6s6s16s")
 _WANT = struct.Struct(f">{TAG_BYTES}s6s6s")
-_BATCH = struct.Struct(f">{LOG_ID_BYTES}s6sHH")
+_BATCH = struct.Struct(f">{LOG_ID_BYTES}s6sHHB")
 _TAG = struct.Struct(f"{TAG_BYTES}s")
-_POSITION = struct.Struct(f">{TAG_BYTES}s6s16s")
-_STABLE_HEADER = struct.Struct(">6sH")
-_OFFER = struct.Struct(">32sQQ")
-_MORE = 1
-_ANSWER = 2
+_TOTALS = struct.Struct(">IQ16s")
+_REQUEST = struct.Struct(">Q")
+_OFFER = struct.Struct(">32sQ")
+_HAS_TOTALS = 8  # A flag beside the `VectorKind`.
+
+ROW_BYTES = _ROW.size
+SUMMARY_BYTES = HEADER_BYTES + _SUMMARY.size + FRAME_OVERHEAD_BYTES
 
 
 @message(16)
@@ -67,7 +76,7 @@ class LedgerSummary(Message):
     def pack(self) -> Iterable[Buffer]:
         yield _SUMMARY.pack(
             self.ledger,
-            self.entries.to_bytes(6),
+            self.entries,
             self.proofs,
             self.fingerprinted,
             self.state,
@@ -80,7 +89,26 @@ class LedgerSummary(Message):
         ledger, entries, proofs, fingerprinted, state, graft = _SUMMARY.unpack(data)
         if graft > 1:
             raise malformed("ledger summary with an unknown flag")
-        return cls(ledger, int.from_bytes(entries), proofs, fingerprinted, state, bool(graft))
+        return cls(ledger, entries, proofs, fingerprinted, state, bool(graft))
+
+
+class VectorKind(IntEnum):
+    """The role of a `VersionVector`. From `OPEN` on, its parts add up to a complete vector."""
+
+    UPDATE = 0  # Some rows that the receiver should know.
+    AGREE = 1  # The histories can be merged, and these are the rows in which the sender is ahead.
+    OPEN = 2  # Begins a comparison: the logs of which the sender has entries in memory.
+    REPLY = 3  # The histories seem to conflict. Also covers the logs that `OPEN` has listed.
+    FINAL = 4  # They do conflict. Also covers the logs that `REPLY` has listed.
+
+
+@dataclass(frozen=True, slots=True)
+class VectorTotals:
+    """Ends a complete version vector: its number of rows, and the ledger's entries and digest."""
+
+    rows: int
+    entries: int
+    digest: bytes
 
 
 @message(17)
@@ -88,34 +116,46 @@ class VersionVector(Message):
     """The sender's entry counts for some logs.
 
     Attributes:
-        rows: One row per log, sorted by tag. Comparing a row may require hashing a block of
-            entries, so duplicates are rejected.
-        more: True if further parts follow.
-        answer: True if this holds only the rows in which the sender is ahead of the receiver.
+        rows: One row per log, sorted by tag.
+        kind: What the rows mean.
+        totals: Present in the last part of a complete vector.
     """
 
     rows: tuple[AuthorSummary, ...]
-    more: bool
-    answer: bool
+    kind: VectorKind
+    totals: VectorTotals | None = None
 
     def pack(self) -> Iterable[Buffer]:
-        flags = (_MORE if self.more else 0) | (_ANSWER if self.answer else 0)
-        yield bytes([flags])
+        if self.totals is None:
+            yield bytes([self.kind])
+        else:
+            yield bytes([self.kind | _HAS_TOTALS])
+            yield _TOTALS.pack(self.totals.rows, self.totals.entries, self.totals.digest)
         for row in self.rows:
             yield _ROW.pack(row.tag, row.base.to_bytes(6), row.count.to_bytes(6), row.head)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        flags = _unpack_flags(data, _MORE | _ANSWER, "version vector")
+        flags = _unpack_flags(data, _HAS_TOTALS | max(VectorKind), "version vector")
+        kind = flags & ~_HAS_TOTALS
+        if kind > max(VectorKind):
+            raise malformed("version vector of an unknown kind")
+        data = data[1:]
+        totals = None
+        if flags & _HAS_TOTALS:
+            if kind < VectorKind.OPEN or len(data) < _TOTALS.size:
+                raise malformed("version vector with impossible totals")
+            totals = VectorTotals(*_TOTALS.unpack_from(data))
+            data = data[_TOTALS.size :]
         rows: list[AuthorSummary] = []
-        for tag, base, count, head in _unpack_items(data[1:], _ROW, ROWS_MAX, "version vector"):
+        for tag, base, count, head in _unpack_items(data, _ROW, ROWS_MAX, "version vector"):
             row = AuthorSummary(tag, int.from_bytes(base), int.from_bytes(count), head)
             if row.base > row.count:
                 raise malformed("version vector with a base above its count")
             if rows and row.tag <= rows[-1].tag:
                 raise malformed("version vector whose authors aren't in order, each once")
             rows.append(row)
-        return cls(tuple(rows), bool(flags & _MORE), bool(flags & _ANSWER))
+        return cls(tuple(rows), VectorKind(kind), totals)
 
 
 @message(18)
@@ -208,78 +248,38 @@ class Equivocation(Message):
         return cls(EquivocationProof(first, second))
 
 
-@dataclass(frozen=True, slots=True)
-class LogPosition:
-    """A log's tag, an entry count, and the 16-byte hash of those entries."""
-
-    tag: bytes
-    count: int
-    head: bytes
-
-
-@message(22)
-class StableVector(Message):
-    """The entries that all `contributors` hold in a compaction epoch. Omitted logs count as 0."""
-
-    epoch: int
-    contributors: tuple[bytes, ...]
-    positions: tuple[LogPosition, ...]
-
-    def pack(self) -> Iterable[Buffer]:
-        yield _STABLE_HEADER.pack(self.epoch.to_bytes(6), len(self.contributors))
-        yield from self.contributors
-        for position in self.positions:
-            yield _POSITION.pack(position.tag, position.count.to_bytes(6), position.head)
-
-    @classmethod
-    def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        if len(data) < _STABLE_HEADER.size:
-            raise malformed("stable vector shorter than its header")
-        epoch, count = _STABLE_HEADER.unpack_from(data)
-        end = _STABLE_HEADER.size + count * TAG_BYTES
-        if not 1 <= count <= limits.stable_vector_contributors_max or end > len(data):
-            raise malformed("stable vector with an impossible number of contributors")
-        tags = tuple(tag for (tag,) in _TAG.iter_unpack(data[_STABLE_HEADER.size : end]))
-        items = _unpack_items(
-            data[end:], _POSITION, limits.stable_vector_positions_max, "stable vector"
-        )
-        positions = tuple(
-            LogPosition(tag, int.from_bytes(count), head) for tag, count, head in items
-        )
-        return cls(int.from_bytes(epoch), tags, positions)
-
-
 @message(23)
 class LedgerCheckpointRequest(Message):
-    """Asks a peer to offer its checkpoint."""
+    """Asks for a checkpoint. The sender's number of `entries` tells how recent it must be."""
+
+    entries: int
 
     def pack(self) -> Iterable[Buffer]:
-        return ()
+        yield _REQUEST.pack(self.entries)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        _check_size(data, 0, "checkpoint request")
-        return cls()
+        _check_size(data, _REQUEST.size, "checkpoint request")
+        return cls(*_REQUEST.unpack(data))
 
 
 @message(24)
 class LedgerCheckpointOffer(Message):
-    """Offers a checkpoint of `entries` entries, as a blob of `size` bytes."""
+    """Offers a checkpoint, as a blob of `size` bytes."""
 
     digest: Digest
     size: int
-    entries: int
 
     def pack(self) -> Iterable[Buffer]:
-        yield _OFFER.pack(self.digest, self.size, self.entries)
+        yield _OFFER.pack(self.digest, self.size)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         _check_size(data, _OFFER.size, "offer of a checkpoint")
-        digest, size, entries = _OFFER.unpack(data)
-        if not 1 <= size <= UINT_MAX or entries > UINT_MAX:
+        digest, size = _OFFER.unpack(data)
+        if not 1 <= size <= UINT_MAX:
             raise malformed("offer of an impossible checkpoint")
-        return cls(Digest(digest), size, entries)
+        return cls(Digest(digest), size)
 
 
 LedgerMessage = (
@@ -289,7 +289,6 @@ LedgerMessage = (
     | SignedBatches
     | Prune
     | Equivocation
-    | StableVector
     | LedgerCheckpointRequest
     | LedgerCheckpointOffer
 )
@@ -297,7 +296,17 @@ LedgerMessage = (
 
 def batch_bytes(batch: SignedBatch) -> int:
     """Return the number of bytes that a signed batch takes in a frame."""
-    return BATCH_OVERHEAD_BYTES + len(batch.payload)
+    return BATCH_OVERHEAD_BYTES + len(batch.payload) + len(batch.path)
+
+
+def split_vector(
+    rows: Iterable[AuthorSummary], kind: VectorKind, totals: VectorTotals | None = None
+) -> Iterator[VersionVector]:
+    """Sort rows, and yield them in at least one message. The last one carries `totals`."""
+    ordered = tuple(sorted(rows, key=lambda row: row.tag))
+    for start in range(0, max(1, len(ordered)), ROWS_MAX):
+        end = start + ROWS_MAX
+        yield VersionVector(ordered[start:end], kind, totals if end >= len(ordered) else None)
 
 
 def split_into_frames(
@@ -323,25 +332,30 @@ def split_into_frames(
 
 
 def _pack_batch(batch: SignedBatch) -> tuple[Buffer, ...]:
-    head = _BATCH.pack(batch.log, batch.first.to_bytes(6), batch.count, len(batch.payload))
-    return head, batch.payload, batch.signature
+    depth = len(batch.path) // PATH_HASH_BYTES
+    head = _BATCH.pack(batch.log, batch.first.to_bytes(6), batch.count, len(batch.payload), depth)
+    return head, batch.payload, batch.signature, batch.path
 
 
 def _unpack_batch(data: memoryview, offset: int, limits: Limits) -> tuple[SignedBatch, int]:
     """Return the batch that starts at `offset`, and the offset of its end."""
     if len(data) - offset < BATCH_OVERHEAD_BYTES:
         raise malformed("batch shorter than its overhead")
-    author, step, count, size = _BATCH.unpack_from(data, offset)
+    author, step, count, size, depth = _BATCH.unpack_from(data, offset)
     first = int.from_bytes(step)
     start = offset + _BATCH.size
-    end = start + size + SIGNATURE_BYTES
+    path_start = start + size + SIGNATURE_BYTES
+    end = path_start + depth * PATH_HASH_BYTES
+    if depth > PATH_HASHES_MAX:
+        raise malformed("batch with a path of an impossible length")
     if not 1 <= count <= limits.batch_entries_max or first + count > COUNT_MAX:
         raise malformed("batch of an impossible length or place")
     if not 1 <= size <= max(CODE_BYTES_MAX * count, ENTRY_BYTES_MAX) or end > len(data):
         raise malformed("batch with a payload of an impossible size")
     payload = bytes(data[start : start + size])
-    signature = bytes(data[start + size : end])
-    return SignedBatch(LogId(author), first, count, payload, signature), end
+    signature = bytes(data[start + size : path_start])
+    path = bytes(data[path_start:end])
+    return SignedBatch(LogId(author), first, count, payload, signature, path), end
 
 
 def _check_size(data: memoryview, size: int, name: str) -> None:

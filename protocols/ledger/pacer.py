@@ -1,14 +1,12 @@
 """Decide when a node must stop training, or train without producing entries.
 
-Training is *blocked*:
-
-* while the node catches up on many missing entries, but only for a limited time;
-* in `scalars` mode, while the ledger has no room for its entries.
+Training is *blocked* while the node catches up on many missing entries, but only for a limited
+time. A node that has not published since it started also waits for the checkpoint that it is
+fetching.
 
 In `sparse` mode a node can instead *withhold* entries: it keeps training, and its next entry
 includes all steps since the last. It does so:
 
-* while the ledger has no room for its entries;
 * after a start, until it has compared ledgers with a peer;
 * while congested links cannot have carried one round of every author since its last entry;
 * while entries are backlogged, or its last entry is still in transit, for at most `MAX_SILENCE_S`.
@@ -22,7 +20,7 @@ import math
 from collections.abc import Mapping
 from statistics import median_high
 
-from p2pnode.protocols.ledger.checkpoint_sync import CheckpointSync
+from p2pnode.protocols.ledger.adoption import Adoption
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.ledger.publisher import Publisher
@@ -36,8 +34,6 @@ from p2pnode.protocols.wire.limits import Limits
 CATCH_UP_COOLDOWN_FACTOR = 10  # Catching up takes at most a tenth of the time. Not tuned.
 OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of 8 kbit/s.
 MAX_SILENCE_S = 60.0  # After this, only slow links justify withholding entries. Not tuned.
-# Half of the ledger's memory is kept for other authors, so that two partitions can merge.
-MEMORY_DIVISOR = 2
 BACKLOG_DIVISOR = 4  # Missing entries of this fraction of the authors count as a backlog.
 
 
@@ -53,7 +49,7 @@ class Pacer:
         peer_states: Mapping[PeerId, PeerLedgerState],
         jobs: SumJobs,
         repair: RangeRepair,
-        checkpoints: CheckpointSync,
+        adoption: Adoption,
         publisher: Publisher,
         entry_bytes: int,
         now: float,
@@ -64,81 +60,62 @@ class Pacer:
         self._peer_states = peer_states
         self._jobs = jobs
         self._repair = repair
-        self._checkpoints = checkpoints
+        self._adoption = adoption
         self._publisher = publisher
         self._entry_bytes = entry_bytes
         self._started_at = now
         self._now = now
         self._catch_up_until: float | None = None  # None while the node is not lagging.
         self._next_catch_up_at = now
-        self.is_catching_up = False
+        self._is_catching_up = False
 
     def update(self, now: float) -> None:
         """Advance the clock, and start or end a period of catching up."""
         self._now = now
         limits = self._limits
         is_lagging = (
-            self._checkpoints.is_needed or self._repair.missing_entries > limits.lag_entries_max
+            self._adoption.is_needed(now) or self._repair.missing_entries > limits.lag_entries_max
         )
         if not is_lagging:
             self._catch_up_until = None
         elif self._catch_up_until is None and now >= self._next_catch_up_at:
             self._catch_up_until = now + limits.lag_s_max
             self._next_catch_up_at = now + CATCH_UP_COOLDOWN_FACTOR * limits.lag_s_max
-        is_in_period = self._catch_up_until is not None and now < self._catch_up_until
-        self.is_catching_up = self._checkpoints.is_busy or is_in_period
+        self._is_catching_up = self._catch_up_until is not None and now < self._catch_up_until
 
     @property
     def deadline(self) -> float:
         """When the current period of catching up ends."""
-        if self._catch_up_until is None or not self.is_catching_up or self._checkpoints.is_busy:
+        if self._catch_up_until is None or not self._is_catching_up:
             return math.inf
         return self._catch_up_until
 
     def should_block(self) -> bool:
         """Return True if training must wait."""
-        if self._must_catch_up():
-            return True
-        return not self._settings.trains_without_entries and self._lack_of_room() is not None
+        if self._publisher.published_at == NEVER:
+            return self._is_catching_up or self._adoption.is_busy
+        # Once a node has published, a single peer's claim is not enough to block it.
+        lag_entries_max = self._limits.lag_entries_max
+        return self._is_catching_up and self._repair.median_missing_entries > lag_entries_max
 
     def should_withhold(self) -> bool:
         """Return True if training should continue without producing entries."""
         if not self._settings.trains_without_entries:
             return False
-        if self._lack_of_room() or self._are_links_saturated() or self._awaits_first_comparison():
+        if self._are_links_saturated() or self._awaits_first_comparison():
             return True
         return not self._is_overdue() and (self._has_backlog() or self._is_last_entry_in_transit())
 
     def hold_reason(self) -> HoldReason | None:
         """Return why this node is not publishing. Short, routine delays are not reported."""
-        if self._must_catch_up():
+        if self.should_block():
             return HoldReason.CATCHING_UP
-        if reason := self._lack_of_room():
-            return reason
         if self._jobs.is_paused or not self._is_overdue():
             return None
         if self._are_links_saturated():
             return HoldReason.SLOW_LINKS
         allowed_entries, _ = self._ledger.allowance()
         return None if allowed_entries else HoldReason.BYZANTINE_BOUND
-
-    def _must_catch_up(self) -> bool:
-        """Once a node has published, a single peer's claim is not enough to block it."""
-        if not self.is_catching_up:
-            return False
-        is_confirmed = (
-            self._publisher.published_at == NEVER
-            or self._checkpoints.is_busy
-            or self._repair.median_missing_entries > self._limits.lag_entries_max
-        )
-        return is_confirmed and not self._jobs.is_waiting_for_disk(self._now)
-
-    def _lack_of_room(self) -> HoldReason | None:
-        if self._ledger.has_too_many_logs:
-            return HoldReason.TOO_MANY_LOGS
-        if self._ledger.memory_bytes >= self._limits.ledger_bytes_max // MEMORY_DIVISOR:
-            return HoldReason.LEDGER_FULL
-        return None
 
     def _is_overdue(self) -> bool:
         return self._now >= max(self._started_at, self._publisher.published_at) + MAX_SILENCE_S
@@ -163,13 +140,14 @@ class Pacer:
         if BACKLOG_DIVISOR * self._repair.median_missing_entries > self._jobs.authors:
             return True
         tag = self._ledger.tag(self._ledger.own_log)
-        own_count = self._ledger.signed_count(self._ledger.own_log)
+        own_count = self._ledger.count(self._ledger.own_log)
         peers_behind = 0
-        for state in self._peer_states.values():
+        states = [state for state in self._peer_states.values() if state.is_compared]
+        for state in states:
             lacks_entries = tag in state.eager and state.counts.get(tag, 0) < own_count
             if lacks_entries or state.outbox or state.window.is_late(self._now):
                 peers_behind += 1
-        return 2 * peers_behind > len(self._peer_states)
+        return 2 * peers_behind > len(states)
 
     def _is_last_entry_in_transit(self) -> bool:
         """Return True if the next entry would be ready before the last reaches half the peers."""

@@ -1,51 +1,87 @@
-"""Track which authors contribute enough to count as participants.
+"""Track which authors are publishing now. Their number sets each author's share, and the pace.
+
+An author is *active* until it has been silent for a few of its own rounds, or of this node's if
+those are longer. Nothing is remembered across a restart, so only authors that are heard again
+count.
 
 Anyone can sign entries under a thousand keys, and a negligible entry costs no more than any other.
-So whatever depends on the number of authors counts only participants: the pace of entries, each
-author's share, and the majority for compaction. The sum itself does not depend on them.
+So an active author is a *participant* only if it has contributed enough. The sum itself does not
+depend on any of this.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from dataclasses import dataclass
 
 from p2pnode.protocols.ledger.ledger import Ledger
-from p2pnode.protocols.wire.identity import PeerId, author_of
+from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.limits import Limits, remember
 
 MIN_CONTRIBUTION = 1 / 8  # An author's total size, relative to one round of this node. Not tuned.
+SILENT_ROUNDS_MAX = 3  # Not tuned.
+ROUND_S_MIN = 1.0  # Shorter rounds count as this long, because networks jitter. Not tuned.
+# Bounds on how fast the estimate of a round's length changes. One long absence is no slow round,
+# and a burst of repaired entries is no fast round.
+ROUND_GROWTH_MAX = 4.0
+ROUND_DECAY_MAX = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Activity:
+    last_update_at: float
+    round_s: float
 
 
 class Participants:
-    """One node's view of the participants.
+    """One node's view of who is publishing."""
 
-    Attributes:
-        last_entry_at: When each author's newest entries arrived.
-    """
-
-    def __init__(self, ledger: Ledger, me: PeerId, entries_per_round: int, now: float) -> None:
+    def __init__(
+        self, ledger: Ledger, me: PeerId, limits: Limits, *, entries_per_round: int, now: float
+    ) -> None:
         self._ledger = ledger
         self._me = me
+        self._limits = limits
         self._entries_per_round = entries_per_round
-        self.last_entry_at = dict.fromkeys(ledger.authors, now)
+        self._activity: dict[PeerId, _Activity] = {}
+        self._own_update_at = now
+        self._own_round_s = ROUND_S_MIN
 
-    def on_entries(self, author: PeerId, now: float) -> None:
-        """Record that new entries of `author` have arrived."""
-        self.last_entry_at[author] = now
+    def on_update(self, author: PeerId, now: float) -> None:
+        """Record that an update of `author`, who may be this node, has arrived."""
+        if author == self._me:
+            self._own_round_s = max(ROUND_S_MIN, now - self._own_update_at)
+            self._own_update_at = now
+        round_s = self._own_round_s
+        if (last := self._activity.get(author)) is not None:
+            longest_s = ROUND_GROWTH_MAX * max(last.round_s, self._own_round_s)
+            round_s = min(longest_s, max(now - last.last_update_at, last.round_s / ROUND_DECAY_MAX))
+        remember(self._activity, author, _Activity(now, round_s), self._limits.ledger_logs_max)
 
-    def within(self, seconds: float, now: float) -> set[PeerId]:
-        """Return this node and the participants that have published in the last `seconds`."""
-        min_size = MIN_CONTRIBUTION * self._entries_per_round * self._entry_size()
-        recent = [author for author, time in self.last_entry_at.items() if now <= time + seconds]
-        return {author for author in recent if self._ledger.author_size(author) >= min_size} | {
-            self._me
-        }
+    def is_active(self, author: PeerId, now: float) -> bool:
+        """Return True if an author has published within its last few rounds."""
+        activity = self._activity.get(author)
+        if activity is None:
+            return False
+        round_s = max(activity.round_s, self._own_round_s)
+        return now <= activity.last_update_at + SILENT_ROUNDS_MAX * round_s
 
-    def _entry_size(self) -> float:
-        """Return the mean size of this node's entries, or else the largest mean of any author."""
-        counts = Counter[PeerId]()
-        for log, count in self._ledger.counts().items():
-            counts[author_of(log)] += count
-        authors = [self._me] if self._me in counts else counts
-        return max(
-            (self._ledger.author_size(author) / counts[author] for author in authors), default=0.0
-        )
+    def has_published(self, author: PeerId, *, after: float) -> bool:
+        """Return True if an update of an author has arrived after a given time."""
+        activity = self._activity.get(author)
+        return activity is not None and activity.last_update_at > after
+
+    def active(self, now: float) -> list[PeerId]:
+        """Return the active authors."""
+        return [author for author in self._activity if self.is_active(author, now)]
+
+    def count(self, now: float) -> int:
+        """Return the number of participants. This node is always one of them."""
+        others = [author for author in self.active(now) if author != self._me]
+        entry_size = self._entry_size(self._me) or max(map(self._entry_size, others), default=0.0)
+        min_size = MIN_CONTRIBUTION * self._entries_per_round * entry_size
+        return 1 + sum(self._ledger.author_size(author) >= min_size for author in others)
+
+    def _entry_size(self, author: PeerId) -> float:
+        """Return the mean size of an author's entries, or 0 if it has none."""
+        entries = sum(self._ledger.author_counts(author).values())
+        return self._ledger.author_size(author) / max(1, entries)

@@ -1,7 +1,7 @@
 """What the ledger modes track about each active peer.
 
-`broadcast`, `repair` and `compaction` act on this state. It is discarded when the peer becomes
-inactive.
+`broadcast`, `anti_entropy`, `repair` and `adoption` act on this state. It is discarded when the
+peer becomes inactive.
 """
 
 from __future__ import annotations
@@ -14,11 +14,29 @@ from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.ledger.congestion import CongestionWindow
 from p2pnode.protocols.ledger.messages import LedgerSummary
-from p2pnode.protocols.wire.entries import SignedBatch
+from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.limits import Limits
 
 NEVER = -math.inf
 HANDSHAKE_S_MAX = 2.0  # A link may be up for a long time before its peer becomes active.
+COMPARE_RETRY_S = 2.0  # Until a comparison without an answer is repeated. It doubles. Not tuned.
+# A peer may push this many times as much as this node would, because frames bunch up in transit.
+PUSH_TOLERANCE = 2.5
+
+
+@dataclass(frozen=True, slots=True)
+class Conflict:
+    """A peer's history cannot be merged with this node's.
+
+    Attributes:
+        since: When that was first found.
+        should_yield: True if this node is the one to adopt the other's checkpoint.
+        is_confirmed: True if it was found again after `checkpoint_wait_s`.
+    """
+
+    since: float
+    should_yield: bool
+    is_confirmed: bool
 
 
 @dataclass(slots=True, kw_only=True)
@@ -34,7 +52,9 @@ class PeerLedgerState:
     window: CongestionWindow = field(default_factory=CongestionWindow)
 
     # Rate limits.
-    push_bucket: TokenBucket  # Frames pushed to the peer.
+    push_bucket: TokenBucket  # Frames of batches pushed to the peer.
+    receive_bucket: TokenBucket  # Frames of batches pushed by the peer.
+    control_bucket: TokenBucket  # Proofs sent to the peer.
     request_bucket: TokenBucket  # Requests sent to the peer.
     answer_bucket: TokenBucket  # Answers to the peer's requests and version vectors.
 
@@ -54,7 +74,11 @@ class PeerLedgerState:
     orphans: dict[bytes, None] = field(default_factory=dict)  # Logs it should start pushing.
 
     # Anti-entropy.
-    is_compared: bool = False  # True once its entry counts are known.
+    is_compared: bool = False  # True once the histories are known to be mergeable.
+    conflict: Conflict | None = None
+    compare_at: float = math.inf  # When to open a comparison, regardless of summaries.
+    compare_retry_s: float = COMPARE_RETRY_S
+    checkpoint_requested_at: float = NEVER
     received_summary: LedgerSummary | None = None
     sent_summary: LedgerSummary | None = None
     summary_sent_at: float = NEVER
@@ -62,7 +86,7 @@ class PeerLedgerState:
     needs_graft: bool = False  # In that summary, ask the peer to push all logs again.
     vector_sent_at: float = NEVER
     entry_bytes: float = 0.0  # Batch traffic on this link that can pay for anti-entropy.
-    vector_tags: dict[bytes, None] = field(default_factory=dict)  # In a multipart vector so far.
+    vector_rows: dict[bytes, AuthorSummary] = field(default_factory=dict)  # Its parts so far.
 
     # Proofs of equivocation.
     proofs_digest: bytes = b""  # The peer's digest when this node began to send its proofs.
@@ -79,18 +103,18 @@ class PeerLedgerState:
     free_frames: int = 0  # Frames of the answer that are exempt from the link's rate limit.
     next_request_at: float = NEVER
 
-    # Compaction.
-    lacks_checkpoint: bool = False  # The peer cannot contribute until it has fetched one.
-    needs_stable_vector: bool = True
-    stable_vector_sent_at: float = NEVER
-
     @classmethod
     def create(cls, link: Link, limits: Limits, now: float) -> Self:
         """Return the state of a peer that has just become active."""
         return cls(
             link=link,
             handshake_s=now - link.since,
+            compare_at=now + COMPARE_RETRY_S,
             push_bucket=TokenBucket(limits.pushes_per_s_max, limits.pushes_burst_max),
+            receive_bucket=TokenBucket(
+                PUSH_TOLERANCE * limits.pushes_per_s_max, PUSH_TOLERANCE * limits.pushes_burst_max
+            ),
+            control_bucket=TokenBucket(limits.asks_per_s_max, limits.asks_burst_max),
             request_bucket=TokenBucket(limits.asks_per_s_max / 2, limits.asks_burst_max / 2),
             answer_bucket=TokenBucket(limits.asks_per_s_max, limits.asks_burst_max),
         )
@@ -106,7 +130,23 @@ class PeerLedgerState:
     @property
     def has_more(self) -> bool:
         """True if there may be entries to request from the peer."""
-        return bool(self.ahead or self.forked or self.orphans)
+        return bool(self.forked or (self.is_compared and (self.ahead or self.orphans)))
+
+    def agree(self) -> None:
+        """Record that the histories can be merged."""
+        self.is_compared = True
+        self.conflict = None
+        self.compare_at = math.inf
+        self.compare_retry_s = COMPARE_RETRY_S
+
+    def suspend(self, conflict: Conflict | None) -> None:
+        """Stop exchanging entries until the next agreement, and forget what the peer holds."""
+        self.is_compared = False
+        self.conflict = conflict
+        self.counts.clear()
+        self.ahead.clear()
+        self.bases.clear()
+        self.outbox.clear()
 
     def record_count(self, tag: bytes, count: int, local_count: int, limits: Limits) -> None:
         """Record that the peer has at least `count` entries of a log."""

@@ -11,10 +11,10 @@ import math
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.broadcast import Broadcast
 from p2pnode.protocols.ledger.changes import ChangeDispatcher
-from p2pnode.protocols.ledger.ledger import Ledger
+from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
 from p2pnode.protocols.ledger.peer_state import NEVER
 from p2pnode.protocols.ledger.settings import LedgerSettings
-from p2pnode.protocols.wire.identity import Identity, LogId
+from p2pnode.protocols.wire.identity import Identity
 
 
 class Publisher:
@@ -50,11 +50,11 @@ class Publisher:
             return math.inf
         return self._waiting_since + self._settings.batch_wait_s
 
-    def append(self, log: LogId, first: int, codes: bytes, turn: Turn) -> None:
+    def append(self, codes: bytes, now: float) -> None:
         """Add the entries of a finished round to the ledger."""
         if not self._ledger.unpublished:
-            self._waiting_since = turn.now
-        self._changes.dispatch(self._ledger.append_own(log, first, codes), turn)
+            self._waiting_since = now
+        self._ledger.append_own(codes)
 
     def publish(self, turn: Turn, *, flush: bool) -> None:
         """Publish all full batches, and also a partial batch if it is due or `flush` is set."""
@@ -69,7 +69,7 @@ class Publisher:
             count -= count % batch_entries
         if not count:
             return
-        end = ledger.next_step - ledger.unpublished + count
-        self._changes.dispatch_own(ledger.sign(self._identity, end, batch_entries), turn)
+        batches = ledger.sign(self._identity, count, batch_entries)
+        self._changes.dispatch(LedgerChange(batches=batches), turn)
         self._waiting_since = turn.now
         self.published_at = turn.now

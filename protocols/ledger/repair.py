@@ -24,13 +24,15 @@ from p2pnode.protocols.ledger.messages import (
     BatchesKind,
     BatchRequest,
     SignedBatches,
+    VectorKind,
     batch_bytes,
     split_into_frames,
+    split_vector,
 )
 from p2pnode.protocols.ledger.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId, author_of
-from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.limits import Limits, remember
 
 MAX_TIMEOUT_DOUBLINGS = 2
 TIMEOUT_S_MAX = 20.0  # Enough for a 12 kB frame at 10 kbit/s.
@@ -44,7 +46,11 @@ ANSWER_S = 8.0
 
 
 class RangeRepair:
-    """Fills gaps in the ledger by requesting ranges of entries from active peers."""
+    """Fills gaps in the ledger by requesting ranges of entries from active peers.
+
+    Attributes:
+        is_idle: True while training is paused. Entries are then requested sooner.
+    """
 
     def __init__(
         self,
@@ -57,6 +63,7 @@ class RangeRepair:
         self._limits = limits
         self._peer_states = peer_states
         self._broadcast = broadcast
+        self.is_idle = False
         self._sources: dict[bytes, PeerId] = {}  # The peer from which each log is requested.
         # For each log, the local count and the time since which more is known to exist.
         self._missing_since: dict[bytes, tuple[int, float]] = {}
@@ -64,7 +71,10 @@ class RangeRepair:
     # Requests
 
     def request_missing(self, turn: Turn) -> None:
-        """Send a request to each peer that has missing entries and no outstanding request."""
+        """Send a request to each peer that has missing entries and no outstanding request.
+
+        Until two histories are known to be mergeable, only the branches of forks are requested.
+        """
         for state in self._peer_states.values():
             if state.requested or turn.now < state.next_request_at or not state.has_more:
                 continue
@@ -93,7 +103,7 @@ class RangeRepair:
         """Return the range to request. It ends where batches that arrived early begin."""
         if tag in state.forked:
             return tag, state.forked[tag], COUNT_MAX
-        log = self._ledger.find_log(tag)
+        log = self._ledger.resolve(tag)
         end = None if log is None else self._ledger.next_early_step(log)
         return tag, local_count, COUNT_MAX if end is None else end
 
@@ -107,7 +117,10 @@ class RangeRepair:
         """Return the logs to request from a peer with their local counts, and when to try next."""
         wanted: dict[bytes, int] = {}
         retry_at = math.inf
-        for tag in [*state.orphans, *state.forked, *state.ahead]:
+        tags = (
+            [*state.orphans, *state.forked, *state.ahead] if state.is_compared else [*state.forked]
+        )
+        for tag in tags:
             if len(wanted) >= self._limits.ask_items_max:
                 break
             if tag not in state.orphans and not self.is_missing(state, tag):
@@ -132,11 +145,14 @@ class RangeRepair:
         holders = [
             other
             for other in self._peer_states.values()
-            if not other.timeouts and tag in other.ahead and self.is_missing(other, tag)
+            if other.is_compared
+            and not other.timeouts
+            and tag in other.ahead
+            and self.is_missing(other, tag)
         ]
         if not holders:
             return True
-        log = self._ledger.find_log(tag)
+        log = self._ledger.resolve(tag)
         author = None if log is None else author_of(log)
         candidates = [other for other in holders if other.link.peer == author] or holders
         return candidates[tag[0] % len(candidates)] is state
@@ -157,14 +173,14 @@ class RangeRepair:
         """Return how long to wait for a push before requesting, to avoid receiving entries
         twice.
         """
-        log = self._ledger.find_log(tag)
+        log = self._ledger.find(tag)
         if log is None or tag in state.orphans or tag in state.forked:
             return 0.0
-        if not self._broadcast.has_parent(log):
-            return 0.0 if author_of(log) == state.link.peer else SOURCE_WAIT_S
-        if self._ledger.next_early_step(log) is not None:
+        if not self._broadcast.has_parent(log.id):
+            return 0.0 if author_of(log.id) == state.link.peer else SOURCE_WAIT_S
+        if self._ledger.next_early_step(log.id) is not None:
             return 0.0  # The push has skipped the missing entries.
-        round_trips = 1 if self._broadcast.is_idle else 2
+        round_trips = 1 if self.is_idle else 2
         return IN_FLIGHT_S + round_trips * state.round_trip_s
 
     def is_missing(self, state: PeerLedgerState, tag: bytes) -> bool:
@@ -172,20 +188,19 @@ class RangeRepair:
         local_count = self._local_count(tag)
         if tag in state.forked:
             return True
-        log = self._ledger.find_log(tag)
         has_next_entry = state.bases.get(tag, 0) <= local_count < state.counts.get(tag, 0)
-        return has_next_entry and (log is None or self._ledger.accepts(log, local_count))
+        return has_next_entry and self._ledger.wants(tag)
 
     def _local_count(self, tag: bytes) -> int:
-        log = self._ledger.find_log(tag)
-        return 0 if log is None else self._ledger.signed_count(log)
+        log = self._ledger.find(tag)
+        return 0 if log is None else log.count
 
     @property
     def missing_entries(self) -> int:
         """Number of entries that this node lacks and some peer claims to have."""
         claims: dict[bytes, int] = {}
         for state in self._peer_states.values():
-            for tag in state.ahead:
+            for tag in state.ahead if state.is_compared else ():
                 if self.is_missing(state, tag):
                     claims[tag] = max(claims.get(tag, 0), state.counts.get(tag, 0))
         return sum(count - self._local_count(tag) for tag, count in claims.items())
@@ -195,6 +210,8 @@ class RangeRepair:
         """The median of the peers' claims, which a single peer cannot raise."""
         claims = []
         for state in self._peer_states.values():
+            if not state.is_compared:
+                continue
             tags = [tag for tag in state.ahead if self.is_missing(state, tag)]
             claims.append(sum(state.counts[tag] - self._local_count(tag) for tag in tags))
         return median_low(claims) if claims else 0
@@ -220,7 +237,7 @@ class RangeRepair:
             tag = self._ledger.tag(batch.log)
             self._mark_missing(tag, self._local_count(tag), NEVER)  # Request the rest at once.
             if tag in state.forked:
-                state.forked[tag] = max(state.forked[tag], batch.first + batch.count)
+                state.forked[tag] = max(state.forked[tag], batch.end)
         if message.kind is not BatchesKind.ANSWER:
             self._finish_request(state, is_complete=message.kind is BatchesKind.END)
 
@@ -277,26 +294,25 @@ class RangeRepair:
         batches: list[SignedBatch] = []
         compacted: dict[bytes, AuthorSummary] = {}
         for tag, first, last in request.wants:
-            log = self._ledger.find_log(tag)
+            log = self._ledger.find(tag)
             if log is None:
                 continue
-            state.eager[tag] = None
+            remember(state.eager, tag, None, self._limits.ledger_logs_max)
             if bytes_left <= 0:
                 is_truncated = True
                 break
-            row = self._ledger.row(log)
-            if row is not None and first < row.base:
-                compacted[tag] = row
+            if first < log.base.count:
+                compacted[tag] = log.row
                 continue
-            part = self._ledger.batches_from(log, first, bytes_left, last)
+            part = self._ledger.batches_from(log.id, first, bytes_left, last)
             batches += part
             bytes_left -= sum(map(batch_bytes, part))
-            if part and part[-1].first + part[-1].count < min(last, self._ledger.signed_count(log)):
+            if part and part[-1].end < min(last, log.count):
                 is_truncated = True
 
         if compacted:  # These rows show the peer that it needs a checkpoint.
-            rows = [compacted[tag] for tag in sorted(compacted)]
-            self._broadcast.send_versions(state, rows, turn, answer=True)
+            for message in split_vector(compacted.values(), VectorKind.UPDATE):
+                turn.send(state.link.peer, message)
         self._send_answer(state, batches, turn, is_truncated=is_truncated)
 
     def _answer_bytes_max(self, state: PeerLedgerState) -> int:

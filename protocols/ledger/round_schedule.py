@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from p2pnode.protocols.ledger.participants import Participants
 from p2pnode.protocols.ledger.settings import LedgerSettings
+from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 
 MAX_CREDIT = 2  # Rounds ahead of the slowest member: one in transit while the next is computed.
@@ -34,6 +35,7 @@ class RoundSchedule:
         self._regular_start_at = now
         self._credit = MAX_CREDIT
         self._credited_at = now
+        self._awaited: list[PeerId] = []  # Authors that may not have published since then.
 
     @property
     def next_round_at(self) -> float:
@@ -51,11 +53,15 @@ class RoundSchedule:
         self._credit = max(-1, self._credit - 1)
 
     def update_credit(self, now: float) -> None:
-        """Earn a credit if all recently active authors have published since the last one."""
+        """Earn a credit if all active authors have published since the last one."""
         if not self.is_improving:
             return
-        active_since = now - self._limits.company_s
-        times = self._participants.last_entry_at.values()
-        if not any(active_since < time <= self._credited_at for time in times):
-            self._credited_at = now
-            self._credit = min(MAX_CREDIT, self._credit + 1)
+        while self._awaited:
+            author = self._awaited[-1]
+            has_published = self._participants.has_published(author, after=self._credited_at)
+            if not has_published and self._participants.is_active(author, now):
+                return
+            self._awaited.pop()
+        self._awaited = self._participants.active(now)
+        self._credited_at = now
+        self._credit = min(MAX_CREDIT, self._credit + 1)

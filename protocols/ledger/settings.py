@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
@@ -16,6 +17,13 @@ SPARSE_PER_S_MAX = 50.0
 SPARSE_BURST_MAX = 10_000.0  # Updates at once, after an absence of days. Not tuned.
 SPARSE_LAG_MAX = 64  # Missing updates above which a node catches up before it trains. Not tuned.
 SUM_BYTES = 4  # Per parameter in a checkpoint.
+# Rounds that two sides may each publish while apart, and still add them up when they meet.
+MERGE_ROUNDS_MAX = 8
+# The ledger's memory, in checkpoints. At least one checkpoint's worth of entries is then retained,
+# which is what the swarm can produce while a peer with a sufficient link fetches a checkpoint.
+LEDGER_CHECKPOINTS = 3
+UPDATES_IN_FLIGHT = 4  # Queues and bursts hold at least this many updates. Not tuned.
+CATCH_UP_ENTRIES_MIN = 256  # For fewer entries, no checkpoint is worth the wait. Not tuned.
 
 
 def entry_code(name: str) -> EntryCode:
@@ -27,16 +35,22 @@ def adapt_limits(code: EntryCode, limits: Limits) -> Limits:
     """Adapt the ledger's limits to a code. The defaults suit the one-byte entries of `scalars`."""
     if not isinstance(code, SparseCode):
         return limits
-    # A log of sparse updates soon outgrows the checkpoint that would replace it.
-    entries_per_two_checkpoints = 2 * SUM_BYTES * code.parameters // code.entry_bytes
-    compaction_entries = max(code.log_block, entries_per_two_checkpoints)
+    checkpoint_bytes = SUM_BYTES * code.parameters
+    in_flight = UPDATES_IN_FLIGHT * code.slices  # In entries, each of which may take a frame.
+    in_flight_bytes = in_flight * code.entry_bytes
+    catch_up_entries = max(CATCH_UP_ENTRIES_MIN, 2 * checkpoint_bytes // code.entry_bytes)
     return replace(
         limits,
         batch_entries_max=1,
+        ledger_bytes_max=max(limits.ledger_bytes_max, LEDGER_CHECKPOINTS * checkpoint_bytes),
+        early_bytes_max=max(limits.early_bytes_max, in_flight_bytes),
+        waiting_batches_max=max(limits.waiting_batches_max, in_flight),
+        pushes_per_s_max=max(limits.pushes_per_s_max, code.slices),
+        pushes_burst_max=max(limits.pushes_burst_max, in_flight),
         entries_per_s_max=SPARSE_PER_S_MAX * code.slices,
-        entries_burst_max=SPARSE_BURST_MAX,
-        lag_entries_max=min(limits.lag_entries_max, SPARSE_LAG_MAX * code.slices),
-        compaction_entries_min=min(limits.compaction_entries_min, compaction_entries),
+        entries_burst_max=max(SPARSE_BURST_MAX, catch_up_entries),
+        lag_entries_max=min(limits.lag_entries_max, SPARSE_LAG_MAX) * code.slices,
+        catch_up_entries_max=min(limits.catch_up_entries_max, catch_up_entries),
     )
 
 
@@ -54,6 +68,8 @@ class ScalarsSettings:
 
     mode: ClassVar[str] = "scalars"
     trains_without_entries: ClassVar[bool] = False  # Every step is an entry.
+    # There is no local model that could keep dropped entries, so all that can be merged is.
+    merge_entries_max: ClassVar[float] = math.inf
 
     code: str = "log"
     local_steps: int = 20
@@ -71,6 +87,10 @@ class ScalarsSettings:
         """Return the number of local steps that an author took to produce `entries` entries."""
         return entries
 
+    def ends_update(self, step: int) -> bool:
+        """Return True if a batch that ends at `step` is the last of an update."""
+        return True
+
 
 @dataclass(frozen=True, slots=True)
 class SparseSettings:
@@ -83,7 +103,7 @@ class SparseSettings:
 
     mode: ClassVar[str] = "sparse"
     trains_without_entries: ClassVar[bool] = True  # The next entry includes all steps.
-    batch_entries: ClassVar[int] = 1  # An entry is large enough to be published on its own.
+    batch_entries: ClassVar[int] = 1  # An entry is large enough to be a chunk of its own.
     batch_wait_s: ClassVar[float] = 0.0
 
     code: str = "sparse-1000"
@@ -93,6 +113,15 @@ class SparseSettings:
     def local_steps(self) -> int:
         """Entries per round: one for each slice of the model."""
         return SparseCode.named(self.code).slices
+
+    @property
+    def merge_entries_max(self) -> float:
+        """Entries per author up to which work that was done apart is added up."""
+        return MERGE_ROUNDS_MAX * self.local_steps
+
+    def ends_update(self, step: int) -> bool:
+        """Return True if a batch that ends at `step` is the last of an update."""
+        return step % self.local_steps == 0
 
     def estimate_steps(self, authors: int, entries: int) -> int:
         """Estimate the number of local steps that an author took to produce `entries` entries."""

@@ -1,8 +1,9 @@
 """Schedule the jobs that keep the training process's sum in step with the ledger.
 
 Two jobs alternate: apply all new entries, and train to produce entries. Occasionally the sum is
-hashed, compacted into a checkpoint, or replaced by a fetched checkpoint. There is no queue: the
-scheduler knows how many entries of each log are in the sum, and takes the rest from the ledger.
+hashed, saved, or replaced by a checkpoint. Entries are not queued: the scheduler knows how many of
+each log are in the sum, and takes the rest from the ledger. Once they are in the sum, the ledger
+may compact them.
 
 Only one job runs at a time, and no step of a log is trained twice.
 """
@@ -10,11 +11,20 @@ Only one job runs at a time, and no step of a log is trained twice.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from typing import TypeVar
 
-from p2pnode.protocols.api.jobs import Adopt, Apply, Compact, Fingerprint, TrainLocally
+from p2pnode.protocols.api.jobs import (
+    Adopt,
+    Apply,
+    Fingerprint,
+    Inspect,
+    LedgerJob,
+    RollBack,
+    SaveSum,
+    TrainLocally,
+)
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.ledger.joined_logs import join_counts
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.participants import Participants
 from p2pnode.protocols.ledger.round_schedule import RoundSchedule
@@ -22,21 +32,27 @@ from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import Limits
-from p2pnode.protocols.wire.merkle import Digest
 
-Job = Adopt | Apply | Compact | Fingerprint | TrainLocally
+# Limits of one `Apply` job, so that decoding it is quick, and the sum can be saved in between.
+APPLY_BYTES_MAX = 2 << 20
+APPLY_ENTRIES_MAX = 1 << 14
+
+Job = TypeVar("Job", bound=LedgerJob)
 
 
 class SumJobs:
     """Chooses the next job for the training process.
+
+    Args:
+        vector: The version vector of the checkpoint from which the sum starts.
 
     Attributes:
         schedule: Decides when rounds start.
         is_paused: True if the user has paused training.
         is_blocked: True if training must wait for another reason.
         is_withholding: True if training continues without producing entries.
-        to_compact: The version vector to compact next, if any.
-        to_adopt: The checkpoint to adopt next, if any.
+        wants_save: True if the sum is to be saved next. All its entries must be signed by then.
+        checkpoint_job: A job that goes before all but saving.
         authors: The number of participants at the start of the last round.
         rounds: The number of completed rounds.
         last_round_s: The duration of the last round.
@@ -51,6 +67,7 @@ class SumJobs:
         settings: LedgerSettings,
         limits: Limits,
         *,
+        vector: Sequence[PrefixHash],
         entry_bytes: int,
         now: float,
     ) -> None:
@@ -59,23 +76,19 @@ class SumJobs:
         self._settings = settings
         self._limits = limits
         self._entry_bytes = entry_bytes
-        self._job: Job | None = None
-        self._counts = {prefix.log: prefix.count for prefix in ledger.checkpoint_vector}
-        self._to_retract: list[EntryRange] = []
+        self._job: LedgerJob | None = None
+        self.reset(vector)
 
         self.schedule = RoundSchedule(settings, limits, participants, now)
         self.is_paused = False
         self.is_blocked = False
         self.is_withholding = False
+        self.wants_save = False
+        self.checkpoint_job: Inspect | Adopt | RollBack | None = None
         self.authors = 1
         self.rounds = 0
         self.last_round_s = 0.0
         self._round_started_at = now
-        self._prefers_training = False  # Set after each `Apply`, so that training cannot starve.
-
-        self.to_compact: tuple[PrefixHash, ...] = ()
-        self.to_adopt: Digest | None = None
-        self._disk_retry_at = -math.inf
 
         self.state = bytes(16)
         self.fingerprinted = bytes(16)
@@ -83,46 +96,61 @@ class SumJobs:
         self._next_fingerprint_at = now + limits.fingerprint_s
         self._next_paused_fingerprint_at = now
 
+    def reset(self, vector: Sequence[PrefixHash]) -> None:
+        """Record that the sum is now that of a checkpoint, which the ledger has adopted."""
+        self._job = None
+        self._applied = {prefix.log: prefix.count for prefix in vector}
+        self._unapplied = dict.fromkeys(self._ledger.live)  # Logs that may have further entries.
+        self._to_retract: list[EntryRange] = []
+        self._to_forget: list[LogId] = []
+        # Entries to apply before the next round, or None if they have not been counted yet. Later
+        # arrivals wait for that round, so that training cannot starve.
+        self._backlog: int | None = None
+
     @property
     def pending(self) -> int:
         """Number of entries that belong in the sum but are not in it yet."""
-        counts = self._ledger.summed_counts()
-        return sum(max(0, count - self._counts.get(log, 0)) for log, count in counts.items())
+        return sum(
+            max(0, self._ledger.admitted(log) - self._applied.get(log, 0))
+            for log in self._unapplied
+        )
 
     @property
     def is_in_sync(self) -> bool:
         """True if the sum matches the ledger and no job is running."""
         return self._job is None and not self._to_retract and not self.pending
 
-    def is_waiting_for_disk(self, now: float) -> bool:
-        """Return True if a checkpoint could not be written, and is not due for another try."""
-        return now < self._disk_retry_at
+    def on_new_entries(self, log: LogId) -> None:
+        """Record that a log has grown."""
+        self._unapplied[log] = None
 
     def retract(self, ranges: Iterable[EntryRange]) -> None:
         """Schedule the rollback of void entries, as far as they are in the sum."""
         for entries in ranges:
-            count = self._counts.get(entries.log, 0)
-            if entries.first < count:
-                self._to_retract.append(self._truncate(entries, count))
-                self._counts[entries.log] = entries.first
+            count = self._applied.get(entries.log, 0) - entries.first
+            if count > 0:
+                codes = entries.codes[: count * self._entry_bytes]
+                self._to_retract.append(EntryRange(entries.log, entries.first, codes))
+                self._applied[entries.log] = entries.first
 
     def step(self, turn: Turn) -> None:
         """Start the next job, if there is one and no job is running."""
         self.schedule.update_credit(turn.now)
         if self._job is not None:
             return
-        can_write = not self.is_waiting_for_disk(turn.now)
-        if can_write:
-            self._disk_retry_at = -math.inf
+        self._compact()
         can_train = self._is_training_allowed and turn.now >= self.schedule.next_round_at
+        has_applied_backlog = self._backlog is not None and self._backlog <= 0
 
-        if can_write and self.to_adopt is not None:
-            self._start(Adopt(self.to_adopt), turn)
-        elif self._to_retract:
+        if self._to_retract:
             self._apply(turn)
-        elif can_write and self._prepare_compaction():
-            self._start(Compact(self.to_compact, self._tail()), turn)
-        elif can_train and self._prefers_training:
+        elif self.wants_save:
+            self.wants_save = False
+            self._start(SaveSum(self._ledger.vector_at(self._applied)), turn)
+        elif self.checkpoint_job is not None:
+            self._start(self.checkpoint_job, turn)
+            self.checkpoint_job = None
+        elif can_train and has_applied_backlog:
             self._train(turn)
         elif self.pending:
             self._apply(turn)
@@ -137,78 +165,79 @@ class SumJobs:
         """The time at which `step` next has work to do, unless an event comes first."""
         if self._job is not None:
             return math.inf
-        deadlines = [self._fingerprint_at]
-        if self._disk_retry_at != -math.inf:
-            deadlines.append(self._disk_retry_at)
         if self._is_training_allowed:
-            deadlines.append(self.schedule.next_round_at)
-        return min(deadlines)
+            return min(self._fingerprint_at, self.schedule.next_round_at)
+        return self._fingerprint_at
 
     # Results
 
-    def on_applied(self) -> None:
-        """Finish an `Apply` job."""
-        self._finish(Apply)
-        self._prefers_training = True
-
-    def on_trained(self, first: int, codes: bytes, now: float) -> LogId:
-        """Finish a round whose entries are already in the sum, and return their log."""
+    def finish(self, kind: type[Job]) -> Job:
+        """End the running job, which must be of this kind, and return it."""
         job = self._job
-        assert isinstance(job, TrainLocally), f"got the result of a round while running {job}"
+        assert isinstance(job, kind), f"got the result of {kind.__name__} while running {job}"
         self._job = None
+        return job
+
+    def on_trained(self, first: int, codes: bytes, now: float) -> bool:
+        """Finish a round whose entries are already in the sum.
+
+        Returns:
+            False if their log was abandoned meanwhile. They are then rolled back.
+        """
+        job = self.finish(TrainLocally)
         self.rounds += 1
         self.last_round_s = now - self._round_started_at
-        self._prefers_training = False
-        self._counts[job.log] = first + len(codes) // self._entry_bytes
-        return job.log
+        self._backlog = None
+        if not codes:
+            return True
+        if job.log != self._ledger.own_log:
+            self._to_retract.append(EntryRange(job.log, first, codes))
+            return False
+        assert first == self._ledger.next_step, "one job at a time"
+        self._applied[job.log] = first + len(codes) // self._entry_bytes
+        return True
 
     def on_fingerprinted(self, state: bytes, now: float) -> None:
         """Finish a `Fingerprint` job."""
-        self._finish(Fingerprint)
+        self.finish(Fingerprint)
         self.fingerprinted = self._fingerprinting
         self.state = state
         self._next_fingerprint_at = now + self._limits.fingerprint_s
         self._next_paused_fingerprint_at = now + self._limits.fingerprint_paused_s
 
-    def on_compacted(self) -> tuple[PrefixHash, ...]:
-        """Finish a `Compact` job, and return the new checkpoint's version vector."""
-        self._finish(Compact)
-        vector = self.to_compact
-        self.to_compact = ()
-        self._counts = join_counts(self._counts, [prefix.log for prefix in vector])
-        return vector
-
-    def on_adopted(self, vector: tuple[PrefixHash, ...]) -> None:
-        """Finish an `Adopt` job. An empty `vector` means that the sum is unchanged."""
-        self._finish(Adopt)
-        self.to_adopt = None
-        self._prefers_training = False  # Entries above the checkpoint must be applied first.
-        if vector:
-            self._counts = {prefix.log: prefix.count for prefix in vector}
-            self._to_retract.clear()
-            self.to_compact = ()
-
-    def on_disk_error(self, now: float) -> None:
-        """Retry a `Compact` or `Adopt` job later. Training continues meanwhile."""
-        self._finish(Compact, Adopt)
-        self._disk_retry_at = now + self._limits.checkpoint_retry_s
-
     # Jobs
 
-    def _start(self, job: Job, turn: Turn) -> None:
+    def _start(self, job: LedgerJob, turn: Turn) -> None:
         self._job = job
         turn.add(job)
 
-    def _finish(self, *kinds: type[Job]) -> None:
-        assert isinstance(self._job, kinds), f"got the result of {kinds} while running {self._job}"
-        self._job = None
+    def _compact(self) -> None:
+        for log in self._ledger.compact(self._applied, keep=self._ledger.own_log):
+            del self._applied[log]
+            self._to_forget.append(log)
 
     def _apply(self, turn: Turn) -> None:
-        ranges = self._ledger.ranges_after(self._counts)
-        for entries in ranges:
-            self._counts[entries.log] = entries.first + len(entries.codes) // self._entry_bytes
-        self._start(Apply(ranges, retract=tuple(self._to_retract)), turn)
+        if self._backlog is None:
+            self._backlog = self.pending
+        ranges: list[EntryRange] = []
+        room = min(APPLY_ENTRIES_MAX, APPLY_BYTES_MAX // self._entry_bytes)
+        for log in list(self._unapplied):
+            if room <= 0:
+                break
+            first = self._applied.get(log, 0)
+            last = min(self._ledger.admitted(log), first + room)
+            if batches := self._ledger.batches_from(log, first, APPLY_BYTES_MAX, last):
+                ranges += self._ledger.decode(batches)
+                self._applied[log] = batches[-1].end
+                room -= batches[-1].end - first
+                self._backlog -= batches[-1].end - first
+            del self._unapplied[log]
+            if self._applied.get(log, 0) < self._ledger.count(log):
+                self._unapplied[log] = None  # It goes to the back.
+        job = Apply(tuple(ranges), retract=tuple(self._to_retract), forget=tuple(self._to_forget))
         self._to_retract = []
+        self._to_forget = []
+        self._start(job, turn)
 
     @property
     def _is_training_allowed(self) -> bool:
@@ -221,7 +250,7 @@ class SumJobs:
         if not count and not self._settings.trains_without_entries:
             return
         self._round_started_at = turn.now
-        self.authors = len(self._participants.within(self._limits.gone_s_max, turn.now))
+        self.authors = self._participants.count(turn.now)
         job = TrainLocally(
             first=self._ledger.next_step,
             count=count,
@@ -237,33 +266,3 @@ class SumJobs:
         if self.fingerprinted == self._ledger.digest or self._ledger.unpublished:
             return math.inf
         return self._next_paused_fingerprint_at if self.is_paused else self._next_fingerprint_at
-
-    def _prepare_compaction(self) -> bool:
-        """Return True if the sum holds all of `to_compact`. Drop it if entries have been voided."""
-        vector = self.to_compact
-        try:
-            is_valid = all(
-                self._ledger.prefix_at(prefix.log, prefix.count) == prefix for prefix in vector
-            )
-        except ValueError:
-            is_valid = False
-        if not vector or not is_valid:
-            self.to_compact = ()
-            return False
-        counts = join_counts(self._counts, [prefix.log for prefix in vector])
-        return all(prefix.count <= counts.get(prefix.log, 0) for prefix in vector)
-
-    def _tail(self) -> tuple[EntryRange, ...]:
-        """Return the entries in the sum that lie above `to_compact`."""
-        compacted = {prefix.log: prefix.count for prefix in self.to_compact}
-        tail = []
-        for entries in self._ledger.ranges_after(compacted):
-            count = self._counts.get(entries.log, 0)
-            if entries.first < count and not self._ledger.is_retired(entries.log):
-                tail.append(self._truncate(entries, count))
-        return tuple(tail)
-
-    def _truncate(self, entries: EntryRange, end: int) -> EntryRange:
-        """Return the part of a range that lies before step `end`."""
-        size = (end - entries.first) * self._entry_bytes
-        return EntryRange(entries.log, entries.first, entries.codes[:size])

@@ -90,6 +90,10 @@ class BlobServer:
             del self._shared[digest]
         self._refs.release(digest, turn)
 
+    def requested_at(self, digest: Digest) -> float:
+        """Return when a blob that was passed to `serve` was last requested, or first served."""
+        return self._shared[digest].requested_at
+
     def on_want(self, link: Link, want: Want, turn: Turn) -> None:
         """Answer a request for chunks.
 

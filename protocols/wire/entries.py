@@ -19,6 +19,7 @@ from p2pnode.protocols.wire.identity import LOG_ID_BYTES, LogId
 from p2pnode.protocols.wire.merkle import Digest
 
 CHAIN_BYTES = 32
+PATH_HASH_BYTES = 32
 # In a checkpoint's version vector, this stands for all logs that are too old to be listed.
 FORGOTTEN_LOGS = LogId(bytes(LOG_ID_BYTES))
 
@@ -64,6 +65,21 @@ class SignedBatch:
     payload: bytes
     signature: bytes
     path: bytes = b""
+
+    @property
+    def end(self) -> int:
+        """The step after the last entry."""
+        return self.first + self.count
+
+    def contradicts(self, other: SignedBatch) -> bool:
+        """Return True if the two batches share a step of one log, but are not the same."""
+        overlaps = self.log == other.log and self.first < other.end and other.first < self.end
+        is_same = (self.first, self.count, self.payload) == (
+            other.first,
+            other.count,
+            other.payload,
+        )
+        return overlaps and not is_same
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,341 @@
+"""Compare ledgers with peers, to find what a broadcast has missed and which histories conflict.
+
+Peers exchange a `LedgerSummary` when they meet, and periodically while their ledgers change. If the
+digests differ, the peer with more entries opens a comparison with its `VersionVector`:
+
+* If the histories can be merged (see `history`), the receiver answers `AGREE`, with the rows in
+  which it is ahead. Both then request what they lack (see `repair`).
+* Otherwise it sends its own vector, which also covers the logs that the opener has listed, and the
+  opener either agrees or does the same. Only these replies are exact enough to establish a
+  conflict.
+
+Peers in conflict exchange no entries, and compare again with backoff until one has adopted the
+other's checkpoint. Otherwise each kind of message may cost `vector_share` of a link's batch
+traffic, or one message per `vector_s`. Summaries also reveal missing proofs, and sums that have
+diverged.
+
+Source: Demers et al. 1987 (anti-entropy).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from p2pnode.protocols.api.effects import ReportKind
+from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.ledger.history import (
+    HistoryDifference,
+    LogRelation,
+    compare_histories,
+    relate,
+)
+from p2pnode.protocols.ledger.ledger import Ledger
+from p2pnode.protocols.ledger.messages import (
+    FRAME_OVERHEAD_BYTES,
+    ROW_BYTES,
+    SUMMARY_BYTES,
+    Equivocation,
+    LedgerSummary,
+    VectorKind,
+    VectorTotals,
+    VersionVector,
+    split_vector,
+)
+from p2pnode.protocols.ledger.participants import Participants
+from p2pnode.protocols.ledger.peer_state import COMPARE_RETRY_S, NEVER, Conflict, PeerLedgerState
+from p2pnode.protocols.ledger.settings import MERGE_ROUNDS_MAX, LedgerSettings
+from p2pnode.protocols.wire.entries import AuthorSummary
+from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.limits import Limits
+
+FINGERPRINTS_KEPT = 16  # For comparison with peers that are slightly ahead or behind. Not tuned.
+NO_FINGERPRINT = (bytes(16), bytes(16))
+IDLE_SUMMARY_S = 1.0  # While training is paused, users are waiting for the nodes to agree.
+SLOW_LINK_BYTES_PER_S = 1000  # A vector is not repeated before such a link could have carried it.
+
+
+class AntiEntropy:
+    """Keeps each active peer's `is_compared`, `conflict` and entry counts up to date.
+
+    Attributes:
+        is_idle: True while training is paused. Ledgers are then compared more often.
+        diverged: How often a peer reported a different sum for the same ledger.
+    """
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        settings: LedgerSettings,
+        limits: Limits,
+        *,
+        peer_states: Mapping[PeerId, PeerLedgerState],
+        participants: Participants,
+    ) -> None:
+        self._ledger = ledger
+        self._settings = settings
+        self._limits = limits
+        self._peer_states = peer_states
+        self._participants = participants
+        self._fingerprints: deque[tuple[bytes, bytes]] = deque(maxlen=FINGERPRINTS_KEPT)
+        self._last_divergence: tuple[PeerId, bytes] | None = None  # Peer and ledger digest.
+        self._summary: LedgerSummary | None = None
+        self._summary_changes = 0  # The value of `Ledger.changes` for which `_summary` is valid.
+        self.is_idle = False
+        self.diverged = 0
+
+    def on_members_changed(self) -> None:
+        """Compare ledgers again, because other entries may count now."""
+        for state in self._peer_states.values():
+            state.needs_summary = True
+            state.vector_sent_at = NEVER
+
+    def on_history_replaced(self, source: PeerId | None, now: float) -> None:
+        """Meet all peers again, after a rollback or after adopting the checkpoint of `source`."""
+        for peer, state in self._peer_states.items():
+            state.suspend(conflict=None)
+            state.is_compared = peer == source  # However far it has moved on, catch up by entries.
+            state.compare_at = now
+            state.compare_retry_s = COMPARE_RETRY_S
+
+    # Timers
+
+    def tick(self, turn: Turn) -> None:
+        """Send the summaries and version vectors that are due."""
+        summary = self._summarize()
+        cost = SUMMARY_BYTES / self._limits.vector_share
+        for state in self._peer_states.values():
+            if turn.now >= self._summary_due_at(state, summary):
+                turn.send(state.link.peer, replace(summary, graft=state.needs_graft))
+                state.sent_summary = summary
+                state.summary_sent_at = turn.now
+                state.entry_bytes = max(0.0, state.entry_bytes - cost)
+                state.needs_summary = False
+                state.needs_graft = False
+            if turn.now >= state.compare_at:
+                self._open_comparison(state, turn)
+
+    @property
+    def deadline(self) -> float:
+        """The time at which `tick` next has work to do."""
+        summary = self._cached_summary
+        return min(
+            (
+                min(self._summary_due_at(state, summary), state.compare_at)
+                for state in self._peer_states.values()
+            ),
+            default=math.inf,
+        )
+
+    # Summaries
+
+    def on_fingerprint(self, ledger: bytes, state: bytes) -> None:
+        """Record that the sum had hash `state` when the ledger had digest `ledger`."""
+        self._fingerprints.append((ledger, state))
+        self._summary = None
+
+    @property
+    def _cached_summary(self) -> LedgerSummary | None:
+        """The last summary, unless it is out of date."""
+        return self._summary if self._summary_changes == self._ledger.changes else None
+
+    def _summarize(self) -> LedgerSummary:
+        if self._cached_summary is not None:
+            return self._cached_summary
+        fingerprinted, state = self._fingerprints[-1] if self._fingerprints else NO_FINGERPRINT
+        self._summary_changes = self._ledger.changes
+        self._summary = LedgerSummary(
+            ledger=self._ledger.digest,
+            entries=self._ledger.entries,
+            proofs=self._ledger.proofs_digest,
+            fingerprinted=fingerprinted,
+            state=state,
+            graft=False,
+        )
+        return self._summary
+
+    def _summary_due_at(self, state: PeerLedgerState, summary: LedgerSummary | None) -> float:
+        """Return when to send a peer the summary, which is None if it must be recomputed."""
+        if state.needs_summary:
+            return -math.inf
+        sent = state.sent_summary
+        received = state.received_summary
+        if sent is not None and received is not None and sent == summary:
+            is_in_sync = received.ledger == sent.ledger and received.proofs == sent.proofs
+            if is_in_sync:
+                return math.inf
+        if self.is_idle:
+            return state.summary_sent_at + max(IDLE_SUMMARY_S, 2 * state.round_trip_s)
+        if self._is_affordable(state, SUMMARY_BYTES) or not state.is_compared:
+            return state.summary_sent_at + self._limits.summary_s
+        return state.summary_sent_at + self._limits.vector_s
+
+    def _is_affordable(self, state: PeerLedgerState, size: float) -> bool:
+        """Return True if the link's batch traffic justifies `size` bytes of anti-entropy."""
+        return state.entry_bytes * self._limits.vector_share >= size
+
+    def on_summary(self, state: PeerLedgerState, summary: LedgerSummary, turn: Turn) -> None:
+        """Compare a peer's summary with the ledger, and send proofs or a vector if needed."""
+        ledger = self._ledger
+        state.received_summary = summary
+        if summary.graft:
+            state.eager.update(dict.fromkeys(log.tag for log in ledger.live.values()))
+        self._check_divergence(state.link.peer, summary, turn)
+        if summary.proofs != ledger.proofs_digest:
+            self._send_proofs(state, summary.proofs, turn)
+        if summary.ledger == ledger.digest:
+            state.agree()
+            state.ahead.clear()
+            # No version vector will follow to confirm that the peer has this node's entries.
+            own_count = ledger.count(ledger.own_log)
+            state.record_count(ledger.tag(ledger.own_log), own_count, own_count, self._limits)
+        elif (summary.entries, summary.ledger) < (ledger.entries, ledger.digest):
+            interval_s = self._limits.vector_s
+            if self.is_idle:
+                interval_s = min(interval_s, 2 * max(IDLE_SUMMARY_S, state.round_trip_s))
+            is_overdue = turn.now >= state.vector_sent_at + interval_s
+            if is_overdue or self._is_affordable(state, self._vector_bytes):
+                self._open_comparison(state, turn)
+
+    def _check_divergence(self, peer: PeerId, summary: LedgerSummary, turn: Turn) -> None:
+        """Report a different sum for the same ledger. Either machine may be at fault."""
+        for digest, sum_hash in self._fingerprints:
+            has_diverged = digest == summary.fingerprinted and sum_hash != summary.state
+            if has_diverged and (peer, digest) != self._last_divergence:
+                self._last_divergence = (peer, digest)
+                self.diverged += 1
+                turn.report(ReportKind.DIVERGED, peer, "has another state for the same ledger")
+
+    def _send_proofs(self, state: PeerLedgerState, peer_digest: bytes, turn: Turn) -> None:
+        """Send all proofs once for each digest that the peer reports.
+
+        Proofs that exceed its rate limit follow after its next summaries.
+        """
+        proofs = self._ledger.proofs
+        if state.proofs_digest != peer_digest:
+            state.proofs_digest = peer_digest
+            state.proofs_left = len(proofs)
+        while state.proofs_left and state.control_bucket.take(turn.now):
+            state.proofs_left -= 1
+            state.last_proof_index = (state.last_proof_index + 1) % len(proofs)
+            turn.send(state.link.peer, Equivocation(proofs[state.last_proof_index]))
+
+    # Version vectors
+
+    @property
+    def _vector_bytes(self) -> int:
+        return ROW_BYTES * len(self._ledger.live) + FRAME_OVERHEAD_BYTES
+
+    def _open_comparison(self, state: PeerLedgerState, turn: Turn) -> None:
+        state.vector_sent_at = turn.now
+        state.entry_bytes = 0.0
+        self._send_complete_vector(state, VectorKind.OPEN, (), turn)
+        if state.is_compared and state.compare_at > turn.now:
+            return  # A routine comparison is not repeated if it gets no answer.
+        transfer_s = 2 * state.round_trip_s + self._vector_bytes / SLOW_LINK_BYTES_PER_S
+        state.compare_at = turn.now + state.compare_retry_s + transfer_s
+        state.compare_retry_s = min(self._limits.vector_s, 2 * state.compare_retry_s)
+
+    def _send_complete_vector(
+        self, state: PeerLedgerState, kind: VectorKind, tags: Iterable[bytes], turn: Turn
+    ) -> None:
+        """Send the rows of all logs with entries in memory, and of the logs with these tags."""
+        ledger = self._ledger
+        logs = {*ledger.live.values(), *filter(None, map(ledger.find, tags))}
+        totals = VectorTotals(rows=len(logs), entries=ledger.entries, digest=ledger.digest)
+        for message in split_vector([log.row for log in logs], kind, totals):
+            turn.send(state.link.peer, message)
+
+    def on_vector(self, state: PeerLedgerState, vector: VersionVector, turn: Turn) -> None:
+        """Process one part of a peer's version vector."""
+        is_complete_kind = vector.kind >= VectorKind.OPEN
+        if vector.kind is VectorKind.AGREE:
+            state.agree()
+        if not is_complete_kind:
+            if self._record_rows(state, vector.rows) and state.is_compared:
+                earliest = max(turn.now, state.vector_sent_at + COMPARE_RETRY_S)
+                state.compare_at = min(state.compare_at, earliest)
+            return
+
+        if len(state.vector_rows) > self._limits.ledger_logs_max:
+            state.vector_rows = {}
+        state.vector_rows.update({row.tag: row for row in vector.rows})
+        if vector.totals is None:
+            return
+        rows = state.vector_rows
+        state.vector_rows = {}
+        # If a part was lost, the missing rows would look like a conflict.
+        if len(rows) == vector.totals.rows and state.answer_bucket.take(turn.now):
+            self._compare(state, vector.kind, rows, vector.totals, turn)
+
+    def _compare(
+        self,
+        state: PeerLedgerState,
+        kind: VectorKind,
+        rows: Mapping[bytes, AuthorSummary],
+        totals: VectorTotals,
+        turn: Turn,
+    ) -> None:
+        """Answer a complete version vector."""
+        difference = compare_histories(
+            self._ledger, rows.values(), entries=totals.entries, digest=totals.digest
+        )
+        if self._can_merge(state, difference, turn.now):
+            state.agree()
+            self._record_rows(state, rows.values())
+            ahead = [
+                log.row
+                for log in self._ledger.live.values()
+                if log.tag not in rows or log.count > rows[log.tag].count
+            ]
+            for message in split_vector(ahead, VectorKind.AGREE):
+                turn.send(state.link.peer, message)
+            return
+
+        if kind is not VectorKind.OPEN:
+            self._record_conflict(state, difference, turn.now)
+            self._record_rows(state, rows.values())
+        if kind is not VectorKind.FINAL:
+            self._send_complete_vector(state, VectorKind(kind + 1), rows, turn)
+
+    def _can_merge(self, state: PeerLedgerState, difference: HistoryDifference, now: float) -> bool:
+        if not difference.is_reachable or state.is_compared:
+            return difference.is_reachable
+        # In a large swarm, any two nodes differ by a few rounds of each author.
+        usual_lag = MERGE_ROUNDS_MAX * self._settings.local_steps * len(self._ledger.live)
+        return not difference.is_too_large(
+            merge_max=self._settings.merge_entries_max,
+            catch_up_max=max(self._limits.catch_up_entries_max, usual_lag),
+            heard=set(map(self._ledger.author_tag, self._participants.active(now))),
+        )
+
+    def _record_conflict(
+        self, state: PeerLedgerState, difference: HistoryDifference, now: float
+    ) -> None:
+        since = now if state.conflict is None else state.conflict.since
+        confirm_at = since + self._limits.checkpoint_wait_s
+        is_confirmed = now >= confirm_at
+        state.suspend(Conflict(since, difference.should_yield, is_confirmed))
+        if not is_confirmed:
+            state.compare_at = confirm_at
+
+    def _record_rows(self, state: PeerLedgerState, rows: Iterable[AuthorSummary]) -> bool:
+        """Record what a peer has. Return True if a row suggests that the histories conflict."""
+        may_conflict = False
+        for row in rows:
+            log = self._ledger.find(row.tag)
+            local_count = 0 if log is None else log.count
+            relation = relate(self._ledger, row)
+            if relation is LogRelation.FORKED:
+                may_conflict = True
+                if log is not None and len(state.forked) < self._limits.ask_items_max:
+                    state.forked.setdefault(row.tag, max(row.base, log.base.count))
+            elif row.base > local_count:
+                may_conflict = True
+                if len(state.bases) < self._limits.ledger_logs_max:
+                    state.bases[row.tag] = row.base
+            elif state.conflict is None:
+                state.record_count(row.tag, row.count, local_count, self._limits)
+        return may_conflict

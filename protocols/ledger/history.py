@@ -1,0 +1,149 @@
+"""Decide whether two nodes can merge their histories by exchanging entries, and if not, who yields.
+
+Two histories *conflict* if either of these holds:
+
+* One node lacks entries that the other has compacted, or they hold different branches of a log.
+* They have just met, and exchanging entries would be harmful or slow. If both have trained for long
+  while apart, each has gone the whole way, and the sum of their entries would overshoot. If one is
+  far behind, a checkpoint is cheaper.
+
+The node with less work, counted in entries, then adopts the other's checkpoint. Work only grows
+when a node yields, so a connected swarm ends up with one history (as in Nakamoto 2008).
+
+A version vector lists only the logs with entries in memory, on either node. All others are compared
+in bulk, through the digest. Vectors are not signed. A false one can cause useless requests, or make
+a node fetch a checkpoint, which it then validates.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from enum import Enum
+
+from p2pnode.protocols.ledger.author_log import HEAD_BYTES
+from p2pnode.protocols.ledger.ledger import Ledger
+from p2pnode.protocols.ledger.log_table import AUTHOR_BYTES, DIGEST_MODULUS, row_hash
+from p2pnode.protocols.wire.entries import AuthorSummary
+
+# A peer's vector is out of date when it arrives, so two equally fast sides might both see
+# themselves ahead forever. One side therefore gets this advantage, which both can compute.
+TIE_BREAK_FACTOR = 1.03
+UNLISTED = b""  # In place of an author: the logs that are compared in bulk.
+
+
+class LogRelation(Enum):
+    """How the local copy of a log relates to a peer's copy."""
+
+    SAME = "same"  # Or the peer's further entries are void.
+    AHEAD = "ahead"  # The peer lacks entries, and can request them.
+    BEHIND = "behind"  # The peer has more entries: request them.
+    FORKED = "forked"  # The peer has another branch: its batches may yield a proof.
+    COMPACTED = "compacted"  # One node lacks entries that the other no longer has in memory.
+
+
+def relate(ledger: Ledger, row: AuthorSummary) -> LogRelation:
+    """Compare a peer's row with the local log."""
+    log = ledger.find(row.tag)
+    count = 0 if log is None else log.count
+    if row.base > count or (log is not None and log.base.count > row.count):
+        return LogRelation.COMPACTED
+    if row.count > count:
+        name = ledger.resolve(row.tag)
+        is_void = name is not None and count >= ledger.void_from(name)
+        return LogRelation.SAME if is_void else LogRelation.BEHIND
+    if log is not None and row.count:
+        prefix = log.prefix_at(row.count)
+        if prefix is None or prefix.chain[:HEAD_BYTES] != row.head:
+            return LogRelation.FORKED
+    return LogRelation.SAME if row.count == count else LogRelation.AHEAD
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HistoryDifference:
+    """How this node's history differs from a peer's.
+
+    Attributes:
+        ahead: By author tag, the number of entries that only this node has.
+        behind: Likewise for the peer.
+        is_reachable: True if each node could get all of those entries from the other.
+        wins_tie: True if this node has the advantage when both have done about as much work.
+    """
+
+    ahead: Counter[bytes]
+    behind: Counter[bytes]
+    is_reachable: bool
+    wins_tie: bool
+
+    @property
+    def should_yield(self) -> bool:
+        """True if this node adopts the peer's checkpoint in a conflict."""
+        if self.wins_tie:
+            return self.behind.total() > TIE_BREAK_FACTOR * self.ahead.total()
+        return TIE_BREAK_FACTOR * self.behind.total() >= self.ahead.total()
+
+    def is_too_large(
+        self, *, merge_max: float, catch_up_max: int, heard: Collection[bytes]
+    ) -> bool:
+        """Return True if two nodes that have just met should not exchange these entries.
+
+        Args:
+            merge_max: Number of entries per author up to which concurrent work is added up.
+            catch_up_max: Number of entries up to which requesting them beats a checkpoint.
+            heard: The tags of authors whose entries are arriving anyway, through other peers.
+        """
+        ahead = list(self.ahead.values())
+        behind = [count for author, count in self.behind.items() if author not in heard]
+        is_concurrent = min(max(ahead, default=0), max(behind, default=0)) > merge_max
+        return is_concurrent or max(sum(ahead), sum(behind)) > catch_up_max
+
+
+def compare_histories(
+    ledger: Ledger, rows: Iterable[AuthorSummary], *, entries: int, digest: bytes
+) -> HistoryDifference:
+    """Compare the ledger with a peer's complete version vector, number of entries and digest.
+
+    A log with entries in memory that the peer does not list counts as unknown to the peer. So the
+    result is only reliable if the peer knew which logs those are.
+    """
+    peer_rows = {row.tag: row for row in rows}
+    for live in ledger.live.values():
+        peer_rows.setdefault(live.tag, _empty_row(live.tag))
+
+    ahead = Counter[bytes]()
+    behind = Counter[bytes]()
+    is_reachable = True
+    wins_tie: bool | None = None
+    unlisted_lead = ledger.entries - entries
+    local_hash = int.from_bytes(ledger.digest, "big")
+    peer_hash = int.from_bytes(digest, "big")
+    for tag, row in sorted(peer_rows.items()):
+        log = ledger.find(tag)
+        local = _empty_row(tag) if log is None else log.row
+        unlisted_lead -= local.count - row.count
+        local_hash -= row_hash(local)
+        peer_hash -= row_hash(row)
+        relation = relate(ledger, row)
+        if relation is LogRelation.SAME:
+            continue
+        is_reachable &= relation in (LogRelation.AHEAD, LogRelation.BEHIND)
+        ahead[tag[:AUTHOR_BYTES]] += max(0, local.count - row.count)
+        behind[tag[:AUTHOR_BYTES]] += max(0, row.count - local.count)
+        if wins_tie is None:
+            wins_tie = (local.count, local.head) > (row.count, row.head)
+
+    local_hash %= DIGEST_MODULUS
+    peer_hash %= DIGEST_MODULUS
+    ahead[UNLISTED] = max(0, unlisted_lead)
+    behind[UNLISTED] = max(0, -unlisted_lead)
+    return HistoryDifference(
+        ahead=ahead,
+        behind=behind,
+        is_reachable=is_reachable and local_hash == peer_hash,
+        wins_tie=local_hash > peer_hash if wins_tie is None else wins_tie,
+    )
+
+
+def _empty_row(tag: bytes) -> AuthorSummary:
+    return AuthorSummary(tag, 0, 0, bytes(HEAD_BYTES))
