@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.node.scheduling import BATCH_BURST_BYTES, BATCH_BYTES_PER_S
@@ -47,7 +49,7 @@ class LedgerWriter:
         self._disk = disk
         self._store = store
         self._pending = _Write()
-        self._in_progress: _Write | None = None
+        self._in_progress: Callable[[], None] | None = None
         self._bucket = TokenBucket(BATCH_BYTES_PER_S, BATCH_BURST_BYTES)
         self._is_skipping = False
         self._write_now = asyncio.Event()
@@ -90,7 +92,7 @@ class LedgerWriter:
         async with self._lock:
             await self._finish_write()  # That of a canceled call.
             if self._pending != _Write():
-                self._in_progress = self._pending
+                self._in_progress = partial(self._write, self._pending)
                 self._pending = _Write()
                 await self._finish_write()
 
@@ -104,8 +106,8 @@ class LedgerWriter:
             await self.settle()
 
     async def _finish_write(self) -> None:
-        if (write := self._in_progress) is not None:
-            await self._disk.retry_until_written(lambda: self._write(write))
+        if self._in_progress is not None:
+            await self._disk.retry_until_written(self._in_progress)
             self._in_progress = None
 
     def _write(self, write: _Write) -> None:

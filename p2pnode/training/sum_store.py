@@ -165,8 +165,8 @@ class SumStore:
             self._share_as_blob(digest)
         except (OSError, SumFileError) as error:
             raise ConfigError(
-                f"the ledger checkpoint {path} can't be used ({error}); restore it from a backup, "
-                "or start again with a new data directory.",
+                f"the ledger checkpoint {path} can't be used ({error}); restart the node, which "
+                "then fetches the shared model from its peers.",
                 code=ErrorCode.UNUSABLE_LEDGER_CHECKPOINT,
                 subject=str(path),
             ) from None

@@ -269,6 +269,7 @@ def test_tolerates_missing_fields() -> None:
 def test_shows_ledger_counts_digests_and_alerts() -> None:
     scalars = {
         "authors": 4,
+        "participants": 2,
         "own_steps": 500,
         "unpublished": 20,
         "compacted": 1024,
@@ -285,8 +286,8 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
     lines = shown(document(5, ledger=scalars, **figures))
     text = "\n".join(lines)
     assert (
-        "2,048 of 4 nodes, 500 made here, 20 of them not published yet, 1,024 compacted; "
-        "1.62 bytes each on a link"
+        "2,048 of 4 nodes (2 active), 500 made here, 20 of them not published yet, 1,024 "
+        "compacted; 1.62 bytes each on a link"
     ) in text
     assert re.search(r"bits +state abababababababab, ledger -; learning, in sync", text)
     assert "merges  " not in text, "there are none"
@@ -305,10 +306,16 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
         assert f"[{code}]" in text
 
 
+def test_a_node_in_conflict_is_not_shown_as_in_sync() -> None:
+    ledger = {"settled": True, "adoptions": 2, "conflicts": [{"peer_id": "bob", "since_s": 1}]}
+    text = "\n".join(shown(document(2, mode="sparse", ledger=ledger)))
+    assert re.search(r"bits .*; learning, 2 checkpoints adopted, in conflict with 1 peer\n", text)
+
+
 def test_sparse_mode_counts_updates() -> None:
-    scalars = {"authors": 3, "own_steps": 37, "settled": False, "paused": False}
+    scalars = {"authors": 3, "participants": 3, "own_steps": 37, "settled": False, "paused": False}
     text = "\n".join(shown(document(2, mode="sparse", ledger=scalars, ledger_entries=113)))
-    assert re.search(r"updates +113 of 3 nodes, 37 made here", text)
+    assert re.search(r"updates +113 of 3 nodes \(3 active\), 37 made here", text)
     assert re.search(r"bits .*; learning\n", text)
     assert "measur" not in text
     assert "renew" not in text

@@ -20,7 +20,7 @@ from tests.soak.apart import apart
 from tests.soak.counts import Outcome
 from tests.soak.daemon import TASK, SoakError
 from tests.soak.faulty import behind_proxies, faulty
-from tests.soak.kills import kills
+from tests.soak.kills import Findings, kills
 from tests.soak.pauses import hangs, pauses
 from tests.soak.shared_model import shared_model
 from tests.soak.slopes import soak
@@ -30,23 +30,29 @@ from tests.soak.trainer_deaths import trainer_deaths
 from tests.support import nat_lab
 
 VICTIMS = 4  # in addition to the observer
+MODELS_SHARE = 0.25  # Of the kills. The others hit daemons in the default mode, `sparse`.
 PAUSES_S = (1, 2, 5, 10, 20, 30, 45, 60)
 
 Run = Callable[[argparse.Namespace, Path, Outcome], object]
 
 
 @contextmanager
-def _watched(directory: Path, outcome: Outcome) -> Iterator[Swarm]:
+def _watched(directory: Path, outcome: Outcome, mode: str = "models") -> Iterator[Swarm]:
     """Start a swarm, and check its logs and error counters at the end."""
-    with swarm(directory, VICTIMS) as made:
+    with swarm(directory, VICTIMS, mode=mode) as made:
         yield made
         wrong = [*made.errors(), *made.wrong()]
         outcome.tried("exceptions in logs", "; ".join(wrong))
 
 
 def _kills(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
-    with _watched(directory, outcome) as made:
-        kills(made, options.kills, outcome, options.seed)
+    in_models = int(MODELS_SHARE * options.kills)
+    found = Findings()
+    for mode, count in (("sparse", options.kills - in_models), ("models", in_models)):
+        if count:
+            (directory / mode).mkdir()
+            with _watched(directory / mode, outcome, mode) as made:
+                kills(made, count, outcome, options.seed, found)
 
 
 def _terms(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:

@@ -6,11 +6,17 @@ The directory is read by its documented format, without the daemon's code, and i
 from __future__ import annotations
 
 import json
+import shutil
+import sqlite3
+import struct
+import tempfile
+from contextlib import closing
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 
 CHECKPOINTS = "checkpoints"
+VECTOR_ROW = struct.Struct(">40sQ32s")  # Log, entry count and hash chain.
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +44,16 @@ def kept(directory: Path) -> Kept:
     if len(data) != note["size"] or sha256(data).hexdigest() != note["sha256"]:
         raise ValueError(f"checkpoint {path.name} isn't what its note says")
     return Kept(note["steps"], note["age"], note["number"])
+
+
+def summed_entries(directory: Path) -> int:
+    """Return the number of entries in the ledger checkpoint, or 0 if there is none."""
+    with tempfile.TemporaryDirectory() as scratch:  # Opening the database would recover its log.
+        for path in directory.glob("state.db*"):
+            shutil.copy(path, scratch)
+        with closing(sqlite3.connect(Path(scratch) / "state.db")) as db:
+            vectors = db.execute("SELECT vector FROM ledger").fetchall()
+    return sum(count for (vector,) in vectors for _, count, _ in VECTOR_ROW.iter_unpack(vector))
 
 
 def put_aside(directory: Path) -> list[str]:

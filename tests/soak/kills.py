@@ -1,6 +1,6 @@
 """SIGKILL at random times, half of them during writes. No durable state may be lost.
 
-Training must resume after every restart.
+Training must resume after every restart. In `sparse` mode, all daemons must end with one model.
 
 A directory watch shows when a checkpoint or the database is being written, so that the kill lands
 in the middle. Kills hit the training process, the daemon, both, or a daemon that is still starting.
@@ -53,14 +53,21 @@ class Findings:
     """Statistics of the kills in one run."""
 
     learning_s: list[float] = field(default_factory=list)  # from each start until training resumed
+    kills: int = 0
     half_written: int = 0  # kills that left a partial file
     aimed: int = 0
     missed: int = 0  # kills whose trigger never fired
 
 
-def kills(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
-    """Spread `count` kills over the victims, with one victim per CPU at a time."""
-    found = Findings()
+def kills(
+    swarm: Swarm, count: int, outcome: Outcome, seed: int = 0, found: Findings | None = None
+) -> Outcome:
+    """Spread `count` kills over the victims, with one victim per CPU at a time.
+
+    `found` holds the statistics of earlier swarms in the same run.
+    """
+    found = found or Findings()
+    found.kills += count
     shares = [
         count // len(swarm.victims) + (i < count % len(swarm.victims))
         for i in range(len(swarm.victims))
@@ -76,9 +83,12 @@ def kills(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
         for each in work:
             each.result()
     _judge_overlay(swarm, outcome)
-    _judge_numbers(swarm, outcome)
+    if swarm.observer.status()["ledger"] is None:
+        _judge_numbers(swarm, outcome)
+    else:
+        _judge_ledgers(swarm, outcome)
     outcome.figures |= {
-        "kills": count,
+        "kills": found.kills,
         "aimed_kills": found.aimed,
         "aims_missed": found.missed,
         "kills_that_left_a_half_written_file": found.half_written,
@@ -96,6 +106,22 @@ def _judge_overlay(swarm: Swarm, outcome: Outcome) -> None:
         outcome.tried(LEARNS_ON, str(error))
     else:
         outcome.tried(LEARNS_ON)
+
+
+def _judge_ledgers(swarm: Swarm, outcome: Outcome) -> None:
+    """Check that all daemons end with one model, and that no author signed a position twice."""
+    try:
+        swarm.agree(TOGETHER_S_MAX)
+    except SoakError as error:
+        outcome.tried(LEARNS_ON, str(error))
+    else:
+        outcome.tried(LEARNS_ON)
+    ledgers = {member.name: member.status()["ledger"] for member in swarm.all}
+    for name, ledger in ledgers.items():
+        faults = {key: ledger[key] for key in ("forked", "diverged") if ledger[key]}
+        outcome.tried(NUMBERS, f"{name} reports {faults}" if faults else "")
+    for key in ("compactions", "adoptions"):
+        outcome.figures[f"{key}_since_last_start"] = sum(ledger[key] for ledger in ledgers.values())
 
 
 def _judge_numbers(swarm: Swarm, outcome: Outcome) -> None:
@@ -202,6 +228,7 @@ class _Victim:
             kept = disk.kept(daemon.directory)
         except ValueError as error:
             complaint = f"{daemon.name}: {error}"
+        summed_entries = disk.summed_entries(daemon.directory)
         log_at = daemon.log.stat().st_size
         last_offered = self._swarm.journal.read().latest.get(self._peer, 0)
         daemon.start()
@@ -213,6 +240,8 @@ class _Victim:
             if any(word in line for word in UNREADABLE)
         ]
         lost += disk.put_aside(daemon.directory)
+        if (status["ledger_entries"] or 0) < summed_entries:
+            lost.append(f"{daemon.name} has fewer than the {summed_entries} entries on its disk")
         outcome.tried(STATES, complaint or "; ".join(lost))
         outcome.tried(
             IDENTITIES,

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from p2pnode.monitoring.client import ask
 from tests.soak.daemon import CHECKPOINT_EVERY, TASK, Daemon, Status
 from tests.soak.observer import Journal
 from tests.support.daemons import close_all
@@ -31,6 +32,7 @@ SETTINGS: dict[str, Any] = {
     "evaluate_every_s": 5,
     "shard_count": 16,
 }
+SMALL_LEDGER = (sys.executable, "-m", "tests.soak.small_ledger")
 _WRONG = re.compile(
     r"Traceback|never awaited|Task exception|\bCRITICAL\b|the core failed|a part of the node failed"
 )
@@ -69,6 +71,18 @@ class Swarm:
         """Wait until every daemon has trained and merged again."""
         for member in self.all:
             learns_and_merges(member, seconds)
+
+    def agree(self, seconds: float) -> None:
+        """Pause training, and wait until all daemons have the same ledger and shared model."""
+        for member in self.all:
+            ask(member.directory, {"do": "pause"})
+
+        def has_one_model(_: Status) -> bool:
+            statuses = [member.status() for member in self.all]
+            digests = {(status["ledger_digest"], status["state_digest"]) for status in statuses}
+            return len(digests) == 1 and all(status["ledger"]["settled"] for status in statuses)
+
+        self.observer.until(has_one_model, "the same model as all others", seconds)
 
     def wrong(self) -> list[str]:
         """Return the log lines that no injected fault explains."""
@@ -130,7 +144,9 @@ def swarm(
     names = [f"victim{i}" for i in range(victims)]
     common = {**SETTINGS, **settings}
 
-    def make(name: str, index: int, program: tuple[str, ...] = P2PNODE_PLAIN) -> Daemon:
+    victim_program = SMALL_LEDGER if common["mode"] == "sparse" else P2PNODE_PLAIN
+
+    def make(name: str, index: int, program: tuple[str, ...] = victim_program) -> Daemon:
         own = {**common, "shard_index": index, **(more or {}).get(name, {})}
         return Daemon(directory / name, own, directory / f"{name}.log", program=program)
 

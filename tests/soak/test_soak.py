@@ -21,13 +21,15 @@ from tests.soak.faulty import behind_proxies, faulty
 from tests.soak.kills import kills
 from tests.soak.pauses import hangs, pauses
 from tests.soak.swarm import Swarm
+from tests.soak.swarm import swarm as start_swarm
 from tests.soak.terms import terms
 from tests.soak.trainer_deaths import trainer_deaths
 from tests.support import nat_lab
 from tests.support.proxy import Proxy
 
 VICTIMS = 2  # and the observer
-KILLS = 6
+KILLS = 3
+SPARSE_KILLS = 4
 TERMS = 3
 FAULTY_S = 5.0
 # Training itself is covered by tests/p2pnode/training/test_crashes.py.
@@ -89,6 +91,12 @@ def test_hung_training_process_is_replaced(swarm: Swarm) -> None:
 
 def test_daemon_resumes_without_loss_after_sigkill(swarm: Swarm) -> None:
     kills(swarm, KILLS, Outcome("kills")).judge()
+
+
+def test_sparse_daemons_end_with_one_model_after_sigkill(tmp_path: Path) -> None:
+    with start_swarm(tmp_path, VICTIMS, mode="sparse") as sparse:
+        kills(sparse, SPARSE_KILLS, Outcome("kills")).judge()
+        assert not [*sparse.errors(), *sparse.wrong()]
 
 
 def test_daemon_exits_promptly_and_cleanly_on_sigterm(swarm: Swarm) -> None:

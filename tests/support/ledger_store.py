@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.protocols.api.effects import AppendLedger
 from p2pnode.protocols.wire.entries import EquivocationProof, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
+from p2pnode.protocols.wire.merkle import Tree
+from p2pnode.storage import durable
+from p2pnode.storage.ledger_store import LedgerCheckpointFile, ledger_checkpoint_path
 from p2pnode.storage.store import Store
 
 SCOPE = b"s" * 32
@@ -25,6 +27,13 @@ def run_of(
     return SignedBatch(log, first, count, bytes([fill]) * count, signature)
 
 
+def checkpoint_file(directory: Path, content: bytes) -> LedgerCheckpointFile:
+    """Write a file where the training process would write a ledger checkpoint."""
+    digest = Tree.of(content).digest
+    durable.write_atomically(ledger_checkpoint_path(directory, digest), content)
+    return digest, len(content)
+
+
 def reopened(directory: Path) -> SavedLedger:
     store = Store(directory)
     try:
@@ -38,5 +47,5 @@ def wrote(
 ) -> None:
     store = Store(directory)
     store.ledger.load(SCOPE)
-    store.ledger.log([AppendLedger(batches, proofs)])
+    store.ledger.append(batches, proofs)
     store.close()

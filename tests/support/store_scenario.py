@@ -18,19 +18,19 @@ from p2pnode.errors import ConfigError
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.joining import load_roster
 from p2pnode.network.access.policy import AccessChange
-from p2pnode.protocols.api.effects import AppendLedger, StoreRecord
+from p2pnode.protocols.api.effects import StoreRecord, TrimLedger
 from p2pnode.protocols.api.saved_state import SavedState, encode_saved_state
 from p2pnode.protocols.wire.entries import PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.members import MEMBERSHIP_DECODERS, Admission, sign_ticket
-from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Contact, RecordKind, SignedRecord
 from p2pnode.protocols.wire.signatures import sign_record
 from p2pnode.storage import durable
 from p2pnode.storage.checkpoints import Checkpoint
 from p2pnode.storage.ledger_store import LedgerStore
 from p2pnode.storage.store import Store
+from tests.support.ledger_store import checkpoint_file
 
 SCOPE = b"s" * 32
 OTHER = Identity(b"o" * 32)
@@ -68,7 +68,7 @@ def checkpoint(store: Store, ack: Ack) -> None:
 
 
 def log_runs(ledger: LedgerStore, batches: tuple[SignedBatch, ...], ack: Ack) -> None:
-    ledger.log([AppendLedger(batches)])
+    ledger.append(batches)
     for run in batches:
         ack("run", run)
 
@@ -135,7 +135,8 @@ def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
         PrefixHash(log_id(me, 0), 256, b"c" * 32),
         PrefixHash(log_id(OTHER.peer, 0), 256, b"d" * 32),
     )
-    insist(lambda: store.ledger.trim(vector, (Digest(b"n" * 32), 1000)))
+    file = insist(lambda: checkpoint_file(directory, random.Random(1).randbytes(1000)))
+    insist(lambda: store.ledger.trim(TrimLedger(vector), file))
     ack("cut", vector)
     insist(lambda: store.put_note("listen port", "4001"))
     insist(lambda: checkpoint(store, ack))

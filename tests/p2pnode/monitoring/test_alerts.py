@@ -16,13 +16,14 @@ from torch import nn
 import p2pnode
 from p2pnode.loop import alert_reporter
 from p2pnode.monitoring.alert_rules import derive_alerts
-from p2pnode.monitoring.alerts import AlertCode, AlertLog, Severity
+from p2pnode.monitoring.alerts import AlertCode, AlertLog, AlertTracker, Severity
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
 from p2pnode.monitoring.doctor.finding import Level
 from p2pnode.monitoring.doctor.running import check_running
 from p2pnode.monitoring.history import NEWEST
 from p2pnode.monitoring.serialization import from_json, to_json
 from p2pnode.monitoring.status import NodeStatus
+from p2pnode.protocols.ledger.status import HoldReason
 from tests.support.commands import command
 from tests.support.doctor import assert_finding, named
 from tests.support.processes import ROOT
@@ -65,9 +66,18 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     AlertCode.HARMFUL_PEER: ({"harmful": ["eve"]}, "eve"),
     AlertCode.PEER_FAULTS: ({"faults": {"forged offer": 2}}, "forged offer"),
     AlertCode.PUBLISHING_HELD_BACK: ({"ledger": {"held_back": "slow links"}}, "slow links"),
+    AlertCode.LEDGER_CONFLICT: (
+        {"ledger": {"conflicts": [{"peer_id": "bob", "since_s": 300}]}},
+        "bob",
+    ),
+    AlertCode.CHECKPOINT_ON_PROBATION: ({"ledger": {"on_probation": ["bob", "eve"]}}, "eve"),
+    AlertCode.CHECKPOINT_SOURCE_DISTRUSTED: ({"ledger": {"distrusted": ["eve"]}}, "eve"),
     AlertCode.STATE_DIVERGED: ({"ledger": {"diverged": 2}}, "2"),
     AlertCode.LOG_FORKED: ({"ledger": {"forked": ["eve"]}}, "eve"),
-    AlertCode.NO_BYZANTINE_BOUND: ({"ledger": {"authors": 9, "lacks_byzantine_bound": True}}, "9"),
+    AlertCode.NO_BYZANTINE_BOUND: (
+        {"ledger": {"participants": 9, "lacks_byzantine_bound": True}},
+        "9",
+    ),
     AlertCode.SWARM_OUTGROWN: ({"ledger": {"outgrown": True}}, "modest"),
     AlertCode.DUPLICATE_IDENTITY: ({"identity_in_use_s": 42.0}, "42 s"),
     AlertCode.NO_PEERS: ({"peers": 0, "uptime_s": 100.0}, "peer"),
@@ -124,13 +134,36 @@ def test_the_doctor_also_reports_the_parts_that_work() -> None:
     def finding(check: str, **fields: Any) -> Any:
         return named(list(check_running(status_with(**fields))), check)
 
-    assert_finding(finding("ledger", ledger={"authors": 4, "missing": 7}), Level.OK, None, "4", "7")
+    assert_finding(
+        finding("ledger", ledger={"participants": 4, "missing": 7}), Level.OK, None, "4", "7"
+    )
     relayed = {"reachability": "private", "relays": ["/r/p2p-circuit"]}
     assert_finding(finding("nat", nat=relayed), Level.OK, None, "1 relay")
     assert_finding(finding("nat", nat={"reachability": "public"}), Level.OK, None)
     assert_finding(finding("nat"), Level.UNKNOWN, None)
     mapped = {"upnp": {"state": "mapped", "address": "/ip4/8.8.8.8/tcp/4001"}}
     assert_finding(finding("upnp", nat=mapped), Level.OK, None, "/ip4/8.8.8.8/tcp/4001")
+
+
+@pytest.mark.parametrize(
+    ("ledger", "level"),
+    [
+        ({"conflicts": [{"peer_id": "bob", "since_s": 1}]}, Level.UNKNOWN),
+        ({"conflicts": [{"peer_id": "bob", "since_s": 300}]}, Level.WARN),
+        ({"on_probation": ["bob"]}, Level.WARN),
+        ({"distrusted": ["bob"]}, Level.WARN),
+    ],
+)
+def test_the_doctor_never_calls_a_split_ledger_ok(ledger: dict[str, Any], level: Level) -> None:
+    findings = check_running(status_with(ledger=ledger))
+    assert [finding.level for finding in findings if finding.check == "ledger"] == [level]
+
+
+def test_each_reason_for_holding_back_is_a_new_alert() -> None:
+    tracker = AlertTracker()
+    for reason in HoldReason:
+        raised, _ = tracker.update(status_with(ledger={"held_back": reason.value}).alerts)
+        assert [alert.subject for alert in raised] == [reason.value]
 
 
 def test_logs_an_alert_when_it_appears_escalates_and_clears(

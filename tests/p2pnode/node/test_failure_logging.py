@@ -72,7 +72,7 @@ def test_logs_a_training_failure_that_an_earlier_one_hides(
     progress = TrainingProgress(ready, unused)
     for _ in range(2):
         progress.set_failure(FailureKind.DIVERGENCE, "training diverges")
-        progress.set_failure(FailureKind.COMPACTION, "no space left")
+        progress.set_failure(FailureKind.TRAINED_MODEL_WRITE, "no space left")
     [line] = caplog.messages
     assert "no space left" in line
 

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-import os
 import shutil
-import signal
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,110 +12,19 @@ from typing import Any
 import pytest
 from torch import nn
 
-from p2pnode import Config, Node
-from p2pnode.config.config import PRESETS
+from p2pnode import Node
 from p2pnode.config.invitation import decode
 from p2pnode.monitoring.status import StoragePart
 from p2pnode.protocols.wire.identity import peer_from_text
-from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.messages import EvaluateModel
 from p2pnode.training.sparse_rounds import NOT_NORMALIZED
-from tests.support.memory_transport import MemoryNetwork, MemoryTransport
+from tests.support.nodes_with_ledger import make as make
+from tests.support.nodes_with_ledger import settle, together
 from tests.support.tasks import make_task, make_wide_task
 from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
-
-QUICK: dict[str, Any] = {
-    "mode": "scalars",
-    "cycle_s": 0.05,
-    "evaluate_every_s": 0.2,
-    "checkpoint_every_s": 0.5,
-    "threads": 1,
-    "shard_count": 4,
-    "mdns": False,
-    "upnp": False,
-    "open": True,
-}
-
-
-@pytest.fixture
-def make(tmp_path: Path) -> Callable[..., Node]:
-    network = MemoryNetwork()
-
-    def make_node(name: str, task: Any = make_task, process: bool = False, **settings: Any) -> Node:
-        if (chosen := settings.get("mode", "scalars")) == "scalars":
-            settings = {"local_steps": 10, "batch_entries": 64, "batch_wait_s": 0.3, **settings}
-        elif chosen == "models":
-            settings = {"local_steps": 10, **settings}
-        config = Config(
-            **{**QUICK, "name": name, "swarm": "test", "data_dir": tmp_path / name, **settings}
-        )
-        trainer = None if process else ThreadedTrainer
-        return Node(
-            config,
-            task,
-            lambda seed, admission: MemoryTransport(network, seed, admission=admission),
-            trainer,
-        )
-
-    return make_node
-
-
-@asynccontextmanager
-async def together(*nodes: Node) -> AsyncIterator[None]:
-    """Start all nodes concurrently, and stop them on exit.
-
-    A concurrent start requires separate processes. The first node is the bootstrap peer of the
-    others.
-    """
-    async with AsyncExitStack() as stack:
-        await asyncio.gather(*(stack.enter_async_context(node) for node in nodes))
-        for node in nodes[1:]:
-            await node.join(nodes[0].addresses[0])
-        yield
-
-
-def same(nodes: Sequence[Node]) -> bool:
-    """Return True if all nodes are idle, with the same entries and bit-identical models."""
-    statuses = [node.status() for node in nodes]
-    quiet = all(report.ledger.settled and report.ledger.evaluated for report in statuses)
-    return quiet and all(
-        len({getattr(report, key) for report in statuses}) == 1
-        for key in ("state_digest", "ledger_digest", "test_loss")
-    )
-
-
-async def settle(nodes: Sequence[Node]) -> None:
-    for node in nodes:
-        assert node.pause(True)
-    try:
-        await until(lambda: same(nodes))
-    except TimeoutError:
-        keys = (
-            "state_digest",
-            "ledger_digest",
-            "test_loss",
-            "ledger_entries",
-            "scalars",
-            "ignored",
-            "trainer",
-            "errors",
-            "faults",
-        )
-        pytest.fail(
-            "\n".join(str({key: getattr(node.status(), key) for key in keys}) for node in nodes)
-        )
-    for node in nodes:
-        status = node.status()
-        assert status.errors == 0
-        assert status.faults == {}
-        assert (
-            status.ledger.diverged,
-            status.ledger.forked,
-            status.ledger.unpublished,
-        ) == (0, (), 0)
 
 
 @pytest.mark.long
@@ -199,74 +104,6 @@ async def test_idle_node_evaluates_promptly(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("mode", "process"), [("scalars", True), ("sparse", False)])
-async def test_ledger_checkpoint_serves_newcomers_restarts_and_new_trainers(
-    make: Callable[..., Node],
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path: Path,
-    mode: str,
-    process: bool,
-) -> None:
-    """If `process` is true, one node has a training process, which the test kills."""
-    small = replace(
-        LAPTOP,
-        compaction_entries_min=512,
-        compaction_s_min=0.5,
-        stable_vector_s=0.2,
-        summary_s=1.0,
-        checkpoint_offer_wait_s=0.3,
-    )
-    monkeypatch.setitem(PRESETS, "laptop", small)
-    quick = {"cycle_s": 0.0, "mode": mode} | ({} if mode == "sparse" else {"local_steps": 40})
-    b = make("b", shard_index=1, **quick)
-    a = make("a", process=process, **quick)
-    async with b:
-        async with a:
-            await a.join(b.addresses[0])
-            await until(lambda: all(node.status().ledger.compacted for node in (a, b)))
-            if process:
-                os.kill(a.status().trainer.pid, signal.SIGKILL)
-                await until(lambda: a.status().trainer.restarts == 1)
-            async with make("late", shard_index=2, **quick) as late:
-                await late.join(a.addresses[0])
-                await until(
-                    lambda: late.status().ledger.compacted and late.status().ledger.own_steps
-                )
-                await settle((a, b, late))
-                statuses = [node.status() for node in (a, b, late)]
-                assert {report.ledger.authors for report in statuses} == {3}
-                entries = sum(report.ledger.own_steps for report in statuses)
-                assert {report.ledger_entries for report in statuses} == {entries}, (
-                    "no node's entries are lost"
-                )
-                assert all(report.bytes_per_gradient is not None for report in statuses)
-            rows = a.status().ledger
-        async with make("a", **quick) as a:
-            a.pause(True)
-            assert a.status().ledger.compacted >= rows.compacted
-            await a.join(b.addresses[0])
-            await until(lambda: same((a, b)))
-            assert a._parts is not None
-            ledger_checkpoint = a._parts.jobs.ledger_jobs.ledger_checkpoint
-            assert ledger_checkpoint is not None
-            assert a._parts.blobs.size(ledger_checkpoint[0]) == ledger_checkpoint[1] > 0, (
-                "a restarted node serves it too"
-            )
-    files = [
-        path.name
-        for path in (tmp_path / "a").iterdir()
-        if path.name.startswith("ledger-checkpoint-")
-    ]
-    assert 1 <= len(files) <= 2, "old ones are not kept for ever"
-    db = sqlite3.connect(tmp_path / "a" / STATE_FILE)
-    kept = db.execute("SELECT sum(count) FROM runs").fetchone()[0]
-    db.close()
-    assert kept < a.status().ledger_entries, (
-        "the disk drops entries that the ledger checkpoint covers"
-    )
-
-
-@pytest.mark.long
 async def test_resumes_after_losing_or_restoring_database(
     make: Callable[..., Node], tmp_path: Path
 ) -> None:
@@ -315,7 +152,7 @@ async def test_reports_disk_failure_and_skips_corrupted_entries(
         await settle((a, b))
     with sqlite3.connect(a.config.data_dir / STATE_FILE) as db:
         db.execute(
-            "UPDATE runs SET signature = zeroblob(64) WHERE substr(author, 1, 32) != ?",
+            "UPDATE batches SET signature = zeroblob(64) WHERE substr(log, 1, 32) != ?",
             (peer_from_text(a.status().peer_id),),
         )
     db.close()

@@ -24,7 +24,8 @@ def filled(directory: Path) -> Path:
             insert(db, "records", 2 * name, 1 + n % 2, b"somebody came, or was banned")
             insert(db, "allowed", name, 1.0 + n)
             insert(db, "notes", f"note {n}", "text")
-            insert(db, "runs", b"author", 20 * n, 20, random.Random(n).randbytes(20), b"s" * 64)
+            payload = random.Random(n).randbytes(20)
+            insert(db, "batches", b"log", 20 * n, 20, payload, b"s" * 64, b"")
     return directory / STATE_FILE
 
 
@@ -32,7 +33,7 @@ def content(directory: Path) -> dict[str, list[tuple[object, ...]]]:
     with closing(open_state(directory, [])) as db:
         return {
             table: sorted(rows(db, table), key=repr)
-            for table in ("peers", "runs", *SALVAGED_TABLES)
+            for table in ("peers", "batches", *SALVAGED_TABLES)
         }
 
 
@@ -40,7 +41,7 @@ def test_membership_survives_damage_to_other_tables(tmp_path: Path) -> None:
     path = filled(tmp_path / "node")
     before = content(path.parent)
     with closing(sqlite3.connect(path)) as db:
-        [page] = db.execute("SELECT rootpage FROM sqlite_master WHERE name = 'runs'").fetchone()
+        [page] = db.execute("SELECT rootpage FROM sqlite_master WHERE name = 'batches'").fetchone()
     data = bytearray(path.read_bytes())
     data[(page - 1) * PAGE_BYTES : page * PAGE_BYTES] = random.Random(page).randbytes(PAGE_BYTES)
     path.write_bytes(data)
@@ -50,7 +51,7 @@ def test_membership_survives_damage_to_other_tables(tmp_path: Path) -> None:
     assert warning.startswith(f"{STATE_FILE} was damaged (")
     assert f"{STATE_FILE}.unreadable-1" in warning
     assert "lost" not in warning
-    assert content(path.parent) == before | {"peers": [], "runs": []}
+    assert content(path.parent) == before | {"peers": [], "batches": []}
     assert (path.parent / f"{STATE_FILE}.unreadable-1").read_bytes() == data
 
 

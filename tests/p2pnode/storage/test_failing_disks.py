@@ -24,7 +24,6 @@ from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.training_queue import TrainingQueue
 from p2pnode.protocols.api import effects as fx
-from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage import durable
@@ -32,14 +31,10 @@ from p2pnode.storage import store as store_module
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.directory import InUseError
-from p2pnode.storage.ledger_store import ledger_checkpoint_path
 from p2pnode.storage.store import Store
 from p2pnode.training.messages import Request, Train, Trained
 from tests.support.checkpoints import Desk, desk, model  # noqa: F401 - a fixture
 from tests.support.errors import raises
-from tests.support.ledger_nodes import AUTHORS, LEDGER, ME, TAIL, VECTOR, full, learner, of
-from tests.support.ledger_store import SCOPE, reopened, wrote
-from tests.support.ledgers import batch, ledger_of, other
 from tests.support.waiting import COME_S, until
 
 ONE = Digest(b"1" * 32)
@@ -187,57 +182,6 @@ async def test_logs_repairs_even_if_start_fails(
     with pytest.raises(ConfigError):
         await Node(config, with_a_bug).start()
     assert f"{STATE_FILE} was damaged" in caplog.text
-
-
-# --- the ledger -----------------------------------------------------------------------------------
-
-
-def test_keeps_earliest_equivocation_proof_across_restart(tmp_path: Path) -> None:
-    """A later proof voids fewer entries, so a node that receives only that one never converges."""
-    ledger = ledger_of(batch(2, 0, 1000))
-    proofs = []
-    for step in (999, 700, 300, 3):
-        change = ledger.add(other(0, 1000, step), 0.0)
-        assert change.proof is not None
-        proofs.append(change.proof)
-    for proof in proofs:
-        wrote(tmp_path / "node", proofs=(proof,))
-    assert reopened(tmp_path / "node").proofs == ledger.proofs
-
-
-def test_overlapping_batches_do_not_accumulate(tmp_path: Path) -> None:
-    """Otherwise, a member could fill the disk by extending a signed run of 1,024 entry by entry."""
-    ledger = ledger_of()
-    store = Store(tmp_path / "node")
-    store.ledger.load(SCOPE)
-    for last in range(1, 100):
-        for first in (0, max(0, last - 50)):
-            store.ledger.log([fx.AppendLedger(ledger.add(batch(2, first, last), 0.0).batches)])
-    store.close()
-    restored = reopened(tmp_path / "node")
-    assert len(restored.batches) <= 3
-    assert ledger_of(*restored.batches).digest == ledger.digest
-
-
-def test_keeps_ledger_checkpoint_named_in_database(tmp_path: Path) -> None:
-    """This holds however many follow: some are discarded, and a trim may wait for disk space."""
-    store = Store(tmp_path / "node")
-    node = full(tmp_path / "node")
-    store.ledger.load(SCOPE)
-    made = [of(node).compact(VECTOR, TAIL)]
-    store.ledger.trim(VECTOR, (made[0].digest, made[0].size))
-    vector = (*VECTOR, PrefixHash(AUTHORS[2], 256, b"e" * 32))
-    tail = tuple(EntryRange(s.log, 256, s.codes[256:]) if s.log == AUTHORS[2] else s for s in TAIL)
-    made.append(of(node).compact(vector, tail))
-    last = (PrefixHash(ME, 256, b"f" * 32), *vector)
-    made.append(of(node).compact(last, [EntryRange(ME, 256, LEDGER[0].codes[256:]), *tail[1:]]))
-    assert of(learner(tmp_path / "node")).restore(made[0].digest, {}).ledger_checkpoint == made[0]
-    store.ledger.trim(last, (made[2].digest, made[2].size))
-    store.ledger.load(SCOPE)
-    store.close()
-    assert list((tmp_path / "node").glob("ledger-checkpoint*")) == [
-        ledger_checkpoint_path(tmp_path / "node", made[2].digest)
-    ]
 
 
 # --- learning -------------------------------------------------------------------------------------

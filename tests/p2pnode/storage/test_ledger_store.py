@@ -1,142 +1,229 @@
-"""The ledger on disk: round trips and batched writes. Peers resend whatever a crash loses."""
+"""The ledger on disk: round trips, trims, damage, and the limits on writes."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
+import pytest_asyncio
 
 from p2pnode.errors import ErrorCode
+from p2pnode.node import ledger_writer
 from p2pnode.node.disk_writer import DiskWriter
-from p2pnode.node.ledger_writer import LedgerWriter
+from p2pnode.node.ledger_writer import ROW_BYTES, LedgerWriter
+from p2pnode.node.scheduling import BATCH_BURST_BYTES, BATCH_BYTES_PER_S
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
-from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger
-from p2pnode.protocols.wire.identity import Identity, log_id, past_id
-from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.storage.ledger_store import LedgerStore
+from p2pnode.protocols.wire.entries import (
+    FORGOTTEN_LOGS,
+    EquivocationProof,
+    PrefixHash,
+    SavedLedger,
+    SignedBatch,
+)
+from p2pnode.protocols.wire.identity import Identity, LogId, log_id
+from p2pnode.storage.ledger_store import ledger_checkpoint_path
 from p2pnode.storage.store import Store
 from tests.support.errors import raises
-from tests.support.ledger_store import SCOPE, reopened, run_of, wrote
+from tests.support.ledger_store import SCOPE, checkpoint_file, reopened, run_of, wrote
 from tests.support.ledger_store import directory as directory
-from tests.support.waiting import COME_S, until
+from tests.support.waiting import until
 
-OTHER, LATER = (log_id(Identity(b"o" * 32).peer, start << 32) for start in (1, 9))
-LEDGER_CHECKPOINT = (Digest(b"n" * 32), 1000)
+AUTHOR = Identity(b"o" * 32).peer
+OTHER, LATER = (log_id(AUTHOR, start << 32) for start in (1, 9))
+STORED_BYTES = BATCH_BURST_BYTES // 4  # Of a `large_batch`.
+
+
+def prefix(log: LogId, count: int) -> PrefixHash:
+    return PrefixHash(log, count, bytes([count % 256]) * 32)
+
+
+def checkpoint_files(directory: Path) -> list[Path]:
+    return sorted(directory.glob("ledger-checkpoint-*"))
+
+
+@pytest.fixture
+def store(directory: Path) -> Iterator[Store]:
+    with closing(Store(directory)) as opened:
+        opened.ledger.load(SCOPE)
+        yield opened
 
 
 def test_a_fresh_directory_has_an_empty_ledger(directory: Path) -> None:
     assert reopened(directory) == SavedLedger()
 
 
-def test_batches_and_proofs_round_trip(directory: Path) -> None:
-    batches = [run_of(OTHER, 0, 256), run_of(OTHER, 200, 76), run_of(OTHER, 270, 100)]
-    proof = EquivocationProof(run_of(OTHER, 0, 5), run_of(OTHER, 0, 9, b"y" * 64, fill=8))
-    wrote(directory, *batches, proofs=(proof, proof))
-    wrote(directory, *batches, proofs=(proof,))
-    restored = reopened(directory)
-    assert (sorted(restored.batches, key=lambda run: run.first + run.count), restored.proofs) == (
-        batches,
-        (proof,),
+def test_batches_and_proofs_round_trip_with_their_paths(directory: Path) -> None:
+    batches = (run_of(OTHER, 0, 256), replace(run_of(OTHER, 300, 1), path=b"p" * 64))
+    proof = EquivocationProof(
+        replace(run_of(OTHER, 0, 5), path=b"a" * 32),
+        replace(run_of(OTHER, 2, 9, b"y" * 64, fill=8), path=b"b" * 32),
     )
+    for _ in range(2):
+        wrote(directory, *batches, proofs=(proof,))
+    assert reopened(directory) == SavedLedger(batches=batches, proofs=(proof,))
 
 
-def test_trim_keeps_tail_and_records_checkpoint(directory: Path) -> None:
-    store = Store(directory)
+def test_keeps_only_the_latest_proof_of_a_log(directory: Path) -> None:
+    proofs = [
+        EquivocationProof(run_of(OTHER, step, 1), run_of(OTHER, step, 1, fill=8))
+        for step in (700, 3)
+    ]
+    for proof in proofs:
+        wrote(directory, proofs=(proof,))
+    assert reopened(directory).proofs == (proofs[-1],)
+
+
+def test_trim_keeps_only_the_retained_ranges(store: Store) -> None:
+    batches = [run_of(OTHER, first, 10) for first in range(0, 50, 10)]
+    store.ledger.append([*batches, run_of(LATER, 0, 20)])
+    vector = (prefix(FORGOTTEN_LOGS, 99), prefix(OTHER, 30), prefix(LATER, 20))
+    file = checkpoint_file(store.directory, b"sum")
+    store.ledger.trim(TrimLedger(vector, retained=((prefix(OTHER, 20), 40),)), file)
+    assert store.ledger.load(SCOPE) == SavedLedger(
+        vector=vector,
+        batches=tuple(batches[2:4]),
+        ledger_checkpoint=file,
+        bases=(prefix(OTHER, 20),),
+    )
+    assert store.ledger.ends_of(AUTHOR) == {OTHER: 40, LATER: 20}
+
+
+def test_an_empty_version_vector_is_a_valid_checkpoint(store: Store) -> None:
+    file = checkpoint_file(store.directory, b"zeros")
+    store.ledger.trim(TrimLedger(()), file)
+    assert store.ledger.load(SCOPE) == SavedLedger(ledger_checkpoint=file)
+
+
+def test_keeps_only_the_current_checkpoint_file(store: Store) -> None:
+    for content in (b"first", b"second", b"second"):
+        file = checkpoint_file(store.directory, content)
+        store.ledger.trim(TrimLedger(()), file)
+        current = ledger_checkpoint_path(store.directory, file[0])
+        assert checkpoint_files(store.directory) == [current]
+    checkpoint_file(store.directory, b"written before a crash, and never committed")
     store.ledger.load(SCOPE)
-    store.ledger.log(
-        [
-            AppendLedger(
-                (
-                    run_of(LATER, 0, 256),
-                    run_of(LATER, 256, 20),
-                    run_of(OTHER, 0, 200),
-                    run_of(OTHER, 200, 100),
-                )
-            )
-        ]
-    )
-    vector = (PrefixHash(OTHER, 256, b"d" * 32), PrefixHash(LATER, 256, b"c" * 32))
-    store.ledger.trim((PrefixHash(OTHER, 1, b"b" * 32),), (Digest(b"0" * 32), 5))
-    store.ledger.trim(vector, LEDGER_CHECKPOINT)
-    store.close()
-    restored = reopened(directory)
-    assert set(restored.vector) == set(vector)
-    assert set(restored.batches) == {run_of(LATER, 256, 20), run_of(OTHER, 200, 100)}, (
-        "a run that spans the checkpoint stays whole"
-    )
-    assert restored.ledger_checkpoint == LEDGER_CHECKPOINT
+    assert checkpoint_files(store.directory) == [current]
 
 
-def test_trim_removes_batches_of_joined_logs(directory: Path) -> None:
-    wrote(
-        directory,
-        run_of(OTHER, 0, 9),
-        run_of(LATER, 0, 9),
-        run_of(log_id(Identity(b"a" * 32).peer, 1), 0, 9),
-    )
-    store = Store(directory)
+@pytest.mark.parametrize("content", [None, b"", b"sun"])
+def test_reports_a_damaged_checkpoint_and_starts_without_it(
+    store: Store, content: bytes | None
+) -> None:
+    file = checkpoint_file(store.directory, b"sum")
+    store.ledger.trim(TrimLedger((prefix(OTHER, 30),), ((prefix(OTHER, 20), 30),)), file)
+    path = ledger_checkpoint_path(store.directory, file[0])
+    path.unlink()
+    if content is not None:
+        path.write_bytes(content)
+    assert store.ledger.load(SCOPE) == SavedLedger()
+    [warning] = store.warnings
+    assert path.name in warning
+
+    store.ledger.trim(TrimLedger(()), checkpoint_file(store.directory, b"fetched"))
     store.ledger.load(SCOPE)
-    store.ledger.trim((PrefixHash(past_id(OTHER), 9, b"d" * 32),), LEDGER_CHECKPOINT)
-    store.close()
-    assert {run.log for run in reopened(directory).batches} == {
-        LATER,
-        log_id(Identity(b"a" * 32).peer, 1),
-    }
+    quarantined = [kept.read_bytes() for kept in store.directory.glob("*.unreadable-*")]
+    assert quarantined == ([] if content is None else [content])
 
 
-def test_rejects_ledger_of_another_scope(directory: Path) -> None:
-    wrote(directory, run_of(OTHER, 0, 1))
-    store = Store(directory)
+def test_rejects_ledger_of_another_scope(store: Store) -> None:
     with raises(ErrorCode.LEDGER_MISMATCH):
         store.ledger.load(b"t" * 32)
-    store.close()
 
 
 # --- the writer -----------------------------------------------------------------------------------
 
 
-class Slow(LedgerStore):
-    """Records which items are written together."""
+class Clock:
+    """Stands in for the `time` module."""
 
-    written: list[Any]
+    now = 0.0
 
-    def log(self, batch: Sequence[AppendLedger]) -> None:
-        super().log(batch)
-        self.written.append([run.first for effect in batch for run in effect.batches])
-
-    def trim(self, vector: tuple[PrefixHash, ...], ledger_checkpoint: tuple[Digest, int]) -> None:
-        super().trim(vector, ledger_checkpoint)
-        self.written.append("trim")
+    def monotonic(self) -> float:
+        return self.now
 
 
-async def test_groups_writes_within_a_minute(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    stopped = Clock()
+    monkeypatch.setattr(ledger_writer, "time", stopped)
+    return stopped
+
+
+@pytest_asyncio.fixture
+async def disk(directory: Path) -> AsyncIterator[DiskWriter]:
+    opened = await DiskWriter.open(directory)
+    opened.store.ledger.load(SCOPE)
+    yield opened
+    await opened.close()
+
+
+def large_batch(step: int) -> SignedBatch:
+    return SignedBatch(OTHER, step, 1, bytes(STORED_BYTES - ROW_BYTES), b"x" * 64)
+
+
+def append(writer: LedgerWriter, *steps: int) -> None:
+    for step in steps:
+        writer.append(AppendLedger((large_batch(step),)))
+
+
+async def stored_steps(disk: DiskWriter) -> list[int]:
+    saved = await disk.run(lambda: disk.store.ledger.load(SCOPE))
+    return [batch.first for batch in saved.batches]
+
+
+async def test_writes_batches_periodically(
+    disk: DiskWriter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    records = await DiskWriter.open(directory)
-    store = Slow(records.store._db, records.store.directory)
-    store.written = []
-    store.load(SCOPE)
-    writer = LedgerWriter(records, store)
-    work = asyncio.create_task(writer.run())
-    for first in range(5):
-        writer.log(AppendLedger((run_of(OTHER, first, 1),)))
-    writer.trim(TrimLedger((PrefixHash(OTHER, 256, b"c" * 32),)), LEDGER_CHECKPOINT)
-    for first in range(256, 259):
-        writer.log(AppendLedger((run_of(OTHER, first, 1),)))
-    assert store.written == []
-    async with asyncio.timeout(COME_S):
-        await writer.settle()
-    assert store.written == [[0, 1, 2, 3, 4], "trim", [256, 257, 258]]
-    work.cancel()
-    await asyncio.gather(work, return_exceptions=True)
-    monkeypatch.setattr("p2pnode.node.ledger_writer.WAIT_S", 0.01)
-    work = asyncio.create_task(writer.run())
-    writer.log(AppendLedger((run_of(OTHER, 259, 1),)))
-    await until(lambda: store.written[-1] == [259])
-    work.cancel()
-    await asyncio.gather(work, return_exceptions=True)
-    await records.close()
-    assert {run.first for run in reopened(directory).batches} == {256, 257, 258, 259}
+    monkeypatch.setattr(ledger_writer, "WAIT_S", 0.01)
+    writer = LedgerWriter(disk, disk.store.ledger)
+    append(writer, 0, 1)
+    assert await stored_steps(disk) == []
+    running = asyncio.create_task(writer.run())
+    await until(lambda: disk.store.ledger.ends_of(AUTHOR) == {OTHER: 2})
+    running.cancel()
+
+
+async def test_skips_batches_beyond_the_rate_limit_until_the_next_trim(
+    disk: DiskWriter, clock: Clock
+) -> None:
+    writer = LedgerWriter(disk, disk.store.ledger)
+    append(writer, *range(6))
+    await writer.settle()
+    clock.now += 1.5 * STORED_BYTES / BATCH_BYTES_PER_S
+    append(writer, 6)
+    proof = EquivocationProof(large_batch(0), run_of(OTHER, 0, 1))
+    writer.append(AppendLedger((), (proof,)))
+    await writer.settle()
+    assert await stored_steps(disk) == [0, 1, 2, 3]
+
+    writer.trim(TrimLedger((prefix(OTHER, 7),)), checkpoint_file(disk.store.directory, b"sum"))
+    append(writer, 7, 8)
+    await writer.settle()
+    assert await stored_steps(disk) == [7], "a trim does not refill the bucket"
+    assert disk.store.ledger.load(SCOPE).proofs == (proof,)
+
+
+async def test_pending_writes_stay_bounded_while_the_disk_fails(
+    disk: DiskWriter, clock: Clock
+) -> None:
+    directory = disk.store.directory
+    writer = LedgerWriter(disk, disk.store.ledger)
+    disk.store._db.execute("PRAGMA query_only = ON")
+    append(writer, 0)
+    failing = asyncio.create_task(writer.settle())
+    await until(lambda: disk.failure)
+    for step in range(1, 20):
+        clock.now += 3600
+        append(writer, step)
+        file = checkpoint_file(directory, b"sum %d" % step)
+        writer.trim(TrimLedger((prefix(OTHER, step + 1),), ((prefix(OTHER, 0), step + 1),)), file)
+    failing.cancel()  # The next call must take over its write.
+    disk.store._db.execute("PRAGMA query_only = OFF")
+    await writer.settle()
+    assert disk.failure is None
+    assert checkpoint_files(directory) == [ledger_checkpoint_path(directory, file[0])]
+    assert await stored_steps(disk) == [0, 1, 2, 3, 4]

@@ -31,8 +31,8 @@ from tests.support.errors import raises
 ONE = Digest(b"1" * 32)
 ME = log_id(PeerId(b"m" * 32), 0)
 ENTRIES = (EntryRange(ME, 3, b"abc"),)
-CUT = (PrefixHash(ME, 256, b"c" * 32),)
-COMPACTED = m.Compacted(ONE, 4, leaves=(b"l" * 32,))
+VECTOR = (PrefixHash(ME, 256, b"c" * 32),)
+SAVED = m.SumSaved(ONE, 4, leaves=(b"l" * 32,))
 
 EXCHANGES: list[tuple[m.Request[Any], Any]] = [
     (
@@ -98,12 +98,14 @@ EXCHANGES: list[tuple[m.Request[Any], Any]] = [
     (m.WriteCheckpoint(Path("/c"), {"age": "3"}), m.CheckpointResult(b"s", 4, 20, 0.1, ("a",))),
     (m.SaveModel(Path("/c"), {}), None),
     (m.TrainLocally(3, 4), m.TrainedLocally(3, b"abcd", 1.0, 0.1)),
-    (m.Apply(ENTRIES, ENTRIES), m.Applied()),
+    (m.TrainLocally(3, 1), m.TrainedLocally(3, b"a", 1.0, 0.1, probation=m.Verdict.BAD)),
+    (m.Apply(ENTRIES, ENTRIES, forget=(ME,)), m.Applied()),
     (m.Fingerprint(), m.Fingerprinted(b"f" * 16)),
-    (m.Compact(CUT, ENTRIES), COMPACTED),
-    (m.Adopt(ONE), m.Adopted(CUT, "")),
-    (m.RestoreSum(ONE, ((ME, 5),)), m.RestoreResult(COMPACTED, ("a",))),
-    (m.RestoreSum(None, ()), m.RestoreResult(None, ())),
+    (m.SaveSum(VECTOR), SAVED),
+    (m.Inspect(ONE), m.Inspected(VECTOR, m.Verdict.SUSPECT, "worse")),
+    (m.Adopt(ONE, keep=0.5, probation_rounds=8), m.Adopted()),
+    (m.RestoreSum(ONE, ((ME, 5),)), m.RestoreResult(SAVED, ("a",))),
+    (m.RestoreSum(None, (), discard_progress=True), m.RestoreResult(None, ())),
 ]
 
 

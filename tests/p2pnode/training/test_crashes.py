@@ -23,12 +23,12 @@ from p2pnode.training.child import ChildProcess, CrashError
 from p2pnode.training.messages import (
     Adopt,
     Apply,
-    Compact,
     EvaluateModel,
     Fingerprint,
     Merge,
     MergeInput,
     SaveModel,
+    SaveSum,
     Start,
     Train,
     TrainerSettings,
@@ -318,30 +318,24 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
 @pytest.mark.long
 async def test_full_disk_leaves_the_sum_unchanged(make: Make, tmp_path: Path) -> None:
     trainer = make(LARGE, mode="scalars")
-    giver = learner(tmp_path / "two", LARGE, mode="scalars")
     span = EntryRange(OTHER, 0, bytes(i % 127 + 1 for i in range(300)))
-    vector = (PrefixHash(OTHER, 256, b"c" * 32),)
-    tail = (EntryRange(OTHER, 256, span.codes[256:]),)
-    giver.learner.store.apply([span], [])
-    made = giver.learner.store.compact(vector, tail)
-    await trainer.start()
+    vector = (PrefixHash(OTHER, 300, b"c" * 32),)
+    ready = await trainer.start()
     await trainer.restore(lambda: (None, (span,)))
     before = await trainer.ask(Fingerprint())
     pid = trainer.pid
-    shutil.copy(giver.context.offered.directory / made.digest.hex(), tmp_path / "one" / "blobs")
-    room(trainer, made.size // 2)
+    room(trainer, ready.size // 2)
     for _ in range(2):
         with raises(ErrorCode.DISK_FAILURE, str(tmp_path / "one")):
-            await trainer.ask(Compact(vector, tail))
-        with raises(ErrorCode.DISK_FAILURE, str(tmp_path / "one")):
-            await trainer.ask(Adopt(made.digest))
+            await trainer.ask(SaveSum(vector))
         with pytest.raises(DiskError):
             await trainer.ask(WriteCheckpoint(tmp_path / "c.safetensors", {}))
         assert await trainer.ask(Fingerprint()) == before
     assert names_in(tmp_path / "one") == {"blobs"}
     room(trainer, 1 << 30)
-    assert await trainer.ask(Compact(vector, tail)) == made
-    assert (await trainer.ask(Adopt(made.digest))).reason == ""
+    saved = await trainer.ask(SaveSum(vector))
+    assert (await trainer.ask(Adopt(saved.digest))).reason == ""
+    assert await trainer.ask(Fingerprint()) == before
     assert trainer.pid == pid
     await trainer.ask(WriteCheckpoint(tmp_path / "c.safetensors", {}))
 

@@ -8,12 +8,12 @@ import pytest
 
 from p2pnode.training.messages import (
     Apply,
-    Compact,
     EvaluateModel,
     Merge,
     Request,
     RestoreSum,
     SaveModel,
+    SaveSum,
     Train,
     WriteCheckpoint,
 )
@@ -38,7 +38,7 @@ def test_timeout_is_a_multiple_of_the_longest_silence(
     assert detector.timeout_s(kind, first=False) == 3.0 * TIMEOUT_FACTOR
 
 
-@pytest.mark.parametrize("kind", [WriteCheckpoint, SaveModel, RestoreSum, Compact])
+@pytest.mark.parametrize("kind", [WriteCheckpoint, SaveModel, RestoreSum, SaveSum])
 def test_disk_requests_keep_a_long_timeout(kind: type[Request[Any]]) -> None:
     detector = HangDetector()
     detector.record(kind, 0.1, first=True)

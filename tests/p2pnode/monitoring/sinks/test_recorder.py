@@ -62,6 +62,9 @@ def test_every_measurement_has_a_name_for_prometheus_and_grafana_asks_for_no_oth
         "merges_refused",
         "errors",
         "trainer_restarts",
+        "participants",
+        "compactions",
+        "adoptions",
     }
     assert COUNTERS.keys() | GAUGES.keys() == measured
     named = {f"p2pnode_{name}_total" for name, _ in COUNTERS.values()} | {

@@ -1,0 +1,224 @@
+"""Nodes save their sum, restart from it, and adopt each other's: real models, disks and kills."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import signal
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pnode import Node
+from p2pnode.config.config import PRESETS
+from p2pnode.monitoring.alerts import AlertCode
+from p2pnode.monitoring.status import LedgerProgress, StoragePart
+from p2pnode.node import ledger_writer, renewal
+from p2pnode.protocols.api.effects import ReportKind
+from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.training.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
+from p2pnode.training.sum_store import NEW_FILE
+from tests.support.nodes_with_ledger import make as make
+from tests.support.nodes_with_ledger import settle, together
+from tests.support.waiting import until
+
+Make = Callable[..., Node]
+
+NEVER_S = 86_400.0
+# Without periodic checkpoints, only the code under test saves the sum.
+SPARSE: dict[str, Any] = {"mode": "sparse", "task": "digits", "checkpoint_every_s": NEVER_S}
+LEARNED = 0.8  # Accuracy on digits.
+
+
+@pytest.fixture(autouse=True)
+def small_ledger(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compact every few rounds, and store no batches, as with a large model."""
+    limits = replace(LAPTOP, ledger_bytes_max=10_000, summary_s=1.0, checkpoint_wait_s=0.3)
+    monkeypatch.setitem(PRESETS, "laptop", limits)
+    monkeypatch.setattr(ledger_writer, "BATCH_BURST_BYTES", 0)
+
+
+def ledger_of(node: Node) -> LedgerProgress:
+    ledger = node.status().ledger
+    assert ledger is not None
+    return ledger
+
+
+async def until_compacted(*nodes: Node, times: int = 2) -> None:
+    """Wait until each node has compacted `times` more times."""
+    targets = {node: ledger_of(node).compactions + times for node in nodes}
+    await until(lambda: all(ledger_of(node).compactions >= targets[node] for node in nodes))
+
+
+def sum_of_last_checkpoint(directory: Path) -> str:
+    """Return the digest of the sum that the newest training checkpoint belongs to."""
+    newest = max((directory / "checkpoints").glob("*.safetensors"))
+    state: Any = CheckpointFile(newest).state[LEDGER_STATE_KEY]
+    return str(state["sum"])
+
+
+@pytest.mark.long
+async def test_lone_node_keeps_improving_and_restarts_without_loss(make: Make) -> None:
+    async with make("a", process=True, **SPARSE) as node:
+        await until_compacted(node, times=1)
+        await until(lambda: node.status().test_loss)
+        early_loss = node.status().test_loss
+        await until_compacted(node, times=10)
+        await until(lambda: node.status().test_loss < early_loss)
+    before = node.status()  # It was training until the stop.
+    saved_sum = sum_of_last_checkpoint(node.config.data_dir)
+    assert before.errors == 0
+
+    async with make("a", **SPARSE) as node:
+        node.pause(True)
+        after = node.status()
+        assert (after.ledger_entries, after.steps) == (before.ledger_entries, before.steps)
+        assert after.ledger_digest == before.ledger_digest
+        await settle([node])
+        assert node.status().test_accuracy > LEARNED
+        if node.status().ledger_entries == before.ledger_entries:  # Unless a round came first.
+            assert saved_sum.startswith(node.status().state_digest)
+
+
+@pytest.mark.parametrize("state", ["training", "paused", "suspended"])
+async def test_checkpoint_belongs_to_the_saved_sum(make: Make, state: str) -> None:
+    directory = make("a").config.data_dir
+    async with make("a", **SPARSE) as node:
+        await until(lambda: ledger_of(node).own_steps > 3)
+        assert node._parts is not None
+        node.pause(state == "paused")
+        node._parts.jobs.set_suspended(state == "suspended")
+        await node.checkpoint()
+        shutil.copytree(directory, directory.with_name("copy"))  # As a power cut would leave it.
+        node.pause(False)
+        node._parts.jobs.set_suspended(False)
+        published = ledger_of(node).own_steps
+        await until(lambda: ledger_of(node).own_steps > published)
+
+    copy = make("copy", **SPARSE)
+    saved_sum = sum_of_last_checkpoint(copy.config.data_dir)
+    async with copy:
+        assert copy._parts is not None
+        copy._parts.jobs.set_suspended(True)
+        assert copy.status().ledger_entries > 3
+        await copy.checkpoint()
+        assert sum_of_last_checkpoint(copy.config.data_dir) == saved_sum
+
+
+async def test_periodic_checkpoints_save_the_sum_and_report_a_failing_disk(make: Make) -> None:
+    async with make("a", **SPARSE | {"checkpoint_every_s": 0.1}) as node:
+        directory = node.config.data_dir
+        await until(lambda: node.status().checkpoint.number)
+        assert list(directory.glob("ledger-checkpoint-*"))
+        await until(lambda: _block(directory / NEW_FILE))
+        await until(lambda: StoragePart.MODEL in node.status().storage_failures)
+        failed = node.status()
+        await until(lambda: ledger_of(node).own_steps > failed.ledger.own_steps + 2)
+        assert node.status().checkpoint.number == failed.checkpoint.number
+        (directory / NEW_FILE).rmdir()
+        await until(lambda: node.status().checkpoint.number > failed.checkpoint.number)
+        assert node.status().storage_failures == {}
+
+
+def _block(path: Path) -> bool:
+    """Put a directory in the way of a file. Return False if the file exists at the moment."""
+    try:
+        path.mkdir()
+    except FileExistsError:
+        return False
+    return True
+
+
+@pytest.mark.long
+async def test_groups_that_ran_at_different_times_end_with_one_model(
+    make: Make, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "p2pnode")
+
+    def group(names: str, *, process: bool = False) -> list[Node]:
+        return [
+            make(name, shard_index="abcd".index(name), process=process and name == "c", **SPARSE)
+            for name in names
+        ]
+
+    for names in ("ab", "cd"):
+        async with together(*(nodes := group(names))):
+            await until(lambda: all(ledger_of(node).authors == 2 for node in nodes))
+            await until_compacted(*nodes, times=4)
+    caplog.clear()
+    async with together(*(nodes := group("abcd", process=True))):
+        await until(lambda: sum(ledger_of(node).adoptions > 0 for node in nodes) >= 2)
+        await until(lambda: all(ledger_of(node).participants == 4 for node in nodes))
+        await until(lambda: all(node.status().test_accuracy > LEARNED for node in nodes))
+        await settle(nodes)
+        peer_ids = {node.peer_id for node in nodes}
+        events = [event for node in nodes for event in ledger_of(node).events]
+    adoptions = [event for event in events if event.kind == ReportKind.CHECKPOINT_ADOPTED.value]
+    assert len(adoptions) >= 2
+    for event in adoptions:
+        assert event.sources
+        assert set(event.sources) <= peer_ids
+        assert event.message in caplog.messages
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["sparse", "scalars"])
+async def test_trainer_that_is_killed_after_compaction_recovers(make: Make, mode: str) -> None:
+    settings = SPARSE if mode == "sparse" else {"checkpoint_every_s": NEVER_S, "local_steps": 64}
+    victim = make("a", process=True, **settings)
+    peer = make("b", shard_index=1, **settings)
+    async with together(victim, peer):
+        await until(lambda: ledger_of(victim).participants == 2)
+        await victim.checkpoint()
+        await until_compacted(victim, peer, times=4)
+        os.kill(victim.status().trainer.pid, signal.SIGKILL)
+        await until(lambda: ReportKind.ROLLED_BACK.value in _event_kinds(victim))
+        await until_compacted(victim, peer)
+        await settle([victim, peer])
+        assert victim.status().trainer.restarts == 1
+
+
+def _event_kinds(node: Node) -> list[str]:
+    return [event.kind for event in ledger_of(node).events]
+
+
+@pytest.mark.long
+async def test_damaged_ledger_checkpoint_is_reported_and_fetched_again(
+    make: Make, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with make("b", shard_index=1, **SPARSE) as peer:
+        async with make("a", **SPARSE) as node:
+            await node.join(peer.addresses[0])
+            await until(lambda: ledger_of(node).participants == 2)
+            await until_compacted(node, peer, times=4)
+        [path] = node.config.data_dir.glob("ledger-checkpoint-*")
+        path.write_bytes(path.read_bytes()[:-1])
+        async with make("a", **SPARSE) as node:
+            assert path.name in caplog.text
+            await node.join(peer.addresses[0])
+            await until(lambda: ledger_of(node).adoptions)
+            await settle([node, peer])
+
+
+@pytest.mark.long
+async def test_newcomer_that_trained_alone_adopts_a_renewed_model(make: Make) -> None:
+    async with make("old", **SPARSE) as old:
+        await until(lambda: (old.status().best_metric or 0) > LEARNED)
+    config = replace(make("renewed", **SPARSE).config, task="digits")
+    renewal.recreate(old.config.data_dir, config)
+
+    async with make("new", shard_index=1, **SPARSE) as newcomer:
+        await until_compacted(newcomer, times=4)
+        async with make("renewed", **SPARSE) as renewed:
+            await newcomer.join(renewed.addresses[0])
+            await until(lambda: ledger_of(newcomer).adoptions)
+            await settle([renewed, newcomer])
+            assert ledger_of(renewed).adoptions == 0
+            assert ledger_of(renewed).authors <= 2
+            assert AlertCode.CHECKPOINT_ON_PROBATION not in [
+                alert.code for alert in newcomer.status().alerts
+            ]

@@ -1,0 +1,107 @@
+"""Run nodes with a ledger in one process, and wait until they agree."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pnode import Config, Node
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
+from tests.support.tasks import make_task
+from tests.support.threaded_trainer import ThreadedTrainer
+from tests.support.waiting import until
+
+QUICK: dict[str, Any] = {
+    "mode": "scalars",
+    "cycle_s": 0.05,
+    "evaluate_every_s": 0.2,
+    "checkpoint_every_s": 0.5,
+    "threads": 1,
+    "shard_count": 4,
+    "mdns": False,
+    "upnp": False,
+    "open": True,
+}
+
+
+@pytest.fixture
+def make(tmp_path: Path) -> Callable[..., Node]:
+    network = MemoryNetwork()
+
+    def make_node(name: str, task: Any = make_task, process: bool = False, **settings: Any) -> Node:
+        if (chosen := settings.get("mode", "scalars")) == "scalars":
+            settings = {"local_steps": 10, "batch_entries": 64, "batch_wait_s": 0.3, **settings}
+        elif chosen == "models":
+            settings = {"local_steps": 10, **settings}
+        config = Config(
+            **{**QUICK, "name": name, "swarm": "test", "data_dir": tmp_path / name, **settings}
+        )
+        trainer = None if process else ThreadedTrainer
+        return Node(
+            config,
+            task,
+            lambda seed, admission: MemoryTransport(network, seed, admission=admission),
+            trainer,
+        )
+
+    return make_node
+
+
+@asynccontextmanager
+async def together(*nodes: Node) -> AsyncIterator[None]:
+    """Start all nodes concurrently, and stop them on exit.
+
+    A concurrent start requires separate processes. The first node is the bootstrap peer of the
+    others.
+    """
+    async with AsyncExitStack() as stack:
+        await asyncio.gather(*(stack.enter_async_context(node) for node in nodes))
+        for node in nodes[1:]:
+            await node.join(nodes[0].addresses[0])
+        yield
+
+
+def same(nodes: Sequence[Node]) -> bool:
+    """Return True if all nodes are idle, with the same entries and bit-identical models."""
+    statuses = [node.status() for node in nodes]
+    quiet = all(report.ledger.settled and report.ledger.evaluated for report in statuses)
+    return quiet and all(
+        len({getattr(report, key) for report in statuses}) == 1
+        for key in ("state_digest", "ledger_digest", "test_loss")
+    )
+
+
+async def settle(nodes: Sequence[Node]) -> None:
+    for node in nodes:
+        assert node.pause(True)
+    try:
+        await until(lambda: same(nodes))
+    except TimeoutError:
+        keys = (
+            "state_digest",
+            "ledger_digest",
+            "test_loss",
+            "ledger_entries",
+            "ledger",
+            "ignored",
+            "trainer",
+            "errors",
+            "faults",
+        )
+        pytest.fail(
+            "\n".join(str({key: getattr(node.status(), key) for key in keys}) for node in nodes)
+        )
+    for node in nodes:
+        status = node.status()
+        assert status.errors == 0
+        assert status.faults == {}
+        assert (
+            status.ledger.diverged,
+            status.ledger.forked,
+            status.ledger.unpublished,
+        ) == (0, (), 0)
