@@ -298,7 +298,8 @@ class Adoption(Requester):
             return
         self.on_probation = {}
         self._jobs.wants_save = True
-        text = "the adopted shared model has recovered on local data, and is kept"
+        names = ", ".join(map(peer_text, sources))
+        text = f"the shared model adopted from {names} has recovered on local data, and is kept"
         turn.add(Report(ReportKind.CHECKPOINT_PROVEN, None, text, authors=sources))
 
     def _roll_back(self, reason: str) -> None:

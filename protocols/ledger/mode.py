@@ -334,14 +334,15 @@ class LedgerMode(LearningMode):
     # Status
 
     def entries(self) -> tuple[EntryRange, ...] | None:
-        """Return the entries above the saved checkpoint, from which a new trainer rebuilds the sum.
+        """Return the sum's entries above the saved checkpoint, so that a new trainer can rebuild
+        it.
 
         The result is None if that is impossible. The trainer must then answer with `RolledBack`.
         """
         vector = self.checkpoints.vector
         if self.adoption.on_probation or not self.ledger.continues(vector):
             return None
-        return self.ledger.ranges_after({prefix.log: prefix.count for prefix in vector})
+        return self.jobs.applied_after(vector)
 
     @property
     def settled(self) -> bool:

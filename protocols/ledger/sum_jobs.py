@@ -78,6 +78,11 @@ class SumJobs:
         self._entry_bytes = entry_bytes
         self._job: LedgerJob | None = None
         self.reset(vector)
+        # The stored entries count as applied from the start, because a driver may load them
+        # together with the checkpoint. Otherwise a `SaveSum` could come first, and omit them.
+        self._restored = ledger.ranges_after(self._applied)
+        for entries in self._restored:
+            self._applied[entries.log] = entries.first + len(entries.codes) // entry_bytes
 
         self.schedule = RoundSchedule(settings, limits, participants, now)
         self.is_paused = False
@@ -118,7 +123,17 @@ class SumJobs:
     @property
     def is_in_sync(self) -> bool:
         """True if the sum matches the ledger and no job is running."""
-        return self._job is None and not self._to_retract and not self.pending
+        return self._job is None and not (self._restored or self._to_retract or self.pending)
+
+    def applied_after(self, vector: Sequence[PrefixHash]) -> tuple[EntryRange, ...]:
+        """Return the entries above `vector` that are in the sum, or that the running job adds."""
+        ranges = self._ledger.ranges_after({prefix.log: prefix.count for prefix in vector})
+        applied = map(self._applied_part, ranges)
+        return tuple(entries for entries in applied if entries.codes)
+
+    def _applied_part(self, entries: EntryRange) -> EntryRange:
+        count = max(0, self._applied.get(entries.log, 0) - entries.first)
+        return EntryRange(entries.log, entries.first, entries.codes[: count * self._entry_bytes])
 
     def on_new_entries(self, log: LogId) -> None:
         """Record that a log has grown."""
@@ -126,17 +141,19 @@ class SumJobs:
 
     def retract(self, ranges: Iterable[EntryRange]) -> None:
         """Schedule the rollback of void entries, as far as they are in the sum."""
-        for entries in ranges:
-            count = self._applied.get(entries.log, 0) - entries.first
-            if count > 0:
-                codes = entries.codes[: count * self._entry_bytes]
-                self._to_retract.append(EntryRange(entries.log, entries.first, codes))
+        for entries in map(self._applied_part, ranges):
+            if entries.codes:
+                self._to_retract.append(entries)
                 self._applied[entries.log] = entries.first
 
     def step(self, turn: Turn) -> None:
         """Start the next job, if there is one and no job is running."""
         self.schedule.update_credit(turn.now)
         if self._job is not None:
+            return
+        if self._restored:
+            self._start(Apply(self._restored), turn)
+            self._restored = ()
             return
         self._compact()
         can_train = self._is_training_allowed and turn.now >= self.schedule.next_round_at
