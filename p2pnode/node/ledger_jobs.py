@@ -7,7 +7,6 @@ process has set the sum back. All other errors propagate.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable
 from contextlib import suppress
@@ -33,8 +32,6 @@ from p2pnode.training.errors import SumLost
 from p2pnode.training.messages import RestoreResult, RestoreSum
 from p2pnode.training.privacy.disclosure import Disclosure
 from p2pnode.training.trainer import Trainer
-
-log = logging.getLogger(__name__)
 
 FAILED_ROUNDS_MAX = 3  # This many in a row are no accident.
 
@@ -120,8 +117,7 @@ class LedgerJobs:
                 self._serve(await self._trainer.ask(restore))
                 return RolledBack()
             result: LedgerEvent = await self._trainer.ask(job)  # type: ignore[arg-type]
-        except SumLost as error:
-            log.warning("%s; peers may still have the updates since then", error)
+        except SumLost:
             return RolledBack()
         except DiskError as error:
             if not isinstance(job, SaveSum):

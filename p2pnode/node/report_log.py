@@ -38,11 +38,11 @@ LINES = {
     ReportKind.TRANSFER_FAILED: (INFO, "transfer failed: %(text)s"),
 }
 # These reports change or protect the shared model, so a training loop shows them too.
-CHECKPOINT_LINES = {
-    ReportKind.CHECKPOINT_ADOPTED: (INFO, "adopted the shared model of %(authors)s"),
-    ReportKind.CHECKPOINT_REJECTED: (WARNING, "rejected the shared model of %(authors)s"),
-    ReportKind.CHECKPOINT_PROVEN: (INFO, "the shared model of %(authors)s has passed probation"),
-    ReportKind.ROLLED_BACK: (WARNING, "rolled the shared model back to this node's checkpoint"),
+CHECKPOINT_LEVELS = {
+    ReportKind.CHECKPOINT_ADOPTED: INFO,
+    ReportKind.CHECKPOINT_REJECTED: WARNING,
+    ReportKind.CHECKPOINT_PROVEN: INFO,
+    ReportKind.ROLLED_BACK: WARNING,
 }
 CHECKPOINT_EVENTS_MAX = 8  # Readers of the status poll far more often than that many occur.
 
@@ -59,24 +59,15 @@ class CheckpointEvents:
 
     def record(self, report: fx.Report) -> None:
         """Remember `report` if it concerns a ledger checkpoint."""
-        if report.kind not in CHECKPOINT_LINES:
+        if report.kind not in CHECKPOINT_LEVELS:
             return
         event = CheckpointEvent(
             number=self.latest[-1].number + 1 if self.latest else 1,
             kind=report.kind.value,
             sources=tuple(map(peer_text, report.authors)),
-            message=_describe_checkpoint_report(report),
+            message=report.text,
         )
         self.latest = (*self.latest, event)[-CHECKPOINT_EVENTS_MAX:]
-
-
-def _describe_checkpoint_report(report: fx.Report) -> str:
-    _, template = CHECKPOINT_LINES[report.kind]
-    authors = ", ".join(map(peer_text, report.authors))
-    message = template % {"authors": authors}
-    if report.kind is ReportKind.ROLLED_BACK and authors:
-        message += f", from that of {authors}"
-    return f"{message}: {report.text}" if report.text else message
 
 
 def log_report(report: fx.Report, address: str) -> None:
@@ -84,9 +75,8 @@ def log_report(report: fx.Report, address: str) -> None:
     peer = peer_text(report.peer) if report.peer is not None else "-"
     if report.kind is ReportKind.PEER_FAULT:
         peer_fault(peer, address, report.text, report.penalty)
-    elif report.kind in CHECKPOINT_LINES:
-        level, _ = CHECKPOINT_LINES[report.kind]
-        peers_log.log(level, "%s", _describe_checkpoint_report(report))
+    elif report.kind in CHECKPOINT_LEVELS:
+        peers_log.log(CHECKPOINT_LEVELS[report.kind], "%s", report.text)
     elif report.kind in LINES:
         authors = ", ".join(map(peer_text, report.authors))
         level, template = LINES[report.kind]
