@@ -28,7 +28,7 @@ from tests.project.house_rules import ROOT
 from tests.support.core import Bench, identity, make_core, roster_of
 from tests.support.ledger_swarm import LedgerSwarm
 
-JOBS = (fx.Train, fx.Merge, fx.TrainLocally, fx.Apply, fx.Fingerprint, fx.Compact, fx.Adopt)
+JOBS = (fx.Train, fx.Merge, fx.TrainLocally, fx.Apply, fx.Fingerprint, fx.SaveSum, fx.Adopt)
 # `sparse` is the ledger mode with larger entries. `tests/simulations/test_ledger_runs.py` covers
 # it.
 each_mode = pytest.mark.parametrize("mode", [name for name in MODES if name != "sparse"])

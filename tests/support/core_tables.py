@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.mode import GossipMode
+from p2pnode.protocols.ledger.adoption import SOURCES_MAX
+from p2pnode.protocols.ledger.checkpoint_server import OLD_CHECKPOINTS_MAX
+from p2pnode.protocols.ledger.equivocation import VERIFIED_MAX
+from p2pnode.protocols.ledger.messages import ROWS_MAX
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.membership.roster import EARLY_MAX
 from p2pnode.protocols.modest.mode import ModestMode
@@ -119,52 +123,47 @@ def gossip_tables(core: Core) -> dict[str, tuple[int, int]]:
 
 def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
     """Return sizes and limits for the ledger, if there is one."""
-    scalars = core.mode(LedgerMode)
-    limits = core._limits
-    if scalars is None:
+    mode = core.mode(LedgerMode)
+    if mode is None:
         return {}
-    sides = list(scalars.peer_states.values())
-    authors = limits.ledger_logs_max
+    limits = mode._limits
+    states = list(mode.peer_states.values())
+    logs_max = limits.ledger_logs_max
 
     def most(name: str) -> int:
-        return max((len(getattr(side, name)) for side in sides), default=0)
+        return max((len(getattr(state, name)) for state in states), default=0)
 
     return {
-        "sides": (len(sides), limits.active_view_max),
-        "ledger": (len(scalars.ledger.authors), authors),
-        "ledger bytes": (scalars.ledger.memory_bytes, limits.ledger_bytes_max + (1 << 20)),
-        "proofs": (len(scalars.ledger.proofs), authors),
-        "counts": (most("counts"), authors),
-        "ahead": (most("ahead"), authors),
-        "eager": (most("eager"), authors),
-        "announced": (most("announced"), authors),
+        "peer states": (len(states), limits.active_view_max),
+        # Until the next compaction, an adopted checkpoint's logs add to those that continue it.
+        "logs": (len(mode.ledger.logs), 2 * logs_max),
+        "ledger bytes": (mode.ledger.memory_bytes, limits.ledger_bytes_max + (1 << 20)),
+        "proofs": (len(mode.ledger.proofs), logs_max),
+        "verified updates": (len(mode.ledger._verifier._verified), VERIFIED_MAX),
+        "applied": (len(mode.jobs._applied), 3 * logs_max),
+        "unapplied": (len(mode.jobs._unapplied), 2 * logs_max),
+        "counts": (most("counts"), logs_max),
+        "ahead": (most("ahead"), logs_max),
+        "eager": (most("eager"), logs_max),
+        "announced": (most("announced"), logs_max),
         "to announce": (most("to_announce"), 0),
-        "pruned": (most("pruned"), authors),
-        "orphans": (most("orphans"), authors),
-        "vector_tags": (most("vector_tags"), 2 * authors),
+        "pruned": (most("pruned"), logs_max),
+        "orphans": (most("orphans"), logs_max),
+        "vector rows": (most("vector_rows"), logs_max + ROWS_MAX),
         "requested": (most("requested"), limits.ask_items_max),
-        "bases": (most("bases"), authors),
+        "bases": (most("bases"), logs_max),
         "forked": (most("forked"), limits.ask_items_max),
         "outbox": (most("outbox"), limits.waiting_batches_max),
         "to prune": (most("to_prune"), 0),
-        "asked of all": (
-            len(scalars.repair._sources),
-            limits.ask_items_max * limits.active_view_max,
-        ),
-        "lacked": (len(scalars.repair._missing_since), authors),
-        "early bytes": (scalars.ledger._early.memory_bytes, limits.early_bytes_max),
-        "parents": (len(scalars.broadcast._parents), authors),
-        "heard": (len(scalars.participants.last_entry_at), authors),
-        "stable vector": (
-            len(scalars.compaction._stable_vector),
-            limits.stable_vector_positions_max,
-        ),
-        "contributors": (
-            len(scalars.compaction._contributors),
-            limits.stable_vector_contributors_max,
-        ),
-        "checkpoint offers": (len(scalars.checkpoints._offers), limits.links_max),
-        "unusable checkpoints": (len(scalars.checkpoints._unusable), 8),
+        "asked of all": (len(mode.repair._sources), limits.ask_items_max * limits.active_view_max),
+        "lacked": (len(mode.repair._missing_since), logs_max),
+        "early bytes": (mode.ledger._early.memory_bytes, limits.early_bytes_max),
+        "parents": (len(mode.broadcast._parents), logs_max),
+        "heard": (len(mode.participants._activity), logs_max),
+        "waiting for a checkpoint": (len(mode.checkpoints._waiting), limits.links_max),
+        "offered checkpoints": (len(mode.checkpoints._offered_at), OLD_CHECKPOINTS_MAX + 1),
+        "distrusted": (len(mode.adoption._distrusted), SOURCES_MAX),
+        "on probation": (len(mode.adoption.on_probation), SOURCES_MAX),
     }
 
 

@@ -1,4 +1,4 @@
-"""A swarm in `scalars` mode with a minimal driver: entries are random bytes, and a sum is a dict.
+"""A swarm in a ledger mode with a minimal driver: entries are random, and a sum is a dict.
 
 It simulates the training process, the disk and a lossy network. It also checks what a driver may
 rely on: one job at a time, no two entries for one step, and a sum that holds each entry once.
@@ -6,33 +6,41 @@ rely on: one job at a time, no two entries for one step, and a sum that holds ea
 
 from __future__ import annotations
 
+import heapq
+import math
 import random
-from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import cache
 from hashlib import sha256
-from typing import Any
+from typing import Any, get_args
+from zlib import crc32
+
+import numpy as np
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.jobs import LedgerJob, Verdict
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.joined_logs import join_counts
 from p2pnode.protocols.ledger.messages import SignedBatches
-from p2pnode.protocols.ledger.settings import ScalarsSettings
+from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
 from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.membership.roster import Roster
+from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.entries import (
+    FORGOTTEN_LOGS,
+    EntryCode,
     EntryRange,
     EquivocationProof,
     PrefixHash,
     SavedLedger,
     SignedBatch,
 )
-from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, is_past
+from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree
 from tests.support.core import (
@@ -47,15 +55,18 @@ from tests.support.core import (
 
 CODE = "log"
 FRAME_OVERHEAD_BYTES = 40
-PROBE_S = 0.02  # duration of one probe
-_JOBS = (
-    fx.Apply,
-    fx.TrainLocally,
-    fx.Fingerprint,
-    fx.AppendLedger,
-    fx.Compact,
-    fx.TrimLedger,
-    fx.Adopt,
+PROBE_S = 0.02  # Duration of one step in `scalars` mode.
+SPARSE_ROUND_S = 0.05
+CHECKPOINT_S = 0.1  # Duration of a job that reads or writes a checkpoint.
+SPARSE_LEVEL = 100
+_RESULTS = (
+    ev.Applied,
+    ev.TrainedLocally,
+    ev.Fingerprinted,
+    ev.SumSaved,
+    ev.Inspected,
+    ev.Adopted,
+    ev.RolledBack,
 )
 Key = tuple[LogId, int]
 
@@ -69,19 +80,27 @@ def ledger_core(
     restored: SavedLedger | None = None,
     models: bool = False,
     start: int = 0,
-    **scalars: Any,
+    roster: Roster | None = None,
+    sparse: SparseCode | None = None,
+    **settings: Any,
 ) -> Core:
-    """Create a core in `scalars` mode. `scalars` overrides fields of `ScalarsSettings`."""
-    saved = SavedState(ledger=restored or SavedLedger())
+    """Create a core in `scalars` mode, or in `sparse` mode with the code `sparse`.
+
+    `settings` overrides fields of the mode's settings.
+    """
+    mode: Any = ScalarsSettings(CODE, **settings)
+    if sparse is not None:
+        mode = SparseSettings(sparse.name, **settings)
     return make_core(
         number,
         limits=limits,
         neighbors=neighbors,
         now=now,
-        memory=saved,
+        memory=SavedState(ledger=restored or SavedLedger()),
         models=models,
-        scalars=ScalarsSettings(CODE, **scalars),
+        scalars=mode,
         sequence=start,
+        roster=roster,
     )
 
 
@@ -105,67 +124,119 @@ def some_codes(count: int, seed: object) -> bytes:
     return b"".join(random.Random(str(seed)).choices(_entries(), k=count))
 
 
+@cache
+def sparse_entry(code: SparseCode, level: int = SPARSE_LEVEL) -> bytes:
+    """Return an entry that changes the first parameters of each block by the same level."""
+    places = np.tile(np.arange(code.kept), (code.blocks, 1))
+    levels = np.full(code.blocks, level)
+    return code.entry(places, levels, levels, np.zeros_like(places), np.zeros_like(places))
+
+
+@dataclass(frozen=True)
+class Checkpoint:
+    """The contents of a ledger checkpoint."""
+
+    vector: tuple[PrefixHash, ...] = ()
+    sum: dict[Key, int] = field(default_factory=dict)
+    data: bytes = b""
+
+
 @dataclass
 class Disk:
     """What survives a crash."""
 
     batches: list[SignedBatch] = field(default_factory=list)
     proofs: list[EquivocationProof] = field(default_factory=list)
-    vector: tuple[PrefixHash, ...] = ()
-    checkpoint: tuple[Digest, int] | None = None
-    base: dict[Key, int] = field(default_factory=dict)  # the checkpoint's sum
+    bases: tuple[PrefixHash, ...] = ()
+    checkpoint: Checkpoint = field(default_factory=Checkpoint)
 
     def restored(self) -> SavedLedger:
-        return SavedLedger(self.vector, tuple(self.batches), tuple(self.proofs), self.checkpoint)
+        data = self.checkpoint.data
+        blob = (Tree.of(data).digest, len(data)) if data else None
+        batches = tuple(self.batches)
+        return SavedLedger(self.checkpoint.vector, batches, tuple(self.proofs), blob, self.bases)
+
+    def copy(self) -> Disk:
+        return replace(self, batches=list(self.batches), proofs=list(self.proofs))
+
+    def trim(self, checkpoint: Checkpoint, retained: Iterable[tuple[PrefixHash, int]]) -> None:
+        steps = {base.log: range(base.count, count) for base, count in retained}
+        self.batches = [batch for batch in self.batches if batch.first in steps.get(batch.log, ())]
+        self.bases = tuple(base for base, _ in retained)
+        self.checkpoint = checkpoint
 
 
-def counts_of(entries: dict[Key, int]) -> dict[LogId, int]:
-    """Count the entries of each log."""
-    return dict(Counter(log for log, _ in entries))
+def counts_of(vector: Iterable[PrefixHash]) -> dict[LogId, int]:
+    """Return the number of entries of each listed log."""
+    return {prefix.log: prefix.count for prefix in vector if prefix.log != FORGOTTEN_LOGS}
 
 
-def codes_by_log(entries: dict[Key, int]) -> list[tuple[LogId, bytes]]:
-    """Return a compact value that is equal for equal sets of entries."""
-    return [
-        (log, bytes([entries[log, step] for step in range(count)]))
-        for log, count in sorted(counts_of(entries).items())
-    ]
+def values_of(span: EntryRange, width: int) -> Iterable[tuple[int, int]]:
+    """Return the step and a short value of each entry."""
+    if width == 1:
+        return enumerate(span.codes, span.first)
+    offsets = range(0, len(span.codes), width)
+    return enumerate((crc32(span.codes[at : at + width]) for at in offsets), span.first)
 
 
-@dataclass
 class Trainer:
-    """A fake trainer that runs one job at a time. Its sum maps author and step to an entry."""
+    """A fake trainer that runs one job at a time. Its sum maps log and step to an entry.
 
-    sum: dict[Key, int] = field(default_factory=dict)
-    counts: dict[LogId, int] = field(default_factory=dict)
-    busy: bool = False
-    jobs: int = 0
+    Attributes:
+        verdict: Its verdict on every checkpoint that it inspects.
+        probation: The verdict with which its next round ends a probation, if there is one.
+        crashes_in: It answers its next job of this kind with `RolledBack`.
+        slowness: Factor on the duration of its rounds.
+    """
+
+    def __init__(self, checkpoint: Checkpoint, width: int) -> None:
+        self.width = width
+        self.busy = False
+        self.verdict = Verdict.GOOD
+        self.probation: Verdict | None = None
+        self.is_on_probation = False
+        self.crashes_in: type | None = None
+        self.slowness = 1.0
+        self.written = Checkpoint()  # The result of the last `SaveSum`.
+        self.load(checkpoint)
+
+    def load(self, checkpoint: Checkpoint) -> None:
+        self.sum = dict(checkpoint.sum)
+        self.counts = counts_of(checkpoint.vector)
 
     def add(self, span: EntryRange) -> None:
-        count = self.counts.get(span.log, 0)
-        assert span.first <= count, "a gap in the sum"
-        for step in range(count, span.first + len(span.codes)):
-            self.sum[span.log, step] = span.codes[step - span.first]
-        self.counts[span.log] = max(count, span.first + len(span.codes))
+        assert span.first == self.counts.get(span.log, 0), "a gap in the sum, or a repetition"
+        for step, value in values_of(span, self.width):
+            assert (span.log, step) not in self.sum, "an entry is applied twice"
+            self.sum[span.log, step] = value
+        self.counts[span.log] = span.first + len(span.codes) // self.width
 
     def retract(self, span: EntryRange) -> None:
-        count = self.counts.get(span.log, 0)
-        assert span.first + len(span.codes) >= min(count, span.first + 1), (
-            "later entries would be left behind"
-        )
-        for step in range(span.first, count):
-            assert self.sum.pop((span.log, step)) == span.codes[step - span.first], (
-                "what is rolled back was never added"
-            )
-        self.counts[span.log] = min(count, span.first)
+        end = span.first + len(span.codes) // self.width
+        assert end == self.counts[span.log], "later entries would be left behind"
+        for step, value in values_of(span, self.width):
+            assert self.sum.pop((span.log, step)) == value, "what is rolled back was never added"
+        self.counts[span.log] = span.first
 
     @property
     def state(self) -> bytes:
-        return sha256(repr(codes_by_log(self.sum)).encode()).digest()[:16]
+        """A hash of the sum. Tuples of integers have the same hash in every process."""
+        logs = {log: int.from_bytes(log) for log in {log for log, _ in self.sum}}
+        total = sum(hash((logs[log], step, value)) for (log, step), value in self.sum.items())
+        return sha256(str(total).encode()).digest()[:16]
 
 
 class LedgerSwarm(Swarm):
-    """Cores in `scalars` mode. `loss` is the fraction of frames that are dropped."""
+    """Cores in a ledger mode.
+
+    Args:
+        loss: The fraction of frames that are dropped.
+        sparse: The code of the cores, if they are in `sparse` mode.
+    """
+
+    checkpoint_bytes = CHUNK_BYTES + 1
+    latency_s = LATENCY_S
+    bytes_per_s = math.inf  # Of each link, in each direction.
 
     def __init__(
         self,
@@ -175,24 +246,39 @@ class LedgerSwarm(Swarm):
         seed: int = 1,
         disks: dict[int, Disk] | None = None,
         train: bool = False,
+        sparse: SparseCode | None = None,
     ) -> None:
         self.loss = loss
+        self.code: EntryCode = sparse or code_named(CODE)
         self.draw = random.Random(seed)
         self.disks = disks or {i: Disk() for i in cores}
-        self.trainers = {
-            i: Trainer(dict(self.disks[i].base), counts_of(self.disks[i].base)) for i in cores
-        }
+        self.trainers = {i: Trainer(self.disks[i].checkpoint, self.code.entry_bytes) for i in cores}
+        self.checkpoints: dict[Digest, Checkpoint] = {}
+        self.full_disks: set[int] = set()
+        self.options: dict[str, Any] = {}  # For `ledger_core`, when a node restarts.
         # Bytes by sender and receiver, with 40 for each frame.
         self.sent: dict[tuple[int, int], int] = {}
         self.said: dict[Key, int] = {}  # every entry ever published, by author and step
+        # All jobs, disk writes and reports, with their time and node.
+        self.history: list[tuple[float, int, Any]] = []
         self.attackers: set[int] = set()
-        self._passed_on: set[bytes] = set()  # signatures of batches already checked
+        self._passed_on: set[tuple[bytes, int]] = set()  # Batches that have been checked.
+        self._link_free_at: dict[tuple[int, int], float] = {}
         # The state of a ledger after a given number of changes.
         self._stood: dict[tuple[LogId, int], tuple[object, ...]] = {}
         self.apart: dict[int, int] = {}  # which side of a partition a node is on
         self.stopped: set[int] = set()
         self.starts: dict[int, int] = {}
         super().__init__(cores, train=train)
+
+    @classmethod
+    def of(cls, count: int, *, seed: int = 1, loss: float = 0.0, **options: Any) -> Any:
+        """Return a swarm whose nodes join node 0. `options` are for `ledger_core`."""
+        cores = {number: ledger_core(number, **options) for number in range(count)}
+        swarm = cls(cores, seed=seed, loss=loss, sparse=options.get("sparse"))
+        swarm.options = options
+        swarm.join()
+        return swarm
 
     # --- what tests do ----------------------------------------------------------------------------
 
@@ -205,6 +291,31 @@ class LedgerSwarm(Swarm):
     def pause(self, paused: bool = True) -> None:
         for number in self.cores:
             self.at(self.now, number, ev.Pause(paused))
+
+    def save(self, *numbers: int) -> None:
+        """Have these nodes save their sums, as a driver does from time to time."""
+        for number in numbers:
+            self.at(self.now, number, ev.SaveRequested())
+
+    def run_until(
+        self, condition: Callable[[], object], seconds: float, step_s: float = 0.5
+    ) -> None:
+        """Advance until a condition holds, or fail after `seconds`."""
+        deadline = self.now + seconds
+        while not condition():
+            assert self.now < deadline, "\n".join(map(str, ("timed out", *self.statuses())))
+            self.run(step_s)
+
+    def effects(self, kind: Any, number: int | None = None, *, since: float = 0.0) -> list[Any]:
+        """Return the jobs, disk writes or reports of one type, of one node or of all."""
+        return [
+            effect
+            for time, node, effect in self.history
+            if isinstance(effect, kind) and number in (None, node) and time >= since
+        ]
+
+    def reports(self, kind: fx.ReportKind, number: int | None = None) -> list[fx.Report]:
+        return [report for report in self.effects(fx.Report, number) if report.kind is kind]
 
     def status(self, number: int) -> LedgerStatus:
         return ledger_mode(self.cores[number]).status()
@@ -242,10 +353,9 @@ class LedgerSwarm(Swarm):
         for number in numbers:
             if number not in self.stopped:
                 ledger = ledger_mode(self.cores[number]).ledger
-                counts = {
-                    log: count for log, count in self.trainers[number].counts.items() if count
-                }
-                assert ledger.counts() == join_counts(counts, ledger.logs)
+                applied = self.trainers[number].counts
+                counts = {log: applied.get(log) for log in ledger.logs}
+                assert ledger.counts() == counts
                 assert len(self.trainers[number].sum) == ledger.entries
 
     def crash(self, number: int) -> None:
@@ -261,9 +371,13 @@ class LedgerSwarm(Swarm):
         """Restart a node from its disk. Events that were pending for it are dropped."""
         disk = self.disks[number]
         self._heap = [item for item in self._heap if item[2] != number]
+        heapq.heapify(self._heap)
         self.stopped.discard(number)
         self.frozen.discard(number)
-        self.trainers[number] = Trainer(dict(disk.base), counts_of(disk.base))
+        self.trainers[number] = Trainer(disk.checkpoint, self.code.entry_bytes)
+        if disk.checkpoint.data:
+            self._store_blob(number, disk.checkpoint)
+        options = self.options | options
         self.starts[number] = options.setdefault("start", self.starts.get(number, 0) + 1)
         self.cores[number] = ledger_core(number, restored=disk.restored(), now=self.now, **options)
         self.at(self.now, number, ev.Tick())
@@ -300,126 +414,142 @@ class LedgerSwarm(Swarm):
         )
         if data[1] == SignedBatches.TYPE and number not in self.attackers:
             self._listen(number, data)
-        if self.apart.get(number) == self.apart.get(other) and self.draw.random() >= self.loss:
-            super()._deliver(number, peer, data)
+        link = self._links.get(frozenset((number, other)))
+        if self.apart.get(number) != self.apart.get(other) or self.draw.random() < self.loss:
+            return
+        if link is not None:
+            starts_at = max(self.now, self._link_free_at.get((link, number), 0.0))
+            sent_at = starts_at + len(data) / self.bytes_per_s
+            self._link_free_at[link, number] = sent_at
+            self.at(sent_at + self.latency_s, other, ev.Frame(identity(number).peer, data), link)
 
     def _listen(self, number: int, data: bytes) -> None:
         """Assert that no honest node publishes two different entries for one step of a log."""
         message = decode(data, LAPTOP)
         assert isinstance(message, SignedBatches)
         for batch in message.batches:
-            if batch.signature in self._passed_on:
+            is_honest = self._number.get(author_of(batch.log)) not in self.attackers
+            if not is_honest or (batch.signature, batch.first) in self._passed_on:
                 continue
-            self._passed_on.add(batch.signature)
-            codes = code_named(CODE).unpack(batch.payload, batch.count)
-            for step, code in enumerate(codes, batch.first):
-                if self._number.get(author_of(batch.log)) not in self.attackers:
-                    assert self.said.setdefault((batch.log, step), code) == code, (
-                        "two bytes for one step"
-                    )
+            self._passed_on.add((batch.signature, batch.first))
+            span = EntryRange(batch.log, batch.first, self.code.unpack(batch.payload, batch.count))
+            for step, value in values_of(span, self.code.entry_bytes):
+                assert self.said.setdefault((batch.log, step), value) == value, (
+                    "two entries for one step"
+                )
 
-    def _job(self, number: int, after: float, event: ev.Event) -> None:
-        assert not self.trainers[number].busy, "one job at a time"
-        self.trainers[number].busy = True
-        self.trainers[number].jobs += 1
+    def heard(self, number: int, event: ev.Event, link: int) -> None:
+        if isinstance(event, _RESULTS):
+            self.trainers[number].busy = False
+
+    def _carry_out(self, number: int, effect: fx.Effect) -> None:
+        if not isinstance(effect, (*get_args(LedgerJob), fx.AppendLedger, fx.TrimLedger)):
+            assert self.train or not isinstance(effect, fx.Train), "models are off"
+            if isinstance(effect, fx.Report):
+                self.history.append((self.now, number, effect))
+            super()._carry_out(number, effect)
+            return
+
+        self.counts[type(effect).__name__] += 1
+        self.history.append((self.now, number, effect))
+        disk = self.disks[number]
+        match effect:
+            case fx.AppendLedger(batches, proofs):
+                disk.batches += batches
+                disk.proofs += proofs
+            case fx.TrimLedger(vector, retained):
+                assert vector == self.trainers[number].written.vector
+                disk.trim(self.trainers[number].written, retained)
+            case _:
+                self._start_job(number, effect)
+
+    def _start_job(self, number: int, job: Any) -> None:
+        trainer = self.trainers[number]
+        assert not trainer.busy, "one job at a time"
+        trainer.busy = True
         ledger = ledger_mode(self.cores[number]).ledger
         stands = ledger.digest, ledger.entries, ledger.proofs_digest
         assert self._stood.setdefault((ledger.own_log, ledger.changes), stands) == stands, (
             "a change that wasn't counted"
         )
-        self.at(self.now + after, number, event)
+        if type(job) is trainer.crashes_in:
+            trainer.crashes_in = None
+            job = fx.RollBack()
+        duration_s, result = self._run_job(number, job)
+        self.at(self.now + duration_s, number, result)
 
-    def heard(self, number: int, event: ev.Event, link: int) -> None:
-        if isinstance(
-            event, ev.Applied | ev.TrainedLocally | ev.Fingerprinted | ev.Compacted | ev.Adopted
-        ):
-            self.trainers[number].busy = False
-
-    def _carry_out(self, number: int, effect: fx.Effect) -> None:
-        self.counts[type(effect).__name__] += isinstance(effect, _JOBS)
+    def _run_job(self, number: int, job: LedgerJob) -> tuple[float, ev.Event]:
+        """Return the duration and the result of a job."""
         trainer = self.trainers[number]
-        disk = self.disks[number]
-        match effect:
-            case fx.Train():
-                assert self.train, "models are off"
-                super()._carry_out(number, effect)
-            case fx.Apply(add, retract):
+        match job:
+            case fx.Apply(add, retract, forget):
                 for span in sorted(retract, key=lambda entries: -entries.first):
                     trainer.retract(span)
+                for log in forget:
+                    trainer.counts.pop(log, None)
                 for span in add:
                     trainer.add(span)
-                self._job(number, LATENCY_S, ev.Applied())
-            case fx.TrainLocally(first, count, log=log):
-                assert trainer.counts.get(log, 0) == first, "a probe at another step than the next"
-                codes = some_codes(count, (number, first, self.draw.random()))
-                trainer.add(EntryRange(log, first, codes))
-                self._job(number, count * PROBE_S, ev.TrainedLocally(first, codes, 1.0))
+                return LATENCY_S, ev.Applied()
+            case fx.TrainLocally():
+                return self._train(number, job)
             case fx.Fingerprint():
-                self._job(number, LATENCY_S, ev.Fingerprinted(trainer.state))
-            case fx.AppendLedger(batches, proofs):
-                disk.batches += batches
-                disk.proofs += proofs
-            case fx.Compact(vector, tail):
-                self._compact(number, vector, tail)
-            case fx.TrimLedger(vector):
-                at = {prefix.log: prefix.count for prefix in vector}
-                pasts = {author_of(log): log for log in at if is_past(log)}
-                disk.batches = [
-                    batch
-                    for batch in disk.batches
-                    if batch.first + batch.count > at.get(batch.log, 0)
-                    and batch.log > pasts.get(author_of(batch.log), b"")
-                ]
-            case fx.Adopt(digest):
-                self._adopt(number, digest)
-            case _:
-                super()._carry_out(number, effect)
+                return LATENCY_S, ev.Fingerprinted(trainer.state)
+            case fx.SaveSum(vector):
+                return CHECKPOINT_S, self._save_sum(number, vector)
+            case fx.Inspect(digest):
+                return CHECKPOINT_S, ev.Inspected(
+                    self._read(number, digest).vector, trainer.verdict
+                )
+            case fx.Adopt(digest, keep, probation_rounds):
+                assert 0 <= keep <= 1
+                trainer.load(self._read(number, digest))
+                trainer.is_on_probation |= probation_rounds > 0
+                return CHECKPOINT_S, ev.Adopted()
+            case fx.RollBack():
+                trainer.load(self.disks[number].checkpoint)
+                trainer.is_on_probation = False
+                return CHECKPOINT_S, ev.RolledBack()
 
-    def _compact(
-        self, number: int, vector: tuple[PrefixHash, ...], tail: tuple[EntryRange, ...]
-    ) -> None:
+    def _train(self, number: int, job: fx.TrainLocally) -> tuple[float, ev.Event]:
         trainer = self.trainers[number]
-        disk = self.disks[number]
-        below = dict(trainer.sum)
-        for span in tail:
-            for step in range(span.first, span.first + len(span.codes)):
-                assert below.pop((span.log, step)) == span.codes[step - span.first]
-        prefixes = {prefix.log: prefix.count for prefix in vector}
-        assert join_counts(counts_of(below), prefixes) == prefixes, (
-            "a checkpoint holds all below its cut, and nothing else"
-        )
-        # It takes two chunks.
-        data = repr((vector, codes_by_log(below))).encode().ljust(CHUNK_BYTES + 1)
-        tree = Tree.of(data)
-        self.blobs[number][tree.digest] = data
+        if isinstance(self.code, SparseCode):
+            codes = job.count * sparse_entry(self.code, SPARSE_LEVEL + self.draw.randrange(8))
+            duration_s = SPARSE_ROUND_S
+        else:
+            codes = some_codes(job.count, (number, job.first, self.draw.random()))
+            duration_s = job.count * PROBE_S
+        trainer.add(EntryRange(job.log, job.first, codes))
+        verdict = trainer.probation if trainer.is_on_probation else None
+        trainer.is_on_probation &= verdict is None
+        result = ev.TrainedLocally(job.first, codes, 1.0, probation=verdict)
+        return trainer.slowness * duration_s, result
+
+    def _save_sum(self, number: int, vector: tuple[PrefixHash, ...]) -> ev.SumSaved:
+        trainer = self.trainers[number]
+        counts = counts_of(vector)
+        assert not trainer.is_on_probation, "an unproven sum would replace the state to return to"
+        assert sum(prefix.count for prefix in vector) == len(trainer.sum)
+        assert counts.items() <= trainer.counts.items(), "the vector describes the sum exactly"
+        if number in self.full_disks:
+            return ev.SumSaved(Digest(b""), 0, reason="no room")
+        data = sha256(repr(vector).encode()).digest().ljust(self.checkpoint_bytes)
+        trainer.counts = counts
+        trainer.written = Checkpoint(vector, dict(trainer.sum), data)
+        return ev.SumSaved(self._store_blob(number, trainer.written), len(data))
+
+    def _store_blob(self, number: int, checkpoint: Checkpoint) -> Digest:
+        tree = Tree.of(checkpoint.data)
+        self.blobs[number][tree.digest] = checkpoint.data
         self._trees[tree.digest] = tree
-        disk.vector = vector
-        disk.base = below
-        disk.checkpoint = (tree.digest, len(data))
-        self._job(number, 0.1, ev.Compacted(tree.digest, len(data)))
+        self.checkpoints[tree.digest] = checkpoint
+        return tree.digest
 
-    def _adopt(self, number: int, digest: Digest) -> None:
-        trainer = self.trainers[number]
-        disk = self.disks[number]
-        data = self.blobs[number][digest]
-        vector, held = eval(data.decode(), {"PrefixHash": PrefixHash})
-        below = {(author, step): code for author, codes in held for step, code in enumerate(codes)}
-        trainer.sum = dict(below)
-        trainer.counts = counts_of(below)
-        disk.vector = vector
-        disk.base = below
-        disk.checkpoint = (digest, len(data))
-        self._job(number, 0.1, ev.Adopted(vector))
+    def _read(self, number: int, digest: Digest) -> Checkpoint:
+        checkpoint = self.checkpoints[digest]
+        assert self.blobs[number].get(digest) == checkpoint.data, "the blob is not on this node"
+        return checkpoint
 
 
 def small(limits: Limits = LAPTOP, **changes: Any) -> Limits:
-    """Return limits that trigger checkpoints early."""
-    return replace(
-        limits,
-        **{
-            "compaction_entries_min": 2048,
-            "compaction_s_min": 5.0,
-            "stable_vector_s": 1.0,
-            **changes,
-        },
-    )
+    """Return limits under which a ledger retains about 64 batches."""
+    return replace(limits, **{"ledger_bytes_max": 100_000, **changes})

@@ -1,26 +1,38 @@
 """Ledger replicas that synchronize without a network.
 
 A `Replica` applies its ledger to a real `Sums`, as a training process does. It counts the applied
-entries per author, so that none is added twice. It also has a disk to restore from, and creates and
+entries per log, so that none is added twice. It also has a disk to restore from, and saves and
 adopts checkpoints.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from torch import Tensor
 
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.ledger.equivocation import sign_batch
+from p2pnode.protocols.ledger.history import (
+    HistoryDifference,
+    LogRelation,
+    compare_histories,
+    relate,
+)
 from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
-from p2pnode.protocols.ledger.log_comparison import LogRelation
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.spsa.directions import direction_key
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.spsa.sums import Sums
-from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, PrefixHash, SignedBatch
+from p2pnode.protocols.wire.entries import (
+    EntryRange,
+    EquivocationProof,
+    PrefixHash,
+    SavedLedger,
+    SignedBatch,
+)
 from p2pnode.protocols.wire.identity import Identity, LogId, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 
@@ -66,19 +78,31 @@ def run_of(number: int, first: int, codes: bytes, start: int = 0) -> SignedBatch
     )
 
 
+def compact_to(ledger: Ledger, counts: Mapping[LogId, int]) -> None:
+    """Compact each log up to a count, as a ledger does when it needs all of its memory."""
+    ledger._drop_oldest(counts, bytes_max=0, live_max=0)
+
+
+def vector_of(ledger: Ledger) -> tuple[PrefixHash, ...]:
+    """Return the version vector of a checkpoint that holds the whole ledger."""
+    return ledger.vector_at(ledger.counts())
+
+
+def difference(ledger: Ledger, peer: Ledger) -> HistoryDifference:
+    """Compare two histories as `ledger` does with the peer's reply to its version vector."""
+    rows = [log.row for name, log in peer.logs.items() if name in peer.live or name in ledger.live]
+    return compare_histories(ledger, rows, entries=peer.entries, digest=peer.digest)
+
+
 @dataclass
 class Disk:
-    """What survives the replica. Runs below the checkpoint are trimmed."""
+    """What survives the replica."""
 
     vector: tuple[PrefixHash, ...] = ()
+    sums: Sums = field(default_factory=lambda: Sums(PARAMETERS))
+    bases: tuple[PrefixHash, ...] = ()
     batches: list[SignedBatch] = field(default_factory=list)
     proofs: list[EquivocationProof] = field(default_factory=list)
-
-
-@dataclass
-class LedgerCheckpoint:
-    vector: tuple[PrefixHash, ...]
-    sums: Sums
 
 
 class Replica:
@@ -93,49 +117,48 @@ class Replica:
         self.sums = Sums(PARAMETERS)
         self.counts = dict[LogId, int]()
         self.disk = Disk()
-        self.checkpoint: LedgerCheckpoint | None = None
+        self.adoptions = 0
 
     # --- the sum ----------------------------------------------------------------------------------
 
     def take(self, change: LedgerChange) -> None:
-        """Log and apply what has changed, as a training process does."""
+        """Store and apply what has changed, as a training process does."""
         for span in change.retract:
-            last = span.first + len(span.codes)
-            count = self.counts.get(span.log, 0)
-            assert count <= last, "what is above would be left without what is below"
-            if count > span.first:
-                self._put(
-                    self.sums,
-                    EntryRange(span.log, span.first, span.codes[: count - span.first]),
-                    -1,
-                )
-                self.counts[span.log] = span.first
-        for span in change.add:
-            count = self.counts.get(span.log, 0)
-            assert span.first <= count, "a gap"
-            self._put(self.sums, EntryRange(span.log, count, span.codes[count - span.first :]), 1)
-            self.counts[span.log] = max(count, span.first + len(span.codes))
+            assert self.counts[span.log] == span.first + len(span.codes), "later entries remain"
+            self._put(span, -1)
+            self.counts[span.log] = span.first
+        for batch in change.batches:
+            self.apply(*self.ledger.decode([batch]))
         self.disk.batches += change.batches
         self.disk.proofs += [change.proof] if change.proof else []
 
-    @staticmethod
-    def _put(sums: Sums, span: EntryRange, sign: int) -> None:
+    def apply(self, *spans: EntryRange) -> None:
+        for span in spans:
+            assert span.first == self.counts.get(span.log, 0), "a gap, or a repetition"
+            self._put(span, 1)
+            self.counts[span.log] = span.first + len(span.codes)
+
+    def _put(self, span: EntryRange, sign: int) -> None:
         weights = RECIPE.weights(span.first, span.codes) if span.codes else ()
-        sums.add(
+        self.sums.add(
             (direction_key(SWARM, span.log, span.first + i), sign * int(w))
             for i, w in enumerate(weights)
         )
 
+    def _load(self, vector: Sequence[PrefixHash], sums: Sums) -> None:
+        """Replace the sum with a checkpoint, and add the ledger's entries above it."""
+        self.sums = sum_of(sums.values)
+        self.counts = {prefix.log: prefix.count for prefix in vector}
+        self.apply(*self.ledger.ranges_after(self.counts))
+
     def check(self) -> None:
         """Assert that the sum contains exactly the ledger's entries."""
-        in_sum = {author: count for author, count in self.counts.items() if count}
-        above = {span.log: span.first + len(span.codes) for span in self.ledger.ranges_after({})}
-        bases = {prefix.log: prefix.count for prefix in self.ledger.checkpoint_vector}
-        assert in_sum == bases | above
-        assert self.ledger.entries == sum(self.ledger.counts().values())
-        assert self.ledger.unpublished == self.ledger.next_step - self.ledger.counts().get(
-            self.ledger.own_log, 0
+        ledger = self.ledger
+        expected = ledger.counts() | {ledger.own_log: ledger.next_step}
+        assert all(
+            self.counts.get(log, 0) == expected.get(log, 0) for log in self.counts | expected
         )
+        assert ledger.entries == sum(ledger.counts().values())
 
     # --- what it does -----------------------------------------------------------------------------
 
@@ -144,100 +167,74 @@ class Replica:
             self.take(self.ledger.add(batch, now=0.0))
 
     def train(self, codes: bytes) -> None:
-        """Create entries. They reach the sum first, then the ledger and the disk."""
-        first = self.ledger.next_step
-        log = self.ledger.own_log
-        self._put(self.sums, EntryRange(log, first, codes), 1)
-        self.counts[log] = first + len(codes)
-        self.take(self.ledger.append_own(log, first, codes))
+        """Create entries. They reach the sum first, then the ledger."""
+        self.apply(EntryRange(self.ledger.own_log, self.ledger.next_step, codes))
+        self.ledger.append_own(codes)
 
-    def publish(self, upto: int, entries_max: int) -> tuple[SignedBatch, ...]:
-        batches = self.ledger.sign(self.identity, upto, entries_max)
+    def publish(self, count: int, batch_entries: int) -> tuple[SignedBatch, ...]:
+        batches = self.ledger.sign(self.identity, count, batch_entries)
         self.disk.batches += batches
         return batches
 
-    def compact(self, vector: Sequence[PrefixHash]) -> None:
-        """Create a checkpoint as a training process does: a copy of the sum without its tail."""
-        sums = sum_of(self.sums.values)
-        for span in self.ledger.ranges_after({prefix.log: prefix.count for prefix in vector}):
-            self._put(sums, span, -1)
-        self.ledger.compact(vector)
-        self._store_checkpoint(LedgerCheckpoint(tuple(vector), sums))
+    def save(self) -> None:
+        """Sign all entries, save the sum, and trim the disk."""
+        self.publish(self.ledger.unpublished, 256)
+        live = self.ledger.live.values()
+        self.disk.vector = self.ledger.vector_at(self.counts)
+        self.disk.sums = sum_of(self.sums.values)
+        self.disk.bases = tuple(log.base for log in live)
+        self.disk.batches = [stored.batch for log in live for stored in log.stored]
 
-    def adopt(self, checkpoint: LedgerCheckpoint) -> bool:
-        if self.ledger.refusal(checkpoint.vector):
-            return False
-        self.sums = sum_of(checkpoint.sums.values)
-        self.counts = {prefix.log: prefix.count for prefix in checkpoint.vector}
-        self.take(self.ledger.adopt(checkpoint.vector))
-        self._store_checkpoint(checkpoint)
-        return True
-
-    def _store_checkpoint(self, checkpoint: LedgerCheckpoint) -> None:
-        """Store a checkpoint, and trim the entries that it covers from the disk."""
-        below = {prefix.log: prefix.count for prefix in checkpoint.vector}
-        self.checkpoint = checkpoint
-        self.disk.vector = checkpoint.vector
-        self.disk.batches = [
-            batch
-            for batch in self.disk.batches
-            if batch.first + batch.count > below.get(batch.log, 0)
-        ]
+    def adopt(self, other: Replica, merge_max: float = math.inf) -> None:
+        """Continue from the other replica's current sum."""
+        other.save()
+        self.publish(self.ledger.unpublished, 256)
+        assert self.ledger.can_hold(other.disk.vector)
+        self.ledger.adopt(other.disk.vector, merge_max)
+        self._load(other.disk.vector, other.disk.sums)
+        self.adoptions += 1
 
     def restart(self) -> None:
-        """Restart from the disk with a new log. Only unpublished entries are lost."""
+        """Restart from the disk with a new log."""
         self.starts += 1
-        restored = Ledger(
-            self.peer,
-            SCOPE,
-            RECIPE.rule,
-            self.limits,
-            prefixes=self.disk.vector,
-            batches=self.disk.batches,
-            proofs=self.disk.proofs,
-            start=self.starts,
+        disk = self.disk
+        saved = SavedLedger(disk.vector, tuple(disk.batches), tuple(disk.proofs), bases=disk.bases)
+        self.ledger = Ledger(
+            self.peer, SCOPE, RECIPE.rule, self.limits, saved=saved, start=self.starts
         )
-        assert (restored.digest, restored.proofs_digest, restored.entries) == (
-            self.ledger.digest,
-            self.ledger.proofs_digest,
-            self.ledger.entries,
-        )
-        assert restored.unpublished == restored.next_step == 0
-        self.ledger = restored
-        self.sums = sum_of(self.checkpoint.sums.values) if self.checkpoint else Sums(PARAMETERS)
-        self.counts = {prefix.log: prefix.count for prefix in self.disk.vector}
-        self.take(LedgerChange(restored.ranges_after({})))
+        assert self.ledger.unpublished == self.ledger.next_step == 0
+        self._load(disk.vector, disk.sums)
 
     def ask(self, other: Replica) -> bool:
-        """Fetch missing proofs and entries from another replica. Return whether there were any."""
-        before = self.state
+        """Fetch proofs, and then entries or a checkpoint. Return whether anything has changed."""
+        before = (self.state, other.state)
         for proof in other.ledger.proofs:
             self.take(self.ledger.add_proof(proof))
-        for row in other.ledger.rows():
-            seen = self.ledger.compare(row)
-            log = other.ledger.find_log(row.tag)
-            assert log is not None
-            if seen.kind in (LogRelation.MISSING, LogRelation.UNKNOWN, LogRelation.FORKED):
-                self.receive(*other.ledger.batches_from(log, seen.first, FULL))
-            elif seen.kind is LogRelation.BELOW and other.checkpoint is not None:
-                self.adopt(other.checkpoint)
-        return self.state != before
+        for proof in self.ledger.proofs:
+            other.take(other.ledger.add_proof(proof))
+        for name, log in list(other.ledger.live.items()):
+            if relate(self.ledger, log.row) is LogRelation.FORKED:
+                self.receive(*other.ledger.batches_from(name, 0, FULL))
+        if (self.state, other.state) != before:
+            return True
+
+        found = difference(self.ledger, other.ledger)
+        if found.is_reachable:
+            for name in other.ledger.live:
+                self.receive(*other.ledger.batches_from(name, self.ledger.count(name), FULL))
+        elif found.should_yield:
+            self.adopt(other)
+        return (self.state, other.state) != before
 
     @property
     def state(self) -> tuple[object, ...]:
-        return (
-            self.ledger.digest,
-            self.ledger.proofs_digest,
-            self.ledger.checkpoint_vector,
-            self.ledger.unpublished,
-        )
+        return self.ledger.digest, self.ledger.proofs_digest, self.ledger.unpublished
 
     def agrees(self, other: Replica) -> bool:
         """Return whether rows and proofs show that there is nothing to fetch."""
-        kinds = {self.ledger.compare(row).kind for row in other.ledger.rows()}
-        return (
-            kinds <= {LogRelation.SAME} and self.ledger.proofs_digest == other.ledger.proofs_digest
-        )
+        relations = {relate(self.ledger, log.row) for log in other.ledger.logs.values()}
+        has_same_proofs = self.ledger.proofs_digest == other.ledger.proofs_digest
+        return relations <= {LogRelation.SAME} and has_same_proofs
 
 
 def meet_until_quiet(replicas: Sequence[Replica]) -> int:

@@ -14,10 +14,8 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.ledger import ledger
 from p2pnode.protocols.ledger.changes import MAX_FORKS
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
-from p2pnode.protocols.ledger.status import HoldReason
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId, start_of
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -26,14 +24,8 @@ from tests.support.core import identity, ledger_mode, log_of
 from tests.support.ledger_swarm import Disk, LedgerSwarm, ledger_core, signed, some_codes
 
 
-def make_swarm(count: int, *, seed: int = 1, loss: float = 0.0, **options: object) -> LedgerSwarm:
-    swarm = LedgerSwarm({i: ledger_core(i, **options) for i in range(count)}, seed=seed, loss=loss)  # type: ignore[arg-type]
-    swarm.join()
-    return swarm
-
-
 def test_swarm_converges_to_one_ledger_and_sum() -> None:
-    swarm = make_swarm(6)
+    swarm = LedgerSwarm.of(6)
     swarm.run(20)
     swarm.pause()
     swarm.settle(20)
@@ -43,7 +35,7 @@ def test_swarm_converges_to_one_ledger_and_sum() -> None:
 
 @pytest.mark.long
 def test_converges_with_20_percent_frame_loss() -> None:
-    swarm = make_swarm(6, loss=0.2, batch_entries=32)
+    swarm = LedgerSwarm.of(6, loss=0.2, batch_entries=32)
     swarm.run(30)
     swarm.pause()
     swarm.settle(60)
@@ -53,7 +45,7 @@ def test_converges_with_20_percent_frame_loss() -> None:
 
 @pytest.mark.long
 def test_partitions_merge_without_losing_entries() -> None:
-    swarm = make_swarm(8, loss=0.05)
+    swarm = LedgerSwarm.of(8, loss=0.05)
     swarm.run(10)
     swarm.part(range(4), range(4, 8))
     swarm.run(30)
@@ -75,7 +67,7 @@ print(trace_of_a_run())
 
 def trace_of_a_run() -> str:
     """Hash every effect of a small swarm with frame loss, a partition and an attacker."""
-    swarm = make_swarm(5, loss=0.1, batch_entries=16, batch_wait_s=0.5)
+    swarm = LedgerSwarm.of(5, loss=0.1, batch_entries=16, batch_wait_s=0.5)
     swarm.trace = []
     swarm.run(5)
     swarm.part((0, 1), (2, 3, 4))
@@ -112,7 +104,7 @@ def test_effects_do_not_depend_on_the_hash_seed() -> None:
 
 
 def test_pause_stops_training_and_publishes_everything() -> None:
-    swarm = make_swarm(3, batch_wait_s=1000.0, batch_entries=100_000)
+    swarm = LedgerSwarm.of(3, batch_wait_s=1000.0, batch_entries=100_000)
     swarm.run(10)
     assert all(status.unpublished > 100 for status in swarm.statuses())
     swarm.pause()
@@ -129,7 +121,7 @@ def test_pause_stops_training_and_publishes_everything() -> None:
 
 
 def test_publishes_before_leaving() -> None:
-    swarm = make_swarm(3, batch_wait_s=1000.0, batch_entries=100_000)
+    swarm = LedgerSwarm.of(3, batch_wait_s=1000.0, batch_entries=100_000)
     swarm.run(10)
     local_steps = swarm.status(2).own_steps
     swarm.at(swarm.now, 2, ev.Leave())
@@ -143,14 +135,14 @@ def test_publishes_before_leaving() -> None:
 @pytest.mark.parametrize("seed", range(2))
 def test_crashes_never_cause_equivocation(seed: int) -> None:
     """The harness asserts it for every frame that is sent."""
-    swarm = make_swarm(4, seed=seed, batch_entries=16, batch_wait_s=0.5)
+    swarm = LedgerSwarm.of(4, seed=seed, batch_entries=16, batch_wait_s=0.5)
     draw = random.Random(seed)
     for _ in range(15):
         number = draw.randrange(4)
         swarm.run(draw.uniform(0.1, 2.0))
         swarm.crash(number)
         swarm.run(draw.uniform(0.0, 2.0))
-        swarm.restart(number, batch_entries=16, batch_wait_s=0.5)
+        swarm.restart(number)
     swarm.run(5)
     swarm.pause()
     swarm.settle(60)
@@ -158,7 +150,7 @@ def test_crashes_never_cause_equivocation(seed: int) -> None:
 
 
 def test_restart_restores_the_ledger_without_peers() -> None:
-    swarm = make_swarm(3)
+    swarm = LedgerSwarm.of(3)
     swarm.run(20)
     swarm.pause()
     swarm.settle(20)
@@ -177,19 +169,19 @@ def test_restart_restores_the_ledger_without_peers() -> None:
     )
 
 
-def test_crash_looping_node_holds_back_only_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ledger, "LOGS_MAX", 2)
-    swarm = make_swarm(3, batch_entries=16, batch_wait_s=0.5)
-    for _ in range(3):
-        swarm.run(10)
+def test_crash_looping_node_stops_nobody() -> None:
+    swarm = LedgerSwarm.of(3, batch_entries=16, batch_wait_s=0.5)
+    for _ in range(4):
+        swarm.run(3)
         swarm.crash(2)
-        swarm.restart(2, batch_entries=16, batch_wait_s=0.5)
-    steps = swarm.status(0).own_steps
-    swarm.run(20)
-    assert swarm.status(2).held_back is HoldReason.TOO_MANY_LOGS
-    assert swarm.status(0).own_steps > steps
+        swarm.restart(2)
+    before = swarm.statuses()
+    swarm.run(5)
+    for then, now in zip(before, swarm.statuses(), strict=True):
+        assert now.own_steps > then.own_steps + 100
     swarm.pause()
     swarm.settle(30)
+    assert swarm.status(0).entries == len(swarm.said)
 
 
 def restore_old_disk(swarm: LedgerSwarm) -> None:
@@ -203,10 +195,10 @@ def restore_old_disk(swarm: LedgerSwarm) -> None:
 
 def test_rolled_back_disk_causes_no_fork() -> None:
     """Each start begins a new log. The harness checks that no step is signed twice."""
-    swarm = make_swarm(4, batch_entries=16, batch_wait_s=0.5)
+    swarm = LedgerSwarm.of(4, batch_entries=16, batch_wait_s=0.5)
     restore_old_disk(swarm)
     swarm.run(1)
-    swarm.restart(2, batch_entries=16, batch_wait_s=0.5)
+    swarm.restart(2)
     swarm.run(15)
     swarm.pause()
     swarm.settle(30)
@@ -216,16 +208,16 @@ def test_rolled_back_disk_causes_no_fork() -> None:
 @pytest.mark.long
 def test_training_alone_from_an_old_disk_causes_no_fork() -> None:
     """Absent peers hold entries that the node signed before its disk was restored."""
-    swarm = make_swarm(3, batch_entries=16, batch_wait_s=0.5)
+    swarm = LedgerSwarm.of(3, batch_entries=16, batch_wait_s=0.5)
     restore_old_disk(swarm)
     swarm.part((0, 1), (2,))
-    swarm.restart(2, batch_entries=16, batch_wait_s=0.5)
+    swarm.restart(2)
     swarm.run(5)
     swarm.at(swarm.now, 2, ev.Pause(True))
     swarm.run(2)
     swarm.crash(2)
     swarm.heal()
-    swarm.restart(2, batch_entries=16, batch_wait_s=0.5)
+    swarm.restart(2)
     swarm.run(15)
     swarm.pause()
     swarm.settle(30)
@@ -234,7 +226,7 @@ def test_training_alone_from_an_old_disk_causes_no_fork() -> None:
 
 def test_training_respects_the_peers_rate_limit() -> None:
     """Otherwise peers would fall ever further behind, because of a limit meant for attackers."""
-    swarm = make_swarm(2, limits=replace(LAPTOP, entries_per_s_max=20.0, entries_burst_max=500))
+    swarm = LedgerSwarm.of(2, limits=replace(LAPTOP, entries_per_s_max=20.0, entries_burst_max=500))
     swarm.run(60)
     swarm.pause()
     swarm.settle(10)
@@ -281,12 +273,12 @@ def test_catching_up_on_a_lossy_link_is_not_a_flood() -> None:
 
 def test_returning_node_spreads_requests_over_authors() -> None:
     """Regression test: it fetched everything from the first peer that it met."""
-    swarm = make_swarm(4, batch_entries=16, batch_wait_s=0.5)
+    swarm = LedgerSwarm.of(4, batch_entries=16, batch_wait_s=0.5)
     swarm.run(5)
     swarm.crash(3)
     swarm.run(20)
     before = dict(swarm.sent)
-    swarm.restart(3, batch_entries=16, batch_wait_s=0.5)
+    swarm.restart(3)
     swarm.pause()
     swarm.settle(30)
     sent = [swarm.sent[number, 3] - before.get((number, 3), 0) for number in range(3)]
@@ -331,7 +323,7 @@ def test_catching_up_on_a_slow_link_avoids_duplicates() -> None:
 
 @pytest.mark.long
 def test_forked_log_ends_on_all_nodes() -> None:
-    swarm = make_swarm(6, batch_entries=16, batch_wait_s=0.5)
+    swarm = LedgerSwarm.of(6, batch_entries=16, batch_wait_s=0.5)
     swarm.attackers.add(5)
     swarm.run(8)
     left, other = (signed(9, 0, some_codes(700, name)) for name in "ab")
@@ -367,7 +359,7 @@ def test_forked_log_ends_on_all_nodes() -> None:
 
 def test_node_begins_a_new_log_after_a_fork() -> None:
     """A running machine cannot detect a rollback, so only repeated forks exclude an author."""
-    swarm = make_swarm(3, batch_entries=16, batch_wait_s=0.5)
+    swarm = LedgerSwarm.of(3, batch_entries=16, batch_wait_s=0.5)
     swarm.run(10)
     swarm.attackers.add(2)
     first = ledger_mode(swarm.cores[0]).ledger.counts()[log_of(2)] - 16
@@ -397,7 +389,7 @@ def test_node_begins_a_new_log_after_a_fork() -> None:
 
 
 def test_reports_a_diverged_sum() -> None:
-    swarm = make_swarm(3)
+    swarm = LedgerSwarm.of(3)
     swarm.run(10)
     swarm.trainers[1].sum[log_of(1), 0] ^= 1  # Simulate a bit flip in one node's memory.
     swarm.trace = []
@@ -411,7 +403,7 @@ def test_reports_a_diverged_sum() -> None:
 
 
 def test_disconnects_a_repeatedly_forking_author() -> None:
-    swarm = make_swarm(3, batch_entries=16, batch_wait_s=0.5)
+    swarm = LedgerSwarm.of(3, batch_entries=16, batch_wait_s=0.5)
     swarm.attackers.add(2)
     swarm.run(5)
     for seed in range(MAX_FORKS):
