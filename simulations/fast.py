@@ -85,14 +85,18 @@ class FastSimulation:
             for key in fields(Faults)
             if key.name not in IGNORED_KEYS and getattr(scenario, key.name) != key.default
         ]
-        if scenario.mode != "models":
-            unsupported.append("mode")
         if unsupported:
             raise ConfigError(
-                f"fidelity=fast has no network, faults or ledger; leave {', '.join(unsupported)} "
+                f"fidelity=fast has no network or faults; leave {', '.join(unsupported)} "
                 "out, or fidelity.",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject=unsupported[0],
+            )
+        if scenario.mode != "models":
+            raise ConfigError(
+                f"fidelity=fast can't simulate mode '{scenario.mode}'; set mode=models.",
+                code=ErrorCode.CONFLICTING_SETTINGS,
+                subject="mode",
             )
         self._scenario = scenario
         self._limits = scenario.core_limits()

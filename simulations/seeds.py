@@ -47,13 +47,16 @@ def seed_document(result: Result) -> Document:
         for name in (*names, "injected_faults", "faults", "metric", "is_share")
     }
     document["violations"] = result.violation_messages
+    document["ledger"] = None if result.ledger is None else asdict(result.ledger)
     document["end"] = asdict(result.series[-1]) if result.series else None
     # In the form that `--set` takes. regressions.toml stores these, in case the draw changes.
     if scenario.draw and not result.ok:
-        keys = draw_faults(scenario.seed, scenario.seconds, scenario.heal_s)
+        keys = draw_faults(scenario.seed, scenario.seconds, scenario.heal_s, scenario.mode)
+        limits = keys.pop("limits", {})
         document["drawn"] = [
             'draw=""',
             *(f"{key}={json.dumps(getattr(scenario, key))}" for key in keys),
+            *(f"limits.{name}={scenario.limits[name]}" for name in limits),
         ]
     return {"seed": scenario.seed, "mode": scenario.mode, "ok": result.ok, **document}
 

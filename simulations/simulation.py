@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -35,7 +35,6 @@ from p2pnode.simulations.swarm.node import Environment
 from p2pnode.simulations.swarm.swarm import SimulatedSwarm
 from p2pnode.simulations.training.distributed import Trainers, check_distributable
 from p2pnode.simulations.training.learners import SWARM, Learners
-from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.trainers import LocalTrainers
 from p2pnode.simulations.violations import InvariantViolation, ViolationKind
 
@@ -179,6 +178,8 @@ class Simulation:
             )
             if ledger := status.of(LedgerStatus):
                 ledgers.add(ledger.ledger)
+            if swarm.observers is not None:
+                swarm.observers.publishing.sample(node.index, status, now, is_frozen=node.is_frozen)
         if now >= swarm.quiet_at and self._settled_s is None and len(ledgers) == 1:
             self._settled_s = now - swarm.quiet_at
         if scenario.heal_s and now > scenario.seconds - scenario.heal_s / SPREAD_SHARE:
@@ -200,7 +201,7 @@ class Simulation:
         ]
         if not honest or (self.series and self.series[-1].t == now):
             return
-        if swarm.ledgers is None:
+        if swarm.observers is None:
             scores = self.environment.trainers.evaluate(
                 [(node.index, node.model_bytes) for node in honest]
             )
@@ -246,7 +247,7 @@ class Simulation:
             for node in swarm.alive
             if node.ledger_jobs is not None
         }
-        ledger_result = self._ledger_result(models)
+        ledger_result = self._ledger_result()
         return Result(
             scenario=scenario,
             trace_hash=world.trace_hash,
@@ -277,17 +278,20 @@ class Simulation:
             members=self.learners.members(models) if scenario.compare_members else [],
         )
 
-    def _ledger_result(self, models: Mapping[int, LedgerModel]) -> LedgerResult | None:
+    def _ledger_result(self) -> LedgerResult | None:
         """Run the final ledger checks and summarize the ledgers, if this mode has any."""
-        checks = self.swarm.ledgers
-        if checks is None:
+        observers = self.swarm.observers
+        if observers is None:
             return None
-        statuses = [
-            ledger for _, status in self.swarm.statuses() if (ledger := status.of(LedgerStatus))
-        ]
-        result = checks.end(models, statuses, self._settled_s)
+        statuses = {
+            node.index: ledger
+            for node, status in self.swarm.statuses()
+            if (ledger := status.of(LedgerStatus))
+        }
+        result = observers.ledgers.end(statuses, self._settled_s)
+        result = replace(result, silence_s=round(observers.publishing.longest_silence_s, 3))
         if self.scenario.quiet_s:
-            checks.check_converged(result)
+            observers.ledgers.check_converged(result)
 
         transmissions = 0.0  # Entries times the links that they crossed.
         for node in self.nodes.values():
@@ -411,9 +415,9 @@ def run_with_control(
     watch: Watcher | None = None,
     make_trainers: TrainersFactory | None = None,
 ) -> Result:
-    """Like `run`, but also check L3 if the scenario has a healed phase.
+    """Like `run`, but also check L2 for model gossip, if the scenario has a healed phase.
 
-    L3: the models end about as close to each other as in the same run without faults.
+    The models must end about as close to each other as in the same run without faults.
     """
     result = run(scenario, progress, watch, make_trainers)
     if not scenario.heal_s or scenario.mode != "models":

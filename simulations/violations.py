@@ -21,6 +21,7 @@ class ViolationKind(Enum):
     INCOMPLETE_MODEL = "S1", "incomplete model"
     NOT_FINITE = "S1", "not finite"
     MERGED_TWICE = "S2", "merged twice"
+    APPLIED_TWICE = "S2", "applied twice"
     EQUIVOCATION = "S3", "equivocation"
     LOG_GAP = "S3", "log gap"
     TABLE_OVERFLOW = "S4", "table overflow"
@@ -35,7 +36,8 @@ class ViolationKind(Enum):
     SPLIT_OVERLAY = "L1", "split overlay"
     LOST_ENTRIES = "L2", "lost entries"
     LEDGERS_DIFFER = "L2", "ledgers differ"
-    MODELS_DIFFER = "L3", "models differ"
+    MODELS_DIFFER = "L2", "models differ"
+    STOPPED_PUBLISHING = "L3", "stopped publishing"
     HONEST_PEER_GRAYLISTED = "L4", "honest peer graylisted"
     TARGET_MISSED = "target", "target missed"  # The scenario's `target_accuracy`.
 

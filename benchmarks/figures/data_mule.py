@@ -93,6 +93,7 @@ def run(scenario: str, changes: list[str]) -> dict[str, Any]:
         apart.write_text("\n".join(villages()) + "\n", "utf-8")
         flags = [part for change in changes for part in ("--set", change.format(apart=apart))]
         command = [sys.executable, "-m", "p2pnode", "simulate", scenario, "--json", *flags]
+        command += ["--set", "mode=models"]
         done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
     result: dict[str, Any] = json.loads(done.stdout)
     result["settings"]["contacts"] = Path(result["settings"]["contacts"]).name  # wherever this runs

@@ -68,7 +68,7 @@ def simulation_of(mode: str, nodes: int, *changes: str, seed: int = 1) -> Simula
     """Return a swarm with the daemon's defaults."""
     steps = [] if mode == "sparse" else ["local_steps=20"]
     return Simulation(
-        load("quickstart", [*COMMON, f"mode={mode}", f"nodes={nodes}", *steps, *changes], seed)
+        load("gossip", [*COMMON, f"mode={mode}", f"nodes={nodes}", *steps, *changes], seed)
     )
 
 

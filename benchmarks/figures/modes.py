@@ -6,7 +6,7 @@ on one core):
     python benchmarks/figures/modes.py
 
 Writes modes.json beside itself, and prints the table. Every row is a
-`p2pnode simulate quickstart --json` with the changes named here. What is in modes.json isn't run
+`p2pnode simulate gossip --json` with the changes named here. What is in modes.json isn't run
 again.
 """
 
@@ -48,7 +48,7 @@ def run(task: str, mode: str) -> Run:
         "-m",
         "p2pnode",
         "simulate",
-        "quickstart",
+        "gossip",
         "--seed",
         "1",
         "--json",

@@ -37,7 +37,8 @@ def run(seed: int, share: float) -> dict[str, Any]:
 
     A point has the time, the mean, worst and best accuracy of online nodes, and the steps per node.
     """
-    flags = [part for change in (f"seed={seed}", f"on_share={share}") for part in ("--set", change)]
+    changes = ("mode=models", f"seed={seed}", f"on_share={share}")
+    flags = [part for change in changes for part in ("--set", change)]
     command = [sys.executable, "-m", "p2pnode", "simulate", "night", "--json", *flags]
     # Violations are reported in the document.
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)

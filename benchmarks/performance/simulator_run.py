@@ -102,6 +102,7 @@ def ours(kind: str, nodes: int, rounds: int, fidelity: str) -> dict[str, Any]:
             "name": kind,
             "task": f"{__name__}:{kind}",
             "nodes": nodes,
+            "mode": "models",
             "fidelity": fidelity,
             "seconds": (rounds + 1) * ROUND_S,
             "start_s": ROUND_S,

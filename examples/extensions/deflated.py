@@ -8,7 +8,7 @@ Received bytes are untrusted, so decompression stops at the size of a model.
     "deflated": "p2pnode.protocols.encoding.deflated:Deflated",
 
 3. Run its contract test: `python -m pytest tests/protocols/encoding -k deflated`
-4. Compare bytes and accuracy: `p2pnode simulate quickstart --compare encoding=plain,bf16,deflated`
+4. Compare bytes and accuracy: `p2pnode simulate gossip --compare encoding=plain,bf16,deflated`
 5. Use it: `encoding = "deflated"` in the `config.toml` of all nodes. Nodes with different encodings
    refuse each other.
 """

@@ -7,7 +7,7 @@
 
 3. Run its contract test: `python -m pytest tests/protocols/merging -k Median`
 4. Compare it:
-   `p2pnode simulate quickstart --compare merge=FedAvg,VarianceCorrected,Median --plot rules.png`
+   `p2pnode simulate gossip --compare merge=FedAvg,VarianceCorrected,Median --plot rules.png`
 """
 
 from __future__ import annotations

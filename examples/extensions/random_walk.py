@@ -16,7 +16,7 @@ with its author's signature. Source: Ormándi, Hegedűs and Jelasity 2013.
 
 3. Run its contract test: `python -m pytest tests/protocols/test_learning_modes.py -k random-walk`
 4. Compare it:
-   `p2pnode simulate quickstart --compare mode=models,random-walk --set target_accuracy=0`
+   `p2pnode simulate gossip --compare mode=models,random-walk --set target_accuracy=0`
 5. Use it: `p2pnode run --mode random-walk`
 
 A mode of several files is a package beside `protocols/gossip/`. A mode may also need:

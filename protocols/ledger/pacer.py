@@ -9,7 +9,7 @@ includes all steps since the last. It does so:
 
 * after a start, until it has compared ledgers with a peer;
 * while congested links cannot have carried one round of every author since its last entry;
-* while entries are backlogged, or its last entry is still in transit, for at most `MAX_SILENCE_S`.
+* while entries are backlogged, or its last entry is still in transit, for at most `silence_s_max`.
 
 Peers' claims are unverified, so none of these rules lets a peer stop a node indefinitely.
 """
@@ -33,7 +33,6 @@ from p2pnode.protocols.wire.limits import Limits
 
 CATCH_UP_COOLDOWN_FACTOR = 10  # Catching up takes at most a tenth of the time. Not tuned.
 OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of 8 kbit/s.
-MAX_SILENCE_S = 60.0  # After this, only slow links justify withholding entries. Not tuned.
 BACKLOG_DIVISOR = 4  # Missing entries of this fraction of the authors count as a backlog.
 
 
@@ -118,7 +117,8 @@ class Pacer:
         return None if allowed_entries else HoldReason.BYZANTINE_BOUND
 
     def _is_overdue(self) -> bool:
-        return self._now >= max(self._started_at, self._publisher.published_at) + MAX_SILENCE_S
+        silent_since = max(self._started_at, self._publisher.published_at)
+        return self._now >= silent_since + self._limits.silence_s_max
 
     def _awaits_first_comparison(self) -> bool:
         """An entry made before the first comparison might repeat other members' updates."""

@@ -215,6 +215,8 @@ class Limits:
     # Not tuned.
     lag_entries_max: int = 4096
     lag_s_max: float = 60.0  # Longest time that catching up may delay training. Not tuned.
+    # Longest time that a backlog may delay an update. After it, only slow links do. Not tuned.
+    silence_s_max: float = 60.0
     # Wait for a peer's ledger after a start: twice the time to replace a link. Not tuned.
     startup_grace_s: float = 10.0
     # Interval between hashes of the sum. Each is one pass over it, so far below 0.1% of the time.

@@ -75,7 +75,7 @@ class ScheduledFault:
 
 
 def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
-    """Draw the churn, disasters and link breaks of a run, sorted by time.
+    """Draw the churn, absences, disasters and link breaks of a run, sorted by time.
 
     Each virtual minute gets its quota of leaves and joins, at random times within it.
     """
@@ -87,9 +87,7 @@ def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
         owed_leave += scenario.leave_per_minute * scenario.nodes
         owed_join += scenario.join_per_minute * scenario.nodes
         for _ in range(int(owed_leave)):
-            kind = (
-                FaultKind.VANISH if randomness.random() < scenario.crash_share else FaultKind.LEAVE
-            )
+            kind = _departure(scenario, randomness)
             at = (minute + randomness.random()) * MINUTE_S
             returns_at = math.inf
             # Before faults end, so that all have the same time to recover.
@@ -108,6 +106,13 @@ def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
         )
         for number in range(round(scenario.gone * scenario.nodes))
     )
+    returns_at = min(scenario.absent_s + scenario.absent_for_s, until)
+    if returns_at - scenario.absent_s >= OFF_S_MIN:
+        faults.extend(
+            ScheduledFault(scenario.absent_s, _departure(scenario, randomness), returns_at)
+            for _ in range(round(scenario.absent * scenario.nodes))
+        )
+    faults += _replacements(scenario, randomness, until)
     faults += [ScheduledFault(scenario.flash_s, FaultKind.JOIN)] * scenario.flash_crowd
     if scenario.loss_fraction:
         faults.append(ScheduledFault(scenario.disaster_s, FaultKind.DISASTER))
@@ -117,3 +122,20 @@ def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
         for _ in range(link_breaks)
     )
     return sorted((fault for fault in faults if fault.at < until), key=lambda fault: fault.at)
+
+
+def _departure(scenario: Scenario, randomness: Random) -> FaultKind:
+    return FaultKind.VANISH if randomness.random() < scenario.crash_share else FaultKind.LEAVE
+
+
+def _replacements(scenario: Scenario, randomness: Random, until: float) -> list[ScheduledFault]:
+    """Every `replace_s`, stop the honest nodes except the bootstraps, and start as many others."""
+    if not scenario.replace_s:
+        return []
+    replaced = scenario.honest_nodes - len(scenario.bootstrap_nodes)
+    faults = []
+    for generation in range(1, math.ceil(until / scenario.replace_s)):
+        at = generation * scenario.replace_s
+        faults += [ScheduledFault(at, _departure(scenario, randomness)) for _ in range(replaced)]
+        faults += [ScheduledFault(at, FaultKind.JOIN)] * replaced
+    return faults

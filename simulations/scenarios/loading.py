@@ -12,7 +12,7 @@ from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
 from p2pnode.protocols.modes import LEARNING_MODES, modes_using
 from p2pnode.simulations.scenarios.keys import Values, convert
 from p2pnode.simulations.scenarios.random_faults import draw_faults
-from p2pnode.simulations.scenarios.scenario import Scenario
+from p2pnode.simulations.scenarios.scenario import DEFAULT_MODE, Scenario
 
 SHIPPED = Path(__file__).parent
 REGRESSIONS = SHIPPED / "regressions.toml"  # Seeds that once failed; not a scenario.
@@ -33,19 +33,19 @@ def load(source: str, changes: Iterable[str] = (), seed: int | None = None) -> S
     values = _read(path)
     values.pop("sweep", None)
     values.setdefault("name", path.stem)
-    overrides: Values = {"limits": values["limits"]} if "limits" in values else {}
+    overrides: Values = {}
     for change in changes:
         _apply_change(overrides, change)
     if seed is not None:
         overrides["seed"] = seed
     if (values | overrides).get("draw") == "swarm":
-        values |= _drawn_values(values, overrides)
+        values = _merged(values, _drawn_values(values, overrides))
 
     new_mode = LEARNING_MODES.get(str(overrides.get("mode")))
     if new_mode and not new_mode.exchanges_models:
         values.pop("encoding", None)  # The file's encoding was meant for its own mode.
-    values |= overrides
-    _check_used(overrides, values.get("mode", "models"))
+    values = _merged(values, overrides)
+    _check_used(overrides, values.get("mode", DEFAULT_MODE))
 
     contacts = values.get("contacts")
     if isinstance(contacts, str) and (path.parent / contacts).is_file():
@@ -53,15 +53,24 @@ def load(source: str, changes: Iterable[str] = (), seed: int | None = None) -> S
     return build(values)
 
 
+def _merged(values: Values, overrides: Values) -> Values:
+    """Return `values` with `overrides`, which replace single limits and not the whole table."""
+    merged = values | overrides
+    tables = (values.get("limits"), overrides.get("limits"))
+    if all(isinstance(table, dict) for table in tables):
+        merged["limits"] = values["limits"] | overrides["limits"]
+    return merged
+
+
 def _drawn_values(values: Values, overrides: Values) -> Values:
-    undrawn = build(values | overrides | {"draw": ""})
+    undrawn = build(_merged(values, overrides) | {"draw": ""})
     if not 0 < undrawn.heal_s < undrawn.seconds:
         raise ConfigError(
             "drawn faults must end before the run does; set heal_s above 0 and below seconds.",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="heal_s",
         )
-    drawn = draw_faults(undrawn.seed, undrawn.seconds, undrawn.heal_s)
+    drawn = draw_faults(undrawn.seed, undrawn.seconds, undrawn.heal_s, overrides.get("mode", ""))
     if "seconds" in overrides or "heal_s" in overrides:  # The two are drawn together or not at all.
         drawn.pop("seconds", None)
         drawn.pop("heal_s", None)

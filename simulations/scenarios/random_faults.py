@@ -12,7 +12,19 @@ from collections.abc import Callable
 from random import Random
 
 from p2pnode.simulations.environment.world import World
+from p2pnode.simulations.faults.schedule import OFF_S_MIN
 from p2pnode.simulations.scenarios.keys import SHAPES, Values
+
+MODE_WEIGHTS = {"sparse": 0.6, "scalars": 0.2, "models": 0.2}
+
+# A round of `sparse` has ten steps, which then fill the scenario's `cycle_s`. A node answers a
+# conflict between two rounds, so even a slow node's round must be short compared with `quiet_s`.
+SPARSE_STEP_S = 0.25
+SPARSE_SLOW_FACTOR_MAX = 3.0
+# Rounds of all nodes that fit into a small ledger. It keeps a third to two thirds of them.
+SMALL_LEDGER_SHARE = 0.75
+SMALL_LEDGER_ROUNDS = (3, 9)
+BATCH_MEMORY_BYTES = 520  # In the scenario `swarm`.
 
 # Each group of keys has a probability and a function that draws its values. The ranges are from
 # the test catalog (M4, M7, M11), scaled down to runs of a minute.
@@ -51,7 +63,28 @@ FAULT_GROUPS: tuple[tuple[float, Draw], ...] = (
     (0.1, lambda r, end: {"flash_crowd": r.randrange(2, 6), "flash_s": r.uniform(0, end)}),
     (0.2, lambda r, end: {"on_share": r.uniform(0.4, 0.9), "on_s": r.uniform(5, 20)}),
     (0.1, lambda r, end: {"battery_steps": r.randrange(20, 80), "charge_s": r.uniform(5, 20)}),
-    (0.1, lambda r, end: {"islands": 2, "islands_until_s": r.uniform(5, end)}),
+    # A late meeting.
+    (0.2, lambda r, end: {"islands": r.choice([2, 2, 3]), "islands_until_s": r.uniform(5, end)}),
+    # A long absence, for at least half of the time with faults.
+    (
+        0.25,
+        lambda r, end: {
+            "absent": r.uniform(0.2, 0.6),
+            "absent_s": (start := r.uniform(end / 8, end / 2)),
+            "absent_for_s": max(OFF_S_MIN, r.uniform(end / 2, end - start)),
+        },
+    ),
+    # A mass departure.
+    (
+        0.15,
+        lambda r, end: {
+            "gone": r.uniform(0.55, 0.9),
+            "gone_s": r.uniform(end / 8, end),
+            "gone_per_minute": 100,
+        },
+    ),
+    # New identities.
+    (0.15, lambda r, end: {"replace_s": r.uniform(end / 3, end)}),
     (
         0.4,
         lambda r, end: {
@@ -64,24 +97,39 @@ FAULT_GROUPS: tuple[tuple[float, Draw], ...] = (
 )
 
 
-def draw_faults(seed: int, seconds: float, heal_s: float) -> Values:
+def draw_faults(seed: int, seconds: float, heal_s: float, mode: str = "") -> Values:
     """Return the keys that `seed` draws, for a run whose faults end `heal_s` before `seconds`.
 
-    Odd and even seeds use different modes. Islands get twice as long to heal, because separately
-    trained models approach each other in bounded steps, over ten or more rounds.
+    The seed also draws the mode, unless one is given. With model gossip, islands get twice as long
+    to heal, because separately trained models approach each other in bounded steps, over ten or
+    more rounds.
     """
     randomness = World(seed).randomness("swarm")
-    values: Values = {
-        "nodes": randomness.randrange(4, 9),
-        "mode": "scalars" if seed % 2 else "models",
-    }
+    [drawn_mode] = randomness.choices(list(MODE_WEIGHTS), list(MODE_WEIGHTS.values()))
+    values: Values = {"mode": mode or drawn_mode}
+    values["nodes"] = randomness.randrange(4, 8)
     values["bootstraps"] = randomness.choice([1, 1, 2])
     values["checkpoint_every_s"] = randomness.choice([2.0, 5.0, 10.0])
     for probability, draw in FAULT_GROUPS:
         if randomness.random() < probability:
             values |= draw(randomness, seconds - heal_s)
-    if values["mode"] == "scalars" and randomness.random() < 0.2:
-        values[randomness.choice(["equivocators", "garblers"])] = 1
-    if "islands" in values:
+    if values["mode"] in ("sparse", "scalars"):
+        values |= _draw_ledger_keys(randomness, values)
+    elif "islands" in values:
         values |= {"seconds": seconds + heal_s, "heal_s": 2 * heal_s}
+    return values
+
+
+def _draw_ledger_keys(randomness: Random, drawn: Values) -> Values:
+    values: Values = {}
+    if randomness.random() < 0.2:
+        values[randomness.choice(["equivocators", "garblers"])] = 1
+    if randomness.random() < SMALL_LEDGER_SHARE:
+        batches = drawn["nodes"] * randomness.randint(*SMALL_LEDGER_ROUNDS)
+        values["limits"] = {"ledger_bytes_max": batches * BATCH_MEMORY_BYTES}
+    if drawn["mode"] == "sparse":
+        values["step_s"] = SPARSE_STEP_S
+        values["alpha"] = randomness.choice([0.0, 0.3])  # Skewed data causes probations.
+        if "slow_factor" in drawn:
+            values["slow_factor"] = min(drawn["slow_factor"], SPARSE_SLOW_FACTOR_MAX)
     return values

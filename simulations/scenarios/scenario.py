@@ -20,6 +20,7 @@ from p2pnode.simulations.attacks import Attack
 from p2pnode.simulations.scenarios.keys import SHAPES, Values, check_range, fraction, one_of, within
 from p2pnode.tasks.partition import SPLITS
 
+DEFAULT_MODE = "sparse"  # As in the daemon.
 MALICIOUS_KINDS = ("opposite", "opposite8", "noise8", "sly")
 OUTLIER_KINDS = ("shifted", "inverted", "unnormalized", "random", *MALICIOUS_KINDS)
 
@@ -43,6 +44,15 @@ class Faults:
     gone: float = within(0.0, 0, 0.99)  # Fraction of the initial nodes that is lost in the end.
     gone_s: float = within(300.0)  # Time of the first loss.
     gone_per_minute: int = within(5, 1)
+
+    # An absence: several nodes are off for a long time, and then restart from their disks.
+    absent: float = within(0.0, 0, 0.99)  # Fraction of the initial nodes.
+    absent_s: float = within(0.0)  # When they stop.
+    absent_for_s: float = within(60.0, 2)  # How long they stay away.
+
+    # At this interval, all nodes except the bootstraps are replaced, like containers: a new node
+    # has a new identity and an empty disk.
+    replace_s: float = within(0.0)
 
     # Nights: all nodes, including bootstraps, are off at times and then restart from their disks.
     on_share: float = within(1.0, 0.01, 1)  # Fraction of the time that a node is on.
@@ -75,7 +85,7 @@ class Faults:
     contacts: str = ""
 
     # Islands are equal ranges of nodes that have never been in contact. Each has its own bootstraps
-    # and, with `same_init`, its own initial weights. All nodes know all bootstraps.
+    # and, with model gossip, its own initial weights. All nodes know all bootstraps.
     islands: int = within(1, 1)
     islands_until_s: float = within(0.0)  # When the islands meet; 0 means never.
     disjoint_classes: bool = False  # Island i has only the classes c with c % islands == i.
@@ -167,7 +177,8 @@ class Scenario(Faults):
     split: str = one_of(*SPLITS)  # How the data is divided; see docs/simulating.md.
     node_classes: int = within(2, 1)  # Classes per node, with split="classes".
     node_samples: int = within(0)  # Samples that each node draws from its shard; 0 means all.
-    same_init: bool = False  # Whether all nodes of an island have the same initial weights.
+    # Whether all nodes have the same initial weights. With model gossip, islands still differ.
+    same_init: bool = True
     hidden: tuple[int, ...] = ()  # Widths of an MLP that replaces the task's model.
     convolutional: bool = False  # Whether a small CNN replaces the task's model.
     pretrain_steps: int = within(0)  # If set, all nodes start from one model trained on all data.
@@ -204,7 +215,7 @@ class Scenario(Faults):
 
     # The ledger modes, which also use `local_steps` and `cycle_s`. For the keys from `code` to
     # `horizon`, 0 and "" keep the value in the task's recipe.
-    mode: str = one_of(*LEARNING_MODES)
+    mode: str = one_of(DEFAULT_MODE, *(name for name in LEARNING_MODES if name != DEFAULT_MODE))
     byzantine_max: int = within(0, 0, 99)
     code: str = ""
     scalar_lr: float = within(0.0, 0, 100)
@@ -362,7 +373,7 @@ class Scenario(Faults):
 
 def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
     """Yield each key that contradicts another, with a message that includes the remedy."""
-    has_churn = scenario.leave_per_minute or scenario.join_per_minute
+    has_churn = scenario.leave_per_minute or scenario.join_per_minute or scenario.replace_s
     if has_churn and scenario.topology != "overlay" and not scenario.repair:
         yield (
             "topology",
@@ -405,6 +416,8 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
         yield "outliers", "all nodes would be outliers; lower outliers."
     if scenario.poisoners and not scenario.with_ledger:
         yield "poisoners", "poisoners need a ledger; set mode to sparse or scalars, or use attack."
+    if (scenario.equivocators or scenario.garblers) and not scenario.with_ledger:
+        yield "mode", "equivocators and garblers need a ledger; set mode to sparse or scalars."
     if scenario.loss_fraction and not scenario.disaster_s:
         yield "disaster_s", "loss_fraction needs the time of the disaster; set disaster_s."
     if scenario.disjoint_classes and scenario.islands == 1:

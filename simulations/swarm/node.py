@@ -16,15 +16,17 @@ from p2pnode.protocols.api.effects import (
     Adopt,
     AppendLedger,
     Apply,
-    Compact,
     Dial,
     Discard,
     Effect,
     Fingerprint,
     Hangup,
+    Inspect,
     Merge,
     MergeInput,
     Report,
+    RollBack,
+    SaveSum,
     Send,
     SendBlob,
     StoreRecord,
@@ -33,11 +35,13 @@ from p2pnode.protocols.api.effects import (
     TrimLedger,
     WriteChunk,
 )
-from p2pnode.protocols.api.events import Event, Merged, Tick, Trained
+from p2pnode.protocols.api.events import Event, Leave, Merged, SaveRequested, Tick, Trained
+from p2pnode.protocols.api.jobs import LedgerJob, TrainedLocally
 from p2pnode.protocols.api.saved_state import encode_saved_state
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
@@ -50,6 +54,8 @@ from p2pnode.simulations.environment.network import SimulatedNetwork
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.checks import Checks
+from p2pnode.simulations.swarm.ledger_checks import LedgerChecks
+from p2pnode.simulations.swarm.publishing_check import PublishingCheck
 from p2pnode.simulations.training.distributed import Trainers
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
@@ -72,6 +78,14 @@ class Environment:
     limits: Limits
 
 
+@dataclass(frozen=True, slots=True)
+class LedgerObservers:
+    """The checks that observe the jobs of all nodes in a ledger mode."""
+
+    ledgers: LedgerChecks
+    publishing: PublishingCheck
+
+
 # A core's `handle` method, or a Byzantine wrapper around it.
 Handler = Callable[[Event, float], list[Effect]]
 
@@ -85,6 +99,7 @@ class SimulatedNode:
         environment: The objects that all nodes share.
         pace: Returns the duration of a number of local steps.
         disk: Its disk, with the writes of earlier incarnations.
+        observers: Only in the ledger modes.
     """
 
     def __init__(
@@ -94,6 +109,7 @@ class SimulatedNode:
         environment: Environment,
         pace: Callable[[int], float],
         disk: SimulatedDisk,
+        observers: LedgerObservers | None = None,
     ) -> None:
         self.index = index
         self.peer = peer
@@ -105,7 +121,9 @@ class SimulatedNode:
         self._pace = pace
         self._blobs: dict[Digest, SimulatedBlob] = {}
         self._partials = disk.partials = dict(disk.partials)
-        self._busy = False
+        self._observers = observers
+        self._job: Callable[[], Event] | None = None  # Does the job in progress.
+        self._ledger_job: LedgerJob | None = None  # The same job, in the ledger modes.
         self._deferred_events: list[Event] | None = None  # Not None while paused.
         self.steps_done = 0  # Since the last start.
         self._next_tick_at = math.inf
@@ -150,6 +168,11 @@ class SimulatedNode:
         for effect in effects:
             self._execute(effect)
         self._schedule_tick()
+
+    @property
+    def is_frozen(self) -> bool:
+        """True while the process is paused."""
+        return self._deferred_events is not None
 
     def freeze(self) -> None:
         """Pause the process. Events are queued until `thaw`."""
@@ -214,14 +237,16 @@ class SimulatedNode:
                     self.index, local_weight, partial(self._received, inputs), validate=validate
                 )
                 self._start_job(environment.scenario.merge_s, self._merged)
-            case TrainLocally() | Apply() | Fingerprint() | Compact() | Adopt() if (
-                self.ledger_jobs is not None
+            case (
+                TrainLocally()
+                | Apply()
+                | Fingerprint()
+                | SaveSum()
+                | Inspect()
+                | Adopt()
+                | RollBack()
             ):
-                if isinstance(effect, TrainLocally):
-                    self.steps_done += effect.count
-                self._start_job(
-                    self.ledger_jobs.seconds(effect), partial(self.ledger_jobs.done, effect)
-                )
+                self._start_ledger_job(effect)
             case AppendLedger() | TrimLedger() if self.ledger_jobs is not None:
                 self._write_to_disk(partial(self.ledger_jobs.written, effect))
             case StoreRecord(kind, record):
@@ -313,15 +338,39 @@ class SimulatedNode:
 
     def _start_job(self, seconds: float, job: Callable[[], Event]) -> None:
         """Run `job` after `seconds`, and pass its result to the core."""
-        assert not self._busy, "one training or merge at a time"
-        self._busy = True
+        assert self._job is None, "one training or merge at a time"
+        self._job = job
 
         def finish() -> None:
-            self._busy = False
-            if self.alive:
-                self.handle(job())
+            if self.alive and self._job is job:
+                self._finish_job(job())
 
         self._world.after(seconds, finish)
+
+    def _finish_job(self, result: Event) -> None:
+        self._job = None
+        self._ledger_job = None
+        self.handle(result)
+
+    def _start_ledger_job(self, job: LedgerJob) -> None:
+        jobs = self.ledger_jobs
+        observers = self._observers
+        assert jobs is not None, "only the ledger modes have such jobs"
+        assert observers is not None, "they are always checked"
+        seconds = jobs.seconds(job)
+        if isinstance(job, TrainLocally):
+            self.steps_done += jobs.model.steps(job)
+            observers.publishing.round_started(self.index, seconds)
+
+        def run() -> Event:
+            result = jobs.done(job)
+            observers.ledgers.after_job(self.index, job, result)
+            if isinstance(result, TrainedLocally):
+                observers.publishing.round_ended(self.index, result)
+            return result
+
+        self._ledger_job = job
+        self._start_job(seconds, run)
 
     def _trained(self, steps: int) -> Trained:
         self.steps_done += steps
@@ -385,12 +434,36 @@ class SimulatedNode:
             merged=merged,
         )
         self._write_to_disk(partial(self.disk.add_checkpoint, saved))
+        if self.ledger_jobs is not None:
+            self.handle(SaveRequested())
         self._world.after(environment.scenario.checkpoint_every_s, self.checkpoint)
 
     def _write_to_disk(self, change: Callable[[], None]) -> None:
         self.disk.write(self._world, self._environment.scenario.fsync_s, change)
 
     # --- the end ----------------------------------------------------------------------------------
+
+    def leave(self) -> None:
+        """Begin a graceful shutdown."""
+        if self.ledger_jobs is not None and not self.is_frozen:
+            self._save_sum_now()
+        self.handle(Leave())
+
+    def _save_sum_now(self) -> None:
+        """Run the core's jobs up to a `SaveSum`, without training, as the daemon does."""
+        self.handle(SaveRequested())
+        while self.alive and self._job is not None and not self._is_on_probation():
+            job = self._ledger_job
+            if isinstance(job, TrainLocally):
+                self._finish_job(TrainedLocally(job.first, b"", loss=math.nan))
+            else:
+                self._finish_job(self._job())
+            if isinstance(job, SaveSum):
+                return
+
+    def _is_on_probation(self) -> bool:
+        ledger = self.core.status(self._world.now).of(LedgerStatus)
+        return ledger is not None and bool(ledger.on_probation)
 
     def stop(self, *, silent: bool) -> None:
         """End the process. If `silent`, the power fails and no peer is notified."""

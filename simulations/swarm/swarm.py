@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from p2pnode.protocols.api.events import BanPeers, Join, Leave, Pause
+from p2pnode.protocols.api.events import BanPeers, Join, Pause
 from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
@@ -33,7 +33,8 @@ from p2pnode.simulations.environment.signatures import SimulatedIdentity
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.attacker import Attacker, Collusion
 from p2pnode.simulations.swarm.ledger_checks import LedgerChecks
-from p2pnode.simulations.swarm.node import Environment, Handler, SimulatedNode
+from p2pnode.simulations.swarm.node import Environment, Handler, LedgerObservers, SimulatedNode
+from p2pnode.simulations.swarm.publishing_check import PublishingCheck
 from p2pnode.simulations.swarm.tampering import (
     equivocation,
     garbage,
@@ -98,12 +99,15 @@ class SimulatedSwarm:
             if scenario.quiet_s and code is not None
             else math.inf
         )
-        self.ledgers: LedgerChecks | None = None
+        self.observers: LedgerObservers | None = None
         if code is not None:
             byzantine = frozenset(self._keys[index].peer for index in self.excluded)
-            self.ledgers = environment.checks.ledgers = LedgerChecks(
-                environment.checks, environment.limits, code, byzantine
+            checks = environment.checks
+            self.observers = LedgerObservers(
+                LedgerChecks(checks, environment.limits, code, byzantine),
+                PublishingCheck(checks, scenario, code.entry_bytes),
             )
+            checks.ledgers = self.observers.ledgers
 
     # --- start ------------------------------------------------------------------------------------
 
@@ -117,21 +121,19 @@ class SimulatedSwarm:
         if incarnation > 1:
             environment.trainers.restore(index, disk.checkpoints[-1].model.data)
             environment.checks.restarted(index, disk.checkpoints[-1].merged)
-            if self.ledgers is not None and index not in self.byzantine:
-                self.ledgers.restarted(index, disk.saved_ledger())
         randomness = environment.world.randomness("pace", index)
         factor = 1 + scenario.speed_spread * randomness.uniform(-1, 1)
         if index in self.slow_nodes:
             factor *= scenario.slow_factor
         step_pace = make_pace(scenario, scenario.step_s * factor, randomness)
         node = self.nodes[index] = SimulatedNode(
-            index, self._keys[index].peer, environment, step_pace, disk
+            index, self._keys[index].peer, environment, step_pace, disk, self.observers
         )
         if incarnation == 1:
             # The initial weights can always be recreated.
             disk.add_checkpoint(SimulatedCheckpoint(at=environment.world.now, model=node.blob))
         environment.network.attach(node)
-        if self.ledgers is not None:
+        if self.observers is not None:
             spsa_step_s = scenario.spsa_step_s / (
                 POISONER_SPEEDUP if index in scenario.poisoning else 1
             )
@@ -146,6 +148,8 @@ class SimulatedSwarm:
                 disk,
                 job_pace,
             )
+            self.observers.ledgers.started(index, node.ledger_jobs.model, disk.saved_ledger())
+            self.observers.publishing.started(index, self._world.now)
         core = self._make_core(node, incarnation)
         node.start(core, self._byzantine_handler(node, core))
         if self._world.now >= self.quiet_at:
@@ -192,7 +196,7 @@ class SimulatedSwarm:
             sequence=incarnation << 32,
         )
         core_state = node.disk.saved_state(world.now, environment.limits)
-        if self.ledgers is not None:
+        if self.observers is not None:
             core_state = replace(core_state, ledger=node.disk.saved_ledger())
         name = ("core", index) if incarnation == 1 else ("core", index, incarnation)
         return Core(
@@ -219,7 +223,7 @@ class SimulatedSwarm:
         if self._collusion is not None:
             return Attacker(core, node, key, environment, self._collusion).handle
         scope = environment.checks.scope
-        recipe = environment.learners.recipe
+        code = environment.learners.code
         if index in scenario.poisoning:
             fake_identities = [
                 Identity(environment.world.secret("made up", index, number))
@@ -227,13 +231,13 @@ class SimulatedSwarm:
             ]
             tamper = sybil_copies(fake_identities, scope)
         else:
-            assert recipe is not None, "only scalar gradients can be tampered with"
+            assert code is not None, "only entries can be tampered with"
             equivocates = index >= scenario.nodes - scenario.equivocators
             randomness = environment.world.randomness("rubbish", index)
             tamper = (
-                equivocation(key, scope, recipe)
+                equivocation(key, scope, code)
                 if equivocates
-                else garbage(key, scope, recipe, randomness)
+                else garbage(key, scope, code, randomness)
             )
         return partial(handle_with_tampering, core, key.peer, environment.limits, tamper)
 
@@ -275,7 +279,7 @@ class SimulatedSwarm:
         if silent:
             node.stop(silent=True)
         else:
-            node.handle(Leave())
+            node.leave()
             self._world.after(SHUTDOWN_S, partial(node.stop, silent=False))
         self._world.at(returns_at, partial(self.start, index))
 

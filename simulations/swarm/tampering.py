@@ -17,10 +17,10 @@ from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
-from p2pnode.protocols.spsa.codes import UNIT
-from p2pnode.protocols.spsa.recipe import Recipe
+from p2pnode.protocols.sparse.code import NEGATIVE, SparseCode
+from p2pnode.protocols.spsa.codes import UNIT, code_named
 from p2pnode.protocols.wire.codec import VERSION, decode, encode
-from p2pnode.protocols.wire.entries import SignedBatch
+from p2pnode.protocols.wire.entries import EntryCode, SignedBatch
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, Identity, PeerId, author_of, start_of
 from p2pnode.protocols.wire.limits import Limits
 
@@ -58,16 +58,12 @@ def handle_with_tampering(
     return effects
 
 
-def equivocation(identity: Identity, scope: bytes, recipe: Recipe) -> Tampering:
+def equivocation(identity: Identity, scope: bytes, code: EntryCode) -> Tampering:
     """Send negated entries to half of the peers, chosen by their ids."""
-    rule = recipe.rule
 
     def tamper(peer: PeerId, batch: SignedBatch, part: BatchesKind) -> list[bytes]:
         if peer[0] % 2:
-            values = rule.integers(rule.unpack(batch.payload, batch.count)).tolist()
-            payload = rule.pack(
-                b"".join(rule.encode(-float(value), float(UNIT)) for value in values)
-            )
+            payload = code.pack(_negated(code, code.unpack(batch.payload, batch.count)))
             batch = sign_batch(
                 identity, scope, batch.first, batch.count, payload, start_of(batch.log)
             )
@@ -76,23 +72,33 @@ def equivocation(identity: Identity, scope: bytes, recipe: Recipe) -> Tampering:
     return tamper
 
 
-def garbage(identity: Identity, scope: bytes, recipe: Recipe, randomness: Random) -> Tampering:
+def _negated(code: EntryCode, codes: bytes) -> bytes:
+    if isinstance(code, SparseCode):
+        blocks = np.frombuffer(codes, "<u2").reshape(-1, 1 + code.kept).copy()
+        blocks[:, 1:] ^= NEGATIVE  # The first word of a block holds its levels.
+        return blocks.tobytes()
+    rule = code_named(code.name)
+    values = rule.integers(codes).tolist()
+    return b"".join(rule.encode(-float(value), float(UNIT)) for value in values)
+
+
+def garbage(identity: Identity, scope: bytes, code: EntryCode, randomness: Random) -> Tampering:
     """Replace each batch with bad entries, a bad length, a bad step, a bad signature or noise."""
-    rule = recipe.rule
     nonsense = {
         "float32": b"\x7f\xc0\x00\x00",
         "linear": b"\x80",
         "log": b"\x80",
         "sign": b"\xff\xff",
-    }[rule.name.partition("-")[0]]
+        "sparse": b"\xff\xff",
+    }[code.name.partition("-")[0]]
 
     def tamper(peer: PeerId, batch: SignedBatch, part: BatchesKind) -> list[bytes]:
         first = batch.first
         count = batch.count
         payload = batch.payload
         start = start_of(batch.log)
-        meaningless = (nonsense * count)[: len(payload)]
-        huge = (np.full(count, 1e30, ">f4").tobytes() * 4)[: len(payload)]
+        meaningless = (nonsense * len(payload))[: len(payload)]
+        huge = (np.full(len(payload), 1e30, ">f4").tobytes())[: len(payload)]
         noise = randomness.randbytes(randomness.randrange(GARBAGE_BYTES_MAX))
         wrong = (
             (first, meaningless),

@@ -212,8 +212,8 @@ def check_distributable(scenario: Scenario) -> None:
     }
     if conflicts := [name for name, needs in needs_one_process.items() if needs]:
         raise ConfigError(
-            f"this {' and '.join(conflicts)} needs all models in one process; leave it out, or "
-            "--ray.",
+            f"this {' and '.join(conflicts)} needs all models in one process; leave out --ray, "
+            "which splits only a faithful run with mode=models or modest, without an attack.",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject=conflicts[0],
         )

@@ -75,7 +75,9 @@ class TaskBuilder:
         """
         scenario = self._scenario
         index = row % scenario.nodes  # A node that joins later reuses an earlier node's data.
-        island = ["island", scenario.island(row)] if scenario.islands > 1 else []
+        # The entries of a ledger only make sense on top of the same initial weights.
+        do_islands_differ = scenario.islands > 1 and not scenario.with_ledger
+        island = ["island", scenario.island(row)] if do_islands_differ else []
         init = self._world.seed("init", *(island if scenario.same_init else [row]))
         shard = node_shard(scenario, row)
         task = make(scenario.task, shard, init, is_known=bool(shards))

@@ -170,7 +170,18 @@ def unequal(shard: Shard) -> Task:
 
 
 def learners(task: Callable[[Shard], Task]) -> Learners:
-    return Learners(build({"task": f"{__name__}:{task.__name__}", "nodes": 2}), World(1), 2)
+    return Learners(
+        build(
+            {
+                "task": f"{__name__}:{task.__name__}",
+                "mode": "models",
+                "same_init": False,
+                "nodes": 2,
+            }
+        ),
+        World(1),
+        2,
+    )
 
 
 def copied(learners: Learners, row: int) -> State:
@@ -230,7 +241,15 @@ def test_rejects_shared_or_mismatched_models(task: Callable[[Shard], Task], name
 def test_rejects_scenario_model_for_task_without_classes(changes: dict[str, object]) -> None:
     with raises(ErrorCode.TASK_UNFIT_FOR_SCENARIO, next(iter(changes))):
         Learners(
-            build({"task": "tests.simulations.test_other_metrics:error", "nodes": 2, **changes}),
+            build(
+                {
+                    "task": "tests.simulations.test_other_metrics:error",
+                    "mode": "models",
+                    "same_init": False,
+                    "nodes": 2,
+                    **changes,
+                }
+            ),
             World(1),
             2,
         )
@@ -239,7 +258,17 @@ def test_rejects_scenario_model_for_task_without_classes(changes: dict[str, obje
 def test_rejects_split_that_the_task_ignores() -> None:
     with raises(ErrorCode.TASK_UNFIT_FOR_SCENARIO, "split"):
         Learners(
-            build({"task": f"{__name__}:normalised", "nodes": 2, "split": "sizes"}), World(1), 2
+            build(
+                {
+                    "task": f"{__name__}:normalised",
+                    "mode": "models",
+                    "same_init": False,
+                    "nodes": 2,
+                    "split": "sizes",
+                }
+            ),
+            World(1),
+            2,
         )
 
 
@@ -249,6 +278,8 @@ def test_rejects_split_that_the_task_ignores() -> None:
 def test_complete_examples_run(example: str, mode: str) -> None:
     file = Path(__file__).parents[2] / "examples" / f"{example}.py"
     changes = {
+        "mode": "models",
+        "same_init": False,
         "nodes": 2,
         "seconds": 5.0,
         "grace_s": 5.0,

@@ -74,7 +74,7 @@ def test_command_prints_swarm_and_baselines(
         [
             "p2pnode",
             "simulate",
-            "quickstart",
+            "gossip",
             *changes,
             "--set=target_accuracy=0",
             "--baselines",

@@ -22,7 +22,16 @@ MEANS = {"merge": "FedAvg", "merge_tolerance": 0.0}
 
 def learned(device: str, **changes: object) -> list[object]:
     """Return the result of three nodes that train, merge and evaluate."""
-    scenario = build({"nodes": 3, "device": device, "test_samples": 50, **changes})
+    scenario = build(
+        {
+            "mode": "models",
+            "same_init": False,
+            "nodes": 3,
+            "device": device,
+            "test_samples": 50,
+            **changes,
+        }
+    )
     trainers = LocalTrainers(Learners(scenario, World(1), 3))
     models = [trainers.model(node) for node in range(3)]
     for node in range(3):
@@ -65,7 +74,18 @@ def test_real_device_learns_like_the_cpu(changes: dict[str, object]) -> None:
         [loss for loss, _ in learned(device, **changes)[0]] for device in ("cuda", "cpu")
     )  # type: ignore[attr-defined]
     assert there == pytest.approx(here, rel=1e-3)
-    result = run(build({"nodes": 4, "seconds": 5.0, "device": "cuda", **changes}))
+    result = run(
+        build(
+            {
+                "mode": "models",
+                "same_init": False,
+                "nodes": 4,
+                "seconds": 5.0,
+                "device": "cuda",
+                **changes,
+            }
+        )
+    )
     assert result.ok
     assert math.isfinite(result.series[-1].accuracy_mean)
 
@@ -73,7 +93,7 @@ def test_real_device_learns_like_the_cpu(changes: dict[str, object]) -> None:
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
 def test_rejects_missing_device() -> None:
     with raises(ErrorCode.DEVICE_UNAVAILABLE):
-        run(build({"device": "cuda"}))
+        run(build({"mode": "models", "device": "cuda"}))
 
 
 def test_ledger_modes_reject_other_devices() -> None:

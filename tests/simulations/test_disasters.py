@@ -89,7 +89,7 @@ def test_small_disaster_scenario_passes(repair: bool) -> None:
 @pytest.mark.long
 def test_random_nights_isolate_no_running_node() -> None:
     result = run(
-        load("night", ["nodes=12", "seconds=70", "hidden=[8]", "local_steps=1", "evaluate_s=70"])
+        load("night", ["nodes=12", "seconds=70", "hidden=[8]", "step_s=0.5", "evaluate_s=70"])
     )
     assert result.ok, result.violations
     assert result.isolated == []

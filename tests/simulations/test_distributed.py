@@ -28,6 +28,8 @@ from tests.support.waiting import wait_for
 
 SWARM = build(
     {
+        "mode": "models",
+        "same_init": False,
         "nodes": 7,
         "seconds": 4.0,
         "alpha": 0.5,

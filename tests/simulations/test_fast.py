@@ -23,6 +23,8 @@ from tests.support.errors import raises
 
 SWARM = build(
     {
+        "mode": "models",
+        "same_init": False,
         "nodes": 16,
         "seconds": 10.0,
         "alpha": 0.5,
@@ -163,6 +165,7 @@ def test_batched_merge_handles_uneven_inputs() -> None:
 
 
 def test_rejects_scenario_that_needs_a_network() -> None:
-    with raises(ErrorCode.CONFLICTING_SETTINGS, "loss") as caught:
-        run(replace(SWARM, loss=0.1, mode="sparse", same_init=True))
-    assert "loss, mode" in str(caught.value)
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "loss"):
+        run(replace(SWARM, loss=0.1))
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "mode"):
+        run(replace(SWARM, mode="sparse", same_init=True))

@@ -54,7 +54,7 @@ SMALL = {
     "lr": 0.1,
     "local_steps": 2,
     "cycle_s": 2.0,
-    "same_init": True,
+    "mode": "models",
     "start_s": 1.0,
     "test_samples": 200,
     "checkpoint_every_s": 3.0,
@@ -332,6 +332,8 @@ NIGHTS = {
         ("scalars", CRASHES),
         pytest.param("models", NIGHTS, marks=pytest.mark.long),
         pytest.param("models", CRASHES, marks=pytest.mark.long),
+        pytest.param("sparse", CRASHES, marks=pytest.mark.long),
+        pytest.param("sparse", NIGHTS, marks=pytest.mark.long),
         pytest.param("scalars", NIGHTS, marks=pytest.mark.long),
     ],
 )
@@ -344,7 +346,8 @@ def test_swarm_recovers_from_machine_faults(mode: str, bad: dict[str, Any]) -> N
         "batch_wait_s": 2.0,
         "quiet_s": 12.0,
     }
-    result = run(small(**bad, **scalars, mode=mode, seconds=36.0, heal_s=20.0))
+    step_s = 0.2 if mode == "sparse" else 0.05  # A round of `sparse` has at least ten steps.
+    result = run(small(**bad, **scalars, mode=mode, step_s=step_s, seconds=36.0, heal_s=20.0))
     assert result.ok, result.violations
     assert sum(result.injected_faults.values()) > 8
     assert result.left == 0

@@ -47,7 +47,7 @@ def score(shard: Shard) -> Task:
 
 def simulate(*flags: str, changes: tuple[str, ...] = QUICK) -> str:
     given = [flag for change in (*changes, "target_accuracy=0") for flag in ("--set", change)]
-    done = CliRunner().invoke(commands.application(), ["simulate", "quickstart", *given, *flags])
+    done = CliRunner().invoke(commands.application(), ["simulate", "gossip", *given, *flags])
     assert done.exit_code == 0, done.output
     return done.stdout
 

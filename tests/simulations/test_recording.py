@@ -13,6 +13,8 @@ from p2pnode.simulations.simulation import SLICES, run
 
 LITTLE = {
     "name": "watched",
+    "mode": "models",
+    "same_init": False,
     "nodes": 8,
     "seconds": 16.0,
     "hidden": [8],

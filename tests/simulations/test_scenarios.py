@@ -46,10 +46,16 @@ POINT_KEYS = {"t", "bytes", "steps", "accuracy_mean", "accuracy_min", "accuracy_
 
 
 def test_ledger_mode_drops_the_scenarios_encoding() -> None:
-    assert load("quickstart", ["mode=sparse"]).encoding == "plain"
-    assert load("quickstart", ["mode=modest"]).encoding == load("quickstart").encoding == "int8"
+    assert load("gossip", ["mode=sparse"]).encoding == "plain"
+    assert load("gossip", ["mode=modest"]).encoding == load("gossip").encoding == "int8"
     with raises(ErrorCode.UNUSED_SETTING, "encoding"):
-        load("quickstart", ["mode=sparse", "encoding=int8"])
+        load("gossip", ["mode=sparse", "encoding=int8"])
+
+
+def test_default_mode_is_sparse() -> None:
+    assert build({}).mode == load("quickstart").mode == "sparse"
+    with raises(ErrorCode.UNUSED_SETTING, "merge"):
+        load("quickstart", ["merge=FedAvg"])
 
 
 def test_shipped_scenarios_load() -> None:
@@ -70,10 +76,12 @@ def test_every_shipped_scenario_is_documented() -> None:
 def test_overrides_and_seed_apply_to_a_file(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     # As Windows saves it.
-    path.write_text("\ufeffnodes = 9\nhidden = [8, 4]\n[limits]\nshuffle_s = 5\n", "utf-8")
+    path.write_text(
+        "\ufeffmode = 'models'\nnodes = 9\nhidden = [8, 4]\n[limits]\nshuffle_s = 5\n", "utf-8"
+    )
     scenario = load(
         str(path),
-        ["merge=FedAvg", "nodes=12", "alpha=0.3", "same_init=true", "limits.offers_max=7"],
+        ["merge=FedAvg", "nodes=12", "alpha=0.3", "same_init=false", "limits.offers_max=7"],
         seed=4,
     )
     assert (scenario.name, scenario.nodes, scenario.hidden, scenario.merge) == (
@@ -82,7 +90,7 @@ def test_overrides_and_seed_apply_to_a_file(tmp_path: Path) -> None:
         (8, 4),
         "FedAvg",
     )
-    assert (scenario.alpha, scenario.same_init, scenario.seed) == (0.3, True, 4)
+    assert (scenario.alpha, scenario.same_init, scenario.seed) == (0.3, False, 4)
     limits = scenario.core_limits()
     assert (limits.shuffle_s, limits.offers_max) == (5.0, 7)
 
@@ -101,6 +109,7 @@ def test_overrides_and_seed_apply_to_a_file(tmp_path: Path) -> None:
         (["topology=overlap"], ErrorCode.UNKNOWN_NAME, "topology"),
         (["topology=ring", "leave_per_minute=0.1"], ErrorCode.CONFLICTING_SETTINGS, "topology"),
         (["latency_ms_min=80"], ErrorCode.CONFLICTING_SETTINGS, "latency_ms_min"),
+        (["mode=models", "garblers=1"], ErrorCode.CONFLICTING_SETTINGS, "mode"),
         (["bootstraps=50"], ErrorCode.CONFLICTING_SETTINGS, "bootstraps"),
         (["limits.shuffle=3"], ErrorCode.UNKNOWN_NAME, "limits.shuffle"),
         (["limits.shuffle_s=0"], ErrorCode.INVALID_VALUE, "limits"),
@@ -188,6 +197,7 @@ def simulate(
 def scenario_file(tmp_path_factory: pytest.TempPathFactory) -> str:
     path = tmp_path_factory.mktemp("scenarios") / "small.toml"
     path.write_text(
+        "mode = 'models'\n"
         "nodes = 4\n"
         "seconds = 6.0\n"
         "hidden = [8]\n"

@@ -30,6 +30,8 @@ from tests.support.simulations import CheckedNode
 ROOT = Path(__file__).resolve().parents[2]
 SMALL = {
     "name": "small",
+    "mode": "models",
+    "same_init": False,
     "nodes": 6,
     "seconds": 12.0,
     "evaluate_s": 4.0,
@@ -167,14 +169,14 @@ def test_variance_correction_restores_learning() -> None:
 @pytest.mark.long
 def test_churn_and_loss_isolate_no_node() -> None:
     wild = ["join_per_minute=0.6", "leave_per_minute=0.6"]
-    result = run(load("churn", ["nodes=16", "seconds=60", "hidden=[8]", "local_steps=2", *wild]))
+    result = run(load("churn", ["nodes=16", "seconds=60", "hidden=[8]", *wild]))
     assert result.ok, result.violations
     assert result.isolated == []
     assert 7 <= result.left <= 13
     assert 7 <= result.joined <= 13
     assert 0.03 < result.lost / result.messages < 0.07
     assert result.nodes == 16 + result.joined - result.left
-    assert result.merges > 0
+    assert result.series[-1].accuracy_mean > result.series[0].accuracy_mean + 0.3
 
 
 @pytest.mark.long

@@ -10,7 +10,6 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.messages import LedgerMessage, VersionVector
-from p2pnode.protocols.ledger.pacer import MAX_SILENCE_S
 from p2pnode.protocols.ledger.settings import SparseSettings
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.codec import decode, encode
@@ -133,7 +132,7 @@ def test_peer_that_never_requests_delays_publishing_only_briefly() -> None:
     )
     before = swarm.own_entries()[0]
     swarm.pause(False)
-    swarm.run(MAX_SILENCE_S)
+    swarm.run(LAPTOP.silence_s_max)
     assert swarm.own_entries()[0] > before
 
 

@@ -393,7 +393,7 @@ def test_ban_reaches_absent_members_and_isolates_its_target() -> None:
             "seconds": 150.0,
             "evaluate_s": 150.0,
             "hidden": [8],
-            "local_steps": 1,
+            "step_s": 2.0,
             "cycle_s": 20.0,
             "grace_s": 30.0,
             "invited": True,

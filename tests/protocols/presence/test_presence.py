@@ -224,7 +224,7 @@ def test_members_know_each_other_again_after_a_partition() -> None:
             "seconds": 120.0,
             "evaluate_s": 120.0,
             "hidden": [8],
-            "local_steps": 1,
+            "step_s": 2.0,
             "cycle_s": 20.0,
             "share_status": True,
         }

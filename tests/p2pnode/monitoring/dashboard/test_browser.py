@@ -124,6 +124,7 @@ async def test_shows_and_controls_a_running_demo(page: Page, tmp_path: Path) -> 
 async def test_timeline_shows_a_partition(page: Page) -> None:
     keys: dict[str, Any] = {
         "name": "halves",
+        "mode": "models",
         "nodes": 8,
         "seconds": 20.0,
         "hidden": [8],
