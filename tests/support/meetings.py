@@ -1,0 +1,126 @@
+"""Members that train apart and then meet. Tests and `benchmarks/measure_meetings.py` run these."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+
+import torch
+from torch import Tensor, nn
+
+from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.tasks.balanced import BalancedCrossEntropy
+from p2pnode.tasks.digits import digits
+from p2pnode.tasks.task import Shard, Task
+from tests.support.learning_swarm import LearningSwarm
+
+HALVES = ((0, 1), (2, 3))
+HEAD_START_ROUNDS = 4  # The first half has done more work, so the second half yields.
+TEST_SAMPLES_MAX = 1000  # Per half.
+
+
+def regression(number: int, size: int = 4) -> Task:
+    """Predict a smooth function of eight numbers, with variance 1. All shards are alike."""
+    generator = torch.Generator().manual_seed(1)
+    inputs = torch.randn(5000, 8, generator=generator)
+    hidden = (inputs @ torch.randn(8, 12, generator=generator) / 3).tanh()
+    targets = hidden @ torch.randn(12, 1, generator=generator)
+    noise = 0.1 * torch.randn(5000, 1, generator=generator)
+    targets = (targets - targets.mean()) / targets.std() + noise
+    shard = torch.arange(number, 4000, size)
+    layers = (nn.Linear(8, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 1))
+    return Task(
+        model=nn.Sequential(*layers),
+        train_data=(inputs[shard], targets[shard]),
+        test_data=(inputs[4000:], targets[4000:]),
+        loss=nn.MSELoss(),
+        optimizer=lambda parameters: torch.optim.Adam(parameters, 3e-3),
+        eval_batch_size=1000,
+    )
+
+
+def late_meeting(
+    apart: int, *, together: int = 0, size: int = 4, seed: int = 0
+) -> LearningSwarm:
+    """Return a regression swarm whose members have each published `apart` rounds alone.
+
+    Before that, they have published `together` rounds as one swarm.
+    """
+    swarm = LearningSwarm(lambda number: regression(number, size), size, seed=seed)
+    alone = [[number] for number in range(size)]
+    if not together:
+        swarm.partition(*alone)
+    swarm.start(*range(size))
+    swarm.run_rounds(together)
+    swarm.partition(*alone)
+    swarm.run_rounds(apart, size - 1)
+    return swarm
+
+
+def worst_scores(swarm: LearningSwarm, rounds: int) -> list[float]:
+    """Run for some rounds, and return the highest error of any member after each."""
+    errors = []
+    for _ in range(rounds):
+        swarm.run_rounds(1)
+        errors.append(max(member.score() for member in swarm.members))
+    return errors
+
+
+class Halves:
+    """Four members. The first two have only classes 0 to 4, and the others only classes 5 to 9.
+
+    Args:
+        make_task: Makes a task with ten classes.
+        ledger_bytes_max: A small limit makes both halves compact while they are apart.
+
+    Attributes:
+        is_second_learning: If False, the second half's learning rate is zero.
+    """
+
+    def __init__(
+        self,
+        make_task: Callable[[Shard], Task] = digits,
+        *,
+        mode: str = "sparse",
+        seed: int = 0,
+        ledger_bytes_max: int = 1 << 16,
+    ) -> None:
+        self.is_second_learning = True
+        self._make_task = make_task
+        limits = dataclasses.replace(LAPTOP, ledger_bytes_max=ledger_bytes_max)
+        self.swarm = LearningSwarm(self._task_of, 4, mode=mode, seed=seed, limits=limits)
+
+    def train_apart(self, rounds: int) -> None:
+        """Start both halves without contact, and run until the second has published `rounds`."""
+        swarm = self.swarm
+        swarm.partition(*HALVES)
+        swarm.start(*HALVES[0])
+        swarm.run_rounds(HEAD_START_ROUNDS)
+        swarm.start(*HALVES[1])
+        swarm.run_rounds(rounds, HALVES[1][0])
+
+    def accuracies(self, number: int) -> tuple[float, float]:
+        """Return the accuracy of a member's shared model on the classes of each half."""
+        first, second = (self.swarm[half[0]].task.test_data for half in HALVES)
+        return self.swarm[number].score(first), self.swarm[number].score(second)
+
+    def _task_of(self, number: int) -> Task:
+        task = self._make_task(Shard(0, 1, 0, None))
+        is_second = number in HALVES[1]
+
+        def select(data: tuple[Tensor, Tensor], part: slice) -> tuple[Tensor, Tensor]:
+            inputs, labels = data
+            indices = ((labels >= 5) == is_second).nonzero()[part, 0]
+            return inputs[indices], labels[indices]
+
+        def schedule(age: int) -> float:
+            if is_second and not self.is_second_learning:
+                return 0.0
+            return 1.0 if task.schedule is None else task.schedule(age)
+
+        train = select(task.train_data, slice(number % 2, None, 2))  # type: ignore[arg-type]
+        test = select(task.test_data, slice(TEST_SAMPLES_MAX))  # type: ignore[arg-type]
+        loss = BalancedCrossEntropy(train[1])
+        return dataclasses.replace(
+            task, train_data=train, test_data=test, loss=loss, schedule=schedule
+        )
