@@ -8,14 +8,18 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
+from p2pnode.protocols.wire.identity import author_of
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
+from tests.support.core import identity
 from tests.support.learning_swarm import LearningSwarm
 
 HALVES = ((0, 1), (2, 3))
 HEAD_START_ROUNDS = 4  # The first half has done more work, so the second half yields.
+# Members meet as soon as a partition ends, instead of after a random backoff.
+LIMITS = dataclasses.replace(LAPTOP, redial_s_min=0.1, redial_s_max=0.2, redial_alone_s_max=0.2)
 TEST_SAMPLES_MAX = 1000  # Per half.
 
 
@@ -46,7 +50,7 @@ def late_meeting(
 
     Before that, they have published `together` rounds as one swarm.
     """
-    swarm = LearningSwarm(lambda number: regression(number, size), size, seed=seed)
+    swarm = LearningSwarm(lambda number: regression(number, size), size, seed=seed, limits=LIMITS)
     alone = [[number] for number in range(size)]
     if not together:
         swarm.partition(*alone)
@@ -57,7 +61,7 @@ def late_meeting(
     return swarm
 
 
-def worst_scores(swarm: LearningSwarm, rounds: int) -> list[float]:
+def worst_errors(swarm: LearningSwarm, rounds: int) -> list[float]:
     """Run for some rounds, and return the highest error of any member after each."""
     errors = []
     for _ in range(rounds):
@@ -87,7 +91,7 @@ class Halves:
     ) -> None:
         self.is_second_learning = True
         self._make_task = make_task
-        limits = dataclasses.replace(LAPTOP, ledger_bytes_max=ledger_bytes_max)
+        limits = dataclasses.replace(LIMITS, ledger_bytes_max=ledger_bytes_max)
         self.swarm = LearningSwarm(self._task_of, 4, mode=mode, seed=seed, limits=limits)
 
     def train_apart(self, rounds: int) -> None:
@@ -98,6 +102,13 @@ class Halves:
         swarm.run_rounds(HEAD_START_ROUNDS)
         swarm.start(*HALVES[1])
         swarm.run_rounds(rounds, HALVES[1][0])
+
+    @property
+    def have_met(self) -> bool:
+        """True if each member's sum includes work of the first half."""
+        author = identity(HALVES[0][0]).peer
+        sums = (member.model.sum for member in self.swarm.members)
+        return all(author in map(author_of, model.counts) for model in sums)
 
     def accuracies(self, number: int) -> tuple[float, float]:
         """Return the accuracy of a member's shared model on the classes of each half."""
