@@ -102,7 +102,10 @@ def main() -> None:
         for apart in arguments.apart:
             _print_row(apart, [_measure_late(apart, arguments.together, seed) for seed in seeds])
         return
-    print("| variant | before: 0-4 | 5-9 | soon: 0-4 | 5-9 | later: 0-4 | 5-9 | accusations | compacted |")
+    print(
+        "| variant | before: 0-4 | 5-9 | soon: 0-4 | 5-9 | later: 0-4 | 5-9 | accusations | "
+        "compacted |"
+    )
     for apart in arguments.apart:
         for variant in arguments.variants:
             runs = [_measure_halves(arguments.task, variant, apart, seed) for seed in seeds]

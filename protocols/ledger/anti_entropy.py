@@ -46,12 +46,13 @@ from p2pnode.protocols.ledger.messages import (
 )
 from p2pnode.protocols.ledger.participants import Participants
 from p2pnode.protocols.ledger.peer_state import COMPARE_RETRY_S, NEVER, Conflict, PeerLedgerState
-from p2pnode.protocols.ledger.settings import MERGE_ROUNDS_MAX, LedgerSettings
+from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.wire.entries import AuthorSummary
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 
 FINGERPRINTS_KEPT = 16  # For comparison with peers that are slightly ahead or behind. Not tuned.
+USUAL_LAG_ROUNDS = 8  # Per author, between two connected nodes. Not tuned.
 NO_FINGERPRINT = (bytes(16), bytes(16))
 IDLE_SUMMARY_S = 1.0  # While training is paused, users are waiting for the nodes to agree.
 SLOW_LINK_BYTES_PER_S = 1000  # A vector is not repeated before such a link could have carried it.
@@ -304,7 +305,7 @@ class AntiEntropy:
         if not difference.is_reachable or state.is_compared:
             return difference.is_reachable
         # In a large swarm, any two nodes differ by a few rounds of each author.
-        usual_lag = MERGE_ROUNDS_MAX * self._settings.local_steps * len(self._ledger.live)
+        usual_lag = USUAL_LAG_ROUNDS * self._settings.local_steps * len(self._ledger.live)
         return not difference.is_too_large(
             merge_max=self._settings.merge_entries_max,
             catch_up_max=max(self._limits.catch_up_entries_max, usual_lag),

@@ -220,7 +220,9 @@ class LearningSwarm:
 
     def _join(self, numbers: Iterable[int]) -> None:
         for number in numbers:
-            others = [other for other in self.members if other.is_running and other.number != number]
+            others = [
+                other for other in self.members if other.is_running and other.number != number
+            ]
             event = ev.Join(tuple(address(other.number) for other in others))
             self.post(number, event, LATENCY_S * number)
 

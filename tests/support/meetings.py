@@ -43,9 +43,7 @@ def regression(number: int, size: int = 4) -> Task:
     )
 
 
-def late_meeting(
-    apart: int, *, together: int = 0, size: int = 4, seed: int = 0
-) -> LearningSwarm:
+def late_meeting(apart: int, *, together: int = 0, size: int = 4, seed: int = 0) -> LearningSwarm:
     """Return a regression swarm whose members have each published `apart` rounds alone.
 
     Before that, they have published `together` rounds as one swarm.
