@@ -3,8 +3,8 @@
 Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about ten minutes
 on one core):
 
-    python benchmarks/figures/members.py               # run what members.json lacks
-    python benchmarks/figures/members.py cores adding  # also repeat the runs with these prefixes
+    python -m benchmarks.figures.members               # run what members.json lacks
+    python -m benchmarks.figures.members cores adding  # also repeat the runs with these prefixes
 
 Writes members.json beside itself. The name of a run is a function of this file and its arguments.
 Times are CPU time.
@@ -21,13 +21,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import mean, stdev
-from types import FunctionType, ModuleType, SimpleNamespace
+from types import FunctionType, ModuleType
 from typing import Any
 from unittest.mock import patch
 
 import numpy as np
 import torch
 
+from benchmarks.untrained import ledger_modes, random_entry, untrained_swarm
 from p2pnode.protocols.api.effects import TrainLocally
 from p2pnode.protocols.api.events import Frame
 from p2pnode.protocols.core.core import Core
@@ -39,14 +40,12 @@ from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.pace import steps_for_entries
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import EntryRange
-from p2pnode.protocols.wire.identity import Identity, LogId, log_id, verify
+from p2pnode.protocols.wire.identity import Identity, log_id, verify
 from p2pnode.simulations.environment.blobs import BlobCache
 from p2pnode.simulations.environment.network import SimulatedNetwork
 from p2pnode.simulations.environment.signatures import Signatures, SimulatedIdentity
 from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.simulation import Simulation
-from p2pnode.simulations.swarm.ledger_checks import LedgerChecks
-from p2pnode.simulations.training.learners import Learners
 
 PATH = Path(__file__).with_suffix(".json")
 STEP_S = 0.1
@@ -121,66 +120,6 @@ def traffic(mode: str, members: int, start_s: int, end_s: int) -> Run:
 # --- sparse, without training ---
 
 
-def entry_of(code: SparseCode, seed: int = 0) -> bytes:
-    """Return an entry with random indices and signs."""
-    rng = np.random.default_rng(seed)
-    shape = (code.blocks, code.kept)
-    places = np.sort(
-        rng.random((code.blocks, code.length - code.block * (code.blocks - 1))).argsort(1)[
-            :, : code.kept
-        ]
-    )
-    levels = np.full(code.blocks, 80)
-    return code.entry(
-        places, levels, levels + 8, rng.integers(2, size=shape), rng.integers(2, size=shape)
-    )
-
-
-class Untrained:
-    """A fake model that republishes one entry at the real pace, and only counts other entries."""
-
-    def __init__(self, code: SparseCode, entry: bytes, *_: object) -> None:
-        self.code = code
-        self.entry = entry
-        self.counts = Counter[LogId]()
-        self.sum = SimpleNamespace(log=None, digest=bytes(16))
-
-    def steps(self, effect: TrainLocally) -> int:
-        return steps_for_entries(self.code, effect.authors, effect.first, effect.count)
-
-    def train(self, effect: TrainLocally) -> tuple[bytes, float]:
-        self.counts[effect.log] += effect.count
-        return self.entry * effect.count, 1.0
-
-    def change(self, add: Sequence[EntryRange], retract: Sequence[EntryRange]) -> None:
-        self.counts += self._counted(add)
-
-    def without(self, tail: Sequence[EntryRange]) -> tuple[dict[LogId, int], bytes]:
-        return self.counts - self._counted(tail), bytes(4)
-
-    def adopt(self, counts: dict[LogId, int], values: bytes) -> None:
-        self.counts = Counter(counts)
-
-    def _counted(self, spans: Sequence[EntryRange]) -> Counter[LogId]:
-        return Counter({span.log: len(span.codes) // len(self.entry) for span in spans})
-
-
-def untrained(code: SparseCode, nodes: int, *changes: str) -> tuple[Simulation, list[LedgerMode]]:
-    """Return a started swarm of real cores with entries of `code`, and its ledger modes."""
-    make = Learners.__init__
-
-    def with_code(learners: Learners, *arguments: Any) -> None:
-        make(learners, *arguments)
-        vars(learners).update(code=code, ledger_model=partial(Untrained, code, entry_of(code)))
-
-    with patch.object(Learners, "__init__", with_code), patch.object(Simulation, "_every"):
-        simulation = simulation_of("sparse", nodes, "hidden=[4]", "alpha=0", *changes)
-    simulation.world.run(simulation.scenario.start_s)
-    return simulation, [
-        mode for node in simulation.swarm.alive if (mode := node.core.mode(LedgerMode))
-    ]
-
-
 def add_guests(simulation: Simulation, code: SparseCode, guests: int, round_s: float) -> None:
     """Add authors without a core. Once per round, a node gets their entry as if from a peer.
 
@@ -188,7 +127,7 @@ def add_guests(simulation: Simulation, code: SparseCode, guests: int, round_s: f
     """
     world = simulation.world
     checks = simulation.checks
-    payload = code.pack(entry_of(code))
+    payload = code.pack(random_entry(code))
 
     def publish(key: Identity, host: int, number: int) -> None:
         node = simulation.nodes[host]
@@ -239,8 +178,16 @@ def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -
         spent[0] += time.process_time() - began
         return effects
 
-    with patch.object(Core, "handle", timed), patch.object(LedgerChecks, "after"):
-        simulation, modes = untrained(code, nodes)
+    def round_steps(job: TrainLocally) -> int:
+        return steps_for_entries(code, job.authors, job.first, job.count)
+
+    settings = [*COMMON, f"nodes={nodes}"]
+    with (
+        patch.object(Core, "handle", timed),
+        untrained_swarm(code, round_steps, settings) as simulation,
+    ):
+        simulation.world.run(simulation.scenario.start_s)
+        modes = ledger_modes(simulation)
         add_guests(simulation, code, members - nodes, steps * STEP_S)
         totals = []
         for until in (start_s, end_s):
@@ -263,27 +210,9 @@ def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -
         "core_ms_per_entry": round(1000 * core_s / entries, 3),
         "held": round(mean(mode.ledger.memory_bytes for mode in modes)),
         "tables": round(tables),
-        "above_cut": round(mean(mode.compaction.uncompacted_entries for mode in modes)),
+        "above_cut": round(mean(mode.ledger.uncompacted_entries for mode in modes)),
         "violations": simulation.checks.violation_messages,
     }
-
-
-def limits(members: int) -> Run:
-    """Count entries per minute, with version vector and ledger limits at 1/32 of the defaults."""
-    small = (
-        "stable_vector_contributors_max=10",
-        "stable_vector_positions_max=4",
-        f"ledger_bytes_max={2 << 20}",
-    )
-    with patch.object(LedgerChecks, "after"):
-        simulation, modes = untrained(
-            SparseCode(100_000), members, "step_s=0.3", *(f"limits.{limit}" for limit in small)
-        )
-        counts = [0]
-        for minute in range(1, 11):
-            simulation.world.run(60 * minute)
-            counts.append(modes[0].ledger.entries)
-    return {"entries": np.diff(counts).tolist(), "violations": simulation.checks.violation_messages}
 
 
 def adding(parameters: int, members: int) -> Run:
@@ -292,10 +221,10 @@ def adding(parameters: int, members: int) -> Run:
     model = SparseModel(torch.nn.Linear(parameters // 1000, 1000, bias=False), log_id(key.peer, 0))
     code = model.code
     rounds = [
-        b"".join(entry_of(code, 100 * seed + index) for index in range(code.slices))
+        b"".join(random_entry(code, 100 * seed + index) for index in range(code.slices))
         for seed in range(3)
     ]
-    payload = code.pack(entry_of(code))
+    payload = code.pack(random_entry(code))
     signature = key.sign(b"", payload)
 
     def ms(job: Callable[[int], object], times: int) -> float:
@@ -323,7 +252,7 @@ def adding(parameters: int, members: int) -> Run:
 # --- tables ---
 
 FUNCTIONS: dict[str, Callable[..., Run]] = {
-    function.__name__: function for function in (learning, traffic, cores, limits, adding)
+    function.__name__: function for function in (learning, traffic, cores, adding)
 }
 SMALL = 100_000
 LARGE = 10_000_000
@@ -341,11 +270,9 @@ SEEDS = {
     **{(mode, members): 3 for mode in ("sparse", "modest") for members in SIZES},
     ("sparse", 100): 1,
 }
-LIMITS = (8, 16, 24)
 NAMES = (
     *CORES.values(),
     *TRAFFIC,
-    *(f"limits {members}" for members in LIMITS),
     *(f"adding {parameters} {members}" for parameters in (SMALL, LARGE) for members in MEMBERS),
     *(
         f"learning {mode} {members} {seed + 1}"
@@ -445,14 +372,6 @@ def main(again: Sequence[str]) -> None:
     for members in SIZES:
         cells = [to_good(runs, mode, members) for mode in ("sparse", "modest", "models")]
         print(f"| {members} | {' | '.join(cells)} |")
-    print(
-        "",
-        *(
-            f"| {limit} | {32 * limit} | {str(runs[f'limits {limit}']['entries'])[1:-1]} |"
-            for limit in LIMITS
-        ),
-        sep="\n",
-    )
 
 
 if __name__ == "__main__":

@@ -115,8 +115,10 @@ class Broadcast:
     def send_pending(self, turn: Turn) -> None:
         """Send the prunes, announcements and batches that are queued for each peer."""
         for state in self._peer_states.values():
-            self._send_prunes(state, turn)
-            self._announce(state, turn)
+            if state.to_prune:
+                self._send_prunes(state, turn)
+            if state.to_announce:
+                self._announce(state, turn)
             self._push(state, turn)
 
     def _send_prunes(self, state: PeerLedgerState, turn: Turn) -> None:
@@ -127,8 +129,6 @@ class Broadcast:
             turn.send(state.link.peer, Prune(tags[start : start + size]))
 
     def _announce(self, state: PeerLedgerState, turn: Turn) -> None:
-        if not state.to_announce:
-            return
         rows = [log.row for log in map(self._ledger.find, state.to_announce) if log is not None]
         state.to_announce = {}
         for message in split_vector(rows, VectorKind.UPDATE):
@@ -137,6 +137,12 @@ class Broadcast:
     def _push(self, state: PeerLedgerState, turn: Turn) -> None:
         """Push what fits in the congestion window. Other peers may deliver the rest meanwhile."""
         state.window.tick(turn.now)
+        if state.outbox:
+            self._send_outbox(state, turn)
+        if (token := state.window.ping(turn.now)) is not None:
+            turn.send(state.link.peer, Ping(token))
+
+    def _send_outbox(self, state: PeerLedgerState, turn: Turn) -> None:
         batches = [batch for batch in state.outbox if self._lacks(state, batch)]
         count = state.window.count_sendable(map(batch_bytes, batches))
         state.outbox = batches[count : count + self._limits.waiting_batches_max]
@@ -144,8 +150,6 @@ class Broadcast:
             if not state.push_bucket.take(turn.now):
                 break
             self.send_batches(state, SignedBatches(group, BatchesKind.PUSH), turn)
-        if (token := state.window.ping(turn.now)) is not None:
-            turn.send(state.link.peer, Ping(token))
 
     def _lacks(self, state: PeerLedgerState, batch: SignedBatch) -> bool:
         """Return True if the peer subscribes to this batch's log and is not known to have it."""

@@ -328,8 +328,7 @@ class LedgerMode(LearningMode):
         self._changes.save(turn, with_batches=not self.adoption.on_probation)
         self._pacer.update(turn.now)
         self.jobs.is_blocked = self._pacer.should_block() or self._context.model.is_held
-        self.jobs.is_withholding = self._pacer.should_withhold()
-        self.jobs.step(turn)
+        self.jobs.step(turn, self._pacer.should_withhold)
 
     # Status
 

@@ -11,7 +11,7 @@ Only one job runs at a time, and no step of a log is trained twice.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
 from p2pnode.protocols.api.jobs import (
@@ -50,7 +50,6 @@ class SumJobs:
         schedule: Decides when rounds start.
         is_paused: True if the user has paused training.
         is_blocked: True if training must wait for another reason.
-        is_withholding: True if training continues without producing entries.
         wants_save: True if the sum is to be saved next. All its entries must be signed by then.
         checkpoint_job: A job that goes before all but saving.
         authors: The number of participants at the start of the last round.
@@ -87,7 +86,6 @@ class SumJobs:
         self.schedule = RoundSchedule(settings, limits, participants, now)
         self.is_paused = False
         self.is_blocked = False
-        self.is_withholding = False
         self.wants_save = False
         self.checkpoint_job: Inspect | Adopt | RollBack | None = None
         self.authors = 1
@@ -146,8 +144,11 @@ class SumJobs:
                 self._to_retract.append(entries)
                 self._applied[entries.log] = entries.first
 
-    def step(self, turn: Turn) -> None:
-        """Start the next job, if there is one and no job is running."""
+    def step(self, turn: Turn, should_withhold: Callable[[], bool]) -> None:
+        """Start the next job, if there is one and no job is running.
+
+        If that is a round and `should_withhold` returns True, it produces no entries.
+        """
         self.schedule.update_credit(turn.now)
         if self._job is not None:
             return
@@ -168,14 +169,14 @@ class SumJobs:
             self._start(self.checkpoint_job, turn)
             self.checkpoint_job = None
         elif can_train and has_applied_backlog:
-            self._train(turn)
+            self._train(turn, withhold=should_withhold())
         elif self.pending:
             self._apply(turn)
         elif turn.now >= self._fingerprint_at:
             self._fingerprinting = self._ledger.digest
             self._start(Fingerprint(), turn)
         elif can_train:
-            self._train(turn)
+            self._train(turn, withhold=should_withhold())
 
     @property
     def deadline(self) -> float:
@@ -260,10 +261,10 @@ class SumJobs:
     def _is_training_allowed(self) -> bool:
         return not self.is_paused and not self.is_blocked
 
-    def _train(self, turn: Turn) -> None:
+    def _train(self, turn: Turn, *, withhold: bool) -> None:
         self.schedule.on_round_started(turn.now)
         allowed, total_size_max = self._ledger.allowance()
-        count = 0 if self.is_withholding else max(0, min(allowed, self._settings.local_steps))
+        count = 0 if withhold else max(0, min(allowed, self._settings.local_steps))
         if not count and not self._settings.trains_without_entries:
             return
         self._round_started_at = turn.now
