@@ -81,7 +81,7 @@ async def settle(nodes: Sequence[Node]) -> None:
         assert node.pause(True)
     try:
         await until(lambda: same(nodes))
-    except TimeoutError:
+    except AssertionError:
         keys = (
             "state_digest",
             "ledger_digest",

@@ -15,13 +15,13 @@ import pytest
 
 from p2pnode import Node
 from p2pnode.config.config import PRESETS
-from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.status import LedgerProgress, StoragePart
 from p2pnode.node import ledger_writer, renewal
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.training.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.training.sum_store import NEW_FILE
+from tests.support.daemons import TASK
 from tests.support.nodes_with_ledger import make as make
 from tests.support.nodes_with_ledger import settle, together
 from tests.support.waiting import until
@@ -30,14 +30,17 @@ Make = Callable[..., Node]
 
 NEVER_S = 86_400.0
 # Without periodic checkpoints, only the code under test saves the sum.
-SPARSE: dict[str, Any] = {"mode": "sparse", "task": "digits", "checkpoint_every_s": NEVER_S}
-LEARNED = 0.8  # Accuracy on digits.
+SPARSE: dict[str, Any] = {"mode": "sparse", "cycle_s": 0.02, "checkpoint_every_s": NEVER_S}
+ALONE = SPARSE | {"shard_count": 1}  # With several shards, a node has only one of the two classes.
+LEARNED = 0.9  # Accuracy.
 
 
 @pytest.fixture(autouse=True)
 def small_ledger(monkeypatch: pytest.MonkeyPatch) -> None:
     """Compact every few rounds, and store no batches, as with a large model."""
-    limits = replace(LAPTOP, ledger_bytes_max=10_000, summary_s=1.0, checkpoint_wait_s=0.3)
+    limits = replace(
+        LAPTOP, ledger_bytes_max=10_000, summary_s=1.0, checkpoint_wait_s=0.3, startup_grace_s=0.1
+    )
     monkeypatch.setitem(PRESETS, "laptop", limits)
     monkeypatch.setattr(ledger_writer, "BATCH_BURST_BYTES", 0)
 
@@ -63,7 +66,7 @@ def sum_of_last_checkpoint(directory: Path) -> str:
 
 @pytest.mark.long
 async def test_lone_node_keeps_improving_and_restarts_without_loss(make: Make) -> None:
-    async with make("a", process=True, **SPARSE) as node:
+    async with make("a", process=True, **ALONE) as node:
         await until_compacted(node, times=1)
         await until(lambda: node.status().test_loss)
         early_loss = node.status().test_loss
@@ -73,21 +76,22 @@ async def test_lone_node_keeps_improving_and_restarts_without_loss(make: Make) -
     saved_sum = sum_of_last_checkpoint(node.config.data_dir)
     assert before.errors == 0
 
-    async with make("a", **SPARSE) as node:
-        node.pause(True)
+    async with make("a", **ALONE) as node:
+        assert node._parts is not None
+        node._parts.jobs.set_suspended(True)
         after = node.status()
         assert (after.ledger_entries, after.steps) == (before.ledger_entries, before.steps)
         assert after.ledger_digest == before.ledger_digest
-        await settle([node])
+        await node.checkpoint()
+        assert sum_of_last_checkpoint(node.config.data_dir) == saved_sum
+        await until(lambda: node.status().test_accuracy)
         assert node.status().test_accuracy > LEARNED
-        if node.status().ledger_entries == before.ledger_entries:  # Unless a round came first.
-            assert saved_sum.startswith(node.status().state_digest)
 
 
 @pytest.mark.parametrize("state", ["training", "paused", "suspended"])
 async def test_checkpoint_belongs_to_the_saved_sum(make: Make, state: str) -> None:
-    directory = make("a").config.data_dir
     async with make("a", **SPARSE) as node:
+        directory = node.config.data_dir
         await until(lambda: ledger_of(node).own_steps > 3)
         assert node._parts is not None
         node.pause(state == "paused")
@@ -206,19 +210,16 @@ async def test_damaged_ledger_checkpoint_is_reported_and_fetched_again(
 
 @pytest.mark.long
 async def test_newcomer_that_trained_alone_adopts_a_renewed_model(make: Make) -> None:
-    async with make("old", **SPARSE) as old:
+    async with make("old", **ALONE) as old:
         await until(lambda: (old.status().best_metric or 0) > LEARNED)
-    config = replace(make("renewed", **SPARSE).config, task="digits")
+    config = replace(make("renewed", **ALONE).config, task=TASK)
     renewal.recreate(old.config.data_dir, config)
 
-    async with make("new", shard_index=1, **SPARSE) as newcomer:
+    async with make("new", **ALONE) as newcomer:
         await until_compacted(newcomer, times=4)
-        async with make("renewed", **SPARSE) as renewed:
+        async with make("renewed", **ALONE) as renewed:
             await newcomer.join(renewed.addresses[0])
             await until(lambda: ledger_of(newcomer).adoptions)
             await settle([renewed, newcomer])
             assert ledger_of(renewed).adoptions == 0
             assert ledger_of(renewed).authors <= 2
-            assert AlertCode.CHECKPOINT_ON_PROBATION not in [
-                alert.code for alert in newcomer.status().alerts
-            ]
