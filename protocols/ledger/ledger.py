@@ -329,7 +329,7 @@ class Ledger(LogTable):
 
     def _add_batch(self, batch: SignedBatch, now: float) -> LedgerChange:
         count = self.count(batch.log)
-        if batch.first < count:
+        if 0 <= batch.first < count:
             known = self.logs[batch.log].contradiction(batch)
             return NO_CHANGE if known is None else self.add_proof(EquivocationProof(known, batch))
 

@@ -59,8 +59,11 @@ class RoundSchedule:
         while self._awaited:
             author = self._awaited[-1]
             has_published = self._participants.has_published(author, after=self._credited_at)
-            if not has_published and self._participants.is_active(author, now):
-                return
+            if not has_published:
+                if self._participants.is_active(author, now):
+                    return
+                # It has left. A debt would stay forever, since each round earns one credit at most.
+                self._credit = max(0, self._credit)
             self._awaited.pop()
         self._awaited = self._participants.active(now)
         self._credited_at = now

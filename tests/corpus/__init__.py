@@ -20,7 +20,6 @@ from p2pnode.protocols.ledger.messages import (
     LedgerCheckpointOffer,
     LedgerCheckpointRequest,
     SignedBatches,
-    StableVector,
     VersionVector,
 )
 from p2pnode.protocols.wire.codec import VERSION, encode
@@ -61,10 +60,10 @@ CONTACT = [KEY, ["/ip4/1.2.3.4/tcp/1"]]
 RECORD = [b"body", bytes(SIGNATURE_BYTES), 7]
 BODY = msgpack.packb([KEY, 1, 2, 3, KEY, 4])
 # as in p2pnode.protocols.ledger.messages
-RUN = struct.Struct(">40sHIHH")
-OFFER = struct.Struct(">32sQQ")
+RUN = struct.Struct(">40sHIHHB")
+OFFER = struct.Struct(">32sQ")
 # In the golden frame of three batches. Truncating at a batch boundary gives a valid message.
-_RUN_ENDS = (3 + 114 + 1, 3 + 2 * 114 + 1 + 2)
+_RUN_ENDS = (3 + 115 + 1, 3 + 2 * 115 + 1 + 2 + 32)
 
 # For each message that is encoded as an array: valid values and the fields' annotations.
 Fields = tuple[list[Any], list[Any]]
@@ -346,7 +345,7 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
         "vector": (3, 48),
         "ask 255": (2, 32),
         "prune": (2, 20),
-        "floor": (10 + 3 * 20, 42),
+        "vector, last part": (3 + 28, 48),
     }  # Truncating at an item boundary gives a valid message.
     for name in (
         "standing",
@@ -355,7 +354,8 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
         "runs",
         "prune",
         "equivocation",
-        "floor",
+        "vector, last part",
+        "checkpoint ask",
         "checkpoint offer",
     ):
         whole = encode(frames()[name])
@@ -371,7 +371,12 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
         yield f"{name} with trailing byte", whole + b"\x00"
     yield "question for a checkpoint with a byte", frame(LedgerCheckpointRequest.TYPE, b"\x00")
     yield "standing with flag 2", encode(frames()["standing"])[:-1] + b"\x02"
-    for kind, flags in ((VersionVector, 4), (SignedBatches, 4), (VersionVector, 255)):
+    for kind, flags in (
+        (VersionVector, 5),
+        (VersionVector, 7),
+        (SignedBatches, 4),
+        (VersionVector, 255),
+    ):
         yield f"{kind.__name__} with flags {flags}", frame(kind.TYPE, bytes((flags,)))
     for part in (0, 1):
         yield f"no runs as part {part}", frame(SignedBatches.TYPE, bytes((part,)))
@@ -382,30 +387,34 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
     )
     yield "question for 65 authors", frame(BatchRequest.TYPE, bytes(65 * 32))
     yield from _wrong_runs()
-    for count, size in ((0, 0), (1, 0), (1, 19), (321, 321 * 20), (65_535, 60), (1, 20 + 137 * 42)):
+    for flags in (8, 9, 13):
         yield (
-            f"floor of {count} in {size} bytes",
-            frame(StableVector.TYPE, bytes(6) + count.to_bytes(2, "big") + bytes(size)),
+            f"vector with totals and flags {flags}",
+            frame(VersionVector.TYPE, bytes((flags,)) + bytes(28)),
         )
-    for size, entries in ((0, 1), (UINT_MAX + 1, 1), (1, UINT_MAX + 1), ((1 << 64) - 1, 0)):
+    yield "vector with a repeated row", frame(VersionVector.TYPE, bytes(1 + 2 * 48))
+    for size in (0, UINT_MAX + 1, (1 << 64) - 1):
         yield (
-            f"checkpoint of {size} bytes and {entries} entries",
-            frame(LedgerCheckpointOffer.TYPE, OFFER.pack(KEY, size, entries)),
+            f"checkpoint of {size} bytes",
+            frame(LedgerCheckpointOffer.TYPE, OFFER.pack(KEY, size)),
         )
 
 
 def _wrong_runs() -> Iterator[tuple[str, bytes]]:
     wrong = {
-        "of no entries": (0, 0, 0, 1),
-        "of 1025 entries": (0, 0, 1025, 1),
-        "at the end": (0xFFFF, 0xFFFFFFFF, 1, 1),
-        "without a payload": (0, 0, 1, 0),
-        "of more than any entry has": (0, 0, 1, 5249),
-        "past its frame": (0, 0, 1024, 4096),
+        "of no entries": (0, 0, 0, 1, 0),
+        "of 1025 entries": (0, 0, 1025, 1, 0),
+        "at the end": (0xFFFF, 0xFFFFFFFF, 1, 1, 0),
+        "without a payload": (0, 0, 1, 0, 0),
+        "of more than any entry has": (0, 0, 1, 5249, 0),
+        "past its frame": (0, 0, 1024, 4096, 0),
+        "with a path of 21 hashes": (0, 0, 1, 1, 21),
+        "with a path past its frame": (0, 0, 1, 1, 20),
     }
-    good = RUN.pack(KEY, 0, 0, 1, 1) + bytes(65)
+    good = RUN.pack(KEY, 0, 0, 1, 1, 0) + bytes(65)
     for name, fields in wrong.items():
-        rest = bytes(64 + (fields[-1] if fields[-1] == 5249 else 5))
+        size, hashes = fields[-2:]
+        rest = bytes(64 + (5 if "past its frame" in name else size + 32 * hashes))
         yield f"run {name}", frame(SignedBatches.TYPE, b"\x00" + RUN.pack(KEY, *fields) + rest)
         yield (
             f"proof with a run {name}",
@@ -467,10 +476,7 @@ def heaviest() -> dict[str, bytes]:
                 )
     found["vector of the most rows"] = frame(VersionVector.TYPE, bytes(1 + 250 * 48))
     found["runs of one entry"] = frame(
-        SignedBatches.TYPE, b"\x00" + (RUN.pack(KEY, 0, 0, 1, 1) + bytes(65)) * 114
-    )
-    found["floor of the most places"] = frame(
-        StableVector.TYPE, bytes(6) + b"\x01\x40" + bytes(320 * 20 + 136 * 42)
+        SignedBatches.TYPE, b"\x00" + (RUN.pack(KEY, 0, 0, 1, 1, 0) + bytes(65)) * 114
     )
     found["question for the most authors"] = frame(BatchRequest.TYPE, bytes(64 * 32))
     return found
@@ -496,7 +502,7 @@ def hostile() -> dict[str, bytes]:
         "runs",
         "prune",
         "equivocation",
-        "floor",
+        "vector, last part",
         "checkpoint ask",
         "checkpoint offer",
     )

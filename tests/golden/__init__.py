@@ -16,10 +16,10 @@ from p2pnode.protocols.ledger.messages import (
     LedgerCheckpointOffer,
     LedgerCheckpointRequest,
     LedgerSummary,
-    LogPosition,
     Prune,
     SignedBatches,
-    StableVector,
+    VectorKind,
+    VectorTotals,
     VersionVector,
 )
 from p2pnode.protocols.modest.messages import (
@@ -265,6 +265,7 @@ def _scalars() -> dict[str, Message]:
             i,
             bytes(range(i)),
             bytes([255 - i]) * 64,
+            bytes(range(32 * (i - 1))),
         )
         for i in range(1, 4)
     )
@@ -278,19 +279,29 @@ def _scalars() -> dict[str, Message]:
         "standing at the end": LedgerSummary(
             bytes(16), last, bytes(16), bytes(16), bytes(16), graft=False
         ),
-        "vector": VersionVector(rows, more=True, answer=False),
-        "vector of nothing": VersionVector((), more=False, answer=True),
+        "vector": VersionVector(rows, VectorKind.UPDATE),
+        "vector of nothing": VersionVector((), VectorKind.AGREE),
+        "vector, first part": VersionVector(rows[:1], VectorKind.OPEN),
+        "vector, last part": VersionVector(rows[1:], VectorKind.REPLY, VectorTotals(3, 7, half)),
+        "vector at the end": VersionVector(
+            (), VectorKind.FINAL, VectorTotals((1 << 32) - 1, (1 << 64) - 1, half)
+        ),
         "prune": Prune(tags),
         "equivocation": Equivocation(EquivocationProof(runs[1], runs[2])),
-        "floor": StableVector(
-            1, tags, (LogPosition(tags[0], 256, heads[1]), LogPosition(tags[1], last, heads[2]))
-        ),
-        "floor of nothing": StableVector(last, tags[:1], ()),
-        "checkpoint ask": LedgerCheckpointRequest(),
-        "checkpoint offer": LedgerCheckpointOffer(DIGEST, 1, 0),
-        "checkpoint offer largest": LedgerCheckpointOffer(DIGEST, UINT_MAX, UINT_MAX),
+        "checkpoint ask": LedgerCheckpointRequest(7),
+        "checkpoint offer": LedgerCheckpointOffer(DIGEST, 1),
+        "checkpoint offer largest": LedgerCheckpointOffer(DIGEST, UINT_MAX),
         "run largest": SignedBatches(
-            (SignedBatch(log_id(PEER, (1 << 63) - 1), last - 1024, 1024, bytes(4096), bytes(64)),),
+            (
+                SignedBatch(
+                    log_id(PEER, (1 << 56) - 1),
+                    last - 1024,
+                    1024,
+                    bytes(4096),
+                    bytes(64),
+                    bytes(20 * 32),
+                ),
+            ),
             BatchesKind.PUSH,
         ),
         "runs": SignedBatches(runs, BatchesKind.PUSH),

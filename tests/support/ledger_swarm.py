@@ -346,6 +346,19 @@ class LedgerSwarm(Swarm):
         found = self.statuses(chosen)
         raise AssertionError(f"not settled after {seconds} s: " + "\n".join(map(str, found)))
 
+    def converge(self, seconds: float = 60.0) -> None:
+        """Wait until there is one history although all nodes train. Then pause and settle them."""
+
+        def is_one_history() -> bool:
+            modes = [ledger_mode(self.cores[i]) for i in self.cores if i not in self.stopped]
+            authors = [mode.status().participants for mode in modes]
+            states = [state for mode in modes for state in mode.peer_states.values()]
+            return min(authors) == len(modes) and all(state.is_compared for state in states)
+
+        self.run_until(is_one_history, seconds)
+        self.pause()
+        self.settle(20)
+
     def check(self, numbers: Iterable[int]) -> None:
         """Assert that each node's sum matches its ledger, and that all sums are equal."""
         sums = [self.trainers[i].sum for i in numbers if i not in self.stopped]
@@ -397,6 +410,12 @@ class LedgerSwarm(Swarm):
 
     def heal(self) -> None:
         self.apart = {}
+
+    def meet(self, number: int, *others: int) -> None:
+        """End any partition, and have a node dial others at once."""
+        self.heal()
+        for other in others:
+            self.at(self.now, number, ev.Join((address(other),)))
 
     # --- what the driver does ---------------------------------------------------------------------
 
@@ -553,3 +572,11 @@ class LedgerSwarm(Swarm):
 def small(limits: Limits = LAPTOP, **changes: Any) -> Limits:
     """Return limits under which a ledger retains about 64 batches."""
     return replace(limits, **{"ledger_bytes_max": 100_000, **changes})
+
+
+TINY = SparseCode(16)
+# Options for `LedgerSwarm.of`. Each node publishes 2 batches per second, and retains 40 to 80.
+OFTEN_COMPACTING = {
+    "sparse": {"sparse": TINY, "cycle_s": 0.5, "limits": small(ledger_bytes_max=60_000)},
+    "scalars": {"batch_entries": 20, "cycle_s": 0.5, "limits": small(ledger_bytes_max=60_000)},
+}

@@ -74,7 +74,9 @@ KINDS = (
     fx.TrainLocally,
     fx.Fingerprint,
     fx.AppendLedger,
-    fx.Compact,
+    fx.SaveSum,
+    fx.Inspect,
+    fx.RollBack,
     fx.TrimLedger,
     fx.Adopt,
 )

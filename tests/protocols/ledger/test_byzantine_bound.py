@@ -16,11 +16,11 @@ from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
 from p2pnode.protocols.ledger.settings import adapt_limits
 from p2pnode.protocols.sparse.code import LEVELS, SparseCode
 from p2pnode.protocols.spsa.model import SpsaModel
-from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SignedBatch
+from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import identity, log_of
-from tests.support.ledgers import RECIPE, SCOPE, SWARM
+from tests.support.ledgers import RECIPE, SCOPE, SWARM, compact_to
 
 CODE = SparseCode(2000, byzantine_max=2)
 LIMITS = adapt_limits(CODE, LAPTOP)
@@ -67,8 +67,7 @@ def fill(made: Ledger, batches: Iterable[SignedBatch]) -> None:
 
 def counted(made: Ledger) -> list[int]:
     """Return the numbers of admitted entries of authors 1, 2, and so on."""
-    found = made.admitted_counts()
-    return [found.get(log_of(author), 0) for author in range(1, 7)]
+    return [made.admitted(log_of(author)) for author in range(1, 7)]
 
 
 def test_oversized_entry_waits_with_its_successors() -> None:
@@ -123,9 +122,10 @@ def test_admission_is_independent_of_order_and_compaction(seed: int) -> None:
     assert found[0] == found[1] == found[2]
     assert found[0][:4] == [len(log) for log in honest]
     assert ledgers[0].digest == ledgers[1].digest
-    vector = ledgers[0].vector_at({identity(author).peer: 16 for author in (1, 2, 3, 4)})
-    ledgers[0].compact(vector)
-    again = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS, prefixes=ledgers[0].checkpoint_vector)
+    compacted = {log_of(author): 16 for author in (1, 2, 3, 4)}
+    compact_to(ledgers[0], compacted)
+    saved = SavedLedger(ledgers[0].vector_at(compacted))
+    again = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS, saved=saved)
     fill(again, interleaved())
     again.add_proof(proof)
     assert counted(ledgers[0]) == counted(again) == found[0], (
@@ -158,7 +158,7 @@ def test_newcomer_receives_interdependent_logs(monkeypatch: pytest.MonkeyPatch) 
         wanted = [
             author
             for author in (1, 2, 3)
-            if at[author - 1] < 300 and made.accepts(log_of(author), at[author - 1])
+            if at[author - 1] < 300 and made.wants(made.tag(log_of(author)))
         ]
         if not wanted:
             break
@@ -170,7 +170,7 @@ def test_bound_applies_to_local_entries() -> None:
     me = identity(9)
     made = Ledger(me.peer, SCOPE, CODE, LIMITS)
     assert made.allowance() == (8, CODE.size_min)
-    made.append_own(made.own_log, 0, entry(SMALL) * 8)
+    made.append_own(entry(SMALL) * 8)
     left, spare = made.allowance()
     assert left == 0, "unsigned entries count in the sum too"
     assert spare == CODE.size_min - sum(CODE.sizes(entry(SMALL) * 8))
@@ -185,38 +185,23 @@ def test_author_at_the_size_bound_waits() -> None:
     attacker = batches(4, [FIRST - 1] * 17)
     assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [17, 17, 17, 2, 0, 0]
     made = Ledger(identity(9).peer, SCOPE, CODE, LIMITS)
-    made.append_own(made.own_log, 0, entry(FIRST - 1))
+    made.append_own(entry(FIRST - 1))
     assert made.allowance()[0] == 0, "an entry that fits would be negligible"
 
 
-@pytest.mark.parametrize(
-    ("gone", "refused"),
-    [(TOTAL_SIZE_MAX, False), (TOTAL_SIZE_MAX + 1, True), ((1 << 64) - 1, True)],
-)
-def test_refuses_checkpoint_whose_total_size_could_overflow(gone: int, refused: bool) -> None:
+@pytest.mark.parametrize("size", [TOTAL_SIZE_MAX, TOTAL_SIZE_MAX + 1, (1 << 64) - 1])
+def test_total_size_in_a_checkpoint_cannot_overflow(size: int) -> None:
     """The claimed size cannot be verified.
 
     Regression test: later entries raised an error, even after a restart.
     """
     made = ledger()
-    (author, *others) = (log_of(number) for number in range(1, 5))
-    vector = tuple(
-        PrefixHash(log, CODE.log_block, bytes(24) + gone.to_bytes(SIZE_BYTES, "big"))
-        for log in sorted((author, *others))
-    )
-    assert bool(made.refusal(vector)) == refused
-    if not refused:
-        made.adopt(vector)
-        levels = [HIGHEST] * (2 * CODE.log_block)
-        fill(
-            made,
-            [
-                batch
-                for number in range(1, 5)
-                for batch in batches(number, levels)[CODE.log_block :]
-            ],
-        )
-        assert made.admitted_counts()[author] == CODE.log_block
+    chain = bytes(24) + size.to_bytes(SIZE_BYTES, "big")
+    made.adopt([PrefixHash(log_of(number), CODE.log_block, chain) for number in range(1, 5)])
+    for number in range(1, 5):
+        fill(made, batches(number, [HIGHEST] * (2 * CODE.log_block))[CODE.log_block :])
+    assert made.entries == 4 * 2 * CODE.log_block
+    assert made.author_size(identity(1).peer) == TOTAL_SIZE_MAX
 
 
 # --- scalars: the bound applies to an author's total size -----------------------------------------
@@ -226,14 +211,14 @@ FEW = 50 * SCALARS.rule.size_max  # type: ignore[attr-defined]
 
 
 def scalar_batches(
-    author: int, gradients: Sequence[float], draw: random.Random
+    author: int, gradients: Sequence[float], draw: random.Random, length: int = 0
 ) -> list[SignedBatch]:
-    """A log of these gradients in batches of any length."""
+    """A log of these gradients in batches of this length, or else of any."""
     codes = b"".join(map(SCALARS.encode, gradients))
     found = []
     first = 0
     while first < len(codes):
-        last = min(len(codes), first + draw.randrange(1, 100))
+        last = min(len(codes), first + (length or draw.randrange(1, 100)))
         found.append(sign_batch(identity(author), SCOPE, first, last - first, codes[first:last]))
         first = last
     return found
@@ -244,7 +229,11 @@ class Node:
 
     def __init__(self, *batches: SignedBatch, proofs: Sequence[EquivocationProof] = ()) -> None:
         self.ledger = Ledger(
-            PeerId(bytes(32)), SCOPE, SCALARS.rule, LAPTOP, batches=batches, proofs=proofs
+            PeerId(bytes(32)),
+            SCOPE,
+            SCALARS.rule,
+            LAPTOP,
+            saved=SavedLedger((), batches, tuple(proofs)),
         )
         self.model = SpsaModel(nn.Linear(9, 5), SCALARS, SWARM, log_id(PeerId(bytes(32)), 0))
         self.take(LedgerChange())
@@ -270,13 +259,12 @@ def test_bound_limits_the_total_size_of_scalars(
     draw = random.Random(0)
     attacker = log_of(4)
     node = Node()
-    node.receive(scalar_batches(4, [1.0] * 2000, draw))
+    node.receive(scalar_batches(4, [1.0] * 2000, draw, length=10))
     assert node.model.counts == {attacker: 50}
     for author in (1, 2):
         node.receive(scalar_batches(author, [0.25] * 1000, draw))
-    assert node.model.counts[attacker] == 50 + 5 * (1000 * 33) // 4 // 129, (
-        "the limit is the third-largest total, plus a quarter"
-    )
+    limit = 50 + 5 * (1000 * 33) // 4 // 129  # The third-largest total, plus a quarter.
+    assert node.model.counts[attacker] == limit - limit % 10, "only whole batches count"
     node.receive(scalar_batches(3, [0.25, -0.25] * 600, draw))
     assert [node.model.counts[log_of(author)] for author in (1, 2, 3)] == [1000, 1000, 1200]
 
@@ -330,11 +318,11 @@ def test_scalar_sums_are_independent_of_order_and_restarts(
     )
     assert all(first.model.counts[log[0].log] == log[-1].first + log[-1].count for log in honest)
     assert first.model.counts[attackers[0][0].log] < 1000
-    blocks = {
-        author: count // 256 * 256 for author, count in first.ledger.admitted_counts().items()
-    }
-    first.ledger.compact(first.ledger.vector_at(blocks))
-    first.take(LedgerChange())
-    assert first.ledger.admitted_counts() == nodes[1].ledger.admitted_counts(), (
+    admitted = {log: first.ledger.admitted(log) for log in first.ledger.logs}
+    compact_to(first.ledger, admitted)
+    vector = first.ledger.vector_at(admitted)
+    saved = SavedLedger(vector, tuple(logged), first.ledger.proofs)
+    again = Ledger(PeerId(bytes(32)), SCOPE, SCALARS.rule, LAPTOP, saved=saved)
+    assert {log: again.admitted(log) for log in again.logs} == admitted, (
         "a checkpoint records each author's total size"
     )

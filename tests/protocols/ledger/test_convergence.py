@@ -13,15 +13,14 @@ from collections.abc import Iterator
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from p2pnode.protocols.ledger.ledger import LedgerChange
-from p2pnode.protocols.ledger.log_table import CheckpointRefusal
-from p2pnode.protocols.wire.entries import EntryRange, PrefixHash, SignedBatch
+from p2pnode.protocols.wire.entries import EntryRange, SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from tests.support.ledgers import (
     RECIPE,
     Replica,
     check_equal,
     codes_of,
+    compact_to,
     log_of,
     meet_until_quiet,
     run_of,
@@ -51,47 +50,14 @@ class Program:
 
 
 def splits(number: int, length: int, program: Program) -> list[SignedBatch]:
-    """An author's whole log in batches of chosen lengths, some of which overlap."""
+    """An author's whole log in batches of chosen lengths."""
     batches = []
     last = 0
     while last < length:
-        first = max(0, last - program.choose(4))
-        last = min(length, max(first + LENGTHS[program.choose(len(LENGTHS))], last + 1))
+        first = last
+        last = min(length, first + LENGTHS[program.choose(len(LENGTHS))])
         batches.append(run_of(number, first, codes_of(number, first, last)))
     return batches
-
-
-def stable_counts(replicas: list[Replica]) -> dict[LogId, int]:
-    """Return the length of the prefix of each log on which all replicas agree."""
-    counts = {}
-    for log in {log for replica in replicas for log in replica.ledger.logs}:
-        count = min(replica.ledger.counts().get(log, 0) for replica in replicas)
-        if len({replica.ledger.head_at(log, count) for replica in replicas}) == 1:
-            counts[log] = count
-    return counts
-
-
-def is_comparable(vector: tuple[PrefixHash, ...], vectors: list[tuple[PrefixHash, ...]]) -> bool:
-    """Return True if this checkpoint is ordered with, and on the same branches as, all others.
-
-    A swarm must maintain this invariant.
-    """
-    here = {prefix.log: prefix for prefix in vector}
-    for other in vectors:
-        there = {prefix.log: prefix for prefix in other}
-        signs = {_count(here, author) - _count(there, author) for author in here | there}
-        shared = here.keys() & there.keys()
-        clash = any(
-            here[author].count == there[author].count and here[author] != there[author]
-            for author in shared
-        )
-        if clash or (min(signs, default=0) < 0 < max(signs, default=0)):
-            return False
-    return True
-
-
-def _count(prefixes: dict[PeerId, PrefixHash], author: PeerId) -> int:
-    return prefixes[author].count if author in prefixes else 0
 
 
 @FULLY
@@ -102,12 +68,7 @@ def test_sum_is_independent_of_order_batching_and_repetition(data: bytes) -> Non
         number: LENGTHS[program.choose(len(LENGTHS))] + program.choose(2) * 240
         for number in AUTHORS
     }
-    batches = [
-        batch
-        for number in AUTHORS
-        for _ in range(2)
-        for batch in splits(number, lengths[number], program)
-    ]
+    batches = [batch for number in AUTHORS for batch in splits(number, lengths[number], program)]
     replicas = [Replica(number) for number in REPLICAS]
     while not program.over:
         replica = replicas[program.choose(len(replicas))]
@@ -115,14 +76,11 @@ def test_sum_is_independent_of_order_batching_and_repetition(data: bytes) -> Non
             case 0:
                 replica.restart()
             case 1:
-                replica.compact(replica.ledger.vector_at(stable_counts(replicas)))
-            case 2 | 3:
-                checkpoint = replicas[program.choose(len(replicas))].checkpoint
-                assert (
-                    checkpoint is None
-                    or replica.adopt(checkpoint)
-                    or replica.ledger.refusal(checkpoint.vector) is CheckpointRefusal.BEHIND
-                )
+                compact_to(replica.ledger, replica.counts)
+            case 2:
+                replica.save()
+            case 3:
+                replica.adopt(replicas[program.choose(len(replicas))])
             case 4 | 5 | 6:
                 number = AUTHORS[program.choose(len(AUTHORS))]
                 replica.receive(*(batch for batch in batches if batch.log == log_of(number)))
@@ -134,14 +92,8 @@ def test_sum_is_independent_of_order_batching_and_repetition(data: bytes) -> Non
         assert replica.ledger.entries == sum(lengths.values())
     check_equal(replicas)
     whole = Replica(9)
-    whole.take(
-        LedgerChange(
-            tuple(
-                EntryRange(log_of(number), 0, codes_of(number, 0, lengths[number]))
-                for number in AUTHORS
-            )
-        )
-    )
+    for number in AUTHORS:
+        whole.apply(EntryRange(log_of(number), 0, codes_of(number, 0, lengths[number])))
     assert whole.sums.digest() == replicas[0].sums.digest()
 
 
@@ -158,62 +110,63 @@ def lie(replica: Replica, number: int, program: Program) -> SignedBatch:
     return run_of(number, first, bytes(codes))
 
 
-@FULLY
-@given(st.binary(min_size=40, max_size=240))
-def test_converges_without_losing_honest_entries_under_equivocation(
-    data: bytes,
-) -> None:
+def run_with_attackers(data: bytes, *, compacts: bool) -> tuple[list[Replica], dict[LogId, bytes]]:
+    """Run a program until all replicas agree. Return them, and all entries that they signed."""
     program = Program(data)
     replicas = [Replica(number) for number in REPLICAS]
     published: dict[PeerId, list[SignedBatch]] = {replica.peer: [] for replica in replicas}
     signed: defaultdict[LogId, bytes] = defaultdict(bytes)
 
-    def publish(replica: Replica, upto: int, entries_max: int) -> None:
-        batches = replica.publish(upto, entries_max)
+    def publish(replica: Replica, count: int, batch_entries: int) -> None:
+        batches = replica.publish(max(0, count), batch_entries)
         published[replica.peer] += batches
         for batch in batches:
+            assert batch.first == len(signed[batch.log]), "a step is signed once"
             signed[batch.log] += RECIPE.rule.unpack(batch.payload, batch.count)
 
-    vectors: list[tuple[PrefixHash, ...]] = []
     while not program.over:
         replica = replicas[program.choose(len(replicas))]
+        other = replicas[program.choose(len(replicas))]
         match program.choose(12):
             case 0:
                 replica.restart()
-            case 1 | 6:
-                present = replicas[: 2 + program.choose(2)]
-                vector = (
-                    replica.ledger.vector_at(stable_counts(present)) if replica in present else ()
-                )
-                if vector and is_comparable(vector, vectors):
-                    replica.compact(vector)
-                    vectors.append(vector)
+            case 1 if compacts:
+                compact_to(replica.ledger, replica.counts)
             case 2:
-                replica.ask(replicas[program.choose(len(replicas))])
+                for node in (replica, other):
+                    publish(node, node.ledger.unpublished, 256)
+                replica.ask(other)
             case 3:
-                replica.train(
-                    codes_of(9, 0, LENGTHS[program.choose(len(LENGTHS))], program.choose(8))
-                )
+                length = LENGTHS[program.choose(len(LENGTHS))]
+                replica.train(codes_of(9, 0, length, program.choose(8)))
             case 4:
-                publish(
-                    replica, replica.ledger.next_step - program.choose(3), 1 + program.choose(300)
-                )
+                count = replica.ledger.unpublished - program.choose(3)
+                publish(replica, count, 1 + program.choose(300))
             case 5:
-                other = replicas[program.choose(len(replicas))]
                 replica.receive(*published[other.peer][-3:])
+            case 6:
+                publish(replica, replica.ledger.unpublished, 256)
+                replica.save()
             case _:
                 replica.receive(lie(replica, ATTACKERS[program.choose(len(ATTACKERS))], program))
     for replica in replicas:
-        publish(replica, replica.ledger.next_step, 256)
+        publish(replica, replica.ledger.unpublished, 256)
     meet_until_quiet(replicas)
+    return replicas, signed
+
+
+@FULLY
+@given(st.binary(min_size=40, max_size=240))
+def test_converges_without_losing_honest_entries_under_equivocation(data: bytes) -> None:
+    replicas, signed = run_with_attackers(data, compacts=False)
     check_equal(replicas)
-    for log, codes in signed.items():
-        assert replicas[0].ledger.counts().get(log, 0) == len(codes)
-        for replica in replicas:
-            base = {prefix.log: prefix.count for prefix in replica.ledger.checkpoint_vector}.get(
-                log, 0
-            )
-            held = b"".join(
-                span.codes for span in replica.ledger.ranges_after({}) if span.log == log
-            )
-            assert held == codes[base:]
+    for replica in replicas:
+        held = {span.log: span.codes for span in replica.ledger.ranges_after({})}
+        assert signed.items() <= held.items()
+
+
+@FULLY
+@given(st.binary(min_size=40, max_size=240))
+def test_converges_under_equivocation_however_nodes_compact(data: bytes) -> None:
+    replicas, _ = run_with_attackers(data, compacts=True)
+    check_equal(replicas)

@@ -1,75 +1,112 @@
-"""Proofs of equivocation: what counts as one, what it voids, and that all nodes agree."""
+"""One signature per update, and proofs of equivocation: what counts as one, and what it voids."""
 
 from __future__ import annotations
 
+import random
 from dataclasses import replace
+from itertools import pairwise
+from unittest.mock import Mock, create_autospec
 
 import pytest
 
-from p2pnode.protocols.ledger.ledger import NO_CHANGE, LedgerChange
-from p2pnode.protocols.ledger.log_comparison import LogRelation
-from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, SignedBatch
+from p2pnode.protocols.errors import Violation
+from p2pnode.protocols.ledger.ledger import NO_CHANGE, Ledger, LedgerChange
+from p2pnode.protocols.ledger.messages import ENTRY_BYTES_MAX, PATH_HASHES_MAX, Equivocation
+from p2pnode.protocols.ledger.settings import adapt_limits
+from p2pnode.protocols.sparse.code import SLICE, SparseCode
+from p2pnode.protocols.wire.codec import decode, encode
+from p2pnode.protocols.wire.entries import (
+    PATH_HASH_BYTES,
+    EntryRange,
+    EquivocationProof,
+    SignedBatch,
+)
+from p2pnode.protocols.wire.identity import Identity, verify
+from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
-from tests.support.ledgers import ALICE, BOB, FULL, batch, codes_of, fault, forged, ledger_of, other
+from tests.support.ledger_swarm import sparse_entry
+from tests.support.ledgers import (
+    ALICE,
+    BOB,
+    FULL,
+    ME,
+    SCOPE,
+    batch,
+    codes_of,
+    compact_to,
+    difference,
+    fault,
+    forged,
+    identity,
+    ledger_of,
+    other,
+    vector_of,
+)
 
 # --- forks ----------------------------------------------------------------------------------------
+
+
+# Alice's first 600 entries. A block has 256.
+HONEST = tuple(batch(2, first, last) for first, last in pairwise((0, 200, 256, 300, 512, 600)))
 
 
 @pytest.mark.parametrize(
     ("lie", "count"),
     [
-        (other(0, 600, 599), 512),  # same range, at the tip
+        (other(512, 600, 599), 512),  # same range, at the tip
         (other(590, 620, 599), 512),  # across the tip
         (other(0, 10, 3), 0),  # deep
-        (other(200, 300, 256), 256),  # other boundaries, at a block's edge
-        (other(200, 300, 255), 0),
+        (other(256, 400, 256), 256),  # other boundaries, at a block's edge
+        (other(255, 300, 255), 0),
+        (batch(2, 512, 550), 512),  # the same entries, signed twice
     ],
 )
 def test_conflicting_entries_void_the_log_from_their_block(lie: SignedBatch, count: int) -> None:
-    ledger = ledger_of(batch(2, 0, 300), batch(2, 300, 600), batch(3, 0, 50))
+    ledger = ledger_of(*HONEST, batch(3, 0, 50))
     change = ledger.add(lie, 0.0)
     assert ledger.counts() == ({ALICE: count, BOB: 50} if count else {BOB: 50})
     assert change.retract == (EntryRange(ALICE, count, codes_of(2, count, 600)),)
-    assert (change.add, change.batches, ledger.forked_logs) == ((), (), (ALICE,))
+    assert (change.batches, ledger.forked_logs) == ((), (ALICE,))
     assert change.proof is not None
-    other_node = ledger_of(batch(2, 0, 600), batch(3, 0, 50))
+    other_node = ledger_of(batch(3, 0, 50), *HONEST)
     assert other_node.add_proof(change.proof).retract == change.retract
     assert (other_node.digest, other_node.proofs_digest) == (ledger.digest, ledger.proofs_digest)
     # A node without her entries accepts only that prefix later.
     stranger = ledger_of(batch(3, 0, 50))
     assert stranger.add_proof(change.proof) == LedgerChange(proof=change.proof)
-    stranger.add(batch(2, 0, 300), 0.0)
-    stranger.add(batch(2, 300, 600), 0.0)
+    for signed_batch in HONEST:
+        stranger.add(signed_batch, 0.0)
     assert stranger.digest == ledger.digest
 
 
 def test_void_entries_stay_void_and_are_not_served() -> None:
-    ledger = ledger_of(batch(2, 0, 300), batch(2, 300, 600))
-    ledger.add(other(0, 600, 580), 0.0)
-    # Signed as a whole.
-    assert [
-        (signed_batch.first, signed_batch.count)
-        for signed_batch in ledger.batches_from(ALICE, 0, FULL)
-    ] == [
-        (0, 300),
-        (300, 300),
-    ]
-    ledger.add(other(0, 600, 290), 0.0)
-    assert [
-        (signed_batch.first, signed_batch.count)
-        for signed_batch in ledger.batches_from(ALICE, 0, FULL)
-    ] == [(0, 300)]
+    ledger = ledger_of(*HONEST)
+    ledger.add(other(512, 600, 580), 0.0)
+    assert ledger.batches_from(ALICE, 0, FULL) == HONEST[:4]
+    ledger.add(other(256, 300, 290), 0.0)
+    assert ledger.batches_from(ALICE, 0, FULL) == HONEST[:2]
     assert ledger.batches_from(ALICE, 256, FULL) == ()
-    assert ledger.add(batch(2, 300, 600), 0.0) is NO_CHANGE
-    assert ledger.add(batch(2, 200, 600), 0.0) is NO_CHANGE
-    assert ledger.add(other(0, 600, 300), 0.0) is NO_CHANGE  # An earlier fork is already known.
+    for late in (*HONEST, other(256, 600, 300)):
+        assert ledger.add(late, 0.0) == NO_CHANGE
     assert ledger.ranges_after({}) == (EntryRange(ALICE, 0, codes_of(2, 0, 256)),)
+
+
+def test_batch_across_the_start_of_a_void_block_is_void_on_every_node() -> None:
+    batches = (batch(2, 0, 200), batch(2, 200, 300), batch(2, 300, 400))
+    proof = EquivocationProof(batches[2], other(300, 400, 350))
+    late = ledger_of(*batches)
+    late.add_proof(proof)
+    early = ledger_of()
+    early.add_proof(proof)
+    for signed_batch in batches:
+        early.add(signed_batch, 0.0)
+    assert early.counts() == late.counts() == {ALICE: 200}
 
 
 def test_attacker_causes_at_most_one_rollback_per_block() -> None:
     """Otherwise an author could make every node roll back one entry at a time."""
-    ledger = ledger_of(batch(2, 0, 1000))
-    changes = [ledger.add(other(0, 1000, step), 0.0) for step in range(999, -1, -1)]
+    ledger = ledger_of(*(batch(2, step, step + 4) for step in range(0, 1000, 4)))
+    changes = [ledger.add(other(step, step + 1, step), 0.0) for step in range(999, -1, -1)]
     assert sum(change.proof is not None for change in changes) == 4
     assert len(ledger.proofs) == 1
 
@@ -80,7 +117,6 @@ def test_accepts_only_valid_proofs() -> None:
     ledger = ledger_of(honest)
     for bad in (
         EquivocationProof(honest, honest),
-        EquivocationProof(honest, batch(2, 10, 30)),
         EquivocationProof(honest, batch(2, 20, 30, seed=1)),
         EquivocationProof(honest, batch(3, 0, 20)),
         EquivocationProof(honest, forged(lie)),
@@ -111,16 +147,87 @@ def test_forged_batch_is_not_a_proof() -> None:
 
 
 def test_compacted_entries_survive_a_proof() -> None:
-    late = ledger_of(batch(2, 0, 1000))
-    early = ledger_of(batch(2, 0, 1000))
-    late.compact((late.prefix_at(ALICE, 512),))
-    early.add(other(0, 1000, 3), 0.0)
+    late = ledger_of(*HONEST)
+    early = ledger_of(*HONEST)
+    compact_to(late, {ALICE: 512})
+    early.add(other(0, 200, 3), 0.0)
     assert late.add_proof(early.proofs[0]).retract == (
-        EntryRange(ALICE, 512, codes_of(2, 512, 1000)),
+        EntryRange(ALICE, 512, codes_of(2, 512, 600)),
     )
     assert (early.counts(), late.counts()) == ({}, {ALICE: 512})
-    row = late.row(ALICE)
-    assert row is not None
-    assert early.compare(row).kind is LogRelation.BELOW
-    assert early.adopt(late.checkpoint_vector) == NO_CHANGE
+    conflict = difference(early, late)
+    assert not conflict.is_reachable
+    assert conflict.should_yield
+    early.adopt(vector_of(late))
     assert early.digest == late.digest
+
+
+# --- one signature per update ---------------------------------------------------------------------
+
+WIDE = SparseCode(37 * SLICE)
+WIDE_LIMITS = adapt_limits(WIDE, LAPTOP)
+
+
+def wide_update(author: Identity, level: int = 100) -> tuple[SignedBatch, ...]:
+    ledger = Ledger(author.peer, SCOPE, WIDE, WIDE_LIMITS)
+    ledger.append_own(WIDE.slices * sparse_entry(WIDE, level))
+    return ledger.sign(author, WIDE.slices, 1)
+
+
+def test_update_of_many_slices_is_signed_and_verified_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    signing = create_autospec(Identity.sign, side_effect=Identity.sign)
+    monkeypatch.setattr(Identity, "sign", signing)
+    verifying = Mock(wraps=verify)
+    chunks = list(wide_update(identity(2)))
+    receiver = Ledger(ME, SCOPE, WIDE, WIDE_LIMITS, verify=verifying)
+    random.Random(0).shuffle(chunks)
+    for chunk in chunks:
+        receiver.add(chunk, 0.0)
+    assert receiver.counts() == {ALICE: 37}
+    assert (signing.call_count, verifying.call_count) == (1, 1)
+
+
+def test_verified_signature_covers_only_the_chunks_of_its_update() -> None:
+    first, second, third, *_ = wide_update(identity(2))
+    foreign = wide_update(identity(2), level=101)[1]
+    receiver = Ledger(ME, SCOPE, WIDE, WIDE_LIMITS)
+    assert receiver.add(first, 0.0).batches
+    for bad in (
+        replace(second, path=b""),
+        replace(second, path=third.path),
+        replace(second, path=second.path[:-PATH_HASH_BYTES]),
+        replace(second, path=second.path + bytes(PATH_HASH_BYTES)),
+        replace(second, payload=foreign.payload),
+        replace(third, first=1),
+        replace(first, log=BOB),
+        replace(foreign, signature=second.signature),
+        forged(second),
+    ):
+        assert fault(receiver.add, bad, 0.0).code is Violation.BAD_SIGNATURE
+    assert receiver.counts() == {ALICE: 1}
+    assert receiver.add(second, 0.0).batches
+
+
+def test_chunks_of_two_updates_prove_a_fork() -> None:
+    receiver = Ledger(ME, SCOPE, WIDE, WIDE_LIMITS)
+    for chunk in wide_update(identity(2)):
+        receiver.add(chunk, 0.0)
+    proof = receiver.add(wide_update(identity(2), level=101)[20], 0.0).proof
+    assert proof is not None
+    assert receiver.counts() == {ALICE: WIDE.log_block}
+    witness = Ledger(identity(3).peer, SCOPE, WIDE, WIDE_LIMITS)
+    assert witness.add_proof(proof).proof == proof
+
+
+@pytest.mark.parametrize("limits", [LAPTOP, EDGE], ids=["laptop", "edge"])
+def test_proof_of_two_maximal_chunks_fits_into_a_frame(limits: Limits) -> None:
+    assert (
+        max(WIDE.payload_bytes_max, SparseCode(1 << 22, adapter=True).payload_bytes_max)
+        <= ENTRY_BYTES_MAX
+    )
+    path = bytes(PATH_HASHES_MAX * PATH_HASH_BYTES)
+    chunk = SignedBatch(ALICE, 0, 1, bytes(ENTRY_BYTES_MAX), bytes(64), path)
+    message = Equivocation(EquivocationProof(chunk, chunk))
+    frame = encode(message)
+    assert len(frame) <= limits.frame_bytes_max
+    assert decode(frame, limits) == message

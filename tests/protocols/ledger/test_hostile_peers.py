@@ -21,10 +21,10 @@ from p2pnode.protocols.ledger.messages import (
     LedgerCheckpointOffer,
     LedgerCheckpointRequest,
     LedgerSummary,
-    LogPosition,
     Prune,
     SignedBatches,
-    StableVector,
+    VectorKind,
+    VectorTotals,
     VersionVector,
     split_into_frames,
 )
@@ -100,7 +100,7 @@ class Attackers:
                 return LedgerSummary(
                     some[0], self.number(), some[1], some[2], some[3], draw.random() < 0.3
                 )
-            case 1:
+            case 1 | 5:
                 rows = []
                 for _ in range(draw.randrange(40)):
                     base, count = sorted((self.number(), self.number()))
@@ -113,7 +113,10 @@ class Attackers:
                         )
                     )
                 rows = [row for _, row in sorted({row.tag: row for row in rows}.items())]
-                return VersionVector(tuple(rows), draw.random() < 0.3, draw.random() < 0.5)
+                kind = draw.choice(list(VectorKind))
+                totals = VectorTotals(len(rows), self.number(), draw.randbytes(16))
+                is_last = kind >= VectorKind.OPEN and draw.random() < 0.7
+                return VersionVector(tuple(rows), kind, totals if is_last else None)
             case 2:
                 return BatchRequest(
                     tuple(
@@ -129,21 +132,11 @@ class Attackers:
                     for _ in range(2)
                 )
                 return Equivocation(EquivocationProof(left, other))
-            case 5:
-                places = tuple(
-                    LogPosition(self.tag(), self.number(), draw.randbytes(16))
-                    for _ in range(draw.randrange(20))
-                )
-                return StableVector(
-                    self.number(), tuple(self.tag() for _ in range(1 + draw.randrange(30))), places
-                )
             case 6:
                 return draw.choice(
                     (
-                        LedgerCheckpointRequest(),
-                        LedgerCheckpointOffer(
-                            Digest(draw.randbytes(32)), 1 + self.number(), self.number()
-                        ),
+                        LedgerCheckpointRequest(self.number()),
+                        LedgerCheckpointOffer(Digest(draw.randbytes(32)), 1 + self.number()),
                     )
                 )
         return SignedBatches(
@@ -151,30 +144,24 @@ class Attackers:
         )
 
 
-def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
-    """A driver without delays."""
-    for effect in list(effects):
+def answer(bench: Bench, draw: random.Random) -> None:
+    """Carry out the effects so far. Those that follow from them are left for the next call."""
+    effects = bench.all
+    bench.all = []
+    for effect in effects:
         match effect:
             case fx.Dial(peer, addresses):
-                answer(bench, bench.do(ev.DialFailed(peer, addresses, "no")), draw)
+                bench.do(ev.DialFailed(peer, addresses, "no"))
             case fx.Hangup(peer, reason):
-                answer(bench, bench.do(ev.PeerDown(peer, reason)), draw)
+                bench.do(ev.PeerDown(peer, reason))
             case fx.Apply():
-                answer(bench, bench.do(ev.Applied()), draw)
+                bench.do(ev.Applied())
             case fx.TrainLocally(first, count):
-                answer(
-                    bench,
-                    bench.do(
-                        ev.TrainedLocally(first, some_codes(min(count, 3), draw.random()), 1.0), 0.1
-                    ),
-                    draw,
-                )
+                bench.do(ev.TrainedLocally(first, some_codes(min(count, 3), draw.random()), 1.0))
             case fx.Fingerprint():
-                answer(bench, bench.do(ev.Fingerprinted(bytes(16))), draw)
-            case fx.Compact():
-                answer(bench, bench.do(ev.Compacted(Digest(draw.randbytes(32)), 1000)), draw)
-            case fx.Adopt():
-                answer(bench, bench.do(ev.Adopted((), "no")), draw)
+                bench.do(ev.Fingerprinted(bytes(16)))
+            case fx.SaveSum():
+                bench.do(ev.SumSaved(Digest(draw.randbytes(32)), 1000))
 
 
 @pytest.mark.parametrize(
@@ -185,8 +172,7 @@ def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
         limits,
         penalty_half_life_s=0.1,
         ledger_logs_max=40,
-        ledger_bytes_max=200_000,
-        compaction_entries_min=512,
+        ledger_bytes_max=20_000,
     )
     bench = make_bench(tight)
     attackers = Attackers(bench, 1)
@@ -201,15 +187,11 @@ def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
             bench.say(number, Neighbor(urgent=True, newcomer=False))
             continue
         sent_count += 1
-        answer(
-            bench,
-            bench.raw(number, encode(attackers.message()), after=draw.choice((0.0, 0.01, 0.2))),
-            draw,
-        )
+        bench.raw(number, encode(attackers.message()), after=draw.choice((0.0, 0.01, 0.2)))
         if draw.random() < 0.05:
-            answer(bench, bench.tick(max(0.0, bench.core.deadline - bench.now)), draw)
+            bench.tick(max(0.0, bench.core.deadline - bench.now))
             assert bench.core.deadline > bench.now
-        bench.all.clear()
+        answer(bench, draw)
         if step % 5 == 0:
             check_tables(bench.core)
     status = bench.ledger.status()
@@ -217,6 +199,8 @@ def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
     assert sent_count > 600
     assert status.entries > 200
     assert status.forked
+    assert status.compactions
+    assert status.own_steps > 200
 
 
 def test_penalizes_forgery_but_not_forwarding_a_fork() -> None:
@@ -266,6 +250,7 @@ def test_proofs_beyond_the_rate_limit_are_sent_after_the_next_summaries() -> Non
 def test_requests_a_gap_and_keeps_later_batches() -> None:
     bench = make_bench()
     bench.befriend(1, 2)
+    bench.say(1, VersionVector((), VectorKind.AGREE))
     batches = [signed(9, 16 * i, some_codes(16, i)) for i in range(4)]
     bench.say(1, SignedBatches((batches[0],), BatchesKind.PUSH))
     assert [type(message) for message in bench.said(2)] == [VersionVector], (
@@ -291,7 +276,7 @@ def test_waits_for_a_push_before_requesting() -> None:
     bench.befriend(1, 2)
     bench.say(1, SignedBatches((signed(9, 0, some_codes(16, 0)),), BatchesKind.PUSH))
     row = AuthorSummary(bench.ledger.ledger.tag(log_of(9)), 0, 32, bytes(16))
-    bench.say(2, VersionVector((row,), more=False, answer=True))
+    bench.say(2, VersionVector((row,), VectorKind.AGREE))
     assert not [message for message in bench.said(2) if isinstance(message, BatchRequest)], (
         "peer 1 may be pushing it"
     )
@@ -351,9 +336,7 @@ def test_forgets_claims_that_a_peer_cannot_serve() -> None:
     bench.befriend(1)
     bench.say(
         1,
-        VersionVector(
-            (AuthorSummary(bytes(range(20)), 0, 1 << 40, bytes(16)),), more=False, answer=True
-        ),
+        VersionVector((AuthorSummary(bytes(range(20)), 0, 1 << 40, bytes(16)),), VectorKind.AGREE),
     )
     (ask,) = bench.said(1)
     assert isinstance(ask, BatchRequest)
@@ -383,8 +366,7 @@ def test_false_claim_about_the_local_log_does_not_stop_training(
     bench.befriend(1)
     claim = VersionVector(
         (AuthorSummary(bench.ledger.ledger.tag(log_of(0)), 0, 1 << 20, bytes(16)),),
-        more=False,
-        answer=True,
+        VectorKind.AGREE,
     )
     bench.say(1, claim)
     assert not Bench.of(fx.TrainLocally, bench.do(ev.TrainedLocally(0, b"", 1.0), after=1.0))
@@ -401,9 +383,7 @@ def test_slow_answer_does_not_block_other_peers() -> None:
     bench = make_bench()
     bench.befriend(1, 2)
     claim = VersionVector(
-        (AuthorSummary(bench.ledger.ledger.tag(log_of(9)), 0, 1024, bytes(16)),),
-        more=False,
-        answer=True,
+        (AuthorSummary(bench.ledger.ledger.tag(log_of(9)), 0, 1024, bytes(16)),), VectorKind.AGREE
     )
     for _ in range(40):
         for number in (1, 2):
@@ -427,7 +407,7 @@ def test_requests_and_claims_cost_little_cpu_time() -> None:
     batches = [sign_batch(identity(9), SCOPE, step, 1, payload) for step in range(799)]
     for group in split_into_frames(batches, LAPTOP):
         bench.say(1, SignedBatches(group, BatchesKind.PUSH), after=0.02)
-    tag = bench.ledger.ledger.tag(identity(9).peer)
+    tag = bench.ledger.ledger.tag(log_of(9))
     for _ in range(30):  # The peer answers quickly, so its window is large.
         bench.say(2, BatchRequest(((tag, 0, COUNT_MAX),)), after=0.1)
         for ping in [message for message in bench.said(2) if isinstance(message, Ping)]:
@@ -435,7 +415,7 @@ def test_requests_and_claims_cost_little_cpu_time() -> None:
     question = BatchRequest(((tag, 0, 0),) * LAPTOP.ask_items_max)
     assert min(cpu_s(bench, question) for _ in range(3)) < 0.02
     row = AuthorSummary(tag, 0, 799, bytes(16))
-    bench.say(2, VersionVector((row, row), more=False, answer=True))
+    bench.say(2, VersionVector((row, row), VectorKind.AGREE))
     assert bench.score(2) > 0, "each author once"
 
 

@@ -1,24 +1,36 @@
-"""A ledger validates untrusted batches, enforces its limits, and compares version vectors."""
+"""A ledger validates untrusted batches, enforces its limits, adopts checkpoints and restarts."""
 
 from __future__ import annotations
 
+import math
 import os
 import struct
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.ledger.author_log import STEPS_MAX
-from p2pnode.protocols.ledger.early_batches import OVERHEAD_BYTES
+from p2pnode.protocols.ledger.author_log import BATCH_BYTES, STEPS_MAX
 from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.ledger import NO_CHANGE, Ledger, LedgerChange
-from p2pnode.protocols.ledger.log_comparison import LogRelation
+from p2pnode.protocols.ledger.ledger import (
+    NEW_LOGS_BURST_MAX,
+    NEW_LOGS_PER_S_MAX,
+    NO_CHANGE,
+    Ledger,
+    LedgerChange,
+)
 from p2pnode.protocols.spsa.codes import code_named
-from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, PrefixHash, SignedBatch
+from p2pnode.protocols.wire.entries import (
+    EntryRange,
+    EquivocationProof,
+    PrefixHash,
+    SavedLedger,
+    SignedBatch,
+)
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -28,33 +40,33 @@ from tests.support.ledgers import (
     BOB,
     EVE,
     FULL,
+    ME,
+    RECIPE,
     SCOPE,
     batch,
     codes_of,
+    compact_to,
     fault,
     forged,
     identity,
     ledger_of,
     log_of,
     other,
+    vector_of,
 )
 
 # --- adding batches -------------------------------------------------------------------------------
 
 
-def test_adds_only_the_new_part_of_a_batch() -> None:
+def test_adds_each_batch_once_and_without_gaps() -> None:
     ledger = ledger_of()
     first = batch(2, 0, 10)
-    assert ledger.add(first, 0.0) == LedgerChange(
-        add=(EntryRange(ALICE, 0, codes_of(2, 0, 10)),), batches=(first,)
-    )
-    assert ledger.add(first, 0.0) is NO_CHANGE
-    assert ledger.add(batch(2, 3, 9), 0.0) is NO_CHANGE
-    assert ledger.add(batch(2, 11, 20), 0.0) is NO_CHANGE  # a gap
-    assert ledger.add(batch(3, 1, 20), 0.0) is NO_CHANGE
-    assert ledger.add(batch(2, 5, 12), 0.0).add == (EntryRange(ALICE, 10, codes_of(2, 10, 12)),)
-    assert ledger.counts() == {ALICE: 12}
-    assert ledger.entries == 12
+    assert ledger.add(first, 0.0) == LedgerChange(batches=(first,))
+    assert not ledger.add(first, 0.0).batches
+    assert not ledger.add(batch(2, 11, 20), 0.0).batches  # a gap
+    assert not ledger.add(batch(3, 1, 20), 0.0).batches
+    assert ledger.counts() == {ALICE: 10}
+    assert ledger.entries == 10
 
 
 def test_early_batch_is_added_with_its_predecessor() -> None:
@@ -63,12 +75,12 @@ def test_early_batch_is_added_with_its_predecessor() -> None:
     second = batch(2, 10, 20)
     third = batch(2, 20, 30)
     for early in (third, second, second):
-        assert ledger.add(early, 0.0) is NO_CHANGE
+        assert ledger.add(early, 0.0) == NO_CHANGE
     change = ledger.add(first, 0.0)
     assert change.batches == (first, second, third)
-    assert b"".join(span.codes for span in change.add) == codes_of(2, 0, 30)
+    assert ledger.decode(change.batches) == (EntryRange(ALICE, 0, codes_of(2, 0, 30)),)
     assert ledger.counts() == {ALICE: 30}
-    assert ledger.add(third, 0.0) is NO_CHANGE
+    assert ledger.add(third, 0.0) == NO_CHANGE
 
 
 def test_overtaken_early_batch_leaves_no_gap() -> None:
@@ -81,7 +93,7 @@ def test_overtaken_early_batch_leaves_no_gap() -> None:
 
 
 def test_early_batches_are_verified_and_bounded() -> None:
-    ledger = ledger_of(limits=replace(LAPTOP, early_bytes_max=2 * (OVERHEAD_BYTES + 10)))
+    ledger = ledger_of(limits=replace(LAPTOP, early_bytes_max=2 * (BATCH_BYTES + 10)))
     assert (
         fault(ledger.add, replace(batch(2, 10, 20), signature=bytes(64)), 0.0).penalty
         == PENALTY_SIGNATURE
@@ -99,6 +111,7 @@ def test_early_batches_are_verified_and_bounded() -> None:
         replace(batch(2, 0, 10), count=11),
         replace(batch(2, 0, 10), count=0),
         replace(batch(2, 0, 10), first=-1),
+        batch(2, 0, 10, start=1 << 56),  # Its tag would be that of another log.
         replace(batch(2, 0, 10), first=STEPS_MAX),
         batch(2, 0, LAPTOP.batch_entries_max + 1),
     ],
@@ -106,7 +119,7 @@ def test_early_batches_are_verified_and_bounded() -> None:
 def test_malformed_batch_penalizes_its_sender(bad: SignedBatch) -> None:
     ledger = ledger_of()
     assert fault(ledger.add, bad, 0.0).penalty == PENALTY_MALFORMED
-    assert (ledger.logs, ledger.memory_bytes, ledger.entries) == ((), 0, 0)
+    assert (ledger.logs, ledger.memory_bytes, ledger.entries) == ({}, 0, 0)
 
 
 @pytest.mark.parametrize(
@@ -116,7 +129,7 @@ def test_malformed_batch_penalizes_its_sender(bad: SignedBatch) -> None:
         replace(batch(2, 0, 10), log=BOB),
         replace(batch(2, 10, 20), first=0),
         replace(batch(2, 0, 10), signature=b""),
-        replace(batch(2, 0, 10), log=LogId(b"\xfe" * 40)),
+        replace(batch(2, 0, 10), log=LogId(b"\xfe" * 32 + bytes(8))),
         replace(batch(2, 0, 10), payload=codes_of(2, 0, 9) + b"\1"),
         sign_batch(identity(2), b"another swarm's scope, 32 bytes.", 0, 10, codes_of(2, 0, 10)),
     ],
@@ -124,7 +137,7 @@ def test_malformed_batch_penalizes_its_sender(bad: SignedBatch) -> None:
 def test_signature_covers_author_position_entries_and_swarm(bad: SignedBatch) -> None:
     ledger = ledger_of()
     assert fault(ledger.add, bad, 0.0).penalty == PENALTY_SIGNATURE
-    assert ledger.logs == ()
+    assert not ledger.logs
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf"), 1.5, -0.0])
@@ -149,7 +162,9 @@ def test_invalid_float_ends_the_log_on_every_node(value: float) -> None:
         fault(ledgers[0].add_proof, EquivocationProof(sound, nonsense)).penalty == PENALTY_MALFORMED
     )  # An invalid entry does not prove a fork.
     # The author may still send a valid entry.
-    assert ledgers[0].add(sign_batch(identity(2), SCOPE, 2, 1, struct.pack(">f", 0.25)), 0.0).add
+    assert (
+        ledgers[0].add(sign_batch(identity(2), SCOPE, 2, 1, struct.pack(">f", 0.25)), 0.0).batches
+    )
 
 
 @settings(max_examples=int(os.environ.get("LEDGER_EXAMPLES", "60")), deadline=None)
@@ -164,15 +179,15 @@ def test_arbitrary_batches_raise_only_remote_error(
     payload: bytes, first: int, count: int, signature: bytes, author: int
 ) -> None:
     ledger = ledger_of(batch(2, 0, 20))
-    before = (ledger.digest, ledger.memory_bytes, ledger.logs)
+    before = (ledger.digest, ledger.memory_bytes, ledger.counts())
     bad = SignedBatch(log_of(author), first, count, payload, signature)
     for call in (
         lambda: ledger.add(bad, 0.0),
         lambda: ledger.add_proof(EquivocationProof(bad, batch(2, 0, 20))),
     ):
         with suppress(RemoteError):
-            assert call() is NO_CHANGE
-    assert (ledger.digest, ledger.memory_bytes, ledger.logs) == before
+            assert call() == NO_CHANGE
+    assert (ledger.digest, ledger.memory_bytes, ledger.counts()) == before
 
 
 # --- limits ---------------------------------------------------------------------------------------
@@ -180,117 +195,62 @@ def test_arbitrary_batches_raise_only_remote_error(
 
 def test_rate_limits_each_author() -> None:
     ledger = ledger_of(limits=replace(LAPTOP, entries_per_s_max=10.0, entries_burst_max=50))
-    assert ledger.add(batch(2, 0, 50), 100.0).add
-    assert ledger.add(batch(2, 50, 60), 100.0) is NO_CHANGE
-    assert ledger.add(batch(3, 0, 10), 100.0).add  # Each author has its own limit.
-    assert ledger.add(batch(2, 50, 60), 100.9) is NO_CHANGE
-    assert ledger.add(batch(2, 50, 60), 101.0).add
-    assert ledger.add(batch(2, 60, 110), 1000.0).add  # never more than the burst
-    assert ledger.add(batch(2, 110, 111), 1000.0) is NO_CHANGE
+    assert ledger.add(batch(2, 0, 50), 100.0).batches
+    assert ledger.add(batch(2, 50, 60), 100.0) == NO_CHANGE
+    assert ledger.add(batch(3, 0, 10), 100.0).batches  # Each author has its own limit.
+    assert ledger.add(batch(2, 50, 60), 100.9) == NO_CHANGE
+    assert ledger.add(batch(2, 50, 60), 101.0).batches
+    assert ledger.add(batch(2, 60, 110), 1000.0).batches  # never more than the burst
+    assert ledger.add(batch(2, 110, 111), 1000.0) == NO_CHANGE
     # A clock that goes back adds no tokens.
-    assert ledger.add(batch(2, 110, 111), 0.0) is NO_CHANGE
+    assert ledger.add(batch(2, 110, 111), 0.0) == NO_CHANGE
 
 
-def test_limits_authors_and_memory() -> None:
-    ledger = ledger_of(
-        batch(2, 0, 10), batch(3, 0, 10), limits=replace(LAPTOP, ledger_logs_max=2)
-    )
-    assert ledger.add(batch(4, 0, 10), 0.0) is NO_CHANGE
-    assert (
-        ledger.add_proof(EquivocationProof(batch(4, 0, 10), batch(4, 0, 10, seed=1))) is NO_CHANGE
-    )
-    assert ledger.logs == tuple(sorted((ALICE, BOB)))
-    assert ledger.add(batch(2, 10, 20), 0.0).add
-    assert ledger.refusal((PrefixHash(EVE, 256, b"c" * 32),))
-    full = ledger_of(
-        batch(2, 0, 700),
-        batch(2, 700, 1000),
-        batch(2, 1000, 1005),
-        limits=replace(LAPTOP, ledger_bytes_max=2950),
-    )
+def test_limits_logs_and_proofs() -> None:
+    """One place in the table is reserved for the local log."""
+    ledger = ledger_of(batch(2, 0, 10), batch(3, 0, 10), limits=replace(LAPTOP, ledger_logs_max=3))
+    assert ledger.add(batch(4, 0, 10), 0.0) == NO_CHANGE
+    assert ledger.logs.keys() == {ALICE, BOB}
+    assert ledger.add(batch(2, 10, 20), 0.0).batches
+    for number in range(5, 10):
+        ledger.add_proof(EquivocationProof(batch(number, 0, 10), batch(number, 0, 10, seed=1)))
+    assert len(ledger.proofs) == 3
+
+
+def test_rate_limits_each_authors_new_logs() -> None:
+    burst = int(NEW_LOGS_BURST_MAX)
+    ledger = ledger_of(*(batch(2, 0, 1, start=start) for start in range(burst + 1)))
+    assert len(ledger.logs) == burst
+    assert ledger.add(batch(3, 0, 1), 0.0).batches
+    assert ledger.add(batch(2, 0, 1, start=burst), 1 / NEW_LOGS_PER_S_MAX).batches
+
+
+def test_full_memory_refuses_only_peers_entries() -> None:
+    limits = replace(LAPTOP, ledger_bytes_max=2400)
+    full = ledger_of(batch(2, 0, 700), batch(2, 700, 1000), batch(2, 1000, 1010), limits=limits)
     assert full.counts() == {ALICE: 1000}
-    assert full.memory_bytes <= 2950
-    assert full.add(batch(2, 1000, 1010), 0.0) is NO_CHANGE
-    full.compact((full.prefix_at(ALICE, 768),))
-    assert full.add(batch(2, 1000, 1010), 0.0).add
-    # Local entries are never refused.
-    assert not full.append_own(full.own_log, 0, b"\1" * 9000).retract
+    assert full.memory_bytes <= limits.ledger_bytes_max
+    full.compact({ALICE: 700}, keep=full.own_log)
+    assert full.add(batch(2, 1000, 1010), 0.0).batches
+    full.append_own(b"\1" * 9000)
+    full.sign(identity(1), 9000, 1000)
+    assert full.count(full.own_log) == 9000
 
 
 def test_memory_estimate_follows_the_contents() -> None:
     ledger = ledger_of(
         *(batch(number, first, first + 100) for number in (2, 3) for first in range(0, 1000, 100))
     )
-    assert 2000 < ledger.memory_bytes < 2 * 1024 + 2000 + 20 * 400 + 500
-    before = ledger.memory_bytes
-    ledger.compact(ledger.vector_at({ALICE: 768, BOB: 768}))
-    assert ledger.memory_bytes < before - 1200
+    assert ledger.memory_bytes == 2000 + 20 * BATCH_BYTES
+    compact_to(ledger, {ALICE: 768, BOB: 768})
+    assert ledger.memory_bytes == 600 + 6 * BATCH_BYTES
     ledger.add_proof(EquivocationProof(batch(2, 0, 10), batch(2, 0, 10, seed=1)))
     ledger.add_proof(EquivocationProof(batch(3, 0, 10), batch(3, 0, 10, seed=1)))
-    assert ledger.memory_bytes < 3000
-    assert ledger.entries == 2 * 768
+    assert ledger.memory_bytes == 0
+    assert ledger.entries == 2 * 700
 
 
-# --- rows -----------------------------------------------------------------------------------------
-
-
-def seen(ours: Ledger, peer_ledger: Ledger, author: LogId = ALICE) -> tuple[LogRelation, int]:
-    row = peer_ledger.row(author)
-    assert row is not None
-    found = ours.compare(row)
-    assert (
-        found.log == (author if found.kind is not LogRelation.UNKNOWN else None)
-        or ours.row(author) is None
-    )
-    return found.kind, found.first
-
-
-def test_rows_show_which_node_lacks_entries() -> None:
-    short = ledger_of(batch(2, 0, 300))
-    long = ledger_of(batch(2, 0, 600))
-    none = ledger_of(batch(3, 0, 5))
-    assert seen(short, short) == (LogRelation.SAME, 0)
-    assert seen(short, long) == (LogRelation.MISSING, 300)
-    assert seen(long, short) == (LogRelation.AHEAD, 0)
-    assert seen(none, long) == (LogRelation.UNKNOWN, 0)
-    forked = ledger_of(other(0, 300, 20))
-    assert seen(short, forked) == (LogRelation.FORKED, 0)
-    assert seen(long, forked) == (LogRelation.FORKED, 0)
-    assert seen(forked, long) == (LogRelation.MISSING, 300)  # Later batches will decide.
-    long.compact(long.vector_at({ALICE: 512}))
-    assert seen(short, long) == (LogRelation.BELOW, 0)
-    assert seen(none, long) == (LogRelation.BELOW, 0)
-    assert seen(long, short) == (LogRelation.AHEAD, 0)  # The peer must catch up with this node.
-    assert seen(ledger_of(batch(2, 0, 512)), long) == (LogRelation.MISSING, 512)
-    assert seen(ledger_of(batch(2, 0, 600)), long) == (LogRelation.SAME, 0)
-
-
-def test_compacted_branch_wins_a_fork() -> None:
-    compacted = ledger_of(batch(2, 0, 600))
-    loose = ledger_of(other(0, 600, 100))
-    compacted.compact(compacted.vector_at({ALICE: 256}))
-    assert seen(compacted, loose) == (LogRelation.FORKED, 256)
-    assert seen(loose, compacted) == (LogRelation.BELOW, 0)
-    both = ledger_of(other(0, 600, 100))
-    both.compact(both.vector_at({ALICE: 256}))
-    assert {seen(compacted, both)[0], seen(both, compacted)[0]} == {
-        LogRelation.FORKED,
-        LogRelation.BELOW,
-    }
-
-
-def test_false_row_changes_nothing() -> None:
-    ledger = ledger_of(batch(2, 0, 600))
-    before = ledger.digest
-    row = ledger.row(ALICE)
-    assert row is not None
-    for lie in (
-        replace(row, count=STEPS_MAX, base=STEPS_MAX),
-        replace(row, head=b"\0" * 16),
-        replace(row, base=599),
-    ):
-        ledger.compare(lie)
-    assert (ledger.digest, ledger.checkpoint_vector, ledger.counts()) == (before, (), {ALICE: 600})
+# --- serving --------------------------------------------------------------------------------------
 
 
 def test_serves_batches_from_a_step_within_a_byte_limit() -> None:
@@ -300,7 +260,7 @@ def test_serves_batches_from_a_step_within_a_byte_limit() -> None:
     assert ledger.batches_from(ALICE, 200, 2 * 164) == tuple(batches[2:4])
     assert ledger.batches_from(ALICE, 200, 1) == (batches[2],)
     assert ledger.batches_from(ALICE, 1000, FULL) == ledger.batches_from(BOB, 0, FULL) == ()
-    ledger.compact(ledger.vector_at({ALICE: 512}))
+    compact_to(ledger, {ALICE: 512})
     assert ledger.batches_from(ALICE, 0, FULL) == tuple(batches[5:])
 
 
@@ -317,5 +277,109 @@ def test_batches_round_trip_in_every_code(code: str) -> None:
     ledger = ledger_of(*batches, code=code)
     assert ledger.batches_from(ALICE, 0, FULL) == tuple(batches)
     assert ledger.ranges_after({}) == (EntryRange(ALICE, 0, codes),)
-    once = sign_batch(identity(2), SCOPE, 0, 1000, rule.pack(codes))
-    assert ledger_of(once, code=code).digest == ledger.digest
+
+
+# --- checkpoints ----------------------------------------------------------------------------------
+
+ALICES = tuple(batch(2, first, first + 100) for first in range(0, 1000, 100))
+
+
+def test_adopting_keeps_the_entries_that_continue_the_checkpoint() -> None:
+    vector = vector_of(ledger_of(*ALICES[:7], batch(3, 0, 256)))
+    node = ledger_of(*ALICES[:9], batch(4, 0, 20))
+    assert node.losses(vector, math.inf) == (0, 256)
+    node.adopt(vector)
+    assert node.digest == ledger_of(*ALICES[:9], batch(3, 0, 256), batch(4, 0, 20)).digest
+    assert node.continues(vector)
+    assert set(node.ranges_after({ALICE: 700, BOB: 256})) == {
+        EntryRange(ALICE, 700, codes_of(2, 700, 900)),
+        EntryRange(EVE, 0, codes_of(4, 0, 20)),
+    }
+
+
+def test_adopting_drops_the_entries_of_an_author_that_has_done_too_much_apart() -> None:
+    """The limit applies to all logs of an author together."""
+    vector = vector_of(ledger_of(*ALICES[:7], batch(3, 0, 900)))
+    node = ledger_of(*ALICES[:8], batch(2, 0, 60, start=1), batch(4, 0, 150))
+    assert node.losses(vector, 150) == (160, 900)
+    node.adopt(vector, 150)
+    assert node.counts() == {ALICE: 700, BOB: 900, EVE: 150}
+    assert node.batches_from(ALICE, 0, FULL) == ALICES[:7], "peers can still get these"
+
+
+def test_adopting_replaces_other_branches_and_entries_that_cannot_be_applied_again() -> None:
+    source = ledger_of(*ALICES[:5], batch(3, 0, 100))
+    node = ledger_of(other(0, 600, 7), batch(3, 0, 100), batch(3, 100, 200), batch(4, 0, 20))
+    compact_to(node, {BOB: 200, EVE: 20})
+    node.adopt(vector_of(source))
+    assert (node.digest, node.entries, node.memory_bytes) == (source.digest, 600, 0)
+    assert node.add(ALICES[5], 0.0).batches
+
+
+def test_adopting_an_empty_checkpoint_can_drop_everything() -> None:
+    node = ledger_of(*ALICES)
+    assert node.losses((), 0) == (1000, 0)
+    node.adopt((), 0)
+    assert (node.digest, node.logs, node.memory_bytes) == (ledger_of().digest, {}, 0)
+
+
+# --- restarts -------------------------------------------------------------------------------------
+
+
+def restored(**saved: Any) -> Ledger:
+    return Ledger(ME, SCOPE, RECIPE.rule, LAPTOP, saved=SavedLedger(**saved), start=99)
+
+
+def alice_at(batches: int) -> tuple[PrefixHash, ...]:
+    return vector_of(ledger_of(*ALICES[:batches]))
+
+
+@pytest.mark.parametrize(
+    ("base", "stored", "served"),
+    [
+        (0, range(10), range(10)),
+        (2, range(2, 10), range(2, 10)),  # Batches below the checkpoint are kept for peers,
+        (2, range(10), range(2, 10)),
+        (2, [2, 4, 5, 6], range(5, 7)),  # unless they have a gap,
+        (2, [2, 3], range(5, 5)),  # or don't reach it,
+        (0, range(2, 7), range(5, 7)),  # or their base is unknown.
+        (2, [2, 3, 4, 5, 7, 8], range(2, 6)),  # Peers supply what follows a gap.
+        (2, [6, 5, 5, 4, 3, 2, 2], range(2, 7)),
+    ],
+)
+def test_restores_batches_around_the_checkpoint(
+    base: int, stored: list[int], served: range
+) -> None:
+    batches = tuple(ALICES[index] for index in stored)
+    ledger = restored(vector=alice_at(5), bases=alice_at(base), batches=batches)
+    assert ledger.digest == ledger_of(*ALICES[: served.stop]).digest
+    assert ledger.batches_from(ALICE, 0, FULL) == ALICES[served.start : served.stop]
+    assert ledger.continues(alice_at(5))
+
+
+def test_restart_ignores_stored_batches_of_another_history() -> None:
+    """They were stored before or after an adoption that the checkpoint does not reflect."""
+    bob = batch(3, 0, 10)
+    batches = (other(0, 500, 7), ALICES[5], batch(3, 10, 20))
+    ledger = restored(vector=alice_at(5), bases=vector_of(ledger_of(bob)), batches=batches)
+    assert ledger.digest == ledger_of(*ALICES[:6]).digest
+
+
+def test_restart_applies_stored_proofs() -> None:
+    proof = EquivocationProof(ALICES[6], other(600, 700, 650))
+    ledger = restored(vector=alice_at(2), batches=ALICES, proofs=(proof,))
+    assert (ledger.counts(), ledger.proofs) == ({ALICE: 500}, (proof,))
+
+
+def test_handles_an_inconsistent_saved_ledger() -> None:
+    corrupted = replace(batch(2, 0, 10), payload=b"\x01" * 10)
+    assert restored(batches=(corrupted,)).counts() == {}
+    assert not restored(proofs=(EquivocationProof(batch(2, 0, 10), corrupted),)).proofs
+    with pytest.raises(ValueError, match="saved ledger") as caught:
+        restored(batches=(sign_batch(identity(2), SCOPE, 0, 10, b"\x80" * 10),))
+    assert caught.value.__cause__.penalty == PENALTY_MALFORMED
+    with pytest.raises(ValueError, match="version vector"):
+        restored(vector=(*alice_at(1), *alice_at(2)))
+    with pytest.raises(ValueError, match="saved ledger") as caught:
+        restored(proofs=(EquivocationProof(batch(2, 0, 10), batch(2, 0, 10)),))
+    assert caught.value.__cause__.penalty == PENALTY_SIGNATURE

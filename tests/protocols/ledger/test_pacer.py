@@ -4,42 +4,31 @@ from __future__ import annotations
 
 from typing import get_args
 
-import numpy as np
 import pytest
 
-from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.ledger.messages import LedgerMessage, VersionVector
-from p2pnode.protocols.ledger.settings import SparseSettings
+from p2pnode.protocols.ledger.messages import LedgerMessage, VectorKind, VersionVector
+from p2pnode.protocols.ledger.participants import ROUND_S_MIN, SILENT_ROUNDS_MAX
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.entries import AuthorSummary
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP
-from p2pnode.protocols.wire.merkle import Digest
-from tests.support.core import LATENCY_S, Swarm, address, identity, ledger_mode, log_of, make_core
+from tests.support.core import identity, ledger_mode, log_of
+from tests.support.ledger_swarm import LedgerSwarm
 
 # At the last size, an entry exceeds the initial congestion window.
 SMALL = SparseCode(16)
 LARGE = SparseCode(100_000)
-ROUND_S = 0.05
 CYCLE_S = 0.25
 
 
-def entry_of(code: SparseCode) -> bytes:
-    """Return an entry that changes the first parameters of each block by the smallest level."""
-    places = np.tile(np.arange(code.kept), (code.blocks, 1))
-    none = np.zeros(code.blocks, np.int64)
-    return code.entry(places, none, none, np.zeros_like(places), np.zeros_like(places))
-
-
-class SparseSwarm(Swarm):
-    """Cores in `sparse` mode that all publish the same update, and complete jobs at once.
+class SparseSwarm(LedgerSwarm):
+    """Cores in `sparse` mode.
 
     Nodes in `mute` report nothing about their ledgers. No frame arrives before `stalled_until`.
     """
 
-    code = SMALL
     mute: int | None = None
     stalled_until = 0.0
 
@@ -49,33 +38,6 @@ class SparseSwarm(Swarm):
         elif number != self.mute or not isinstance(decode(data, LAPTOP), get_args(LedgerMessage)):
             super()._deliver(number, peer, data)
 
-    def _carry_out(self, number: int, effect: fx.Effect) -> None:
-        match effect:
-            case fx.TrainLocally(first, count):
-                self.at(
-                    self.now + ROUND_S,
-                    number,
-                    ev.TrainedLocally(first, count * entry_of(self.code), 1.0),
-                )
-            case fx.Apply():
-                self.at(self.now + LATENCY_S, number, ev.Applied())
-            case fx.AppendLedger():
-                pass
-            case fx.Fingerprint():
-                self.at(
-                    self.now + LATENCY_S,
-                    number,
-                    ev.Fingerprinted(ledger_mode(self.cores[number]).ledger.digest),
-                )
-            case fx.Compact():
-                self.at(self.now + LATENCY_S, number, ev.Compacted(Digest(bytes(32)), 1000))
-            case _:
-                super()._carry_out(number, effect)
-
-    def pause(self, paused: bool) -> None:
-        for number in self.cores:
-            self.at(self.now, number, ev.Pause(paused))
-
     def own_entries(self) -> list[int]:
         return [ledger_mode(core).status().own_steps for core in self.cores.values()]
 
@@ -84,13 +46,7 @@ def swarm_that_learned(
     count: int, code: SparseCode = SMALL, cycle_s: float = CYCLE_S
 ) -> SparseSwarm:
     """Return an idle, connected swarm whose nodes have the same ledger."""
-    settings = SparseSettings(code.name, cycle_s=cycle_s)
-    swarm = SparseSwarm(
-        {number: make_core(number, models=False, scalars=settings) for number in range(count)}
-    )
-    swarm.code = code
-    for number in range(1, count):
-        swarm.at(0.0, number, ev.Join((address(0),)))
+    swarm: SparseSwarm = SparseSwarm.of(count, sparse=code, cycle_s=cycle_s)
     swarm.run(20)
     swarm.pause(True)
     swarm.run(20)
@@ -116,8 +72,7 @@ def test_publishing_resumes_after_links_break(count: int) -> None:
 
 def test_peer_that_never_requests_delays_publishing_only_briefly() -> None:
     swarm = swarm_that_learned(2)
-    then = ledger_mode(swarm.cores[0]).ledger.row(log_of(0))
-    assert then is not None
+    then = ledger_mode(swarm.cores[0]).ledger.logs[log_of(0)].row
     swarm.pause(False)
     swarm.run(1)
     swarm.pause(True)
@@ -128,7 +83,7 @@ def test_peer_that_never_requests_delays_publishing_only_briefly() -> None:
     swarm.at(
         swarm.now,
         0,
-        ev.Frame(identity(1).peer, encode(VersionVector((then,), more=False, answer=True))),
+        ev.Frame(identity(1).peer, encode(VersionVector((then,), VectorKind.AGREE))),
     )
     before = swarm.own_entries()[0]
     swarm.pause(False)
@@ -148,11 +103,11 @@ def test_single_peers_claim_does_not_block_training() -> None:
     ledger = ledger_mode(swarm.cores[0]).ledger
     before = swarm.own_entries()[0]
     claims = [
-        AuthorSummary(ledger.tag(identity(author).peer), base, 1 << 40, bytes(16))
+        AuthorSummary(ledger.tag(log_of(author)), base, 1 << 40, bytes(16))
         for author, base in ((0, 0), (8, 0), (9, 1 << 20))
     ]
     for turn in range(60):
-        claim = VersionVector((claims[turn % 3],), more=False, answer=True)
+        claim = VersionVector((claims[turn % 3],), VectorKind.AGREE)
         swarm.at(swarm.now + turn / 3, 0, ev.Frame(identity(1).peer, encode(claim)))
     swarm.run(20)
     assert swarm.own_entries()[0] >= before + 0.95 * 20 / CYCLE_S
@@ -189,8 +144,8 @@ def test_early_rounds_follow_the_slowest_member() -> None:
     swarm.at(swarm.now, 2, ev.ModelImproving(True))
     assert min(rounds_in(swarm, 20)) > 5 * slow
     swarm.at(swarm.now, 2, ev.Pause(True))
-    assert rounds_in(swarm, 20)[0] <= 25, "a silent member may be behind a slow link"
-    swarm.run(LAPTOP.company_s)
+    assert rounds_in(swarm, 2)[0] <= 5, "a silent member may be behind a slow link"
+    swarm.run(SILENT_ROUNDS_MAX * ROUND_S_MIN)
     assert rounds_in(swarm, 5)[0] > 5 * 5, "it has left"
     swarm.at(swarm.now, 0, ev.ModelImproving(False))
     assert rounds_in(swarm, 20)[0] <= 22
@@ -198,22 +153,11 @@ def test_early_rounds_follow_the_slowest_member() -> None:
 
 @pytest.mark.long
 def test_largest_dense_adapter_is_replicated_and_compacted() -> None:
-    """A round of one author is 256 entries, 2 MB in memory, and the smallest ledger holds 16 MB."""
+    """A round of one author is 256 entries, 2 MB in memory, and the ledger holds 50 MB."""
     code = SparseCode(1 << 22, adapter=True)
-    settings = SparseSettings(code.name, cycle_s=20.0)
-    swarm = SparseSwarm(
-        {
-            number: make_core(number, limits=EDGE, models=False, scalars=settings)
-            for number in range(3)
-        }
-    )
-    swarm.code = code
-    for number in (1, 2):
-        swarm.at(0.0, number, ev.Join((address(0),)))
-    swarm.run(150)
-    swarm.pause(True)
-    swarm.run(60)
-    assert 3 * min(swarm.own_entries()) * code.entry_bytes > 1.5 * EDGE.ledger_bytes_max, (
-        swarm.own_entries()
-    )
-    assert len({ledger_mode(core).ledger.digest for core in swarm.cores.values()}) == 1
+    swarm = SparseSwarm.of(3, limits=EDGE, sparse=code, cycle_s=20.0)
+    swarm.run(210)
+    swarm.pause()
+    swarm.settle(60)
+    assert min(swarm.own_entries()) >= 10 * code.slices
+    assert all(status.compactions and not status.adoptions for status in swarm.statuses())

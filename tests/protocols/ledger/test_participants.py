@@ -1,22 +1,18 @@
-"""Authors with negligible entries have no influence on pacing, shares or compaction."""
+"""The number of participants follows departures, and ignores authors with negligible entries."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-import numpy as np
+import pytest
 
 from p2pnode.protocols.api.effects import TrainLocally
-from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.ledger.compaction import Compaction
 from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.ledger import OPEN_ROSTER, Ledger
-from p2pnode.protocols.ledger.participants import Participants
-from p2pnode.protocols.ledger.settings import SparseSettings, adapt_limits
-from p2pnode.protocols.ledger.sum_jobs import SumJobs
+from p2pnode.protocols.ledger.ledger import Ledger
+from p2pnode.protocols.ledger.participants import SILENT_ROUNDS_MAX, Participants
+from p2pnode.protocols.ledger.settings import adapt_limits
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import identity
+from tests.support.ledger_swarm import LedgerSwarm, sparse_entry
 from tests.support.ledgers import SCOPE
 
 CODE = SparseCode(2000)
@@ -24,78 +20,75 @@ LIMITS = adapt_limits(CODE, LAPTOP)
 ME = 1
 HONEST = range(1, 5)
 MADE_UP = range(100, 105)
-DAY_S = 86_400.0
 
 
-def entry(level: int) -> bytes:
-    """Return an entry whose values all have this level."""
-    places = np.tile(np.arange(CODE.kept), (CODE.blocks, 1))
-    levels = np.full(CODE.blocks, level)
-    nothing = np.zeros_like(places)
-    return CODE.entry(places, levels, levels, nothing, nothing)
-
-
-def filled(made_up_entries: int) -> tuple[Ledger, Participants]:
-    """Fill a ledger with 20 entries per honest author, and negligible entries of Sybils."""
-    ledger = Ledger(identity(ME).peer, SCOPE, CODE, LIMITS)
-    for authors, level, count in ((HONEST, 150, 20), (MADE_UP, 0, made_up_entries)):
+def filled(me: int = ME) -> Participants:
+    """Return a node's view after 20 rounds of honest authors, and 100 negligible ones of Sybils."""
+    ledger = Ledger(identity(me).peer, SCOPE, CODE, LIMITS)
+    participants = Participants(ledger, identity(me).peer, LIMITS, entries_per_round=1, now=0.0)
+    for authors, level, count in ((HONEST, 150, 20), (MADE_UP, 0, 100)):
+        payload = CODE.pack(sparse_entry(CODE, level))
         for author in authors:
             for step in range(count):
                 assert ledger.add(
-                    sign_batch(identity(author), SCOPE, step, 1, CODE.pack(entry(level))), 0.0
+                    sign_batch(identity(author), SCOPE, step, 1, payload), 0.0
                 ).batches
-    return ledger, Participants(ledger, identity(ME).peer, 1, 0.0)
+            participants.on_update(identity(author).peer, 0.0)
+    return participants
 
 
-def peers(numbers: Iterable[int]) -> set[bytes]:
-    return {identity(number).peer for number in numbers}
+def counts(swarm: LedgerSwarm) -> list[int]:
+    return [status.participants for status in swarm.statuses()]
 
 
 def test_negligible_authors_are_not_participants() -> None:
-    ledger, participants = filled(100)
-    assert participants.within(DAY_S, 1.0) == peers(HONEST)
-    newcomer = Participants(ledger, identity(9).peer, 1, 0.0)
-    assert newcomer.within(DAY_S, 1.0) == peers([*HONEST, 9]), (
-        "a node without entries reaches the same result"
-    )
-    participants.on_entries(identity(2).peer, 2 * DAY_S)
-    assert participants.within(DAY_S, 2 * DAY_S) == peers([ME, 2])
+    assert filled().count(1.0) == len(HONEST)
+    assert filled(me=9).count(1.0) == len(HONEST) + 1, "a node without entries agrees"
 
 
-def test_negligible_authors_affect_neither_pace_nor_compaction() -> None:
-    """Regression test: five Sybils with 15 MB of such entries stalled four nodes for a week.
+def test_one_long_absence_is_not_a_slow_round() -> None:
+    participants = filled()
+    day_s = 86_400.0
+    participants.on_update(identity(2).peer, day_s)
+    assert participants.count(day_s) == 2
+    assert participants.count(day_s + 20) == 1
 
-    The Sybils formed a majority that never agreed to compact.
-    """
-    ledger, participants = filled(100)
-    jobs = SumJobs(
-        ledger,
-        participants,
-        SparseSettings(CODE.name),
-        LIMITS,
-        entry_bytes=CODE.entry_bytes,
-        now=0.0,
-    )
-    turn = Turn(1.0)
-    jobs.step(turn)
-    jobs.on_applied()
-    jobs.step(turn)
-    assert [effect.authors for effect in turn.effects if isinstance(effect, TrainLocally)] == [
-        len(HONEST)
-    ]
 
-    compaction = Compaction(
-        ledger,
-        me=identity(ME).peer,
-        limits=LIMITS,
-        peer_states={},
-        participants=participants,
-        members=OPEN_ROSTER,
-        now=0.0,
-    )
-    compaction.tick(Turn(LIMITS.compaction_s_min))
-    assert compaction.epoch == 1
-    # Sending these frames requires cores.
-    compaction._contributors |= dict.fromkeys(map(ledger.tag, peers(HONEST)))
-    vector = compaction.tick(Turn(2 * LIMITS.compaction_s_min))
-    assert sum(prefix.count for prefix in vector) > 400, "the Sybils' entries are compacted too"
+@pytest.mark.parametrize("cycle_s", [1.0, 30.0])
+def test_count_follows_departures_within_a_few_rounds(cycle_s: float) -> None:
+    swarm = LedgerSwarm.of(5, sparse=CODE, cycle_s=cycle_s)
+    swarm.run(5.5 * cycle_s)
+    assert counts(swarm) == [5] * 5
+    for number in (2, 3, 4):
+        swarm.crash(number)
+    swarm.run(cycle_s)
+    assert counts(swarm) == [5, 5], "one missed round is no departure"
+    swarm.run((SILENT_ROUNDS_MAX + 1) * cycle_s)
+    assert counts(swarm) == [2, 2]
+    assert swarm.effects(TrainLocally, 0)[-1].authors == 2
+
+
+def test_restarted_node_counts_only_the_members_that_it_hears() -> None:
+    swarm = LedgerSwarm.of(5, sparse=CODE, cycle_s=1.0)
+    swarm.run(6)
+    for number in range(5):
+        swarm.crash(number)
+    swarm.restart(0)
+    swarm.run(2)
+    assert (swarm.status(0).authors, counts(swarm)) == (5, [1])
+    swarm.restart(1)
+    swarm.run(3 + SILENT_ROUNDS_MAX)
+    assert counts(swarm) == [2, 2]
+
+
+def test_member_that_is_100_times_slower_still_counts() -> None:
+    """Its first few rounds teach the node how slow it is."""
+    participants = filled()
+    seen = []
+    for second in range(1, 800):
+        participants.on_update(identity(ME).peer, second)
+        if second % 100 == 0:
+            participants.on_update(identity(2).peer, second)
+        seen.append(participants.count(second))
+    assert set(seen[300:]) == {2}
+    assert participants.count(700 + SILENT_ROUNDS_MAX * 100 + 1) == 1

@@ -248,15 +248,18 @@ rows = st.builds(
     counts,
     half,
 )
-places = st.lists(st.builds(ledger.LogPosition, tags, counts, half), max_size=30).map(tuple)
+vector_rows = st.lists(rows, max_size=20, unique_by=by_tag).map(in_order)
+totals = st.builds(ledger.VectorTotals, st.integers(0, (1 << 32) - 1), uints, half)
+complete_kinds = st.sampled_from(ledger.VectorKind).filter(ledger.VectorKind.OPEN.__le__)
 batches = st.builds(
-    lambda author, first, payload, signature: SignedBatch(
-        log_id(author, first), first, len(payload), payload, signature
+    lambda author, first, payload, signature, path: SignedBatch(
+        log_id(author, first), first, len(payload), payload, signature, b"".join(path)
     ),
     peers,
     st.integers(0, COUNT_MAX - 2000),
     st.binary(min_size=1, max_size=300),
     signatures,
+    st.lists(digests, max_size=3),
 )
 # Messages with a `pack` of their own.
 BINARY: dict[type[m.Message], st.SearchStrategy[m.Message]] = {
@@ -270,11 +273,9 @@ BINARY: dict[type[m.Message], st.SearchStrategy[m.Message]] = {
     ledger.LedgerSummary: st.builds(
         ledger.LedgerSummary, half, counts, half, half, half, st.booleans()
     ),
-    ledger.VersionVector: st.builds(
-        ledger.VersionVector,
-        st.lists(rows, max_size=20, unique_by=by_tag).map(in_order),
-        st.booleans(),
-        st.booleans(),
+    ledger.VersionVector: st.one_of(
+        st.builds(ledger.VersionVector, vector_rows, st.sampled_from(ledger.VectorKind), st.none()),
+        st.builds(ledger.VersionVector, vector_rows, complete_kinds, totals),
     ),
     ledger.BatchRequest: st.builds(
         ledger.BatchRequest,
@@ -291,12 +292,9 @@ BINARY: dict[type[m.Message], st.SearchStrategy[m.Message]] = {
     ledger.Equivocation: st.builds(
         ledger.Equivocation, st.builds(EquivocationProof, batches, batches)
     ),
-    ledger.StableVector: st.builds(
-        ledger.StableVector, counts, st.lists(tags, min_size=1, max_size=30).map(tuple), places
-    ),
-    ledger.LedgerCheckpointRequest: st.just(ledger.LedgerCheckpointRequest()),
+    ledger.LedgerCheckpointRequest: st.builds(ledger.LedgerCheckpointRequest, uints),
     ledger.LedgerCheckpointOffer: st.builds(
-        ledger.LedgerCheckpointOffer, digests, st.integers(1, UINT_MAX), uints
+        ledger.LedgerCheckpointOffer, digests, st.integers(1, UINT_MAX)
     ),
 }
 anything = st.one_of(

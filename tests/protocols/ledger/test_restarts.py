@@ -1,0 +1,81 @@
+"""Old logs are forgotten, so that frequent restarts fill no table and lose no entries."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+
+import pytest
+
+from p2pnode.protocols.api.effects import Apply, ReportKind
+from p2pnode.protocols.wire.identity import START_BITS
+from tests.support.core import ledger_mode
+from tests.support.ledger_swarm import Disk, LedgerSwarm, ledger_core, small
+
+LIMITS = small(ledger_logs_max=24, ledger_bytes_max=600_000)
+OPTIONS = {
+    "limits": LIMITS,
+    "batch_entries": 8,
+    "batch_wait_s": 0.5,
+}
+FLAPPING = 2  # the node that starts most often
+
+
+def run_with_restarts(seed: int, starts: int, *, disasters: bool) -> LedgerSwarm:
+    """Restart one of three nodes repeatedly.
+
+    With `disasters`, disks are lost or restored from backups, clocks jump to 1970 or 2038, and
+    nodes are sometimes disconnected.
+    """
+    draw = random.Random(seed)
+    newest = Counter[int]()
+    swarm = LedgerSwarm({i: ledger_core(i, **OPTIONS) for i in range(3)}, seed=seed)
+    swarm.join()
+    swarm.run(3)
+    backups = {i: (Disk(), 0) for i in range(3)}
+    for turn in range(starts):
+        number = FLAPPING if draw.random() < 0.8 else draw.randrange(3)
+        swarm.save(turn % 3)
+        swarm.run(draw.uniform(0.3, 3))
+        swarm.crash(number)
+        disk = swarm.disks[number]
+        clock = 1 << 30
+        if disasters:
+            clock = draw.choices((0, clock, 1 << 31), (1, 8, 1))[0]
+            if draw.random() < 0.1:
+                swarm.disks[number] = Disk()
+                newest[number] = 0
+            elif draw.random() < 0.1:
+                swarm.disks[number], newest[number] = backups[number]
+            if draw.random() < 0.2:
+                backups[number] = (disk.copy(), newest[number])
+        second = max(clock + turn, (newest[number] >> START_BITS) + 1)
+        newest[number] = second << START_BITS | draw.getrandbits(START_BITS - 1)
+        swarm.restart(number, start=newest[number], **OPTIONS)
+        if disasters and draw.random() < 0.1:
+            away = draw.randrange(3)
+            swarm.part({0, 1, 2} - {away}, {away})
+            swarm.run(draw.uniform(0, 30))
+            swarm.heal()
+    swarm.run(10)
+    swarm.pause()
+    swarm.settle(60)
+    return swarm
+
+
+def test_frequent_restarts_fill_no_table_and_lose_nothing() -> None:
+    swarm = run_with_restarts(1, 40, disasters=False)
+    assert swarm.status(0).entries == len(swarm.said)
+    assert any(job.forget for job in swarm.effects(Apply))
+    for core in swarm.cores.values():
+        assert len(ledger_mode(core).ledger.logs) < LIMITS.ledger_logs_max
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(4))
+def test_converges_despite_lost_disks_backups_and_wrong_clocks(seed: int) -> None:
+    swarm = run_with_restarts(seed, 60, disasters=True)
+    assert len(swarm.said) - swarm.status(0).entries <= 300, (
+        "a lost disk loses only entries in transit"
+    )
+    assert not swarm.reports(ReportKind.FORKED)
