@@ -37,7 +37,7 @@ from p2pnode.protocols.wire.merkle import Digest
 
 PROBATION_ROUNDS = 200  # Doubles after each failed probation. Not tuned.
 DOUBLINGS_MAX = 10
-SOURCES_MAX = 64  # How many distrusted sources, and sources on probation, are remembered.
+SOURCES_MAX = 64  # Limits each table of sources.
 
 
 @dataclass(slots=True)
@@ -90,6 +90,8 @@ class Adoption(Requester):
         self._on_job = on_job
         self._candidate: _Candidate | None = None
         self._next_request_at = NEVER
+        # Sources take turns, so that one that never delivers cannot keep out the others.
+        self._last_turn_at: dict[PeerId, float] = {}
         self._is_joining = True  # Until the node has agreed with a peer, or adopted a checkpoint.
         self._distrusted: dict[PeerId, _Distrust] = {}
         self._failed_probations = 0
@@ -101,6 +103,11 @@ class Adoption(Requester):
     def is_busy(self) -> bool:
         """True if a checkpoint is being fetched or adopted."""
         return self._candidate is not None
+
+    @property
+    def is_under_way(self) -> bool:
+        """True if `is_busy`, unless the fetch is waiting for a source."""
+        return self._candidate is not None and self._candidate.digest not in self._transfers.parked
 
     def is_needed(self, now: float) -> bool:
         """Return True if this node is about to yield to a peer's history."""
@@ -140,8 +147,9 @@ class Adoption(Requester):
             return
         self._next_request_at = NEVER
         if self._context.server.bulk and (sources := self._sources(turn.now)):
-            state = min(sources, key=lambda state: state.checkpoint_requested_at)
-            state.checkpoint_requested_at = turn.now
+            state = min(sources, key=lambda state: self._last_turn_at.get(state.link.peer, NEVER))
+            state.may_offer = True
+            remember(self._last_turn_at, state.link.peer, turn.now, SOURCES_MAX)
             self._next_request_at = turn.now + self._limits.checkpoint_wait_s
             turn.send(state.link.peer, LedgerCheckpointRequest(self._ledger.entries))
 
@@ -155,9 +163,11 @@ class Adoption(Requester):
     def on_offer(self, state: PeerLedgerState, offer: LedgerCheckpointOffer, turn: Turn) -> None:
         """Fetch a checkpoint, if this node has asked that peer for one and still needs it."""
         peer = state.link.peer
-        is_wanted = state.checkpoint_requested_at != NEVER and state in self._sources(turn.now)
+        is_wanted = state.may_offer and state in self._sources(turn.now)
         if self._candidate is not None or not is_wanted or offer.digest in self._transfers:
             return
+        state.may_offer = False
+        remember(self._last_turn_at, peer, turn.now, SOURCES_MAX)
         if offer.size > self._limits.model_bytes_max:
             self._reject(peer, f"its {offer.size} bytes exceed the limit model_bytes_max", turn)
         elif offer.digest in self._context.refs:
@@ -182,9 +192,11 @@ class Adoption(Requester):
         can_fetch = self._context.server.bulk and self._transfers.has_free_slot
         is_resumable = candidate.source in self._transfers.parked[candidate.digest].former
         if can_fetch and is_resumable and candidate.source in self._peer_states:
-            candidate.parked_at = None
             self._transfers.resume(candidate.digest, [candidate.source], turn)
-            return
+            if candidate.digest not in self._transfers.parked:
+                candidate.parked_at = None
+                return
+            is_resumable = False  # The source's quota is used up.
         if candidate.parked_at is None:
             candidate.parked_at = turn.now
         # Wait for the source as long as the fetch has taken so far, unless no fetch is needed.

@@ -31,7 +31,14 @@ from p2pnode.protocols.wire.entries import (
     PrefixHash,
     SignedBatch,
 )
-from p2pnode.protocols.wire.identity import KEY_BYTES, LogId, PeerId, author_of, start_of
+from p2pnode.protocols.wire.identity import (
+    KEY_BYTES,
+    LOG_ID_BYTES,
+    LogId,
+    PeerId,
+    author_of,
+    start_of,
+)
 from p2pnode.protocols.wire.limits import Limits
 
 AUTHOR_BYTES = 13  # The part of a tag that identifies the author. The rest identifies the start.
@@ -55,7 +62,7 @@ def row_hash(row: AuthorSummary) -> int:
 
 def is_valid_log(log: LogId) -> bool:
     """Return True if a tag can name this log. Tags leave out the first byte of the start number."""
-    return log[KEY_BYTES] == 0 and log != FORGOTTEN_LOGS
+    return len(log) == LOG_ID_BYTES and log[KEY_BYTES] == 0 and log != FORGOTTEN_LOGS
 
 
 class LogTable:

@@ -2,7 +2,7 @@
 
 Training is *blocked* while the node catches up on many missing entries, but only for a limited
 time. A node that has not published since it started also waits for the checkpoint that it is
-fetching.
+fetching, unless it can exchange entries with another peer.
 
 In `sparse` mode a node can instead *withhold* entries: it keeps training, and its next entry
 includes all steps since the last. It does so:
@@ -92,7 +92,7 @@ class Pacer:
     def should_block(self) -> bool:
         """Return True if training must wait."""
         if self._publisher.published_at == NEVER:
-            return self._is_catching_up or self._adoption.is_busy
+            return self._is_catching_up or (self._adoption.is_under_way and not self._has_agreed())
         # Once a node has published, a single peer's claim is not enough to block it.
         lag_entries_max = self._limits.lag_entries_max
         return self._is_catching_up and self._repair.median_missing_entries > lag_entries_max
@@ -123,7 +123,10 @@ class Pacer:
     def _awaits_first_comparison(self) -> bool:
         """An entry made before the first comparison might repeat other members' updates."""
         is_starting = self._now < self._started_at + self._limits.startup_grace_s
-        return is_starting and not any(state.is_compared for state in self._peer_states.values())
+        return is_starting and not self._has_agreed()
+
+    def _has_agreed(self) -> bool:
+        return any(state.is_compared for state in self._peer_states.values())
 
     def _are_links_saturated(self) -> bool:
         """Each node forwards about one round of every author between two of its own rounds."""

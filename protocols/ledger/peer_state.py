@@ -78,7 +78,7 @@ class PeerLedgerState:
     conflict: Conflict | None = None
     compare_at: float = math.inf  # When to open a comparison, regardless of summaries.
     compare_retry_s: float = COMPARE_RETRY_S
-    checkpoint_requested_at: float = NEVER
+    may_offer: bool = False  # Each request for a checkpoint allows one offer.
     received_summary: LedgerSummary | None = None
     sent_summary: LedgerSummary | None = None
     summary_sent_at: float = NEVER

@@ -162,6 +162,7 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
         "heard": (len(mode.participants._activity), logs_max),
         "waiting for a checkpoint": (len(mode.checkpoints._waiting), limits.links_max),
         "offered checkpoints": (len(mode.checkpoints._offered_at), OLD_CHECKPOINTS_MAX + 1),
+        "checkpoint sources": (len(mode.adoption._last_turn_at), SOURCES_MAX),
         "distrusted": (len(mode.adoption._distrusted), SOURCES_MAX),
         "on probation": (len(mode.adoption.on_probation), SOURCES_MAX),
     }
