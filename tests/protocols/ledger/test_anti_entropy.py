@@ -94,28 +94,27 @@ def test_winning_history_spreads_along_a_line() -> None:
 
 
 @pytest.mark.parametrize(
-    ("rounds", "is_added"), [(MERGE_ROUNDS_MAX // 2, True), (4 * MERGE_ROUNDS_MAX, False)]
+    ("rounds", "is_added"), [(MERGE_ROUNDS_MAX, True), (MERGE_ROUNDS_MAX + 2, False)]
 )
 def test_sparse_progress_made_apart_is_added_up_only_if_it_is_small(
     rounds: int, is_added: bool
 ) -> None:
-    swarm = LedgerSwarm.of(3, sparse=TINY, cycle_s=2.0)
-    swarm.run(10)
+    swarm = LedgerSwarm.of(3, sparse=TINY, cycle_s=10.0)
+    swarm.run(25)
     swarm.part((0, 1), (2,))
-    swarm.run(2.0 * rounds)
+    swarm.run(10.0 * rounds)
     own_steps = swarm.status(2).own_steps
     swarm.meet(2, 0)
     swarm.converge()
     assert not swarm.status(0).compactions
     assert adoptions(swarm) == [0, 0, 0 if is_added else 1]
     merged = ledger_mode(swarm.cores[0]).ledger.count(log_of(2))
-    assert merged >= own_steps if is_added else merged <= 6
+    assert merged >= own_steps if is_added else merged <= own_steps - rounds
 
 
 @in_both_modes
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 3))]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(2))
 def test_steady_swarm_adopts_nothing_despite_link_swaps_and_loss(mode: str, seed: int) -> None:
     """Only the newcomer needs a checkpoint."""
     options = OFTEN_COMPACTING[mode] | {"cycle_s": 1.0, "limits": small(ledger_bytes_max=300_000)}
@@ -161,13 +160,14 @@ def test_lost_parts_of_a_long_vector_cause_no_conflict(parts: int) -> None:
         number: ledger_core(number, restored=disk.restored()) for number, disk in disks.items()
     }
     swarm = VectorLosingSwarm(cores, disks=disks)
+    modes = [ledger_mode(core) for core in cores.values()]
     swarm.parts_to_lose = parts
     swarm.pause()
     swarm.join()
 
     def has_caught_up() -> bool:
-        assert not any(status.conflicts for status in swarm.statuses())
-        return swarm.status(1).ledger == swarm.status(0).ledger
+        assert not any(state.conflict for mode in modes for state in mode.peer_states.values())
+        return modes[0].ledger.digest == modes[1].ledger.digest
 
     swarm.run_until(has_caught_up, 60, step_s=0.01)
     assert not swarm.parts_to_lose

@@ -130,8 +130,11 @@ def test_rows_show_which_node_lacks_entries() -> None:
     assert relation(forked, long) is LogRelation.BEHIND  # The peer will notice the fork.
     assert relation(short, compacted) is relation(compacted, short) is LogRelation.COMPACTED
     assert relation(ledger_of(), compacted) is LogRelation.COMPACTED
-    short.add(other(0, 10, 5), 0.0)
-    assert relation(short, long) is LogRelation.SAME, "its further entries are void"
+    ended = ledger_of(batch(2, 0, 256), batch(2, 256, 300))
+    ended.add(other(256, 300, 260), 0.0)
+    assert relation(ended, ledger_of(batch(2, 0, 256), batch(2, 256, 300))) is LogRelation.SAME, (
+        "its further entries are void"
+    )
 
 
 def test_false_row_changes_nothing() -> None:
