@@ -4,7 +4,8 @@
     python -m benchmarks.measure_availability halves --limit ledger_bytes_max=30000
 
 `alone`: one daemon with a model the size of a LoRA waits for its first peer. Prints the shared
-model's progress, until `--entries` are published or nothing has been for half a minute.
+model's progress, until `--entries` are published or nothing has been for half a minute. It is
+then restarted, which must lose nothing.
 
 `halves`: four daemons meet. Then one pair runs while the other is off, and the reverse, until each
 pair has compacted entries that the other lacks. Then all four run, and should end with one model.
@@ -55,7 +56,17 @@ def alone(make: MakeDaemon, entries: int) -> dict[str, Any]:
         published = status["ledger_entries"]
         if published >= len(samples) * entries / SAMPLES:
             samples.append(summarize(status))
-    return {"ok": published >= entries, "samples": samples, "end": summarize(daemon.status())}
+    end = summarize(daemon.status())
+    daemon.stop()
+    daemon.start()
+    restarted = summarize(daemon.status())
+    has_lost_nothing = all(restarted[key] >= end[key] for key in ("steps", "ledger_entries"))
+    return {
+        "ok": published >= entries and has_lost_nothing,
+        "samples": samples,
+        "end": end,
+        "restarted": restarted,
+    }
 
 
 def _publishes_more(daemon: RealDaemon, published: int) -> bool:

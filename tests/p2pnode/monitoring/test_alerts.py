@@ -22,7 +22,9 @@ from p2pnode.monitoring.doctor.finding import Level
 from p2pnode.monitoring.doctor.running import check_running
 from p2pnode.monitoring.history import NEWEST
 from p2pnode.monitoring.serialization import from_json, to_json
-from p2pnode.monitoring.status import NodeStatus
+from p2pnode.monitoring.status import LedgerProgress, NodeStatus
+from p2pnode.node.report_log import CheckpointEvents
+from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.protocols.ledger.status import HoldReason
 from tests.support.commands import command
 from tests.support.doctor import assert_finding, named
@@ -156,7 +158,7 @@ def test_the_doctor_also_reports_the_parts_that_work() -> None:
 )
 def test_the_doctor_never_calls_a_split_ledger_ok(ledger: dict[str, Any], level: Level) -> None:
     findings = check_running(status_with(ledger=ledger))
-    assert [finding.level for finding in findings if finding.check == "ledger"] == [level]
+    assert [finding.level for finding in findings if finding.id == "ledger"] == [level]
 
 
 def test_each_reason_for_holding_back_is_a_new_alert() -> None:
@@ -182,6 +184,30 @@ def test_logs_an_alert_when_it_appears_escalates_and_clears(
         alert_log.update(status.alerts)
     assert [record.levelname for record in caplog.records] == ["INFO", "WARNING", "INFO"]
     assert all(AlertCode.LINK_REFUSED in message for message in caplog.messages)
+
+
+def test_a_loop_shows_each_checkpoint_event_once_even_right_before_it_ends(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events = CheckpointEvents()
+    polls: list[None] = []
+
+    def fetch_status(directory: Path, timeout_s: float) -> NodeStatus:
+        status = replace(status_with(), ledger=LedgerProgress(events=events.latest))
+        polls.append(None)
+        return status
+
+    monkeypatch.setattr(alert_reporter, "fetch_status", fetch_status)
+    monkeypatch.setattr(alert_reporter, "POLL_INTERVAL_S", 86_400.0)
+    reporter = alert_reporter.AlertReporter(Path("unused"), is_invited=False)
+    reporter.start()
+    events.record(Report(ReportKind.CHECKPOINT_ADOPTED, None, "first"))
+    events.record(Report(ReportKind.JOINED, None, "of no concern"))
+    reporter.on_alone()
+    wait_for(lambda: polls, "a poll")
+    events.record(Report(ReportKind.ROLLED_BACK, None, "second"))
+    reporter.stop()
+    assert capsys.readouterr().err.splitlines() == ["p2pnode: first", "p2pnode: second"]
 
 
 def test_one_alert_of_a_real_node_appears_in_all_five_places(

@@ -20,10 +20,12 @@ from p2pnode.node import ledger_writer, renewal
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.training.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
+from p2pnode.training.messages import Inspected, TrainedLocally, Verdict
 from p2pnode.training.sum_store import NEW_FILE
 from tests.support.daemons import TASK
 from tests.support.nodes_with_ledger import make as make
 from tests.support.nodes_with_ledger import settle, together
+from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
 Make = Callable[..., Node]
@@ -184,6 +186,45 @@ async def test_trainer_that_is_killed_after_compaction_recovers(make: Make, mode
         await until_compacted(victim, peer)
         await settle([victim, peer])
         assert victim.status().trainer.restarts == 1
+
+
+async def test_probation_saves_nothing_and_ends_in_a_rollback(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The verdicts are forced, because this is about what the node does with them."""
+    verdict: Verdict | None = None
+    ask = ThreadedTrainer.ask
+
+    async def ask_with_verdicts(self: ThreadedTrainer, request: Any) -> Any:
+        match await ask(self, request):
+            case Inspected() as result:
+                return replace(result, verdict=Verdict.SUSPECT)
+            case TrainedLocally() as result:
+                return replace(result, probation=verdict)
+            case result:
+                return result
+
+    monkeypatch.setattr(ThreadedTrainer, "ask", ask_with_verdicts)
+    async with make("b", **ALONE) as peer:
+        await until_compacted(peer, times=6)
+        async with make("a", **ALONE) as node:
+            await until(lambda: ledger_of(node).own_steps)
+            await node.join(peer.addresses[0])
+            await until(lambda: ledger_of(node).on_probation == (peer.peer_id,))
+            assert node._parts is not None
+            await node.checkpoint()
+            saved = node._parts.jobs.ledger_jobs.ledger_checkpoint
+            adopted_entries = node.status().ledger_entries
+            await until_compacted(node, times=1)
+            await node.checkpoint()
+            assert node._parts.jobs.ledger_jobs.ledger_checkpoint == saved
+
+            verdict = Verdict.BAD
+            await until(lambda: ReportKind.ROLLED_BACK.value in _event_kinds(node))
+            status = node.status()
+            assert status.ledger_entries < adopted_entries
+            assert (ledger_of(node).distrusted, status.errors) == ((peer.peer_id,), 0)
+            await until(lambda: node.status().ledger_entries > status.ledger_entries)
 
 
 def _event_kinds(node: Node) -> list[str]:
