@@ -10,18 +10,16 @@ the tables in docs/figures/meetings.md.
 from __future__ import annotations
 
 import argparse
-import dataclasses
 import statistics
 from collections.abc import Sequence
 
 import torch
 
-from p2pnode.protocols.api.jobs import Adopt
 from p2pnode.protocols.ledger import settings
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.images import fashion_mnist
 from tests.support.learning_swarm import LearningSwarm
-from tests.support.meetings import HALVES, Halves, late_meeting, worst_errors
+from tests.support.meetings import HALVES, Halves, late_meeting, without_keep, worst_errors
 
 # Each task with a ledger so small that both halves compact.
 TASKS = {"digits": (digits, 1 << 16), "fashion-mnist": (fashion_mnist, 1 << 18)}
@@ -31,10 +29,6 @@ SOON_ROUNDS = 3
 LATER_ROUNDS = 25
 # A conflict takes about ten rounds to resolve, and an overshoot shows within three.
 LATE_ROUNDS = 14
-
-
-def _without_keep(job: object) -> object:
-    return dataclasses.replace(job, keep=0.0) if isinstance(job, Adopt) else job
 
 
 def _accusations(swarm: LearningSwarm) -> int:
@@ -48,7 +42,7 @@ def _measure_halves(task: str, variant: str, rounds: int, seed: int) -> list[flo
     swarm = halves.swarm
     member = HALVES[1][0]
     if variant.endswith("keep-0"):
-        swarm.change_job = _without_keep
+        swarm.change_job = without_keep
     halves.train_apart(rounds)
     row = [halves.accuracies(HALVES[0][0])[0], halves.accuracies(member)[1]]
     halves.is_second_learning = not variant.startswith("stopped")

@@ -261,10 +261,9 @@ class SaveModel(Request[None]):
 
 @dataclass(frozen=True, slots=True)
 class RestoreResult:
-    """The ledger checkpoint that was loaded and is now a blob, if any, and warnings to log."""
+    """The ledger checkpoint that was loaded and is now a blob, if any."""
 
     ledger_checkpoint: SumSaved | None
-    warnings: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -111,7 +111,7 @@ class SumStore:
             self.rounds.roll_back(counts, values)
         else:
             self.rounds.restore(counts, values, ends)
-        return RestoreResult(description, ())
+        return RestoreResult(description)
 
     def save(self, vector: Sequence[PrefixHash]) -> SumSaved:
         """Write the current sum as a ledger checkpoint, and offer it to peers. See `SaveSum`.

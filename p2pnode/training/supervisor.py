@@ -264,8 +264,6 @@ class TrainingProcess:
         except (ConfigError, DiskError):
             await self._close_child()  # It must not continue with a different sum.
             raise
-        for warning in result.warnings:
-            log.warning("%s", warning)
         return result
 
     def _warn_once(self, warnings: Sequence[str]) -> None:

@@ -285,7 +285,8 @@ class TaskValidator(SumValidator):
 
     @cached_property
     def _validation(self) -> ValidationSet:
-        with self._showing(torch.zeros_like(self._model.sums.values)):
+        values = self._model.sums.values
+        with self._showing(values.new_zeros(1).expand_as(values)):  # This takes no memory.
             return ValidationSet(self._task, self._model.model, self._samples, self._rng)
 
     def _score(self, values: Tensor, *, capped: bool = True) -> Scores:

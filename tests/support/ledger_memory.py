@@ -33,6 +33,7 @@ from p2pnode.training.blob_files import map_blob
 from p2pnode.training.messages import TrainLocally
 from p2pnode.training.model_files import save_model
 from p2pnode.training.sum_store import SumStore
+from p2pnode.training.validation import TaskValidator
 from p2pnode.training.zeroth_order import ZerothOrderRounds
 from tests.support.schemas import plain_bytes
 
@@ -59,19 +60,18 @@ def learn(model: nn.Module, base: Path, directory: Path) -> None:
         model, Recipe(lr=1e-4, epsilon=1e-3, scale=10.0), bytes(16), ME, trainable(model)
     )
     (blobs := directory / "blobs").mkdir()
-    store = SumStore(driver, scope=bytes(16), blobs=blobs)
-    rounds = ZerothOrderRounds(task, driver, Samples(data, torch.device("cpu")))
+    samples = Samples(data, torch.device("cpu"))
+    validator = TaskValidator(task, driver, samples, np.random.default_rng(0))
+    rounds = ZerothOrderRounds(task, driver, samples, validator=validator)
+    store = SumStore(rounds, scope=bytes(16), blobs=blobs)
     driver.rebase(Plain().decode(tensors.schema_of(model), map_blob(base)))
-    store.apply([EntryRange(OTHER, 0, b"\x40" * 300)], [])
+    store.rounds.apply([EntryRange(OTHER, 0, b"\x40" * 300)], [])
     rounds.train(TrainLocally(0, 3), np.random.default_rng(0), threading.Event())
-    store.write_cache()
     save_model(model, directory / "model.safetensors", {})
-    made = store.compact(
-        [PrefixHash(OTHER, 256, bytes(32))],
-        [EntryRange(OTHER, 256, b"\x40" * 44), EntryRange(ME, 0, bytes(3))],
-    )
-    store.restore(made.digest, {OTHER: 300})
-    store.adopt(made.digest, blobs / made.digest.hex())
+    made = store.save([PrefixHash(OTHER, 300, bytes(32)), PrefixHash(ME, 3, bytes(32))])
+    store.restore(made.digest, {})
+    store.inspect(made.digest)
+    store.adopt(made.digest, probation_rounds=1)
 
 
 def in_floats(model: nn.Module) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from hashlib import sha256
 from pathlib import Path
 
 import torch
@@ -10,8 +11,9 @@ import torch
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId, log_id
+from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.messages import SumSaved, TrainerSettings
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.sum_store import SumStore
 from tests.support.tasks import make_task
@@ -65,8 +67,24 @@ def full(directory: Path, **more: object) -> TrainingSession:
     """A node that has applied all of the ledger."""
     node = learner(directory, **more)  # type: ignore[arg-type]
     of(node).restore(None, {})
-    of(node).apply(LEDGER, ())
+    of(node).rounds.apply(LEDGER, ())
     return node
+
+
+def saved(directory: Path, **more: object) -> tuple[TrainingSession, SumSaved]:
+    """Return a node that has saved its sum at `VECTOR`, and has then applied `TAIL`."""
+    node = learner(directory, **more)  # type: ignore[arg-type]
+    of(node).rounds.apply(BELOW, ())
+    checkpoint = of(node).save(VECTOR)
+    of(node).rounds.apply(TAIL, ())
+    return node, checkpoint
+
+
+def put_blob(directory: Path, data: bytes) -> Digest:
+    """Store a blob in a node's directory, as if it had been fetched."""
+    digest = Digest(sha256(data).digest())  # The trainer uses it only as a name.
+    (directory / "blobs" / digest.hex()).write_bytes(data)
+    return digest
 
 
 def without_recipe(shard: Shard) -> Task:

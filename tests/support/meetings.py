@@ -8,6 +8,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
+from p2pnode.protocols.api.jobs import Adopt
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.tasks.balanced import BalancedCrossEntropy
@@ -16,11 +17,28 @@ from p2pnode.tasks.task import Shard, Task
 from tests.support.core import identity
 from tests.support.learning_swarm import LearningSwarm
 
+DIGITS_PARAMETERS = 4810
+HIDDEN_BIASES = slice(64 * 64, 65 * 64)
 HALVES = ((0, 1), (2, 3))
 HEAD_START_ROUNDS = 4  # The first half has done more work, so the second half yields.
 # Members meet as soon as a partition ends, instead of after a random backoff.
 LIMITS = dataclasses.replace(LAPTOP, redial_s_min=0.1, redial_s_max=0.2, redial_alone_s_max=0.2)
 TEST_SAMPLES_MAX = 1000  # Per half.
+
+
+def dead_units() -> Tensor:
+    """Return a change to the flat digits model after which no hidden unit is ever active.
+
+    It looks harmless, but training cannot repair it.
+    """
+    changes = torch.zeros(DIGITS_PARAMETERS)
+    changes[HIDDEN_BIASES] = -30.0
+    return changes
+
+
+def without_keep(job: object) -> object:
+    """A `LearningSwarm.change_job` that discards the work of the side that yields."""
+    return dataclasses.replace(job, keep=0.0) if isinstance(job, Adopt) else job
 
 
 def regression(number: int, size: int = 4) -> Task:

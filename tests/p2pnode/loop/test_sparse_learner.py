@@ -2,121 +2,28 @@
 
 from __future__ import annotations
 
-import socket
 import threading
-import time
 from collections.abc import Iterator
-from concurrent.futures import Future
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pnode.errors import ErrorCode
-from p2pnode.loop.model import LoopModel
-from p2pnode.loop.sparse_learner import SparseLoopLearner
-from p2pnode.loop.trainer import LoopTrainer
-from p2pnode.protocols.encoding import tensors
-from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.wire.entries import EntryRange
-from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.training.messages import (
     Apply,
     Fingerprint,
-    Request,
-    RestoreSum,
     SaveModel,
-    Start,
-    TrainerSettings,
     TrainLocally,
     WriteCheckpoint,
 )
-from p2pnode.training.service import Connection
 from tests.support.errors import raises
-
-WEIGHTS = 400
-
-
-class Loop:
-    """A training loop that moves all weights toward `target`, together with its trainer."""
-
-    def __init__(
-        self,
-        author: int,
-        target: float,
-        directory: Path,
-        stack: ExitStack,
-        dtype: torch.dtype = torch.float32,
-        *,
-        weights: int = WEIGHTS,
-        initial: float = 0.0,
-        resume: bool = True,
-        saved: Path | None = None,
-    ) -> None:
-        self.log = log_id(PeerId(bytes([author]) * 32), 0)
-        self._target = target
-        self.model = nn.Linear(weights, 1, bias=False, dtype=dtype)
-        nn.init.constant_(self.model.weight, initial)
-        ours, node = socket.socketpair()
-        stack.enter_context(ours)
-        stack.enter_context(node)
-        self.loop = LoopModel(self.model, frozenset({"weight"}))
-        schema = tensors.schema_of(self.model)
-        self.trainer = LoopTrainer(
-            Connection(ours, lambda: None),
-            self.loop,
-            schema=schema,
-            initial=self.loop.copy(),
-            resume=resume,
-        )
-        settings = TrainerSettings(
-            "custom-loop", mode="sparse", swarm=bytes(16), author=author_of(self.log), resume=saved
-        )
-        (directory / str(author) / "blobs").mkdir(parents=True, exist_ok=True)
-        self.ready = self.trainer.answer(Start(settings, directory / str(author) / "blobs"))
-
-    def restore(self, *spans: EntryRange) -> Loop:
-        """Restore the loop's state as the node and `join` do."""
-        self.trainer.answer(RestoreSum(None, tuple((span.log, span.first + 1) for span in spans)))
-        self.trainer.answer(Apply(spans))
-        self.trainer.answer(Fingerprint())
-        self.loop.load(self.trainer.restored.result(0).weights)
-        return self
-
-    def ask(self, request: Request[Any]) -> Any:
-        """Return the response to a request while the loop makes steps."""
-        done: Future[Any] = Future()
-
-        def answer() -> None:
-            try:
-                done.set_result(self.trainer.answer(request))
-            except BaseException as error:
-                done.set_exception(error)
-
-        threading.Thread(target=answer, daemon=True).start()
-        while not done.done():
-            self.step()
-            time.sleep(0.001)  # simulates the duration of a step
-        return done.result()
-
-    def step(self) -> None:
-        with torch.no_grad():
-            self.model.weight += 0.05 * (self._target - self.model.weight)
-        self.loop.step(float((self._target - self.model.weight.detach()).abs().max()))
-
-    @property
-    def entry_bytes(self) -> int:
-        return entry_code(self.ready.code).entry_bytes
-
-    @property
-    def shared(self) -> torch.Tensor:
-        assert isinstance(self.trainer._learner, SparseLoopLearner)
-        return self.trainer._learner.shared_weights()["weight"]
+from tests.support.sparse_loop import WEIGHTS, Loop
 
 
 @pytest.fixture

@@ -151,7 +151,7 @@ def test_resumed_scalars_training_equals_uninterrupted_training(tmp_path: Path) 
     foreign = EntryRange(OTHER, 0, bytes(i % 127 + 1 for i in range(90)))
 
     def second_half(node: TrainingSession) -> None:
-        node.learner.store.apply([foreign], [])
+        node.learner.store.rounds.apply([foreign], [])
         num_entries = node.learner.model.counts[ME]
         for _ in range(3):
             node.train_locally(TrainLocally(num_entries, 4))
@@ -168,7 +168,7 @@ def test_resumed_scalars_training_equals_uninterrupted_training(tmp_path: Path) 
         tmp_path / "again", "tests.support.tasks:sgd", tmp_path / "c.safetensors", mode="scalars"
     )
     again.learner.store.restore(None, {})
-    again.learner.store.apply([EntryRange(ME, 0, codes)], [])
+    again.learner.store.rounds.apply([EntryRange(ME, 0, codes)], [])
     second_half(again)
     found = everything(again)
     assert [key for key in expected if expected[key] != found.get(key)] == []

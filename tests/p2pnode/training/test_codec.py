@@ -104,8 +104,8 @@ EXCHANGES: list[tuple[m.Request[Any], Any]] = [
     (m.SaveSum(VECTOR), SAVED),
     (m.Inspect(ONE), m.Inspected(VECTOR, m.Verdict.SUSPECT, "worse")),
     (m.Adopt(ONE, keep=0.5, probation_rounds=8), m.Adopted()),
-    (m.RestoreSum(ONE, ((ME, 5),)), m.RestoreResult(SAVED, ("a",))),
-    (m.RestoreSum(None, (), discard_progress=True), m.RestoreResult(None, ())),
+    (m.RestoreSum(ONE, ((ME, 5),)), m.RestoreResult(SAVED)),
+    (m.RestoreSum(None, (), discard_progress=True), m.RestoreResult(None)),
 ]
 
 

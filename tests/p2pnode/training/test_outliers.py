@@ -176,7 +176,7 @@ def test_honest_members_with_skewed_data_ignore_nobody(alpha: float) -> None:
     assert not any(member.ignores for member in members)
 
 
-def test_isolated_member_keeps_its_model_over_restart_and_compaction() -> None:
+def test_isolated_member_keeps_its_model_over_restart_and_adoption() -> None:
     members = [Member(index, task_of(index, 3, shift=not index)) for index in range(3)]
     learn(members, 30)
     odd = members[0]
@@ -187,9 +187,7 @@ def test_isolated_member_keeps_its_model_over_restart_and_compaction() -> None:
     again.outliers.load_state_dict(odd.outliers.state_dict(), local)
     assert again.outliers.ignored == odd.outliers.ignored
     assert again.accuracy == odd.accuracy > odd.outliers.ignored.shared_accuracy + 0.3
-    with again.sparse.replacing_sum():
-        again.sparse.sums.load(None)
-        again.sparse.counts = {}
+    again.sparse.replace_sum({}, None, keep=0.5)
     torch.testing.assert_close(again.sparse.local, local)
     assert again.accuracy == odd.accuracy
 

@@ -27,7 +27,7 @@ from p2pnode.training.privacy.disclosure import disclosure_for
 from p2pnode.training.privacy.policy import BlindSteps
 from p2pnode.training.privacy.signals import DataSignals, RawSignals
 from p2pnode.training.session import TrainingSession
-from p2pnode.training.validation import ValidationSet
+from p2pnode.training.validation import TaskValidator, ValidationSet
 from tests.support.errors import raises
 
 DATA_TYPES = (
@@ -37,6 +37,7 @@ DATA_TYPES = (
     LocalData,
     LocalSteps,
     ValidationSet,
+    TaskValidator,
     RawSignals,
     ModelEvaluator,
 )
@@ -144,4 +145,5 @@ def test_disclosure_knows_every_field_of_a_round() -> None:
     names = {field.name for kind in (Trained, TrainedLocally) for field in fields(kind)}
     filtered = {"loss", "samples", "trouble"}
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent", "ignored"}
+    update |= {"probation"}  # A private node's validator uses no data.
     assert names == filtered | update | {"seconds", "learning_s", "write_error"}

@@ -13,14 +13,14 @@ from torch import nn
 
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.sparse.pace import steps_for_entries
-from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
+from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.messages import TrainerSettings, TrainLocally
+from p2pnode.training.messages import SaveSum, SumSaved, TrainerSettings, TrainLocally
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.sparse_rounds import EXCESS_ROUND, NOT_NORMALIZED
-from p2pnode.training.sum_store import CACHE_FILE
 from tests.support.errors import raises
 from tests.support.tasks import make_task
 
@@ -84,7 +84,7 @@ def made(session: TrainingSession, first: int, count: int) -> EntryRange:
 
 def take(nodes: Sequence[TrainingSession], entries: Sequence[EntryRange]) -> None:
     for node in nodes:
-        node.learner.store.apply(entries, [])
+        node.learner.store.rounds.apply(entries, [])
 
 
 @pytest.mark.long
@@ -126,56 +126,55 @@ def test_shared_model_with_batch_norm_matches_training_alone(tmp_path: Path) -> 
         assert a.evaluate().test_metric > alone.evaluate().test_metric - 0.01
 
 
-def test_restart_keeps_unpublished_progress_only_for_the_same_sum(
-    tmp_path: Path,
+def save_sum(session: TrainingSession, entries: EntryRange, count: int) -> Digest:
+    saved: SumSaved = session.answer(SaveSum((PrefixHash(entries.log, count, bytes(32)),)))
+    return saved.digest
+
+
+@pytest.mark.parametrize("is_replayed", [False, True], ids=["saved", "replayed"])
+def test_restart_keeps_unpublished_progress_for_the_same_sum(
+    tmp_path: Path, is_replayed: bool
 ) -> None:
     a = learner(tmp_path, "a")
     entries = made(a, 0, 4)
     a.checkpoint(tmp_path / "checkpoint", {})
-    local = a.learner.model.local.clone()
-
     again = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
-    again.learner.store.restore(None, {entries.log: 4})
-    assert torch.equal(again.learner.model.local, local)
-    assert (
-        again.local.steps == a.local.steps == 4 * steps_for_entries(a.learner.model.code, 1, 0)
-    ), "a round has one pace"
+    if is_replayed:
+        again.learner.store.restore(None, {entries.log: 4})
+        take((again,), (entries,))
+    else:
+        again.learner.store.restore(save_sum(a, entries, 4), {})
+    assert torch.equal(again.learner.model.local, a.learner.model.local)
+    assert again.local.steps == a.local.steps == 4 * steps_for_entries(a.learner.model.code, 1, 0)
     assert made(again, 4, 1).codes
 
-    (tmp_path / "a" / CACHE_FILE).unlink()
-    lost = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
-    lost.learner.store.restore(None, {entries.log: 4})
-    take((lost,), (entries,))
-    assert lost.learner.model.digest == a.learner.model.digest
-    assert torch.equal(lost.learner.model.local, lost.learner.model.shared_parameters()), (
-        "it would publish the negation of the others' work"
-    )
+
+def test_restart_with_another_sum_discards_unpublished_progress(tmp_path: Path) -> None:
+    """The node would otherwise publish the negation of its peers' work."""
+    a = learner(tmp_path, "a")
+    entries = made(a, 0, 4)
+    a.checkpoint(tmp_path / "checkpoint", {})
+    peer_entries = made(learner(tmp_path, "b"), 0, 2)
+    again = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
+    again.learner.store.restore(None, {entries.log: 4, peer_entries.log: 2})
+    take((again,), (entries, peer_entries))
+    model = again.learner.model
+    torch.testing.assert_close(model.local, model.shared_parameters())
 
 
 def test_does_not_republish_progress_published_since_the_checkpoint(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
     first = made(a, 0, 2)
     a.checkpoint(tmp_path / "checkpoint", {})
+    digest = save_sum(a, first, 2)
     more = made(a, 2, 3)
     again = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
-    again.learner.store.restore(None, {first.log: 5})
+    again.learner.store.restore(digest, {first.log: 5})
     take((again,), (more,))
     assert again.learner.model.digest == a.learner.model.digest  # type: ignore[union-attr]
     assert torch.allclose(
         again.learner.model.local, again.learner.model.shared_parameters(), atol=1e-6
     )
-
-
-def test_cache_ahead_of_the_ledger_is_deleted(tmp_path: Path) -> None:
-    a = learner(tmp_path, "a")
-    made(a, 0, 4)
-    a.checkpoint(tmp_path / "checkpoint", {})
-    again = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
-    assert (
-        "no longer knows"
-        in again.learner.store.restore(None, {again.learner.model.log: 3}).warnings[0]
-    )
-    assert not (tmp_path / "a" / CACHE_FILE).exists()
 
 
 def test_diverged_model_returns_to_the_shared_model(tmp_path: Path) -> None:

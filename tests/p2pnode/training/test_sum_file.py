@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -10,17 +11,18 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from safetensors import safe_open
 
-from p2pnode.protocols.wire.merkle import Digest, Tree
+from p2pnode.protocols.api.jobs import Verdict
+from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.ledger_store import ledger_checkpoint_path
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.sum_file import MARK_BYTES, SumFileError, SumLayout, read_sum, write_sum
-from tests.support.ledger_nodes import BELOW, LEDGER, TAIL, VECTOR, full, learner, of
+from tests.support.ledger_nodes import BELOW, VECTOR, full, learner, of, put_blob, saved
 
 
 def test_ledger_checkpoint_is_safetensors(tmp_path: Path) -> None:
     node = learner(tmp_path)
-    of(node).apply(BELOW, [])
-    made = of(node).compact(VECTOR, [])
+    of(node).rounds.apply(BELOW, [])
+    made = of(node).save(VECTOR)
     with safe_open(ledger_checkpoint_path(tmp_path, made.digest), framework="pt") as file:
         found = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - not a mapping
     assert sorted(found) == [
@@ -42,14 +44,13 @@ def change(data: bytes, at: float, new: bytes) -> bytes:
 
 @pytest.fixture(scope="module")
 def adopting(tmp_path_factory: pytest.TempPathFactory) -> tuple[TrainingSession, bytes, Path]:
-    """A node with entries, a good ledger checkpoint, and a place for bad ones."""
+    """A node with entries, a good ledger checkpoint, and the node's directory."""
     directory = tmp_path_factory.mktemp("adopting")
-    giver = full(directory / "giver")
-    made = of(giver).compact(VECTOR, TAIL)
+    _, made = saved(directory / "giver")
     return (
         full(directory / "taker"),
         (directory / "giver" / "blobs" / made.digest.hex()).read_bytes(),
-        directory / "blob",
+        directory / "taker",
     )
 
 
@@ -70,29 +71,26 @@ def test_malformed_ledger_checkpoint_is_refused(
 
     The exception is a change that affects only numeric values.
     """
-    node, good, path = adopting
+    node, good, directory = adopting
     data = change(good, at / 8 if to_the_front else at, new)
     data = data + bytes(longer) if longer > 0 else data[: len(data) + longer]
-    path.write_bytes(data)
     before = of(node).model.digest
     counts = dict(of(node).model.counts)
-    result = of(node).adopt(Tree.of(data).digest, path)
-    if result.reason:
-        assert result.vector == ()
-        assert of(node).model.digest == before
-        assert of(node).model.counts == counts
-        assert (len(data) != len(good)) or data != good
+    result = of(node).inspect(put_blob(directory, data))
+    assert of(node).model.digest == before
+    assert of(node).model.counts == counts
+    if not result.vector:
+        assert result.verdict is Verdict.BAD
+        assert result.reason
+        assert data != good
     else:
         header = int.from_bytes(good[:8], "little") + 8
         assert data[:header] == good[:header]
         assert len(data) == len(good)
-        assert of(node).model.counts == {prefix.log: prefix.count for prefix in result.vector}
-        assert all(prefix.count % 256 == 0 < prefix.count for prefix in result.vector)
+        assert all(prefix.count > 0 for prefix in result.vector)
         assert [prefix.log for prefix in result.vector] == sorted(
             {prefix.log for prefix in result.vector}
         )
-        of(node).restore(None, {})
-        of(node).apply(LEDGER, ())
 
 
 @given(st.binary(max_size=300))
@@ -102,29 +100,37 @@ def test_malformed_ledger_checkpoint_is_refused(
 def test_random_bytes_are_refused(
     adopting: tuple[TrainingSession, bytes, Path], data: bytes
 ) -> None:
-    node, good, path = adopting
+    node, good, directory = adopting
     for some in (data, good[:8] + data, len(data).to_bytes(8, "little") + data, b"\xff" * 8 + data):
-        path.write_bytes(some)
-        result = of(node).adopt(Digest(bytes(32)), path)
-        assert result.vector == ()
-        assert result.reason
+        result = of(node).inspect(put_blob(directory, some))
+        assert (result.vector, result.verdict) == ((), Verdict.BAD)
 
 
-def test_checkpoint_of_another_ledger_is_refused(tmp_path: Path) -> None:
-    made = of(full(tmp_path / "giver")).compact(VECTOR, TAIL)
-    blob = tmp_path / "giver" / "blobs" / made.digest.hex()
-    for name, more in (
-        ("swarm", {"swarm": bytes(16)}),
-        ("recipe", {"task": "tests.support.ledger_nodes:with_another_recipe"}),
-        ("base", {"init_seed": 8}),
-    ):
-        result = of(learner(tmp_path / name, **more)).adopt(made.digest, blob)  # type: ignore[arg-type]
-        assert result.reason == "it is of another swarm, model or recipe"
-    wide = of(learner(tmp_path / "wide", "tests.support.tasks:make_wide_task")).adopt(
-        made.digest, blob
-    )
-    assert "of this model" in wide.reason
-    assert of(learner(tmp_path / "gone")).adopt(made.digest, tmp_path / "nothing").reason
+@pytest.mark.parametrize(
+    "difference",
+    [
+        {"swarm": bytes(16)},
+        {"task": "tests.support.ledger_nodes:with_another_recipe"},
+        {"init_seed": 8},
+        {"task": "tests.support.tasks:make_wide_task"},
+    ],
+    ids=["swarm", "recipe", "base", "model"],
+)
+def test_checkpoint_of_another_ledger_is_refused(
+    adopting: tuple[TrainingSession, bytes, Path], tmp_path: Path, difference: dict[str, Any]
+) -> None:
+    store = of(learner(tmp_path, **difference))
+    digest = put_blob(tmp_path, adopting[1])
+    result = store.inspect(digest)
+    assert (result.vector, result.verdict) == ((), Verdict.BAD)
+    assert store.adopt(digest).reason
+    assert store.model.counts == {}
+
+
+def test_checkpoint_that_is_gone_is_refused(tmp_path: Path) -> None:
+    store = of(learner(tmp_path))
+    assert store.inspect(Digest(bytes(32))).verdict is Verdict.BAD
+    assert store.adopt(Digest(bytes(32))).reason
 
 
 def test_int64_sum_has_one_canonical_form(tmp_path: Path) -> None:

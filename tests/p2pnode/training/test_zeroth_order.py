@@ -14,17 +14,38 @@ import pytest
 import p2pnode.training.watchdog
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.spsa.sums import GROUP
-from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
-from p2pnode.protocols.wire.identity import PeerId, log_id, past_id
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EntryRange, PrefixHash
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.ledger_store import ledger_checkpoint_path
-from p2pnode.training.messages import TrainLocally
+from p2pnode.training.messages import (
+    Adopt,
+    Adopted,
+    Apply,
+    Inspect,
+    Inspected,
+    RestoreSum,
+    SaveSum,
+    TrainLocally,
+    Verdict,
+)
 from p2pnode.training.session import TrainingSession
-from p2pnode.training.sum_store import CACHE_FILE
 from p2pnode.training.watchdog import Heartbeat
 from tests.project.tally import tally
 from tests.support.errors import raises
-from tests.support.ledger_nodes import AUTHORS, LEDGER, ME, TAIL, VECTOR, full, learner, of, state
+from tests.support.ledger_nodes import (
+    AUTHORS,
+    BELOW,
+    LEDGER,
+    ME,
+    TAIL,
+    VECTOR,
+    full,
+    learner,
+    of,
+    put_blob,
+    saved,
+    state,
+)
 
 FLIPS = int(os.environ.get("P2PNODE_BIT_FLIPS", "20"))
 
@@ -43,14 +64,14 @@ def test_entry_order_does_not_change_the_model(
         for i, node in enumerate(nodes):
             published[i] += node.train_locally(TrainLocally(len(published[i]), 3 + i)).codes
             if turn % 2 == i:  # receives late
-                of(node).apply([EntryRange(AUTHORS[1 - i], 0, published[1 - i])], [])
+                of(node).rounds.apply([EntryRange(AUTHORS[1 - i], 0, published[1 - i])], [])
     for i, node in enumerate(nodes):
-        of(node).apply([EntryRange(AUTHORS[1 - i], 0, published[1 - i])], [])
+        of(node).rounds.apply([EntryRange(AUTHORS[1 - i], 0, published[1 - i])], [])
     assert [len(codes) for codes in published] == [18, 24]
     assert of(nodes[0]).model.digest == of(nodes[1]).model.digest
     assert state(nodes[0]) == state(nodes[1])
     third = learner(tmp_path / "third", author=AUTHORS[2][:32])
-    of(third).apply(
+    of(third).rounds.apply(
         [EntryRange(AUTHORS[1], 0, published[1]), EntryRange(AUTHORS[0], 0, published[0])], []
     )
     assert state(third) == state(nodes[0])
@@ -70,7 +91,7 @@ def test_four_nodes_with_one_class_each_learn_all_classes(tmp_path: Path) -> Non
             for i, node in enumerate(nodes)
         ]
         for node in nodes:
-            of(node).apply(new, [])
+            of(node).rounds.apply(new, [])
     results = [node.evaluate() for node in nodes]
     assert len({result.test_loss for result in results}) == 1
     assert results[0].test_loss < before.test_loss / 4
@@ -142,59 +163,66 @@ def test_applying_many_entries_sends_heartbeats(
     node = TrainingSession(
         learner(tmp_path).context.settings, tmp_path / "blobs", heartbeat=Heartbeat(words.append)
     )
-    of(node).apply([EntryRange(AUTHORS[1], 0, b"\x40" * 3 * GROUP)], ())
+    of(node).rounds.apply([EntryRange(AUTHORS[1], 0, b"\x40" * 3 * GROUP)], ())
     assert len(words) >= 3
 
 
 def test_ledger_checkpoint_plus_tail_equals_all_entries(tmp_path: Path) -> None:
-    session = full(tmp_path / "one")
-    before = state(session)
-    made = of(session).compact(VECTOR, TAIL)
-    assert state(session) == before
-    assert of(session).model.digest == of(full(tmp_path / "direct")).model.digest
-    blob = tmp_path / "one" / "blobs" / made.digest.hex()
-    data = blob.read_bytes()
+    session, made = saved(tmp_path / "one")
+    expected = state(full(tmp_path / "direct"))
+    assert state(session) == expected
+    data = (tmp_path / "one" / "blobs" / made.digest.hex()).read_bytes()
     assert Tree.of(data).digest == made.digest
     assert Tree.of(data).levels[0] == made.leaves
     assert len(data) == made.size
+
     newcomer = learner(tmp_path / "new", author=AUTHORS[2][:32])
-    of(newcomer).restore(None, {})
-    assert of(newcomer).adopt(made.digest, blob).vector == VECTOR
-    of(newcomer).apply(TAIL, [])
-    assert of(newcomer).model.digest == of(session).model.digest
-    assert state(newcomer) == before
-    again = learner(tmp_path / "new", author=AUTHORS[2][:32])  # after a restart
-    assert of(again).restore(made.digest, {}).ledger_checkpoint == made
-    of(again).apply(TAIL, [])
-    assert state(again) == before
-    # The same checkpoint from another node has the same bytes.
-    other = full(tmp_path / "other", author=AUTHORS[3][:32])
-    assert of(other).compact(VECTOR[::-1], TAIL[::-1]) == made
+    digest = put_blob(tmp_path / "new", data)
+    files = set((tmp_path / "new").rglob("*"))
+    assert newcomer.answer(Inspect(digest)) == Inspected(VECTOR, Verdict.GOOD)
+    assert newcomer.answer(Adopt(digest)) == Adopted()
+    assert set((tmp_path / "new").rglob("*")) == files
+    newcomer.answer(Apply(TAIL))
+    assert state(newcomer) == expected
+
+    restarted = learner(tmp_path / "one")
+    assert of(restarted).restore(made.digest, {}).ledger_checkpoint == made
+    restarted.answer(Apply(TAIL))
+    assert state(restarted) == expected
+    assert saved(tmp_path / "other", author=AUTHORS[3][:32])[1] == made
 
 
-def test_compaction_joins_an_authors_old_logs(tmp_path: Path) -> None:
-    logs = [log_id(PeerId(b"b" * 32), start) for start in range(4)]
-    session = learner(tmp_path / "one")
-    of(session).apply([EntryRange(log, 0, b"\x40" * 5) for log in logs], ())
+def test_forgotten_logs_stay_in_the_sum(tmp_path: Path) -> None:
+    session = learner(tmp_path)
+    session.answer(Apply(BELOW))
     before = state(session)
-    tail = [EntryRange(logs[3], 2, b"\x40" * 3)]
-    vector = (PrefixHash(past_id(logs[2]), 15, b"p" * 32), PrefixHash(logs[3], 2, b"c" * 32))
-    made = of(session).compact(vector, tail)
-    of(session).apply([EntryRange(logs[3], 5, b"\x40")], ())
-    assert of(session).compact(vector, [EntryRange(logs[3], 2, b"\x40" * 4)]) == made, (
-        "and they stay joined"
-    )
-    newcomer = learner(tmp_path / "new", author=AUTHORS[2][:32])
-    assert (
-        of(newcomer).adopt(made.digest, tmp_path / "one" / "blobs" / made.digest.hex()).vector
-        == vector
-    )
-    of(newcomer).apply(tail, ())
-    assert state(newcomer) == before
+    session.answer(Apply((), forget=(VECTOR[0].log,)))
+    assert of(session).model.counts == {VECTOR[1].log: VECTOR[1].count}
+    made = session.answer(SaveSum((PrefixHash(FORGOTTEN_LOGS, 256, bytes(32)), VECTOR[1])))
+    restarted = learner(tmp_path)
+    of(restarted).restore(made.digest, {})
+    assert state(restarted) == before
+    assert of(restarted).model.counts == of(session).model.counts
+    assert of(session).model.counts[FORGOTTEN_LOGS] == 256
+
+
+def test_rolls_back_to_a_sum_that_was_saved_without_entries(tmp_path: Path) -> None:
+    session = learner(tmp_path)
+    before = state(session)
+    made = session.answer(SaveSum(()))
+    session.answer(Apply(LEDGER))
+    session.answer(RestoreSum(made.digest, (), discard_progress=True))
+    assert state(session) == before
+    assert of(session).model.counts == {}
+
+
+def test_sum_is_not_saved_under_a_wrong_vector(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="256"):
+        full(tmp_path).answer(SaveSum(VECTOR))
 
 
 def test_damaged_local_ledger_checkpoint_is_reported(tmp_path: Path) -> None:
-    made = of(full(tmp_path)).compact(VECTOR, TAIL)
+    _, made = saved(tmp_path)
     path = ledger_checkpoint_path(tmp_path, made.digest)
     data = bytearray(path.read_bytes())
     data[-200] ^= 1  # one number of the sum
@@ -206,74 +234,17 @@ def test_damaged_local_ledger_checkpoint_is_reported(tmp_path: Path) -> None:
         of(learner(tmp_path)).restore(made.digest, {})
 
 
-def test_a_flipped_bit_in_a_checkpoint_is_noticed_or_has_no_effect(tmp_path: Path) -> None:
-    node = full(tmp_path)
-    ends = {span.log: len(span.codes) for span in LEDGER}
-    node.checkpoint(tmp_path / "model.safetensors", {})
-    good = (tmp_path / CACHE_FILE).read_bytes()
-    again = learner(tmp_path)
-    rng = random.Random(3)
-    noticed = 0
-    # The last: of a count.
-    for bit in [*(rng.randrange(8 * len(good)) for _ in range(FLIPS)), 8 * (len(good) - 33)]:
+def test_a_flipped_bit_in_a_checkpoint_is_noticed(tmp_path: Path) -> None:
+    node, made = saved(tmp_path)
+    path = ledger_checkpoint_path(tmp_path, made.digest)
+    good = path.read_bytes()
+    for bit in random.Random(3).choices(range(8 * len(good)), k=FLIPS):
         data = bytearray(good)
         data[bit // 8] ^= 1 << bit % 8
-        (tmp_path / CACHE_FILE).write_bytes(data)
-        found = of(again).restore(None, dict.fromkeys(ends, 1 << 20))
-        noticed += bool(found.warnings)
-        assert found.warnings or (of(again).model.counts == ends and state(again) == state(node)), (
-            bit
-        )
-    tally("bit rot", 0, FLIPS + 1, left="sum", noticed=noticed, no_effect=FLIPS + 1 - noticed)
-
-
-@pytest.mark.parametrize("ledger_checkpoint", [False, True])
-def test_cache_saves_work_and_never_changes_the_sum(
-    tmp_path: Path, ledger_checkpoint: bool
-) -> None:
-    node = full(tmp_path)
-    made = of(node).compact(VECTOR, TAIL).digest if ledger_checkpoint else None
-    node.checkpoint(tmp_path / "model.safetensors", {})
-    ends = {span.log: len(span.codes) for span in LEDGER}
-    spans = TAIL if ledger_checkpoint else LEDGER
-    again = learner(tmp_path)
-    assert of(again).restore(made, ends).warnings == ()
-    assert of(again).model.counts == ends  # there's nothing to be applied
-    assert state(again) == state(node)
-    path = tmp_path / CACHE_FILE
-    good = path.read_bytes()
-    for damaged in (
-        good[:-1],
-        b"",
-        good[: len(good) // 2] + b"\x55\xaa" + good[len(good) // 2 + 2 :],
-    ):
-        path.write_bytes(damaged)
-        [warning] = of(again).restore(made, ends).warnings
-        assert "again" in warning
-        of(again).apply(spans, [])
-        assert state(again) == state(node)
-    path.write_bytes(good)
-    # An entry that was lost, or void since.
-    [warning] = of(again).restore(made, {**ends, AUTHORS[2]: 499}).warnings
-    assert "no longer knows" in warning
-    assert of(again).model.counts == (
-        {prefix.log: prefix.count for prefix in VECTOR} if ledger_checkpoint else {}
-    )
-    assert not path.exists(), "once other entries occupy those steps, it would be mistaken for ours"
-    assert of(again).restore(made, ends).warnings == ()
-
-
-def test_adopting_deletes_the_cache(tmp_path: Path) -> None:
-    """It may hold entries that the ledger checkpoint's author never had."""
-    giver = full(tmp_path / "giver")
-    taker = full(tmp_path / "taker")
-    made = of(giver).compact(VECTOR, TAIL)
-    taker.checkpoint(tmp_path / "taker" / "model.safetensors", {})
-    of(taker).adopt(made.digest, tmp_path / "giver" / "blobs" / made.digest.hex())
-    assert of(taker).model.counts == {prefix.log: prefix.count for prefix in VECTOR}
-    again = learner(tmp_path / "taker")
-    of(again).restore(made.digest, {span.log: len(span.codes) for span in LEDGER})
-    assert state(again) == state(taker)
+        path.write_bytes(data)
+        with raises(ErrorCode.UNUSABLE_LEDGER_CHECKPOINT, str(path)):
+            of(node).restore(made.digest, {})
+    tally("bit rot", 0, FLIPS, left="sum", noticed=FLIPS, no_effect=0)
 
 
 @pytest.mark.long

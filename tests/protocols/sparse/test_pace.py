@@ -6,6 +6,7 @@ import pytest
 
 from p2pnode.protocols.sparse.code import SLICE, SparseCode
 from p2pnode.protocols.sparse.pace import steps_behind, steps_for_entries, swarm_age
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import PeerId, log_id
 
 SMALL = SparseCode(20_000)
@@ -53,8 +54,16 @@ def test_fast_node_fills_the_wait_with_more_steps() -> None:
 def test_swarm_age_is_the_median_over_authors() -> None:
     """Neither a newcomer nor an attacker with a thousand entries determines it."""
     code = SparseCode(4810)
-    logs = [log_id(PeerId(bytes([number]) * 32), 0) for number in range(5)]
-    assert swarm_age(code, {}, 7) == 7
+    logs = [log_id(PeerId(bytes([number]) * 32), 0) for number in range(1, 6)]
+    assert swarm_age(code, {}, 7, authors=5) == 7
     counts = dict(zip(logs, (20, 20, 21, 1000, 0), strict=True))
-    assert swarm_age(code, counts, 7) == steps_behind(code, 5, 20)
-    assert swarm_age(code, counts, 10_000) == 10_000
+    assert swarm_age(code, counts, 7, authors=5) == steps_behind(code, 5, 20)
+    assert swarm_age(code, counts, 10_000, authors=5) == 10_000
+
+
+def test_short_lived_identities_and_forgotten_logs_do_not_change_the_swarm_age() -> None:
+    code = SparseCode(4810)
+    logs = [log_id(PeerId(bytes([number]) * 32), 0) for number in range(1, 100)]
+    counts = dict(zip(logs, (500, 600, 700), strict=False))
+    crowded = dict.fromkeys(logs, 3) | counts | {FORGOTTEN_LOGS: 1 << 30}
+    assert swarm_age(code, crowded, 0, authors=3) == swarm_age(code, counts, 0, authors=3)

@@ -1,0 +1,181 @@
+"""Members that have trained apart end up with one good model, and forged models do no harm.
+
+These tests run real cores and real learners in virtual time.
+"""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from p2pnode.protocols.api.effects import ReportKind
+from p2pnode.protocols.api.events import BanPeers, Pause
+from p2pnode.protocols.ledger import adoption
+from p2pnode.protocols.wire.entries import PrefixHash
+from p2pnode.simulations.environment.disk import pack_ledger_checkpoint
+from p2pnode.tasks.digits import digits
+from p2pnode.tasks.task import Shard, Task
+from tests.support.core import identity, log_of
+from tests.support.learning_swarm import LearningSwarm, Member
+from tests.support.meetings import (
+    DIGITS_PARAMETERS,
+    HALVES,
+    LIMITS,
+    Halves,
+    dead_units,
+    late_meeting,
+    without_keep,
+    worst_errors,
+)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("mode", "ledger_bytes_max", "rounds", "accuracy"),
+    [("sparse", 1 << 15, 20, 0.88), ("scalars", 1 << 14, 80, 0.5)],
+)
+def test_after_a_split_the_model_knows_the_classes_of_both_halves(
+    mode: str, ledger_bytes_max: int, rounds: int, accuracy: float
+) -> None:
+    halves = Halves(mode=mode, ledger_bytes_max=ledger_bytes_max)
+    swarm = halves.swarm
+    halves.train_apart(rounds)
+    assert all(member.status.compactions for member in swarm.members)
+    assert min(halves.accuracies(0)) < 0.05
+    swarm.heal()
+    swarm.run_until(lambda: halves.have_met)
+    swarm.run_rounds(rounds)
+    swarm.settle()
+    assert min(halves.accuracies(0)) > accuracy
+    for member in swarm.members:
+        assert member.status.adoptions == (member.number in HALVES[1])
+        assert not member.status.on_probation
+        assert not member.ever_ignored
+        assert not member.reported(ReportKind.CHECKPOINT_REJECTED)
+
+
+@pytest.mark.long
+def test_work_of_a_half_that_stops_learning_reaches_the_other_half() -> None:
+    accuracies = []
+    for is_kept in (True, False):
+        halves = Halves()
+        if not is_kept:
+            halves.swarm.change_job = without_keep
+        halves.train_apart(15)
+        halves.is_second_learning = False
+        halves.swarm.heal()
+        halves.swarm.run_until(lambda halves=halves: halves.have_met)  # type: ignore[misc]
+        halves.swarm.run_rounds(5)
+        accuracies.append(halves.accuracies(0)[1])
+    assert accuracies[0] > accuracies[1] + 0.2
+
+
+@pytest.mark.parametrize("apart", [2, pytest.param(30, marks=pytest.mark.long)])
+def test_late_meeting_does_not_increase_the_error(apart: int) -> None:
+    swarm = late_meeting(apart)
+    before = max(member.score() for member in swarm.members)
+    swarm.heal()
+    assert max(worst_errors(swarm, 12)) < 1.5 * before
+    swarm.settle()
+    assert not any(member.ever_ignored for member in swarm.members)
+
+
+class Attack:
+    """Honest nodes that learn digits, and an attacker with several names, who starts later."""
+
+    def __init__(self, honest: int, names: int, *, rounds: int, mode: str = "sparse") -> None:
+        def make_task(number: int) -> Task:
+            return digits(Shard(number % honest, honest, 0, None))
+
+        self.swarm = LearningSwarm(make_task, honest + names, mode=mode, limits=LIMITS)
+        self.victims = self.swarm.members[:honest]
+        self.attackers = self.swarm.members[honest:]
+        self.swarm.start(*range(honest))
+        self.swarm.run_rounds(rounds)
+        self.accuracy = min(victim.score() for victim in self.victims)
+
+    def offer(self, changes: torch.Tensor) -> None:
+        """Start the attackers from a checkpoint that claims much work by every member."""
+        values = (changes / self.victims[0].model.sum.unit).clamp(max=2**31 - 128).int()
+        logs = [log_of(member.number, 7) for member in self.swarm.members]
+        vector = tuple(PrefixHash(log, 1 << 30, bytes(32)) for log in logs)
+        for attacker in self.attackers:
+            attacker.disk.ledger_checkpoint = pack_ledger_checkpoint(
+                vector, values.numpy().tobytes()
+            )
+            self.swarm.start(attacker.number)
+            self.swarm.post(attacker.number, Pause(True))
+
+    def await_report(self, kind: ReportKind) -> None:
+        """Run until each victim has made this report, and check that it names only attackers."""
+        self.swarm.run_until(
+            lambda: all(victim.reported(kind) for victim in self.victims), seconds_max=40.0
+        )
+        names = {identity(attacker.number).peer for attacker in self.attackers}
+        for victim in self.victims:
+            for report in victim.reported(kind):
+                assert report.authors
+                assert set(report.authors) <= names
+
+    def has_model_intact(self, victim: Member) -> bool:
+        return victim.score() > self.accuracy - 0.05
+
+
+@pytest.mark.parametrize(
+    ("mode", "honest", "names", "rounds"),
+    [
+        ("sparse", 1, 1, 10),
+        ("sparse", 2, 2, 0),
+        ("sparse", 4, 2, 3),
+        ("scalars", 2, 2, 3),
+        pytest.param("sparse", 4, 8, 40, marks=pytest.mark.long),
+    ],
+)
+def test_garbage_checkpoint_is_refused_and_reported(
+    mode: str, honest: int, names: int, rounds: int
+) -> None:
+    attack = Attack(honest, names, rounds=rounds, mode=mode)
+    attack.offer(torch.full((DIGITS_PARAMETERS,), 64.0))
+    attack.await_report(ReportKind.CHECKPOINT_REJECTED)
+    attack.swarm.run_rounds(10)
+    for victim in attack.victims:
+        assert victim.status.adoptions == 0
+        assert victim.status.distrusted
+        assert attack.has_model_intact(victim)
+
+
+@pytest.mark.parametrize("remedy", ["probation", "ban", "restart"])
+@pytest.mark.parametrize(
+    ("mode", "names", "rounds"),
+    [
+        ("sparse", 1, 8),
+        pytest.param("sparse", 8, 20, marks=pytest.mark.long),
+        pytest.param("scalars", 1, 40, marks=pytest.mark.long),
+    ],
+)
+def test_checkpoint_that_ruins_the_model_is_rolled_back(
+    monkeypatch: pytest.MonkeyPatch, mode: str, names: int, rounds: int, remedy: str
+) -> None:
+    monkeypatch.setattr(adoption, "PROBATION_ROUNDS", 20 if remedy == "probation" else 10_000)
+    attack = Attack(2, names, rounds=rounds, mode=mode)
+    swarm = attack.swarm
+    attack.offer(dead_units())
+    attack.await_report(ReportKind.CHECKPOINT_ADOPTED)
+    assert not any(map(attack.has_model_intact, attack.victims))
+
+    names_used = [attacker.number for attacker in attack.attackers]
+    if remedy == "ban":
+        swarm.post(0, BanPeers(tuple(identity(number).peer for number in names_used), b"key"))
+    else:
+        swarm.stop(*names_used)
+    if remedy == "restart":
+        swarm.run_rounds(3)
+        swarm.start(0, 1)
+    else:
+        attack.await_report(ReportKind.ROLLED_BACK)
+    swarm.run_rounds(5)
+    swarm.stop(*names_used)
+    swarm.settle()
+    for victim in attack.victims:
+        assert attack.has_model_intact(victim)
+        assert not victim.ever_ignored
