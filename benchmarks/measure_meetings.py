@@ -21,8 +21,7 @@ from p2pnode.tasks.images import fashion_mnist
 from tests.support.learning_swarm import LearningSwarm
 from tests.support.meetings import HALVES, Halves, late_meeting, without_keep, worst_errors
 
-# Each task with a ledger so small that both halves compact.
-TASKS = {"digits": (digits, 1 << 16), "fashion-mnist": (fashion_mnist, 1 << 18)}
+TASKS = {"digits": digits, "fashion-mnist": fashion_mnist}
 VARIANTS = ("apart", "default", "keep-0", "stopped", "stopped-keep-0")
 MEETING_ROUNDS_MAX = 30  # Halves that have not merged by then are measured anyway.
 SOON_ROUNDS = 3
@@ -36,16 +35,17 @@ def _accusations(swarm: LearningSwarm) -> int:
 
 
 def _measure_halves(task: str, variant: str, rounds: int, seed: int) -> list[float]:
-    """Return the accuracies of a member of the smaller half, and the number of accusations."""
-    make_task, ledger_bytes_max = TASKS[task]
-    halves = Halves(make_task, seed=seed, ledger_bytes_max=ledger_bytes_max)
+    """Return the accuracies of a member of the smaller half, and the last two columns."""
+    halves = Halves(TASKS[task], seed=seed)
     swarm = halves.swarm
     member = HALVES[1][0]
     if variant.endswith("keep-0"):
         swarm.change_job = without_keep
     halves.train_apart(rounds)
     row = [halves.accuracies(HALVES[0][0])[0], halves.accuracies(member)[1]]
-    halves.is_second_learning = not variant.startswith("stopped")
+    compacted = min(each.status.compacted_entries for each in swarm.members)
+    if variant.startswith("stopped"):
+        halves.stopped = HALVES[1]
     if variant != "apart":
         swarm.heal()
         last_round = swarm[0].rounds + MEETING_ROUNDS_MAX
@@ -53,7 +53,6 @@ def _measure_halves(task: str, variant: str, rounds: int, seed: int) -> list[flo
     for more in (SOON_ROUNDS, LATER_ROUNDS - SOON_ROUNDS):
         swarm.run_rounds(more)
         row += halves.accuracies(member)
-    compacted = min(each.status.compacted_entries for each in swarm.members)
     return [*row, _accusations(swarm), compacted]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 import torch
 from torch import Tensor, nn
@@ -91,10 +91,11 @@ class Halves:
 
     Args:
         make_task: Makes a task with ten classes.
-        ledger_bytes_max: A small limit makes both halves compact while they are apart.
+        ledger_bytes_max: A small limit makes both halves compact while they are apart. `sparse`
+            raises it to three checkpoints.
 
     Attributes:
-        is_second_learning: If False, the second half's learning rate is zero.
+        stopped: The members whose learning rate is zero.
     """
 
     def __init__(
@@ -103,9 +104,9 @@ class Halves:
         *,
         mode: str = "sparse",
         seed: int = 0,
-        ledger_bytes_max: int = 1 << 16,
+        ledger_bytes_max: int = 1 << 14,
     ) -> None:
-        self.is_second_learning = True
+        self.stopped: Collection[int] = ()
         self._make_task = make_task
         limits = dataclasses.replace(LIMITS, ledger_bytes_max=ledger_bytes_max)
         self.swarm = LearningSwarm(self._task_of, 4, mode=mode, seed=seed, limits=limits)
@@ -141,7 +142,7 @@ class Halves:
             return inputs[indices], labels[indices]
 
         def schedule(age: int) -> float:
-            if is_second and not self.is_second_learning:
+            if number in self.stopped:
                 return 0.0
             return 1.0 if task.schedule is None else task.schedule(age)
 

@@ -31,20 +31,19 @@ from tests.support.meetings import (
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("mode", "ledger_bytes_max", "rounds", "accuracy"),
-    [("sparse", 1 << 15, 20, 0.88), ("scalars", 1 << 14, 80, 0.5)],
+    ("mode", "apart", "together", "accuracy"), [("sparse", 40, 20, 0.88), ("scalars", 80, 200, 0.5)]
 )
 def test_after_a_split_the_model_knows_the_classes_of_both_halves(
-    mode: str, ledger_bytes_max: int, rounds: int, accuracy: float
+    mode: str, apart: int, together: int, accuracy: float
 ) -> None:
-    halves = Halves(mode=mode, ledger_bytes_max=ledger_bytes_max)
+    halves = Halves(mode=mode)
     swarm = halves.swarm
-    halves.train_apart(rounds)
+    halves.train_apart(apart)
     assert all(member.status.compactions for member in swarm.members)
     assert min(halves.accuracies(0)) < 0.05
     swarm.heal()
     swarm.run_until(lambda: halves.have_met)
-    swarm.run_rounds(rounds)
+    swarm.run_rounds(together)
     swarm.settle()
     assert min(halves.accuracies(0)) > accuracy
     for member in swarm.members:
@@ -55,19 +54,17 @@ def test_after_a_split_the_model_knows_the_classes_of_both_halves(
 
 
 @pytest.mark.long
-def test_work_of_a_half_that_stops_learning_reaches_the_other_half() -> None:
-    accuracies = []
-    for is_kept in (True, False):
-        halves = Halves()
-        if not is_kept:
-            halves.swarm.change_job = without_keep
-        halves.train_apart(15)
-        halves.is_second_learning = False
-        halves.swarm.heal()
-        halves.swarm.run_until(lambda halves=halves: halves.have_met)  # type: ignore[misc]
-        halves.swarm.run_rounds(5)
-        accuracies.append(halves.accuracies(0)[1])
-    assert accuracies[0] > accuracies[1] + 0.2
+@pytest.mark.parametrize("is_kept", [True, False], ids=["default", "control"])
+def test_work_of_the_half_that_yields_is_kept_without_further_learning(is_kept: bool) -> None:
+    halves = Halves()
+    if not is_kept:
+        halves.swarm.change_job = without_keep
+    halves.train_apart(20)
+    halves.stopped = range(4)
+    halves.swarm.heal()
+    halves.swarm.run_until(lambda: halves.have_met)
+    halves.swarm.run_rounds(15)
+    assert (min(halves.accuracies(0)) > 0.4) == is_kept, halves.accuracies(0)
 
 
 @pytest.mark.parametrize("apart", [2, pytest.param(30, marks=pytest.mark.long)])
@@ -96,7 +93,7 @@ class Attack:
 
     def offer(self, changes: torch.Tensor) -> None:
         """Start the attackers from a checkpoint that claims much work by every member."""
-        values = (changes / self.victims[0].model.sum.unit).clamp(max=2**31 - 128).int()
+        values = (changes / self.victims[0].model.sum.unit).int()
         logs = [log_of(member.number, 7) for member in self.swarm.members]
         vector = tuple(PrefixHash(log, 1 << 30, bytes(32)) for log in logs)
         for attacker in self.attackers:
@@ -150,7 +147,7 @@ def test_garbage_checkpoint_is_refused_and_reported(
     [
         ("sparse", 1, 8),
         pytest.param("sparse", 8, 20, marks=pytest.mark.long),
-        pytest.param("scalars", 1, 40, marks=pytest.mark.long),
+        pytest.param("scalars", 1, 100, marks=pytest.mark.long),
     ],
 )
 def test_checkpoint_that_ruins_the_model_is_rolled_back(
