@@ -156,8 +156,8 @@ async def test_reports_disk_failure_and_skips_corrupted_entries(
             (peer_from_text(a.status().peer_id),),
         )
     db.close()
-    async with make("a") as again:  # corrupted entries are skipped; peers will resend them
-        assert again.status().ledger.authors == 1
+    async with make("a") as again:  # The ledger checkpoint contains the corrupted entries.
+        assert again.status().ledger_digest == a.status().ledger_digest
 
 
 async def test_nodes_with_different_recipe_or_mode_refuse_each_other(
