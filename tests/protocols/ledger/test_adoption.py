@@ -221,9 +221,8 @@ def test_new_trainer_can_rebuild_the_sum_until_entries_above_the_checkpoint_are_
 def test_new_trainer_gets_no_pending_entries() -> None:
     """A `SaveSum` goes before they are applied, and its version vector would not list them."""
     swarm = LedgerSwarm.of(2, **SPARSE)
-    while not swarm.status(0).pending:  # Entries are pending only during a round.
-        assert swarm.now < 30
-        swarm.run(0.005)
+    swarm.trainers[0].slowness = 100  # Entries arrive during its rounds.
+    swarm.run_until(lambda: swarm.status(0).pending, 30)
     status = swarm.status(0)
     ranges = ledger_mode(swarm.cores[0]).entries()
     num_entries = sum(len(entries.codes) for entries in ranges) // TINY.entry_bytes
