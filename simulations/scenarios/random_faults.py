@@ -21,10 +21,14 @@ MODE_WEIGHTS = {"sparse": 0.6, "scalars": 0.2, "models": 0.2}
 # conflict between two rounds, so even a slow node's round must be short compared with `quiet_s`.
 SPARSE_STEP_S = 0.25
 SPARSE_SLOW_FACTOR_MAX = 3.0
-# Rounds of all nodes that fit into a small ledger. It keeps a third to two thirds of them.
-SMALL_LEDGER_SHARE = 0.75
-SMALL_LEDGER_ROUNDS = (3, 9)
+
+# Most seeds get a ledger so small that it is compacted every few rounds, and that a node which was
+# away needs a checkpoint. Some of them also get a table so small that logs are forgotten.
+SMALL_LEDGER_SHARE = 0.85
+SMALL_LEDGER_ROUNDS = (3, 8)  # Of all nodes. A third to two thirds of them are kept.
 BATCH_MEMORY_BYTES = 520  # In the scenario `swarm`.
+SMALL_TABLE_SHARE = 0.4
+SMALL_TABLE_LOGS = 2  # Per node.
 
 # Each group of keys has a probability and a function that draws its values. The ranges are from
 # the test catalog (M4, M7, M11), scaled down to runs of a minute.
@@ -64,10 +68,10 @@ FAULT_GROUPS: tuple[tuple[float, Draw], ...] = (
     (0.2, lambda r, end: {"on_share": r.uniform(0.4, 0.9), "on_s": r.uniform(5, 20)}),
     (0.1, lambda r, end: {"battery_steps": r.randrange(20, 80), "charge_s": r.uniform(5, 20)}),
     # A late meeting.
-    (0.2, lambda r, end: {"islands": r.choice([2, 2, 3]), "islands_until_s": r.uniform(5, end)}),
+    (0.25, lambda r, end: {"islands": r.choice([2, 2, 3]), "islands_until_s": r.uniform(5, end)}),
     # A long absence, for at least half of the time with faults.
     (
-        0.25,
+        0.35,
         lambda r, end: {
             "absent": r.uniform(0.2, 0.6),
             "absent_s": (start := r.uniform(end / 8, end / 2)),
@@ -107,7 +111,7 @@ def draw_faults(seed: int, seconds: float, heal_s: float, mode: str = "") -> Val
     randomness = World(seed).randomness("swarm")
     [drawn_mode] = randomness.choices(list(MODE_WEIGHTS), list(MODE_WEIGHTS.values()))
     values: Values = {"mode": mode or drawn_mode}
-    values["nodes"] = randomness.randrange(4, 8)
+    values["nodes"] = randomness.randrange(3, 7)
     values["bootstraps"] = randomness.choice([1, 1, 2])
     values["checkpoint_every_s"] = randomness.choice([2.0, 5.0, 10.0])
     for probability, draw in FAULT_GROUPS:
@@ -127,6 +131,8 @@ def _draw_ledger_keys(randomness: Random, drawn: Values) -> Values:
     if randomness.random() < SMALL_LEDGER_SHARE:
         batches = drawn["nodes"] * randomness.randint(*SMALL_LEDGER_ROUNDS)
         values["limits"] = {"ledger_bytes_max": batches * BATCH_MEMORY_BYTES}
+        if randomness.random() < SMALL_TABLE_SHARE:
+            values["limits"]["ledger_logs_max"] = drawn["nodes"] * SMALL_TABLE_LOGS
     if drawn["mode"] == "sparse":
         values["step_s"] = SPARSE_STEP_S
         values["alpha"] = randomness.choice([0.0, 0.3])  # Skewed data causes probations.
