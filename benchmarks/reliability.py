@@ -35,7 +35,10 @@ ROOT = Path(__file__).resolve().parent.parent
 KEPT = ROOT / "benchmarks" / "reliability.json"
 PAGE = ROOT / "docs" / "reliability.md"
 FIGURES_MAX = 4  # measured besides, in one row
-COUNTS = ("noticed", "refused", "no_effect", "forgotten", "altered", "errors")  # what adds up
+COUNTS = (  # what adds up
+    *("noticed", "refused", "no_effect", "forgotten", "altered", "errors"),
+    *("with_compaction", "with_conflict", "with_adoption", "with_probation"),
+)
 UNSHOWN = ("key", "failed", "of", "took_s", "life", "left")  # shown elsewhere
 
 

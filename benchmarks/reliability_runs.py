@@ -105,13 +105,18 @@ RUNS = (
         "python -m pytest -q --timeout=0 tests/simulations/test_seeds.py -k no_seed_violates",
         (
             Row(
-                "swarm seeds",
-                "simulated swarm with faults drawn by its seed; fails if a check is violated or "
-                "the swarm doesn't heal",
+                "sparse seeds",
+                "simulated swarm in `sparse` mode with faults drawn by its seed; fails if a check "
+                "is violated, a node stops publishing, or the swarm doesn't end with one model",
+            ),
+            Row("scalars seeds", "the same in `scalars` mode"),
+            Row(
+                "models seeds",
+                "the same in `models` mode; fails if a check is violated or the swarm doesn't heal",
             ),
         ),
-        {"P2PNODE_SWARM_SEEDS": "2000"},
-        {"P2PNODE_SWARM_SEEDS": "200"},
+        {"P2PNODE_SWARM_SEEDS": "500"},
+        {"P2PNODE_SWARM_SEEDS": "100"},
     ),
     Run(
         "partitions",

@@ -235,7 +235,7 @@ def _summary(label: str, result: Result) -> str:
 
 
 def _exchanged(result: Result) -> str:
-    """Describe what the nodes exchanged: merges, or gradients and their cost."""
+    """Describe what the nodes exchanged: merges, or ledger entries and their cost."""
     ledgers = result.ledger
     if ledgers is None:
         return counted(result.merges, "merge")
@@ -245,8 +245,10 @@ def _exchanged(result: Result) -> str:
         else f" of {ledgers.bytes_per_gradient:.2f} bytes per link"
     )
     ended = counted(ledgers.ledgers, "ledger")
+    unit = "gradient" if result.scenario.mode == "scalars" else "update"
     return (
-        f"{counted(ledgers.entries, 'gradient')}{cost} ({count(ledgers.lost)} lost, {ended} at "
+        f"{counted(ledgers.entries, unit)}{cost} ({count(ledgers.lost)} lost, "
+        f"{count(ledgers.dropped)} dropped, {counted(ledgers.adoptions, 'adoption')}, {ended} at "
         "the end)"
     )
 

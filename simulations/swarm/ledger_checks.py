@@ -188,6 +188,9 @@ class LedgerChecks:
                     for batch in message.batches:
                         if author_of(batch.log) == peer:
                             self._check_batch(node, batch)
+                case SaveSum(vector):
+                    listed = sum(prefix.log != FORGOTTEN_LOGS for prefix in vector)
+                    self._checks.check_table(node, "logs", listed, self._limits.ledger_logs_max)
                 case Report(kind=kind):
                     self._reports[kind] += 1
                 case Adopt(probation_rounds=rounds) if rounds:
@@ -232,7 +235,6 @@ class LedgerChecks:
         self._conflicts.update((node, peer, since) for peer, since in ledger.conflicts)
 
         self._checks.check_table(node, "authors", ledger.authors, limits.ledger_logs_max)
-        self._checks.check_table(node, "logs", len(record.listed), limits.ledger_logs_max)
         self._checks.check_table(
             node, "bytes of the ledger", ledger.memory_bytes, limits.ledger_bytes_max
         )

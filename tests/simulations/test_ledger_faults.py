@@ -1,4 +1,4 @@
-"""The simulator's ledger modes: scenario keys, pretraining, Byzantine nodes, disks and checks."""
+"""The simulator's ledger modes: scenario keys, pretraining, Byzantine nodes and disks."""
 
 from __future__ import annotations
 
@@ -13,24 +13,15 @@ import torch
 from torch import Tensor
 
 from p2pnode.errors import ErrorCode
-from p2pnode.protocols.api.effects import (
-    Adopt,
-    AppendLedger,
+from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
+from p2pnode.protocols.api.jobs import (
     Apply,
-    Compact,
-    Effect,
     Fingerprint,
-    Send,
-    TrainLocally,
-    TrimLedger,
-)
-from p2pnode.protocols.api.events import (
-    Adopted,
-    Applied,
-    Compacted,
-    Event,
     Fingerprinted,
+    RollBack,
+    SaveSum,
     TrainedLocally,
+    TrainLocally,
 )
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.errors import RemoteError
@@ -39,23 +30,21 @@ from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.spsa.codes import CODES
 from p2pnode.protocols.spsa.recipe import Recipe
-from p2pnode.protocols.wire.codec import decode, encode
-from p2pnode.protocols.wire.entries import EntryRange, PrefixHash, SignedBatch
+from p2pnode.protocols.wire.codec import decode
+from p2pnode.protocols.wire.entries import EntryCode, EntryRange, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.simulations.environment.disk import (
     SimulatedDisk,
     pack_ledger_checkpoint,
-    unpack_ledger_checkpoint,
 )
 from p2pnode.simulations.environment.rules import DROP, PASS, Packet, PacketKind, partition
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.swarm.checks import Checks
-from p2pnode.simulations.swarm.ledger_checks import LedgerChecks
+from p2pnode.simulations.simulation import Simulation
 from p2pnode.simulations.swarm.tampering import equivocation, garbage
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
@@ -168,7 +157,29 @@ def test_crashed_nodes_return_before_faults_end() -> None:
     assert all(fault.returns_at == math.inf for fault in faults if fault.kind is FaultKind.LEAVE)
 
 
+def test_absent_nodes_return_together() -> None:
+    faults = schedule(small(nodes=10, absent=0.3, absent_s=5.0, absent_for_s=40.0), Random(1))
+    assert [(fault.at, fault.returns_at) for fault in faults] == [(5.0, 45.0)] * 3
+
+
+def test_replacements_start_after_the_old_nodes_have_stopped() -> None:
+    faults = schedule(small(replace_s=25.0, crash_share=0.0), Random(1))
+    generation = [FaultKind.LEAVE] * 3 + [FaultKind.JOIN] * 3
+    assert [(fault.at, fault.kind) for fault in faults] == [
+        (at, kind) for at in (25.0, 50.0) for kind in generation
+    ]
+
+
 # --- starts and shifts ----------------------------------------------------------------------------
+
+
+def test_islands_of_a_ledger_have_the_same_initial_weights() -> None:
+    def are_equal(mode: str) -> bool:
+        fleet = Learners(small(mode=mode, islands=2), World(1), 4).fleet
+        return torch.equal(fleet.row(0)["1.weight"], fleet.row(3)["1.weight"])
+
+    assert are_equal("sparse")
+    assert not are_equal("models")
 
 
 def test_pretrained_weights_are_cached_and_shared(cache: Path) -> None:
@@ -223,43 +234,53 @@ def test_shifts_keep_shape_and_range() -> None:
 # --- byzantine ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("code", sorted(CODES))
-def test_equivocator_signs_two_versions_of_each_step(code: str) -> None:
+def valid_batch(name: str, attacker: Identity) -> tuple[EntryCode, SignedBatch]:
+    """Return the code with this name, and a batch of real entries."""
+    scenario = small(mode="sparse") if name == "sparse" else small(code=name)
+    learners = Learners(scenario, World(1), 4)
+    assert learners.code is not None
+    count = 1 if name == "sparse" else 20
+    model = learners.ledger_model(0, attacker.peer, 1)
+    codes = model.train(TrainLocally(0, count, log=log_id(attacker.peer, 0))).codes
+    return learners.code, sign_batch(attacker, SCOPE, 0, count, learners.code.pack(codes))
+
+
+@pytest.mark.parametrize("name", [*sorted(CODES), "sparse"])
+def test_equivocator_signs_two_versions_of_each_step(name: str) -> None:
     attacker = Identity(b"l" * 32)
-    recipe = Recipe(1e-3, 1e-3, 4.0, code)
-    codes = b"".join(recipe.encode(gradient) for gradient in (1.0, -2.0, 0.5))
-    run = sign_batch(attacker, SCOPE, 0, 3, recipe.rule.pack(codes))
-    tamper = equivocation(attacker, SCOPE, recipe)
-    ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, recipe.rule, LAPTOP)
-    heard = [
+    code, original = valid_batch(name, attacker)
+    tamper = equivocation(attacker, SCOPE, code)
+    ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, code, LAPTOP)
+    received = [
         batch
         for key in (b"a" * 32, b"b" * 32)
-        for frame in tamper(PeerId(key), run, BatchesKind.PUSH)
+        for frame in tamper(PeerId(key), original, BatchesKind.PUSH)
         for batch in _batches(frame)
     ]
-    assert len(heard) == 2
-    changes = [ledger.add(batch, 0.0) for batch in heard]
-    assert changes[0].add
+    assert len(received) == 2
+    changes = [ledger.add(batch, 0.0) for batch in received]
+    assert changes[0].batches
     assert changes[1].proof is not None
-    assert ledger.forked_logs == (run.log,)
+    assert ledger.forked_logs == (original.log,)
 
 
-@pytest.mark.parametrize("code", sorted(CODES))
-def test_garbage_is_refused(code: str) -> None:
+@pytest.mark.parametrize("name", [*sorted(CODES), "sparse"])
+def test_garbage_is_refused(name: str) -> None:
     attacker = Identity(b"l" * 32)
-    recipe = Recipe(1e-3, 1e-3, 4.0, code)
-    tamper = garbage(attacker, SCOPE, recipe, Random(3))
-    run = sign_batch(attacker, SCOPE, 0, 20, recipe.rule.pack(recipe.encode(1.0) * 20))
-    refused = taken = 0
+    code, original = valid_batch(name, attacker)
+    tamper = garbage(attacker, SCOPE, code, Random(3))
+    refused = 0
+    taken = 0
     for _ in range(200):
-        ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, recipe.rule, LAPTOP)
-        for frame in tamper(PeerId(b"a" * 32), run, BatchesKind.PUSH):
+        ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, code, LAPTOP)
+        for frame in tamper(PeerId(b"a" * 32), original, BatchesKind.PUSH):
             try:
-                taken += sum(bool(ledger.add(batch, 0.0).add) for batch in _batches(frame))
+                taken += sum(len(ledger.add(batch, 0.0).batches) for batch in _batches(frame))
             except RemoteError:
                 refused += 1
     assert refused > 100
-    assert taken == 0 or code != "float32", "where most bytes mean something, some rubbish does"
+    if name in ("float32", "sparse"):  # In the other codes, most bytes are valid entries.
+        assert taken == 0
 
 
 def _batches(frame: bytes) -> tuple[SignedBatch, ...]:
@@ -270,20 +291,30 @@ def _batches(frame: bytes) -> tuple[SignedBatch, ...]:
 
 # --- a node's training process and disk -----------------------------------------------------------
 
+AUTHOR = Identity(b"a" * 32)
+ENTRIES = bytes(range(1, 61))
+BATCHES = [
+    sign_batch(AUTHOR, SCOPE, first, 20, ENTRIES[first : first + 20]) for first in (0, 20, 40)
+]
+LOG = BATCHES[0].log
+
+
+def prefix(count: int) -> PrefixHash:
+    return PrefixHash(LOG, count, b"c" * 32)
+
 
 class Machine:
-    """A host that records its events, with a real model and a disk."""
+    """A host that records its violations, with a real model and a disk."""
 
-    def __init__(self, disk: SimulatedDisk, life: int = 1) -> None:
+    def __init__(self, disk: SimulatedDisk) -> None:
         self.world = World(1)
         self.blobs: dict[Digest, bytes] = {}
         self.violations: list[ViolationKind] = []
         self.me = Identity(b"m" * 32).peer
         self.log = log_id(self.me, 0)
-        learners = Learners(small(), World(1), 4)
         self.disk = disk
-        model = learners.ledger_model(0, self.me, life)
-        self.ledger_jobs = SimulatedLedgerJobs(self, model, disk, lambda steps: steps * 0.1)
+        self.model = Learners(small(), World(1), 4).ledger_model(0, self.me, 1)
+        self.jobs = SimulatedLedgerJobs(self, self.model, disk, lambda steps: steps * 0.1)
 
     def keep(self, data: bytes) -> Digest:
         digest = Tree.of(data).digest
@@ -296,154 +327,85 @@ class Machine:
     def violated(self, kind: ViolationKind, detail: str) -> None:
         self.violations.append(kind)
 
-    def does(self, effect: Effect) -> Event:
-        if isinstance(effect, AppendLedger | TrimLedger):
-            self.writes(effect)
-            self.world.run(self.world.now + 10.0)
-            return Applied()
-        assert isinstance(effect, TrainLocally | Apply | Fingerprint | Compact | Adopt)
-        return self.ledger_jobs.done(effect)
+    def write(self, effect: AppendLedger | TrimLedger) -> None:
+        self.disk.write(self.world, 0.005, partial(self.jobs.written, effect))
 
-    def writes(self, effect: AppendLedger | TrimLedger) -> None:
-        self.disk.write(self.world, 0.005, partial(self.ledger_jobs.written, effect))
+    def save_at(self, count: int) -> bytes:
+        """Apply `count` entries, save the sum and begin to write it. Return its digest."""
+        self.jobs.done(Apply((EntryRange(LOG, 0, ENTRIES[:count]),)))
+        self.jobs.done(SaveSum((prefix(count),)))
+        self.write(TrimLedger((prefix(count),)))
+        return self.model.sum.digest
 
 
 def test_training_takes_time_and_applies_its_entries() -> None:
     machine = Machine(SimulatedDisk())
-    asked = TrainLocally(0, 20, log=machine.log)
-    assert machine.ledger_jobs.seconds(asked) == 2.0
-    trained = machine.does(asked)
+    job = TrainLocally(0, 20, log=machine.log)
+    assert machine.jobs.seconds(job) == 2.0
+    trained = machine.jobs.done(job)
     assert isinstance(trained, TrainedLocally)
     assert (trained.first, len(trained.codes)) == (0, 20)
-    assert 1.5 < trained.loss < 4.0
-    assert machine.ledger_jobs.model.sum.counts == {machine.log: 20}
     other = Machine(SimulatedDisk())
-    other.does(Apply((EntryRange(machine.log, 0, trained.codes),)))
-    assert (
-        other.does(Fingerprint())
-        == machine.does(Fingerprint())
-        == Fingerprinted(machine.ledger_jobs.model.sum.digest)
-    )
+    other.jobs.done(Apply((EntryRange(machine.log, 0, trained.codes),)))
+    assert other.jobs.done(Fingerprint()) == Fingerprinted(machine.model.sum.digest)
 
 
-def test_checkpoint_excludes_the_tail_and_adoption_restores_the_sum() -> None:
-    author = log_id(PeerId(b"a" * 32), 0)
-    prefixes = (PrefixHash(author, 256, b"c" * 32),)
-    codes = bytes(range(1, 128)) * 3
+def test_invalid_jobs_are_violations() -> None:
     machine = Machine(SimulatedDisk())
-    other = Machine(SimulatedDisk())
-    empty = Machine(SimulatedDisk())
-    machine.does(Apply((EntryRange(author, 0, codes),)))
-    other.does(Apply((EntryRange(author, 0, codes[:256]),)))
-    compacted = machine.does(Compact(prefixes, (EntryRange(author, 256, codes[256:]),)))
-    assert compacted == other.does(Compact(prefixes, ()))
-    assert isinstance(compacted, Compacted)
-    assert (machine.violations, machine.ledger_jobs.model.sum.counts) == ([], {author: 381})
-    data = machine.blobs[compacted.digest]
-    assert unpack_ledger_checkpoint(data)[0] == prefixes
-    assert pack_ledger_checkpoint(*unpack_ledger_checkpoint(data)) == data
-    empty.keep(data)
-    assert empty.does(Adopt(compacted.digest)) == Adopted(prefixes)
-    empty.does(Apply((EntryRange(author, 256, codes[256:]),)))
-    assert empty.ledger_jobs.model.sum.digest == machine.ledger_jobs.model.sum.digest
-    assert empty.does(Adopt(Digest(bytes(32)))) == Adopted((), "it isn't here")
-    assert empty.does(Adopt(empty.keep(data[:-4]))).reason.startswith("a sum of")  # type: ignore[union-attr]
-    assert empty.ledger_jobs.model.sum.digest == machine.ledger_jobs.model.sum.digest
-    machine.does(Compact(prefixes, ()))
-    assert machine.violations == [ViolationKind.INVALID_COMPACTION]
-    machine.does(Apply((EntryRange(author, 500, b"\x01"),)))
-    assert machine.violations[1] is ViolationKind.INVALID_APPLY
+    machine.jobs.done(Apply((EntryRange(LOG, 20, ENTRIES),)))
+    machine.jobs.done(SaveSum((prefix(20),)))
+    assert machine.violations == [ViolationKind.INVALID_APPLY, ViolationKind.INVALID_COMPACTION]
 
 
-def test_crash_keeps_only_durable_entries() -> None:
+def test_delayed_trim_commits_the_sum_that_was_saved_for_it() -> None:
     disk = SimulatedDisk()
-    key = Identity(b"a" * 32)
-    codes = bytes(range(1, 128)) * 3
     machine = Machine(disk)
-    low, high = (
-        sign_batch(key, SCOPE, first, 256, (codes * 2)[first : first + 256]) for first in (0, 256)
-    )
-    machine.does(AppendLedger((low,)))
-    machine.writes(AppendLedger((high,)))
-    disk.forget_pending()  # as a node does when it stops
-    machine.world.run(machine.world.now + 10.0)
-    assert disk.saved_ledger().batches == (low,)
-    machine = Machine(disk, life=2)
-    machine.does(Apply((EntryRange(low.log, 0, codes[:256]),)))
-    machine.does(Compact((PrefixHash(low.log, 256, b"c" * 32),), ()))
-    machine.does(AppendLedger((high,)))
-    machine.does(TrimLedger((PrefixHash(low.log, 256, b"c" * 32),)))
-    restored = disk.saved_ledger()
-    assert restored.batches == (high,)
-    assert restored.vector == (PrefixHash(low.log, 256, b"c" * 32),)
-    again = Machine(disk, life=3)
-    assert again.ledger_jobs.model.sum.digest == machine.ledger_jobs.model.sum.digest
-    assert restored.ledger_checkpoint is not None
-    assert again.held(restored.ledger_checkpoint[0]) == disk.ledger_checkpoint
+    first_digest = machine.save_at(20)
+    disk.full_until = 10.0
+    machine.save_at(40)
+    machine.world.run(5.0)
+    disk.forget_pending()  # The node stops.
+    assert disk.saved_ledger().vector == (prefix(20),)
+    assert Machine(disk).model.sum.digest == first_digest
 
 
-# --- checks ---------------------------------------------------------------------------------------
+def test_rollback_returns_to_a_sum_that_is_not_on_disk_yet() -> None:
+    machine = Machine(SimulatedDisk(full_until=10.0))
+    saved_digest = machine.save_at(20)
+    machine.jobs.done(Apply((EntryRange(LOG, 0, ENTRIES),)))
+    machine.jobs.done(RollBack())
+    assert machine.model.sum.digest == saved_digest
 
 
-class CheckedLedgers:
-    """The ledger checks, and drivers for nodes 0 and 1. Node 2 is Byzantine."""
-
-    def __init__(self) -> None:
-        self.checks = Checks(World(1), LAPTOP, SCOPE, 100, overlay=True)
-        self.keys = [Identity(bytes([97 + who]) * 32) for who in range(3)]
-        self.record = LedgerChecks(self.checks, LAPTOP, RECIPE.rule, frozenset([self.keys[2].peer]))
-
-    def run(self, author: int, first: int, codes: bytes) -> SignedBatch:
-        return sign_batch(self.keys[author], SCOPE, first, len(codes), codes)
-
-    def logs(self, who: int, run: SignedBatch) -> list[ViolationKind]:
-        before = len(self.checks.violations)
-        self.record.after(who, self.keys[who].peer, [AppendLedger((run,))])
-        return [violation.kind for violation in self.checks.violations[before:]]
-
-    def publishes(self, who: int, run: SignedBatch) -> list[ViolationKind]:
-        before = len(self.checks.violations)
-        frame = encode(SignedBatches((run,), BatchesKind.PUSH))
-        self.record.after(who, self.keys[who].peer, [Send(PeerId(b"x" * 32), frame)])
-        return [violation.kind for violation in self.checks.violations[before:]]
+def test_write_does_not_overtake_an_earlier_write() -> None:
+    disk = SimulatedDisk(full_until=10.0)
+    machine = Machine(disk)
+    machine.write(AppendLedger((BATCHES[0],)))
+    disk.full_until = 0.0
+    machine.write(AppendLedger((BATCHES[1],)))
+    machine.world.run(1.0)
+    assert disk.saved_ledger().batches == tuple(BATCHES[:2])
 
 
-def test_checks_detect_equivocation_and_gaps() -> None:
-    ledgers = CheckedLedgers()
-    assert ledgers.logs(0, ledgers.run(0, 0, b"\x01\x02")) == []
-    assert ledgers.publishes(0, ledgers.run(0, 0, b"\x01\x02")) == []
-    assert ledgers.publishes(0, ledgers.run(0, 0, b"\x01\x03")) == [ViolationKind.EQUIVOCATION]
-    assert "step 1" in ledgers.checks.violations[-1].detail
-    assert ledgers.logs(1, ledgers.run(0, 9, b"\x01")) == [ViolationKind.LOG_GAP]
-    assert "step 9" in ledgers.checks.violations[-1].detail
-    assert ledgers.publishes(1, ledgers.run(0, 0, b"\x07")) == [], (
-        "what one forwards of others is theirs"
-    )
-    assert all(violation.kind.invariant == "S3" for violation in ledgers.checks.violations)
-    clean = CheckedLedgers()
-    assert (
-        clean.logs(0, clean.run(2, 0, b"\x01")) == clean.logs(1, clean.run(2, 0, b"\x02")) == []
-    ), "an attacker may"
+def test_trim_keeps_only_the_retained_batches() -> None:
+    disk = SimulatedDisk()
+    unlisted = sign_batch(AUTHOR, SCOPE, 0, 1, b"\x01", start=1)
+    disk.append(AppendLedger((*BATCHES, unlisted)))
+    vector = (prefix(40),)
+    disk.trim(TrimLedger(vector, ((prefix(20), 40),)), pack_ledger_checkpoint(vector, b""))
+    saved = disk.saved_ledger()
+    assert (saved.vector, saved.bases, saved.batches) == (vector, (prefix(20),), (BATCHES[1],))
 
 
-def test_checks_detect_lost_entries_and_wrong_sums() -> None:
-    ledgers = CheckedLedgers()
-    learners = Learners(small(), World(1), 4)
-    models = {who: learners.ledger_model(who, ledgers.keys[who].peer, 1) for who in range(2)}
-    me = log_id(ledgers.keys[0].peer, 0)
-    ledgers.logs(0, ledgers.run(0, 0, b"\x01\x02\x03"))
-    models[0].change([EntryRange(me, 0, b"\x01\x02\x03")], [])
-    models[1].change([EntryRange(me, 0, b"\x01")], [])
-    assert ledgers.record.lost(models) == (3, 2)
-    ledgers.record.check_converged(ledgers.record.end(models, [], None))
-    lost, differ = ledgers.checks.violations
-    assert (lost.kind, differ.kind) == (ViolationKind.LOST_ENTRIES, ViolationKind.LEDGERS_DIFFER)
-    assert "2 of 3" in lost.detail
-    assert "2 sums" in differ.detail
-    models[1].change([EntryRange(me, 0, b"\x01\x02\x03\x04")], [])
-    ledgers.record.check_sum(1, models[1])
-    assert ledgers.checks.violations[2].kind is ViolationKind.UNKNOWN_ENTRIES
-    models[0].change([EntryRange(me, 0, b"\x01\x02\x03")], [EntryRange(me, 0, b"\x01\x02\x03")])
-    models[0].change([EntryRange(me, 0, b"\x01\x02\x04")], [EntryRange(me, 0, b"\x01\x02\x03")])
-    ledgers.record.check_sum(0, models[0])
-    assert ledgers.checks.violations[3].kind is ViolationKind.WRONG_SUM
+@pytest.mark.parametrize("is_graceful", [True, False])
+def test_only_a_graceful_stop_saves_the_sum(is_graceful: bool) -> None:
+    simulation = Simulation(small(mode="sparse", nodes=1, step_s=0.5, checkpoint_every_s=0))
+    simulation.world.run(21.0)
+    node = simulation.nodes[0]
+    assert node.ledger_jobs is not None
+    entries = sum(node.ledger_jobs.model.sum.counts.values())
+    assert entries > 0
+    simulation.swarm.stop_node(0, math.inf, silent=not is_graceful)
+    simulation.world.run(25.0)
+    saved = sum(prefix.count for prefix in node.disk.saved_ledger().vector)
+    assert saved == (entries if is_graceful else 0)

@@ -1,4 +1,4 @@
-"""Swarms in the ledger modes learn, heal, lose no entries, and end bit-identical.
+"""Swarms in the ledger modes learn, heal, and end bit-identical.
 
 `P2PNODE_SWARM_SEEDS=50` runs the large healing scenario on 50 seeds (under a minute each). By
 default, a small scenario runs on one seed.
@@ -184,12 +184,7 @@ def test_healed_partition_loses_no_entries(seed: int) -> None:
 @pytest.mark.long
 def test_newcomer_catches_up_from_ledger_checkpoint() -> None:
     """Ledgers are compacted repeatedly, so late or returning nodes get a checkpoint as a blob."""
-    limits = {
-        "compaction_entries_min": 256,
-        "compaction_s_min": 10.0,
-        "stable_vector_s": 1.0,
-        "checkpoint_offer_wait_s": 1.0,
-    }
+    limits = {"ledger_bytes_max": 30_000}
     churn = {
         "flash_crowd": 1,
         "flash_s": 28.0,

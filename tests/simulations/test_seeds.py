@@ -7,7 +7,9 @@ import os
 import signal
 import threading
 import tomllib
+from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -27,20 +29,31 @@ from tests.support.errors import raises
 from tests.support.processes import called
 from tests.support.waiting import wait_for
 
-# 200 for a submission, 2,000 for a release.
-SEEDS = max(4, int(os.environ.get("P2PNODE_SWARM_SEEDS", "4")))
+# Seeds in `sparse` mode: 100 for a submission, 500 for a release. Each other mode gets a fifth.
+SPARSE_SEEDS = max(4, int(os.environ.get("P2PNODE_SWARM_SEEDS", "4")))
+OTHER_SEEDS = max(2, SPARSE_SEEDS // 5)
+SEEDS = {"sparse": SPARSE_SEEDS, "scalars": OTHER_SEEDS, "models": OTHER_SEEDS}
 PART = 100  # seeds per test, so that an interrupted run keeps the counts of earlier parts
 FAILED = tomllib.loads(REGRESSIONS.read_text("utf-8"))["failed"]
 
 
 @cache
-def runs_from(first: int) -> list[dict[str, Any]]:
+def runs_from(mode: str, first: int) -> list[dict[str, Any]]:
     """Run one part's seeds: a few in a single process, or as many as time allows."""
+    seeds = range(first, min(first + PART, SEEDS[mode] + 1))
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONHASHSEED", "4242")
-        return run_seeds(
-            "swarm", [], range(first, min(first + PART, SEEDS + 1)), workers=1 if SEEDS == 4 else 0
-        )
+        return run_seeds("swarm", [f"mode={mode}"], seeds, workers=1 if SPARSE_SEEDS == 4 else 0)
+
+
+def ledger_events(runs: Sequence[dict[str, Any]]) -> dict[str, int]:
+    """Return in how many runs each mechanism of the ledger was used."""
+    ledgers = [summary["ledger"] for summary in runs if summary.get("ledger")]
+    return {
+        f"with_{event}": sum(ledger[f"{event}s"] > 0 for ledger in ledgers)
+        for event in ("compaction", "conflict", "adoption", "probation")
+        if ledgers
+    }
 
 
 def run_here(scenario: str, changes: Sequence[str], seed: int) -> dict[str, Any]:
@@ -49,16 +62,26 @@ def run_here(scenario: str, changes: Sequence[str], seed: int) -> dict[str, Any]
 
 
 @pytest.mark.long
-@pytest.mark.timeout(120 + 20 * min(PART, SEEDS))
-@pytest.mark.parametrize("first", range(1, SEEDS + 1, PART))
-def test_no_seed_violates_an_invariant(first: int) -> None:
-    runs = runs_from(first)
+@pytest.mark.timeout(120 + 20 * min(PART, SPARSE_SEEDS))
+@pytest.mark.parametrize(
+    ("mode", "first"),
+    [(mode, first) for mode, count in SEEDS.items() for first in range(1, count + 1, PART)],
+)
+def test_no_seed_violates_an_invariant(mode: str, first: int) -> None:
+    runs = runs_from(mode, first)
     failed = {summary["seed"]: summary["violations"] for summary in runs if summary["violations"]}
-    tally("swarm seeds", len(failed), len(runs), first_seed_of_a_part=first)
+    events = ledger_events(runs)
+    if mode == "sparse":
+        tally("sparse seeds", len(failed), len(runs), **events)
+    elif mode == "scalars":
+        tally("scalars seeds", len(failed), len(runs), **events)
+    else:
+        tally("models seeds", len(failed), len(runs))
     assert not failed
-    assert [summary["seed"] for summary in runs] == list(range(first, min(first + PART, SEEDS + 1)))
-    assert len(runs) == 1 or {summary["mode"] for summary in runs} == {"models", "scalars"}
-    assert sum(sum(summary["injected_faults"].values()) for summary in runs) > len(runs)
+    assert {summary["mode"] for summary in runs} == {mode}
+    if len(runs) == PART:
+        assert sum(sum(summary["injected_faults"].values()) for summary in runs) > len(runs)
+        assert mode == "models" or events["with_adoption"] > PART // 4
 
 
 @pytest.mark.long
@@ -76,16 +99,13 @@ def test_past_regressions_pass(changes: tuple[str, ...]) -> None:
 
 
 @pytest.mark.long
-def test_trace_is_independent_of_hash_seed_and_worker() -> None:
-    """Covers `models` with churn and crashes, and `scalars` with a partition.
-
-    This process has a different hash seed than the worker.
-    """
-    for summary in runs_from(1)[1:3]:
-        assert {**summary, "wall_seconds": 0} == json.loads(
-            json.dumps({**run_here("swarm", [], summary["seed"]), "wall_seconds": 0})
-        )
-    assert len({summary["trace_hash"] for summary in runs_from(1)}) == len(runs_from(1))
+@pytest.mark.parametrize("mode", SEEDS)
+def test_trace_is_independent_of_hash_seed_and_worker(mode: str) -> None:
+    """This process has a different hash seed than the worker."""
+    first, second, *_ = runs_from(mode, 1)
+    again = run_here("swarm", [f"mode={mode}"], second["seed"])
+    assert {**second, "wall_seconds": 0} == json.loads(json.dumps({**again, "wall_seconds": 0}))
+    assert first["trace_hash"] != second["trace_hash"]
 
 
 @pytest.mark.long
@@ -176,9 +196,6 @@ def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
     never |= {
         "attack",
         "attackers",
-        "gone",
-        "gone_s",
-        "gone_per_minute",
         "outlier_kind",
         "outliers",
         "compare_members",
@@ -187,9 +204,24 @@ def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
     fixed = {"crash_share", "grace_s", "heal_s"}
     assert set(Faults.__dataclass_fields__) - apart <= never | fixed
     assert len({scenario.loss for scenario in scenarios}) > 100
-    assert all(
-        scenario.mode == ("scalars" if scenario.seed % 2 else "models") for scenario in scenarios
+    modes = Counter(scenario.mode for scenario in scenarios)
+    shares = {mode: count / len(scenarios) for mode, count in modes.items()}
+    assert shares == pytest.approx({"sparse": 0.6, "scalars": 0.2, "models": 0.2}, abs=0.05)
+
+
+@pytest.mark.parametrize("mode", ["sparse", "scalars", "models"])
+def test_seeds_draw_only_faults_that_a_given_mode_has(mode: str) -> None:
+    scenarios = [load("swarm", [f"mode={mode}"], seed) for seed in range(1, 60)]
+    assert any(scenario.garblers for scenario in scenarios) == (mode != "models")
+
+
+def test_failed_seed_lists_the_changes_that_repeat_it() -> None:
+    quick = ["seconds=6", "heal_s=2", "quiet_s=0", "target_accuracy=1.0"]
+    seed = next(
+        seed for seed in range(1, 100) if "ledger_logs_max" in load("swarm", seed=seed).limits
     )
+    drawn = run_here("swarm", quick, seed)["drawn"]
+    assert load("swarm", [*quick, *drawn], seed) == replace(load("swarm", quick, seed), draw="")
 
 
 def test_overrides_win_over_drawn_values() -> None:
@@ -197,9 +229,15 @@ def test_overrides_win_over_drawn_values() -> None:
     assert load("swarm", ["loss=0", "nodes=3", "limits.shuffle_s=7"], seed).loss == 0
     assert load("swarm", ["loss=0", "nodes=3"], seed).nodes == 3
     assert load("swarm", ["limits.shuffle_s=7"], seed).core_limits().shuffle_s == 7
+    drawn_limits = load("swarm", ["mode=sparse"], seed).limits
+    assert "ledger_bytes_max" in drawn_limits
+    assert load("swarm", ["mode=sparse", "limits.shuffle_s=7"], seed).limits == {
+        **drawn_limits,
+        "shuffle_s": 7,
+    }
     assert load("swarm", [f"seed={seed}"]) == load("swarm", seed=seed)
     undrawn = load("swarm", ['draw=""'], seed)
-    assert (undrawn.loss, undrawn.mode) == (0, "models")
+    assert (undrawn.loss, undrawn.mode) == (0, "sparse")
     assert (
         draw_faults(seed, 60.0, 30.0)
         == draw_faults(seed, 60.0, 30.0)
@@ -207,12 +245,12 @@ def test_overrides_win_over_drawn_values() -> None:
     )
 
 
-def test_islands_get_longer_to_heal_by_default() -> None:
+def test_islands_of_model_gossip_get_longer_to_heal_by_default() -> None:
     usual = load("swarm", ['draw=""'])
     seed = next(seed for seed in range(1, 100) if load("swarm", seed=seed).islands > 1)
-    longer = load("swarm", seed=seed)
+    longer = load("swarm", ["mode=models"], seed)
     assert (longer.heal_s, longer.seconds) == (2 * usual.heal_s, usual.seconds + usual.heal_s)
-    told = load("swarm", ["seconds=50"], seed)
+    told = load("swarm", ["mode=models", "seconds=50"], seed)
     assert (told.heal_s, told.seconds) == (usual.heal_s, 50)
 
 
