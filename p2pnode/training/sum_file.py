@@ -4,8 +4,8 @@ A sum file is safetensors with these tensors:
 
 * `sum.<name>`: the sum for each parameter. All are int32, or all int64 if any value needs it.
 * `scope`: 16 bytes that identify the ledger.
-* `cut`: the version vector, sorted by log. Each row has 80 bytes: the log, its number of entries
-  as a big-endian u64, and its hash chain.
+* `cut`: the version vector, with the logs that have been idle longest first. Each row has 80 bytes:
+  the log, its number of entries as a big-endian u64, and its hash chain.
 
 The header depends only on the model and the number of logs, so equal states have equal bytes and
 equal digests. The library's own writer orders metadata randomly and needs everything in memory. A
@@ -20,7 +20,6 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
-from itertools import pairwise
 from pathlib import Path
 
 import torch
@@ -82,14 +81,13 @@ def write_sum(
     path: Path, layout: SumLayout, prefixes: Sequence[PrefixHash], values: Tensor
 ) -> None:
     """Atomically write the result of `Sums.narrow` and its version vector. Raises OSError."""
-    ordered = sorted(prefixes, key=lambda prefix: prefix.log)
 
     def pieces() -> Iterator[Buffer]:
-        yield layout.header(len(ordered), values.element_size())
+        yield layout.header(len(prefixes), values.element_size())
         for first in range(0, values.numel(), WRITE_BLOCK):
             yield values[first : first + WRITE_BLOCK].cpu().numpy().data
         yield layout.scope
-        yield pack_vector(ordered)
+        yield pack_vector(prefixes)
 
     write_atomically(path, pieces())
 
@@ -120,8 +118,8 @@ def read_sum(path: Path, layout: SumLayout) -> SumFile:
     if data[end : end + SCOPE_BYTES] != layout.scope:
         raise SumFileError("it is of another swarm, model or recipe")
     prefixes = unpack_vector(data[end + SCOPE_BYTES :])
-    if any(first.log >= second.log for first, second in pairwise(prefixes)):
-        raise SumFileError("its authors aren't in order, each once")
+    if len({prefix.log for prefix in prefixes}) < len(prefixes):
+        raise SumFileError("it lists a log twice")
     for prefix in prefixes:
         if not 0 < prefix.count <= STEPS_MAX:
             raise SumFileError(f"{prefix.count} entries of an author can't be a place in a log")

@@ -53,7 +53,7 @@ class AuthorLog:
         tag: The log's short name on the wire.
         base: The count and hash of the compacted entries.
         stored: The batches above `base`, in order and without gaps.
-        last_arrival: The `arrival` of the newest batch, even if it has been compacted.
+        last_arrival: Orders the logs by when they last grew, also if they have been compacted.
     """
 
     __slots__ = ("base", "id", "last_arrival", "stored", "tag")

@@ -482,6 +482,9 @@ class Ledger(LogTable):
                 self._truncate(name, prefix.count)
             else:
                 self._reset(name, prefix)
+        # Without this order, logs that are still growing might be forgotten, and applied again.
+        continued = [name for name, tail in kept.items() if tail]
+        self._set_idle_order([*prefixes, *continued])
         if self._own_head() != own_head:
             self._begin_log()
 

@@ -13,7 +13,7 @@ Source: Bellare and Micciancio 1997 (incremental hashing).
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import sha256
 
@@ -37,7 +37,6 @@ from p2pnode.protocols.wire.identity import (
     LogId,
     PeerId,
     author_of,
-    start_of,
 )
 from p2pnode.protocols.wire.limits import Limits
 
@@ -214,7 +213,7 @@ class LogTable:
         if len(self.logs) <= logs_high:
             return []
         idle = [log for log in self.logs.values() if not log.stored and log.id != keep]
-        idle.sort(key=lambda log: (log.last_arrival, start_of(log.id), log.id))
+        idle.sort(key=lambda log: log.last_arrival)
         forgotten = idle[: len(self.logs) - int(logs_low)]
         for log in forgotten:
             self._unlist(log)
@@ -224,6 +223,12 @@ class LogTable:
                 self._forgotten_entries + log.count, self._forgotten_hash + row_hash(log.row)
             )
         return [log.id for log in forgotten]
+
+    def _set_idle_order(self, names: Iterable[LogId]) -> None:
+        """Record that these logs have grown in this order, and after all others."""
+        for name in names:
+            self._arrivals += 1
+            self.logs[name].last_arrival = self._arrivals
 
     def _drop_oldest(
         self, applied: Mapping[LogId, int], *, bytes_max: float, live_max: float
@@ -260,10 +265,14 @@ class LogTable:
         return PrefixHash(FORGOTTEN_LOGS, self._forgotten_entries, chain)
 
     def vector_at(self, applied: Mapping[LogId, int]) -> tuple[PrefixHash, ...]:
-        """Return the version vector of a sum that holds this many entries of each log."""
+        """Return the version vector of a sum that holds this many entries of each log.
+
+        The logs that have been idle longest come first, so that a node which continues from this
+        vector knows which logs it can forget.
+        """
         vector = [self._forgotten_prefix]
-        for name in sorted(self.logs):
-            prefix = self.logs[name].prefix_at(applied.get(name, 0))
+        for log in sorted(self.logs.values(), key=lambda log: log.last_arrival):
+            prefix = log.prefix_at(applied.get(log.id, 0))
             assert prefix is not None, "the sum holds whole batches, and all compacted entries"
             vector.append(prefix)
         return tuple(prefix for prefix in vector if prefix.count)

@@ -160,10 +160,9 @@ class SimulatedDisk:
 
 
 def pack_ledger_checkpoint(vector: tuple[PrefixHash, ...], values: bytes) -> bytes:
-    """Encode a version vector and its sum. Equal vectors give equal bytes on every node."""
-    prefixes = sorted(vector, key=lambda prefix: prefix.log)
-    rows = b"".join(PREFIX.pack(prefix.log, prefix.count, prefix.chain) for prefix in prefixes)
-    return PREFIX_COUNT.pack(len(prefixes)) + rows + values
+    """Encode a version vector and its sum."""
+    rows = b"".join(PREFIX.pack(prefix.log, prefix.count, prefix.chain) for prefix in vector)
+    return PREFIX_COUNT.pack(len(vector)) + rows + values
 
 
 def unpack_ledger_checkpoint(data: bytes) -> tuple[tuple[PrefixHash, ...], bytes]:

@@ -8,15 +8,16 @@ from typing import Any
 
 import pytest
 
-from p2pnode.protocols.api.events import BanPeers
+from p2pnode.protocols.api.events import Pause
 from p2pnode.protocols.api.jobs import Inspected, Verdict
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger import ledger as ledger_module
 from p2pnode.protocols.ledger.adoption import Adoption
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.log_table import LogTable
+from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.ledger.pacer import Pacer
-from p2pnode.protocols.wire.identity import Identity, LogId, log_id
+from p2pnode.protocols.wire.identity import LogId, log_id
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import Simulation, run
@@ -82,7 +83,10 @@ def test_detects_entries_that_all_nodes_lose(monkeypatch: pytest.MonkeyPatch) ->
     simulation.world.run(20.0)
     monkeypatch.setattr(Ledger, "void_from", lambda ledger, log: 5)
     for node in simulation.nodes.values():
-        node.handle(BanPeers((Identity(bytes(32)).peer,), b"secret"))  # Reapplies `void_from`.
+        mode = node.core.mode(LedgerMode)
+        assert mode is not None
+        mode.jobs.retract(mode.ledger.apply_membership().retract)
+        node.handle(Pause(True))  # Any event starts the next job.
     assert kinds(simulation.run()) == {ViolationKind.LOST_ENTRIES}
 
 

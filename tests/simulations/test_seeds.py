@@ -204,9 +204,12 @@ def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
     fixed = {"crash_share", "grace_s", "heal_s"}
     assert set(Faults.__dataclass_fields__) - apart <= never | fixed
     assert len({scenario.loss for scenario in scenarios}) > 100
-    modes = Counter(scenario.mode for scenario in scenarios)
-    shares = {mode: count / len(scenarios) for mode, count in modes.items()}
-    assert shares == pytest.approx({"sparse": 0.6, "scalars": 0.2, "models": 0.2}, abs=0.05)
+
+
+def test_most_seeds_draw_sparse() -> None:
+    modes = Counter(draw_faults(seed, 60.0, 30.0)["mode"] for seed in range(2000))
+    shares = {mode: count / modes.total() for mode, count in modes.items()}
+    assert shares == pytest.approx({"sparse": 0.6, "scalars": 0.2, "models": 0.2}, abs=0.03)
 
 
 @pytest.mark.parametrize("mode", ["sparse", "scalars", "models"])

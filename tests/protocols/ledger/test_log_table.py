@@ -168,3 +168,12 @@ def test_survives_the_most_extreme_vector_that_it_can_hold() -> None:
     assert ledger.sign(identity(1), 2, 2)[0].first == 0
     assert ledger.add(batch(3, 0, 10), 0.0).batches
     assert ledger.can_hold(vector_of(ledger)), "the node can restart from its next checkpoint"
+
+
+def test_checkpoint_tells_which_logs_have_been_idle_longest() -> None:
+    """A log that is still growing must not be forgotten, or its entries would be applied again."""
+    newest_last = [batch(2, 0, 5, start=start) for start in reversed(range(15))]
+    vector = vector_of(ledger_of(*newest_last))
+    adopter = ledger_of(limits=FEW_LOGS)
+    adopter.adopt(vector)
+    assert compact(adopter) == [oldest.log for oldest in newest_last[:3]]
