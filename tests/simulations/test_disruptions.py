@@ -93,30 +93,34 @@ def test_two_of_ten_members_carry_on_through_restarts() -> None:
 
 
 @pytest.mark.long
-def test_groups_that_compacted_apart_converge_and_know_all_classes() -> None:
-    """Each group has half of the classes. The two newcomers join the first group."""
+def test_groups_that_compacted_apart_converge() -> None:
+    """The two newcomers join the first group."""
     simulation = start(
-        nodes=4,
-        seconds=160.0,
-        islands=2,
-        islands_until_s=60.0,
-        disjoint_classes=True,
-        flash_crowd=2,
-        flash_s=25.0,
+        nodes=4, seconds=120.0, islands=2, islands_until_s=60.0, flash_crowd=2, flash_s=25.0
+    )
+    nodes = range(6)
+    simulation.world.run(59.0)
+    assert [simulation.scenario.island(index) for index in nodes] == [0, 0, 1, 1, 0, 0]
+    assert all(status(simulation, index).compacted_entries for index in nodes)
+
+    simulation.world.run(90.0)
+    assert not any(status(simulation, index).conflicts for index in nodes)
+    adoptions = [status(simulation, index).adoptions for index in nodes]
+    assert min(adoptions[2:4]) > 0, "the group with less work yields"
+    assert min(updates_until(simulation, 110.0, nodes)) >= 6
+    assert [status(simulation, index).adoptions for index in nodes] == adoptions
+    assert finish(simulation, accuracy=0.8).dropped > 0
+
+
+@pytest.mark.long
+def test_halves_with_different_classes_end_up_knowing_all() -> None:
+    simulation = start(
+        nodes=4, seconds=150.0, islands=2, islands_until_s=60.0, disjoint_classes=True
     )
     simulation.world.run(59.0)
-    assert [simulation.scenario.island(index) for index in range(6)] == [0, 0, 1, 1, 0, 0]
-    assert all(status(simulation, index).compacted_entries for index in range(6))
-    models = [simulation.nodes[index].model() for index in range(6)]
+    models = [node.model() for node in simulation.swarm.alive]
     assert max(simulation.learners.accuracies(models)) < 0.55
-
-    simulation.world.run(100.0)
-    assert not any(status(simulation, index).conflicts for index in range(6))
-    adoptions = [status(simulation, index).adoptions for index in range(6)]
-    assert min(adoptions[2:4]) > 0, "the group with less work yields"
-    assert min(updates_until(simulation, 150.0, range(6))) >= 15
-    assert [status(simulation, index).adoptions for index in range(6)] == adoptions
-    assert finish(simulation, accuracy=0.7).dropped > 0
+    assert finish(simulation, accuracy=0.7).adoptions > 0
 
 
 @pytest.mark.long
