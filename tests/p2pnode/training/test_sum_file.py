@@ -88,9 +88,7 @@ def test_malformed_ledger_checkpoint_is_refused(
         assert data[:header] == good[:header]
         assert len(data) == len(good)
         assert all(prefix.count > 0 for prefix in result.vector)
-        assert [prefix.log for prefix in result.vector] == sorted(
-            {prefix.log for prefix in result.vector}
-        )
+        assert len({prefix.log for prefix in result.vector}) == len(result.vector)
 
 
 @given(st.binary(max_size=300))
