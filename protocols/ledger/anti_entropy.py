@@ -48,7 +48,7 @@ from p2pnode.protocols.ledger.participants import Participants
 from p2pnode.protocols.ledger.peer_state import COMPARE_RETRY_S, NEVER, Conflict, PeerLedgerState
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.wire.entries import AuthorSummary
-from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits
 
 FINGERPRINTS_KEPT = 16  # For comparison with peers that are slightly ahead or behind. Not tuned.
@@ -291,7 +291,13 @@ class AntiEntropy:
                 for log in self._ledger.live.values()
                 if log.tag not in rows or log.count > rows[log.tag].count
             ]
-            for message in split_vector(ahead, VectorKind.AGREE):
+            # After an adoption, the source must learn that its entries have arrived, or it waits.
+            adopted = [
+                log.row
+                for log in filter(None, map(self._ledger.find, rows))
+                if author_of(log.id) == state.link.peer and log.id not in self._ledger.live
+            ]
+            for message in split_vector([*ahead, *adopted], VectorKind.AGREE):
                 turn.send(state.link.peer, message)
             return
 

@@ -41,6 +41,22 @@ def without_keep(job: object) -> object:
     return dataclasses.replace(job, keep=0.0) if isinstance(job, Adopt) else job
 
 
+def classes(first: int, last: int) -> Task:
+    """Return digits with only these classes and plain cross-entropy, which gets overconfident."""
+    task = digits(Shard(0, 1, 0, None))
+
+    def select(inputs: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+        is_chosen = (labels >= first) & (labels <= last)
+        return inputs[is_chosen], labels[is_chosen]
+
+    return dataclasses.replace(
+        task,
+        train_data=select(*task.train_data),
+        test_data=select(*task.test_data),
+        loss=nn.functional.cross_entropy,
+    )
+
+
 def regression(number: int, size: int = 4) -> Task:
     """Predict a smooth function of eight numbers, with variance 1. All shards are alike."""
     generator = torch.Generator().manual_seed(1)

@@ -15,29 +15,13 @@ from p2pnode.protocols.sparse.model import KEPT_ENTRIES_MAX, UNIT, SparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.simulations.training.sparse import SparseLedgerModel
-from p2pnode.tasks.digits import SCALARS, digits
+from p2pnode.tasks.digits import SCALARS
 from p2pnode.tasks.samples import Samples
-from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.task import Task
 from p2pnode.training.ledger_rounds import LedgerRounds
 from p2pnode.training.validation import SumValidator
 from tests.support.core import identity, log_of
-from tests.support.meetings import dead_units, regression
-
-
-def classes(first: int, last: int) -> Task:
-    """Return digits with only these classes and plain cross-entropy, which gets overconfident."""
-    task = digits(Shard(0, 1, 0, None))
-
-    def select(inputs: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
-        is_chosen = (labels >= first) & (labels <= last)
-        return inputs[is_chosen], labels[is_chosen]
-
-    return dataclasses.replace(
-        task,
-        train_data=select(*task.train_data),
-        test_data=select(*task.test_data),
-        loss=nn.functional.cross_entropy,
-    )
+from tests.support.meetings import classes, dead_units, regression
 
 
 def low() -> Task:

@@ -22,6 +22,7 @@ from tests.support.meetings import (
     HALVES,
     LIMITS,
     Halves,
+    classes,
     dead_units,
     late_meeting,
     without_keep,
@@ -75,6 +76,21 @@ def test_late_meeting_does_not_increase_the_error(apart: int) -> None:
     assert max(worst_errors(swarm, 12)) < 1.5 * before
     swarm.settle()
     assert not any(member.ever_ignored for member in swarm.members)
+
+
+def test_source_of_an_adoption_keeps_publishing_and_accuses_nobody() -> None:
+    """Regression test: it waited for its entries to arrive, and then ignored the other member."""
+    swarm = LearningSwarm(lambda number: classes(5 * number, 5 * number + 4), 2, limits=LIMITS)
+    swarm.partition([0], [1])
+    swarm.start(0, 1)
+    swarm.run_rounds(15)
+    swarm.heal()
+    swarm.run_until(lambda: swarm[0].status.adoptions + swarm[1].status.adoptions)
+    source, adopter = sorted(swarm.members, key=lambda member: member.status.adoptions)
+    rounds = source.rounds
+    swarm.run_rounds(15, adopter.number)
+    assert source.rounds - rounds > 10
+    assert not source.ever_ignored | adopter.ever_ignored
 
 
 class Attack:
