@@ -80,6 +80,8 @@ SLOW_FILES = (
     "protocols/core/test_hostile_frames",
     "p2pnode/loop/test_swarm",
     "protocols/ledger/test_compaction",
+    "protocols/ledger/test_adoption",
+    "protocols/ledger/test_anti_entropy",
     "project/test_house_rules",
     "p2pnode/node/test_ledger_daemons",
     "p2pnode/training/test_trainers",

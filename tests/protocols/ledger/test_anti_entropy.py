@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -133,6 +134,23 @@ def test_steady_swarm_adopts_nothing_despite_link_swaps_and_loss(mode: str, seed
     assert all(status.compactions for status in swarm.statuses(range(6)))
     assert adoptions(swarm) == [0, 0, 0, 0, 0, 0, 1]
     assert not swarm.reports(ReportKind.DIVERGED)
+
+
+@pytest.mark.parametrize(("catch_up_max", "adopted"), [(2000, 0), (1999, 1)])
+def test_node_that_is_far_behind_fetches_a_checkpoint(catch_up_max: int, adopted: int) -> None:
+    disk = Disk([signed(9, first, some_codes(500, first)) for first in range(0, 2000, 500)])
+    limits = replace(LAPTOP, catch_up_entries_max=catch_up_max)
+    cores = {
+        0: ledger_core(0, limits=limits, restored=disk.restored()),
+        1: ledger_core(1, limits=limits),
+    }
+    swarm = LedgerSwarm(cores, disks={0: disk, 1: Disk()})
+    for trainer in swarm.trainers.values():
+        trainer.slowness = 100  # The first rounds end after the comparison.
+    swarm.pause()
+    swarm.join()
+    swarm.settle(60)
+    assert adoptions(swarm) == [0, adopted]
 
 
 class VectorLosingSwarm(LedgerSwarm):

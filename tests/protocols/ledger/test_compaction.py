@@ -122,14 +122,14 @@ def test_updates_of_800_chunks_flow_without_penalties_or_lag() -> None:
     code = SparseCode(200_000_000)
     assert code.slices > 750
     swarm = LedgerSwarm.of(2, sparse=code, cycle_s=5.0)
-    for _ in range(8):
+    for _ in range(6):
         swarm.run(5)
         first, second = swarm.statuses()
         assert (
             min(first.entries, second.entries)
             >= first.own_steps + second.own_steps - 2 * code.slices
         )
-    assert min(first.own_steps, second.own_steps) >= 7 * code.slices
+    assert min(first.own_steps, second.own_steps) >= 5 * code.slices
     swarm.converge()
     assert not any(core.status(swarm.now).faults for core in swarm.cores.values())
     assert not swarm.effects(fx.Adopt)

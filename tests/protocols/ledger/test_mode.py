@@ -23,6 +23,9 @@ from tests.project.house_rules import ROOT
 from tests.support.core import identity, ledger_mode, log_of
 from tests.support.ledger_swarm import Disk, LedgerSwarm, ledger_core, signed, some_codes
 
+# Under these limits, a node requests any number of entries rather than a checkpoint.
+BY_ENTRIES = replace(LAPTOP, catch_up_entries_max=1 << 20)
+
 
 def test_swarm_converges_to_one_ledger_and_sum() -> None:
     swarm = LedgerSwarm.of(6)
@@ -239,7 +242,10 @@ def test_catching_up_is_fast(record_property: Callable[[str, object], None]) -> 
     for author in range(10, 18):
         for first in range(0, 12_544, 256):
             disk.batches.append(signed(author, first, some_codes(256, (author, first))))
-    cores = {0: ledger_core(0, restored=disk.restored()), 1: ledger_core(1)}
+    cores = {
+        0: ledger_core(0, limits=BY_ENTRIES, restored=disk.restored()),
+        1: ledger_core(1, limits=BY_ENTRIES),
+    }
     swarm = LedgerSwarm(cores, disks={0: disk, 1: Disk()})
     swarm.pause()
     swarm.join()
@@ -250,6 +256,7 @@ def test_catching_up_is_fast(record_property: Callable[[str, object], None]) -> 
     swarm.settle(10)
     assert not cores[0].status(swarm.now).faults
     assert not cores[1].status(swarm.now).faults
+    assert not swarm.status(1).adoptions
 
 
 @pytest.mark.long
@@ -308,7 +315,11 @@ def test_catching_up_on_a_slow_link_avoids_duplicates() -> None:
         for first in range(0, 30_720, 256):
             disk.batches.append(signed(author, first, some_codes(256, author)))
     swarm = SlowLinkSwarm(
-        {0: ledger_core(0, restored=disk.restored()), 1: ledger_core(1)}, disks={0: disk, 1: Disk()}
+        {
+            0: ledger_core(0, limits=BY_ENTRIES, restored=disk.restored()),
+            1: ledger_core(1, limits=BY_ENTRIES),
+        },
+        disks={0: disk, 1: Disk()},
     )
     swarm.pause()
     swarm.join()

@@ -156,8 +156,9 @@ def test_largest_dense_adapter_is_replicated_and_compacted() -> None:
     """A round of one author is 256 entries, 2 MB in memory, and the ledger holds 50 MB."""
     code = SparseCode(1 << 22, adapter=True)
     swarm = SparseSwarm.of(3, limits=EDGE, sparse=code, cycle_s=20.0)
-    swarm.run(210)
+    swarm.run_until(lambda: swarm.status(0).compactions, 400, step_s=20)
     swarm.pause()
     swarm.settle(60)
     assert min(swarm.own_entries()) >= 10 * code.slices
-    assert all(status.compactions and not status.adoptions for status in swarm.statuses())
+    for status in swarm.statuses():
+        assert (status.compactions, status.adoptions) == (1, 0)

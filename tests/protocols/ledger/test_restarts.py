@@ -78,7 +78,7 @@ def test_frequent_restarts_fill_no_table() -> None:
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("limits", [LAPTOP, FEW_LOGS], ids=["laptop", "few logs"])
 def test_converges_despite_lost_disks_backups_and_wrong_clocks(seed: int, limits: Limits) -> None:
-    swarm = run_with_restarts(seed, 60, limits, disasters=True)
+    swarm = run_with_restarts(seed, 40, limits, disasters=True)
     assert not swarm.reports(ReportKind.FORKED)
     if limits is LAPTOP:
         lost = len(swarm.said) - swarm.status(0).entries

@@ -204,6 +204,7 @@ def test_aggregator_on_slow_links_is_not_replaced(
 ) -> None:
     """The first heartbeat follows the joins, which take more than 1.5 s on these links."""
     monkeypatch.setattr("tests.support.core.LATENCY_S", 1.0)
+    monkeypatch.setattr(LedgerSwarm, "latency_s", 1.0)
     monkeypatch.setattr("tests.support.core.TRAIN_S", 10.0)
     begun = 0
     for count in (6, 10):
