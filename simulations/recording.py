@@ -12,7 +12,7 @@ from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.simulations.faults.partitions import partition_order, partition_side
 from p2pnode.simulations.result import Document
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.simulation import SLICES, Simulation, total_steps
+from p2pnode.simulations.simulation import SLICES, Simulation
 
 DIGEST_CHARS = 8  # Hex digits that are shown of a digest.
 MERGES_MAX = 200  # Per frame.
@@ -120,7 +120,7 @@ def _node_frame(
         "attacker": index in simulation.swarm.byzantine or None,
         "down": "away" if status is None else None,
         "age": status.age or None if status else None,
-        "steps": total_steps(status) if status else None,
+        "steps": simulation.swarm.steps(simulation.nodes[index]) if status else None,
         "ledger": ledger.ledger[:DIGEST_CHARS] if ledger else None,
         "bits": ledger.state_digest[:DIGEST_CHARS] if ledger else None,
         "ledger_entries": ledger.entries if ledger else None,

@@ -15,7 +15,6 @@ from functools import partial
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.settings import swarm_digest
-from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.simulations.environment.blobs import BlobCache
@@ -40,14 +39,6 @@ from p2pnode.simulations.violations import InvariantViolation, ViolationKind
 
 BAN_CHECK_INTERVAL_S = 0.1
 SPREAD_SHARE = 3  # The spread is averaged over the last third of the healed phase.
-
-
-def total_steps(status: CoreStatus) -> int:
-    """Return a node's local steps plus its ledger entries."""
-    ledger = status.of(LedgerStatus)
-    return status.steps + (0 if ledger is None else ledger.own_steps)
-
-
 SLICES = 200  # Progress is reported this many times in a run.
 # Allocations between garbage collections. In practice, this disables them.
 GC_THRESHOLD = 1_000_000
@@ -215,7 +206,7 @@ class Simulation:
         self.accuracies |= {
             node.index: accuracy for node, accuracy in zip(honest, accuracies, strict=True)
         }
-        steps = sum(total_steps(status) for _, status in swarm.statuses()) / len(swarm.alive)
+        steps = sum(swarm.steps(node) for node in swarm.alive) / len(swarm.alive)
         mean = sum(accuracies) / len(accuracies)
         trigger = sum(backdoored) / len(backdoored) if backdoored else None
         self.series.append(

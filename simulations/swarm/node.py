@@ -359,10 +359,11 @@ class SimulatedNode:
         assert observers is not None, "they are always checked"
         seconds = jobs.seconds(job)
         if isinstance(job, TrainLocally):
-            self.steps_done += jobs.model.steps(job)
             observers.publishing.round_started(self.index, seconds)
 
         def run() -> Event:
+            if isinstance(job, TrainLocally):
+                self.steps_done += jobs.model.steps(job)
             result = jobs.done(job)
             observers.ledgers.after_job(self.index, job, result)
             if isinstance(result, TrainedLocally):

@@ -75,6 +75,7 @@ class SimulatedSwarm:
         self._mode = scenario.mode_settings("" if code is None else code.name)
         self.leaving: set[int] = set()  # Stopped, or about to stop.
         self._incarnations = Counter[int]()
+        self._earlier_steps = Counter[int]()  # Of each node's earlier incarnations.
         self._disks = defaultdict[int, SimulatedDisk](SimulatedDisk)
         signatures = environment.checks.signatures
         self._keys = [
@@ -119,6 +120,7 @@ class SimulatedSwarm:
         self.leaving.discard(index)
         incarnation = self._incarnations[index] = self._incarnations[index] + 1
         if incarnation > 1:
+            self._earlier_steps[index] += self.nodes[index].steps_done
             environment.trainers.restore(index, disk.checkpoints[-1].model.data)
             environment.checks.restarted(index, disk.checkpoints[-1].merged)
         randomness = environment.world.randomness("pace", index)
@@ -297,6 +299,12 @@ class SimulatedSwarm:
         return [
             node for index, node in sorted(self.nodes.items()) if node.alive and index not in others
         ]
+
+    def steps(self, node: SimulatedNode) -> int:
+        """Return a node's local steps. In `scalars` mode, each gradient is a step."""
+        if self.observers is None:
+            return node.core.status(self._world.now).steps
+        return self._earlier_steps[node.index] + node.steps_done
 
     def statuses(self) -> Iterator[tuple[SimulatedNode, CoreStatus]]:
         """Yield the nodes in `alive` with their status. This is lazy, since each takes 2 kB."""

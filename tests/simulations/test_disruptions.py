@@ -24,7 +24,7 @@ LIMITS = {
     "lag_s_max": 6.0,
     "startup_grace_s": 5.0,
 }
-SWARM = {
+SWARM: dict[str, Any] = {
     "hidden": [8],
     "lr": 0.1,
     "batch_size": 16,
@@ -72,6 +72,7 @@ def test_lone_node_keeps_publishing() -> None:
     [updates] = updates_until(simulation, 100.0, [0])
     assert updates >= 8
     assert finish(simulation, accuracy=0.8).dropped == 0
+    assert simulation.series[-1].steps == pytest.approx(100.0 / SWARM["step_s"], rel=0.1)
 
 
 @pytest.mark.long
