@@ -59,16 +59,18 @@ def test_smaller_half_adopts_and_keeps_its_share_as_local_progress(mode: str) ->
         assert own == log_of(number), "the larger half loses nothing"
 
 
+@in_both_modes
 @pytest.mark.parametrize("latency_s", [0.01, 1.0])
 @pytest.mark.parametrize("half", [1, pytest.param(2, marks=pytest.mark.long)])
-def test_equally_fast_halves_converge(half: int, latency_s: float) -> None:
+def test_equally_fast_halves_converge(mode: str, half: int, latency_s: float) -> None:
     """Over a slow link, each half sees itself ahead of the other's outdated version vector."""
-    swarm = LedgerSwarm.of(2 * half, **SPARSE | {"limits": small(ledger_bytes_max=200_000)})
+    options = OFTEN_COMPACTING[mode] | {"limits": small(ledger_bytes_max=200_000)}
+    swarm = LedgerSwarm.of(2 * half, **options)
     swarm.part(range(half), range(half, 2 * half))
     for number in range(1, half):
         swarm.at(swarm.now, half + number, ev.Join((address(half),)))
     swarm.run_until(lambda: all(status.compactions for status in swarm.statuses()), 200)
-    assert swarm.status(0).entries == pytest.approx(swarm.status(half).entries, abs=1)
+    assert swarm.status(0).rounds == swarm.status(half).rounds
     swarm.latency_s = latency_s
     swarm.bytes_per_s = 50_000
     swarm.meet(half, 0)

@@ -56,7 +56,8 @@ def test_writes_for_peers_are_rate_limited_but_the_drivers_are_not() -> None:
 
 
 def test_slow_fetch_survives_the_sources_next_saves() -> None:
-    swarm = LedgerSwarm.of(2, sparse=TINY, cycle_s=1.0, limits=small(ledger_bytes_max=200_000))
+    limits = small(ledger_bytes_max=200_000, window_chunks=2)
+    swarm = LedgerSwarm.of(2, sparse=TINY, cycle_s=1.0, limits=limits)
     swarm.crash(1)
     swarm.run_until(lambda: swarm.status(0).compactions, 400, step_s=5)
     swarm.checkpoint_bytes = 12 * CHUNK_BYTES

@@ -208,6 +208,21 @@ def test_rolled_back_disk_causes_no_fork() -> None:
     assert not any("FORKED" in key for key in swarm.counts), swarm.counts
 
 
+def test_training_alone_without_the_stored_ledger_causes_no_fork() -> None:
+    """Nothing on the disk shows that the node has had a log before."""
+    swarm = LedgerSwarm.of(2, batch_entries=16, batch_wait_s=0.5)
+    swarm.run(3)
+    swarm.crash(1)
+    swarm.disks[1] = Disk()
+    swarm.part((0,), (1,))
+    swarm.restart(1)
+    swarm.run(3)
+    swarm.meet(1, 0)
+    swarm.converge()
+    assert not swarm.reports(fx.ReportKind.FORKED)
+    assert swarm.status(0).entries == len(swarm.said)
+
+
 @pytest.mark.long
 def test_training_alone_from_an_old_disk_causes_no_fork() -> None:
     """Absent peers hold entries that the node signed before its disk was restored."""
