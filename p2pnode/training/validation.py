@@ -37,7 +37,7 @@ NUM_SAMPLES = 100  # With 25, honest members sometimes looked like outliers.
 MIN_PROGRESS = 0.1  # As a fraction of the untrained loss. Less progress counts as this much.
 UNTRAINED_PROGRESS = 0.01  # A model with less progress has none to lose.
 # A loss is absurd above this multiple of the untrained loss. Honest models that were trained on
-# other classes stay far below (docs/figures/meetings.md).
+# other classes reach about 10.
 ABSURD_LOSS_FACTOR = 100.0
 _STATELESS_PACKAGES = ("torch.nn", "p2pnode.tasks")
 
