@@ -68,7 +68,10 @@ FAULT_GROUPS: tuple[tuple[float, Draw], ...] = (
     (0.2, lambda r, end: {"on_share": r.uniform(0.4, 0.9), "on_s": r.uniform(5, 20)}),
     (0.1, lambda r, end: {"battery_steps": r.randrange(20, 80), "charge_s": r.uniform(5, 20)}),
     # A late meeting.
-    (0.25, lambda r, end: {"islands": r.choice([2, 2, 3]), "islands_until_s": r.uniform(5, end)}),
+    (
+        0.25,
+        lambda r, end: {"islands": r.choice([2, 2, 3]), "islands_until_s": r.uniform(end / 5, end)},
+    ),
     # A long absence, for at least half of the time with faults.
     (
         0.35,

@@ -266,4 +266,4 @@ def test_sybil_entries_count_only_in_an_open_swarm() -> None:
     invited, opened = (result.series[-1] for result in found)
     assert invited.accuracy_mean > opened.accuracy_mean + 0.05
     invited_entries, opened_entries = (result.ledger.entries for result in found if result.ledger)
-    assert invited_entries > opened_entries
+    assert opened_entries > 3 * invited_entries

@@ -224,7 +224,9 @@ def test_members_know_each_other_again_after_a_partition() -> None:
             "seconds": 120.0,
             "evaluate_s": 120.0,
             "hidden": [8],
-            "step_s": 2.0,
+            "mode": "models",
+            "same_init": False,
+            "local_steps": 1,
             "cycle_s": 20.0,
             "share_status": True,
         }
