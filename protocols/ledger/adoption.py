@@ -94,6 +94,7 @@ class Adoption(Requester):
         self._last_turn_at: dict[PeerId, float] = {}
         self._is_joining = True  # Until the node has agreed with a peer, or adopted a checkpoint.
         self._distrusted: dict[PeerId, _Distrust] = {}
+        self._slow_fetches = 0
         self._failed_probations = 0
         self._rollback_reason = ""
         self.count = 0
@@ -143,6 +144,10 @@ class Adoption(Requester):
             self._roll_back("the source of an unproven checkpoint has been banned")
         if self._candidate is not None and self._candidate.digest in self._transfers.parked:
             self._resume(self._candidate, turn)
+        if self._candidate is not None and self._is_too_slow(self._candidate, turn.now):
+            self._slow_fetches += 1
+            self._transfers.forget(self._candidate.digest, turn)
+            self._candidate = None
         if self._candidate is not None or turn.now < self._next_request_at:
             return
         self._next_request_at = NEVER
@@ -186,6 +191,16 @@ class Adoption(Requester):
                 complete_bytes=0,
                 turn=turn,
             )
+
+    def _is_too_slow(self, candidate: _Candidate, now: float) -> bool:
+        """Return True if another source should get a turn.
+
+        The allowed time doubles, in case it is this node's own link that is slow.
+        """
+        allowed_s = self._limits.offer_age_s_max * (1 << min(self._slow_fetches, DOUBLINGS_MAX))
+        if candidate.is_fetched or now < candidate.offered_at + allowed_s:
+            return False
+        return any(state.link.peer != candidate.source for state in self._sources(now))
 
     def _resume(self, candidate: _Candidate, turn: Turn) -> None:
         """Continue a parked fetch if its source is back, or else drop it for another source."""

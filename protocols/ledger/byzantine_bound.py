@@ -13,8 +13,9 @@ including those that wait. With `byzantine_max` = b::
 A batch is *admitted* to the sum once its author is within both limits and all earlier batches are
 admitted. So b attackers cannot raise either limit above what honest authors reach. Authors with a
 proof of equivocation rank above all others, which leaves fewer places for further attackers. Both
-limits therefore only rise: entries may wait, but arrival order never causes a rollback. Compacted
-entries always count, because the node that compacted them had admitted them.
+limits therefore only rise: entries may wait, but arrival order never causes a rollback. (A node
+that adopts a checkpoint, or forgets old logs, computes them again from what it then holds.)
+Compacted entries always count, because the node that compacted them had admitted them.
 
 Measurements are in ALGORITHM.md. Source: Sun et al. 2019, arXiv 1911.07963 (norm bounding).
 """

@@ -333,8 +333,7 @@ class LedgerMode(LearningMode):
     # Status
 
     def entries(self) -> tuple[EntryRange, ...] | None:
-        """Return the sum's entries above the saved checkpoint, so that a new trainer can rebuild
-        it.
+        """Return the entries from which a new trainer rebuilds the sum, above the saved checkpoint.
 
         The result is None if that is impossible. The trainer must then answer with `RolledBack`.
         """

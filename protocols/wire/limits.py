@@ -233,7 +233,7 @@ class Limits:
     checkpoint_wait_s: float = 4.0
     # Rate limit on checkpoints that are written because a peer asks: 0.1 GB per hour. Not tuned.
     checkpoint_bytes_per_s_max: float = 30e3
-    checkpoints_burst_max: int = 8
+    checkpoints_burst_max: int = 2
     # Longest duration of a checkpoint fetch, the same as for a model (`fetch_s_max`).
     checkpoint_fetch_s_max: float = 21_600.0
     # How long a peer's checkpoints are refused after a bad one; this doubles each time. Also the

@@ -362,6 +362,23 @@ def test_fetch_may_take_over_an_hour() -> None:
     assert fx.Inspect(tree.digest) in bench.all
 
 
+def test_source_that_serves_slowly_yields_its_turn_to_another() -> None:
+    data = bytes(130 * CHUNK_BYTES)
+    tree = Tree.of(data)
+    bench = newcomer(1, 2)
+    bench.say(1, HUGE_WORK)
+    bench.say(1, LedgerCheckpointOffer(tree.digest, len(data)))
+    for frame in blob_frames(tree.digest, data, tree, 0, 20):
+        assert not wanted(bench, 2) or bench.now > LAPTOP.offer_age_s_max
+        for _ in range(8):
+            bench.wait(4.0)
+            bench.say(1, Ping(1))
+            offer(bench, 2, "steady")
+        if not wanted(bench, 2):
+            bench.raw(1, frame)
+    assert wanted(bench, 2) == {digest_of("steady", SIZE)}
+
+
 def test_newcomer_trains_if_its_source_disappears_during_the_fetch() -> None:
     """Regression test: it waited for the parked fetch for six hours."""
     bench = newcomer(1)
