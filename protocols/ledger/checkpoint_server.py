@@ -36,7 +36,8 @@ class CheckpointServer:
         self._limits = limits
         self._active = context.active
         self._server = context.server
-        self._writes = TokenBucket(per_s=0.0, burst=limits.checkpoints_burst_max)
+        # Once a write has succeeded, the rate follows from its size.
+        self._writes = TokenBucket(1 / limits.checkpoint_retry_s, limits.checkpoints_burst_max)
         self._waiting: dict[PeerId, None] = {}  # Peers that get an offer after the next write.
         self._offer: LedgerCheckpointOffer | None = None
         self._offered_at: dict[Digest, float] = {}  # The checkpoints that peers may be fetching.

@@ -55,6 +55,21 @@ def test_writes_for_peers_are_rate_limited_but_the_drivers_are_not() -> None:
     assert len(swarm.blobs[0]) <= 1 + OLD_CHECKPOINTS_MAX + 1, "with the initial model"
 
 
+def test_failed_first_writes_are_repeated_later() -> None:
+    """Regression test: the rate limit allowed no more writes until one had succeeded."""
+    swarm = LedgerSwarm.of(2, **SPARSE)
+    swarm.full_disks.add(0)
+    for _ in range(LAPTOP.checkpoints_burst_max + 1):
+        swarm.run(1)
+        ask(swarm, 0)
+    swarm.run(LAPTOP.checkpoint_retry_s)
+    assert len(swarm.effects(fx.SaveSum, 0)) == LAPTOP.checkpoints_burst_max
+    swarm.full_disks.clear()
+    ask(swarm, 0)
+    swarm.run(1)
+    assert swarm.disks[0].checkpoint.sum
+
+
 def test_slow_fetch_survives_the_sources_next_saves() -> None:
     limits = small(ledger_bytes_max=200_000, window_chunks=2)
     swarm = LedgerSwarm.of(2, sparse=TINY, cycle_s=1.0, limits=limits)
