@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from p2pnode.protocols.ledger.author_log import total_size
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
@@ -77,9 +78,14 @@ class Participants:
     def count(self, now: float) -> int:
         """Return the number of participants. This node is always one of them."""
         others = [author for author in self.active(now) if author != self._me]
-        entry_size = self._entry_size(self._me) or max(map(self._entry_size, others), default=0.0)
+        entry_size = self._own_entry_size() or max(map(self._entry_size, others), default=0.0)
         min_size = MIN_CONTRIBUTION * self._entries_per_round * entry_size
         return 1 + sum(self._ledger.author_size(author) >= min_size for author in others)
+
+    def _own_entry_size(self) -> float:
+        """Like `_entry_size`, for this node's current log. A checkpoint can forge any other."""
+        log = self._ledger.logs.get(self._ledger.own_log)
+        return 0.0 if log is None else total_size(log.chain) / log.count
 
     def _entry_size(self, author: PeerId) -> float:
         """Return the mean size of an author's entries, or 0 if it has none."""

@@ -10,10 +10,12 @@ from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.participants import SILENT_ROUNDS_MAX, Participants
 from p2pnode.protocols.ledger.settings import adapt_limits
 from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.wire.entries import CHAIN_BYTES, PrefixHash
+from p2pnode.protocols.wire.identity import log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import identity
 from tests.support.ledger_swarm import LedgerSwarm, sparse_entry
-from tests.support.ledgers import SCOPE
+from tests.support.ledgers import SCOPE, vector_of
 
 CODE = SparseCode(2000)
 LIMITS = adapt_limits(CODE, LAPTOP)
@@ -44,6 +46,17 @@ def counts(swarm: LedgerSwarm) -> list[int]:
 def test_negligible_authors_are_not_participants() -> None:
     assert filled().count(1.0) == len(HONEST)
     assert filled(me=9).count(1.0) == len(HONEST) + 1, "a node without entries agrees"
+
+
+def test_forged_size_of_an_old_log_hides_no_participants() -> None:
+    """A checkpoint's sizes are unverified, and stay in the ledger even if its source is banned."""
+    participants = filled()
+    ledger = participants._ledger
+    huge = PrefixHash(log_id(identity(ME).peer, 7), 1, b"\xff" * CHAIN_BYTES)
+    ledger.adopt((*vector_of(ledger), huge))
+    ledger.append_own(sparse_entry(CODE, 150))
+    ledger.sign(identity(ME), 1, 1)
+    assert participants.count(1.0) == len(HONEST)
 
 
 def test_one_long_absence_is_not_a_slow_round() -> None:
