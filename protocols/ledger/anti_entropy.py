@@ -202,6 +202,8 @@ class AntiEntropy:
 
     def _check_divergence(self, peer: PeerId, summary: LedgerSummary, turn: Turn) -> None:
         """Report a different sum for the same ledger. Either machine may be at fault."""
+        if (summary.fingerprinted, summary.state) == NO_FINGERPRINT:
+            return  # An empty ledger has the same digest.
         for digest, sum_hash in self._fingerprints:
             has_diverged = digest == summary.fingerprinted and sum_hash != summary.state
             if has_diverged and (peer, digest) != self._last_divergence:
