@@ -257,6 +257,8 @@ class Adoption(Requester):
             self._reject(candidate.source, result.reason, turn)
         elif not self._ledger.can_hold(result.vector):
             self._reject(candidate.source, "its version vector is malformed or too long", turn)
+        elif candidate.source not in self._context.members:
+            self._report_refusal(candidate.source, "it has been banned", turn)
         elif not (has_caught_up or self._rollback_reason):
             candidate.vector = result.vector
             self._adopt(candidate, is_suspect=result.verdict is Verdict.SUSPECT)
@@ -273,6 +275,17 @@ class Adoption(Requester):
             keep=lost / max(1, lost + gained),
             probation_rounds=rounds if is_suspect else 0,
         )
+
+    def on_save_failed(self, turn: Turn) -> None:
+        """Postpone an adoption that could not be rolled back. Its source is not at fault."""
+        job = self._jobs.checkpoint_job
+        if self._candidate is None or not isinstance(job, Adopt) or not job.probation_rounds:
+            return
+        reason = "it is worse on local data, and the current model could not be saved first"
+        self._report_refusal(self._candidate.source, reason, turn)
+        self._jobs.checkpoint_job = None
+        self._drop_candidate(turn)
+        self._next_request_at = turn.now + self._limits.checkpoint_retry_s
 
     def on_adopted(self, result: Adopted, turn: Turn) -> PeerId | None:
         """Finish an adoption. Return the checkpoint's source if it has replaced the sum."""
@@ -302,6 +315,9 @@ class Adoption(Requester):
 
     def _reject(self, source: PeerId, reason: str, turn: Turn) -> None:
         self._distrust(source, turn.now)
+        self._report_refusal(source, reason, turn)
+
+    def _report_refusal(self, source: PeerId, reason: str, turn: Turn) -> None:
         text = f"refused the shared model of {peer_text(source)}: {reason}"
         turn.add(Report(ReportKind.CHECKPOINT_REJECTED, source, text, authors=(source,)))
 

@@ -179,6 +179,8 @@ class LedgerMode(LearningMode):
                 self._request_save()
             case SumSaved():
                 self.checkpoints.on_saved(self.jobs.finish(SaveSum).vector, event, turn)
+                if event.reason:
+                    self.adoption.on_save_failed(turn)
             case Inspected():
                 self.adoption.on_inspected(event, turn)
             case Adopted():

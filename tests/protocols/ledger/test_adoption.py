@@ -170,6 +170,45 @@ def test_ban_of_the_source_rolls_back() -> None:
     assert swarm.status(0).entries > len(swarm.disks[0].checkpoint.sum) > 0
 
 
+def test_checkpoint_is_dropped_if_its_source_is_banned_during_the_inspection() -> None:
+    cores = {number: ledger_core(number, roster=roster_of(1, 2), **SPARSE) for number in range(3)}
+    swarm = LedgerSwarm(cores, sparse=TINY)
+    swarm.part((0,), (1, 2))
+    swarm.at(0.0, 1, ev.Join((address(2),)))
+    swarm.run(25)
+    swarm.meet(0, 1)
+    swarm.run_until(lambda: swarm.effects(fx.Inspect, 0), 30, step_s=0.02)
+    swarm.at(swarm.now, 0, ev.BanPeers((identity(1).peer, identity(2).peer), b"next key"))
+    swarm.run(2)
+    assert not swarm.effects(fx.Adopt)
+    assert swarm.reports(ReportKind.CHECKPOINT_REJECTED, 0)
+
+
+def test_no_probation_without_a_saved_sum_to_return_to() -> None:
+    swarm = after_a_split(Verdict.SUSPECT)
+    swarm.full_disks.add(LOSER)
+    swarm.run(15)
+    assert swarm.effects(fx.SaveSum, LOSER)
+    assert not swarm.effects(fx.Adopt)
+    assert swarm.reports(ReportKind.CHECKPOINT_REJECTED, LOSER)
+    swarm.full_disks.clear()
+    swarm.converge(120)
+
+
+def test_rollback_to_an_empty_ledger_is_no_divergence() -> None:
+    """Regression test: its digest is zero, like that of a peer that has not hashed its sum yet."""
+    swarm = LedgerSwarm.of(2, **SPARSE)
+    swarm.run(25)
+    swarm.at(swarm.now, 0, ev.Pause(True))
+    swarm.trainers[0].crashes_in = fx.Apply
+    swarm.run(2)
+    assert swarm.reports(ReportKind.ROLLED_BACK)
+    swarm.crash(1)
+    swarm.restart(1)
+    swarm.run(2)
+    assert not swarm.reports(ReportKind.DIVERGED)
+
+
 def test_restart_on_probation_returns_to_the_previous_sum() -> None:
     swarm = after_a_split(Verdict.SUSPECT)
     on_probation(swarm)
