@@ -184,6 +184,8 @@ async def test_trainer_that_is_killed_after_compaction_recovers(make: Make, mode
         os.kill(victim.status().trainer.pid, signal.SIGKILL)
         await until(lambda: ReportKind.ROLLED_BACK.value in _event_kinds(victim))
         await until_compacted(victim, peer)
+        # A probation cannot end during a pause, and until it does the node serves no checkpoint.
+        await until(lambda: not any(ledger_of(node).on_probation for node in (victim, peer)))
         await settle([victim, peer])
         assert victim.status().trainer.restarts == 1
 
