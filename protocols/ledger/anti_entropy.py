@@ -49,7 +49,7 @@ from p2pnode.protocols.ledger.peer_state import COMPARE_RETRY_S, NEVER, Conflict
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.wire.entries import AuthorSummary
 from p2pnode.protocols.wire.identity import PeerId, author_of
-from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.limits import Limits, remember
 
 FINGERPRINTS_KEPT = 16  # For comparison with peers that are slightly ahead or behind. Not tuned.
 USUAL_LAG_ROUNDS = 8  # Per author, between two connected nodes. Not tuned.
@@ -182,7 +182,8 @@ class AntiEntropy:
         ledger = self._ledger
         state.received_summary = summary
         if summary.graft:
-            state.eager.update(dict.fromkeys(log.tag for log in ledger.live.values()))
+            for log in ledger.live.values():
+                remember(state.eager, log.tag, None, self._limits.ledger_logs_max)
         self._check_divergence(state.link.peer, summary, turn)
         if summary.proofs != ledger.proofs_digest:
             self._send_proofs(state, summary.proofs, turn)

@@ -75,7 +75,8 @@ class Broadcast:
 
     def push_own_log(self, state: PeerLedgerState) -> None:
         """Subscribe a peer to this node's current log."""
-        state.eager[self._ledger.tag(self._ledger.own_log)] = None
+        tag = self._ledger.tag(self._ledger.own_log)
+        remember(state.eager, tag, None, self._limits.ledger_logs_max)
 
     def push_own_log_to_all(self) -> None:
         """Subscribe all peers to this node's current log."""

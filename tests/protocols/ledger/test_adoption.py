@@ -209,6 +209,18 @@ def test_rollback_to_an_empty_ledger_is_no_divergence() -> None:
     assert not swarm.reports(ReportKind.DIVERGED)
 
 
+def test_logs_begun_after_rollbacks_fill_no_table() -> None:
+    """The swarm checks the tables."""
+    limits = replace(SPARSE["limits"], ledger_logs_max=8)
+    swarm = LedgerSwarm.of(2, **SPARSE | {"limits": limits})
+    swarm.run(1)
+    mode = ledger_mode(swarm.cores[0])
+    for _ in range(limits.ledger_logs_max + 1):
+        mode.ledger._begin_log()
+        mode.broadcast.push_own_log_to_all()
+    swarm.run(1)
+
+
 def test_restart_on_probation_returns_to_the_previous_sum() -> None:
     swarm = after_a_split(Verdict.SUSPECT)
     on_probation(swarm)
