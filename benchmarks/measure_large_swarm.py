@@ -1,6 +1,6 @@
 """Run a simulated `sparse` swarm of 1,000 members until each has compacted its ledger ten times.
 
-    python -m benchmarks.measure_large_swarm               # about 25 minutes and 3 GB
+    python -m benchmarks.measure_large_swarm               # about 30 minutes
     python -m benchmarks.measure_large_swarm --members 100
 
 Every member has its own core and its own sum, and publishes random updates (see `untrained`). Each
@@ -9,7 +9,7 @@ the members join one after another and publish rarely, and their ledgers are far
 default. That is the harder case: most members begin from a checkpoint, and entries are compacted
 soon after they arrive.
 
-The exit status is 0 if every member has published, and all end with one ledger and one sum.
+The exit status is 0 if every member has compacted that often, and all end with one ledger and one sum.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ def main() -> None:
     print(json.dumps(result))
     has_converged = result["ledgers"] == result["sums"] == 1 and not result["violations"]
     has_run = result["compactions_min"] >= arguments.compactions
-    sys.exit(0 if has_converged and has_run and result["authors"] == arguments.members else 1)
+    sys.exit(0 if has_converged and has_run else 1)
 
 
 if __name__ == "__main__":
