@@ -9,7 +9,8 @@ the members join one after another and publish rarely, and their ledgers are far
 default. That is the harder case: most members begin from a checkpoint, and entries are compacted
 soon after they arrive.
 
-The exit status is 0 if every member has compacted that often, and all end with one ledger and one sum.
+The exit status is 0 if every member has compacted that often, and all end with one ledger and one
+sum.
 """
 
 from __future__ import annotations

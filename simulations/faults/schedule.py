@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from random import Random
 
+from p2pnode.simulations.scenarios.keys import OFF_S_MIN
 from p2pnode.simulations.scenarios.scenario import Scenario
 
 
@@ -20,9 +21,6 @@ def random_times(per_minute: float, until: float, randomness: Random) -> list[fl
             break
         times.append(now)
     return times
-
-
-OFF_S_MIN = 2.0  # Longer than a graceful shutdown takes.
 
 
 def nights(scenario: Scenario, randomness: Random, until: float) -> list[tuple[float, float]]:

@@ -9,6 +9,7 @@ from typing import Any
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
 
 Values = dict[str, Any]  # Keyed by scenario key.
+OFF_S_MIN = 2.0  # The shortest absence of a node: longer than a graceful shutdown takes.
 SHAPES = ("halves", "lopsided", "one", "one_way", "bridge", "flapping")
 
 
