@@ -248,6 +248,7 @@ class AntiEntropy:
         """Send the rows of all logs with entries in memory, and of the logs with these tags."""
         ledger = self._ledger
         logs = {*ledger.live.values(), *filter(None, map(ledger.find, tags))}
+        state.entries_at_vector = ledger.entries
         totals = VectorTotals(rows=len(logs), entries=ledger.entries, digest=ledger.digest)
         for message in split_vector([log.row for log in logs], kind, totals):
             turn.send(state.link.peer, message)
@@ -284,7 +285,11 @@ class AntiEntropy:
     ) -> None:
         """Answer a complete version vector."""
         difference = compare_histories(
-            self._ledger, rows.values(), entries=totals.entries, digest=totals.digest
+            self._ledger,
+            rows.values(),
+            entries=totals.entries,
+            digest=totals.digest,
+            handicap=self._handicap(state),
         )
         if self._can_merge(state, difference, turn.now):
             state.agree()
@@ -309,6 +314,16 @@ class AntiEntropy:
             self._record_rows(state, rows.values())
         if kind is not VectorKind.FINAL:
             self._send_complete_vector(state, VectorKind(kind + 1), rows, turn)
+
+    def _handicap(self, state: PeerLedgerState) -> int:
+        """Return the entries that have arrived during the last round trip, on one side of a link.
+
+        A vector is out of date when it arrives, so two equally fast sides could both see themselves
+        ahead forever. The side with the greater id therefore does not count those entries.
+        """
+        if author_of(self._ledger.own_log) < state.link.peer:
+            return 0
+        return max(0, self._ledger.entries - state.entries_at_vector)
 
     def _can_merge(self, state: PeerLedgerState, difference: HistoryDifference, now: float) -> bool:
         if not difference.is_reachable or state.is_compared:

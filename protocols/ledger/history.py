@@ -27,9 +27,6 @@ from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.log_table import AUTHOR_BYTES, DIGEST_MODULUS, row_hash
 from p2pnode.protocols.wire.entries import AuthorSummary
 
-# A peer's vector is out of date when it arrives, so two equally fast sides might both see
-# themselves ahead forever. One side therefore gets this advantage, which both can compute.
-TIE_BREAK_FACTOR = 1.03
 UNLISTED = b""  # In place of an author: the logs that are compared in bulk.
 
 
@@ -68,20 +65,13 @@ class HistoryDifference:
         ahead: By author tag, the number of entries that only this node has.
         behind: Likewise for the peer.
         is_reachable: True if each node could get all of those entries from the other.
-        wins_tie: True if this node has the advantage when both have done about as much work.
+        should_yield: True if this node is the one to adopt a checkpoint in a conflict.
     """
 
     ahead: Counter[bytes]
     behind: Counter[bytes]
     is_reachable: bool
-    wins_tie: bool
-
-    @property
-    def should_yield(self) -> bool:
-        """True if this node adopts the peer's checkpoint in a conflict."""
-        if self.wins_tie:
-            return self.behind.total() > TIE_BREAK_FACTOR * self.ahead.total()
-        return TIE_BREAK_FACTOR * self.behind.total() >= self.ahead.total()
+    should_yield: bool
 
     def is_too_large(
         self, *, merge_max: float, catch_up_max: int, heard: Collection[bytes]
@@ -100,12 +90,20 @@ class HistoryDifference:
 
 
 def compare_histories(
-    ledger: Ledger, rows: Iterable[AuthorSummary], *, entries: int, digest: bytes
+    ledger: Ledger,
+    rows: Iterable[AuthorSummary],
+    *,
+    entries: int,
+    digest: bytes,
+    handicap: int = 0,
 ) -> HistoryDifference:
     """Compare the ledger with a peer's complete version vector, number of entries and digest.
 
     A log with entries in memory that the peer does not list counts as unknown to the peer. So the
     result is only reliable if the peer knew which logs those are.
+
+    The node with fewer entries yields, and the digests break a tie. The peer is credited with
+    `handicap` further entries.
     """
     peer_rows = {row.tag: row for row in rows}
     for live in ledger.live.values():
@@ -114,7 +112,6 @@ def compare_histories(
     ahead = Counter[bytes]()
     behind = Counter[bytes]()
     is_reachable = True
-    wins_tie: bool | None = None
     unlisted_lead = ledger.entries - entries
     local_hash = int.from_bytes(ledger.digest, "big")
     peer_hash = int.from_bytes(digest, "big")
@@ -130,8 +127,6 @@ def compare_histories(
         is_reachable &= relation in (LogRelation.AHEAD, LogRelation.BEHIND)
         ahead[tag[:AUTHOR_BYTES]] += max(0, local.count - row.count)
         behind[tag[:AUTHOR_BYTES]] += max(0, row.count - local.count)
-        if wins_tie is None:
-            wins_tie = (local.count, local.head) > (row.count, row.head)
 
     local_hash %= DIGEST_MODULUS
     peer_hash %= DIGEST_MODULUS
@@ -141,7 +136,7 @@ def compare_histories(
         ahead=ahead,
         behind=behind,
         is_reachable=is_reachable and local_hash == peer_hash,
-        wins_tie=local_hash > peer_hash if wins_tie is None else wins_tie,
+        should_yield=(entries + handicap, digest) > (ledger.entries, ledger.digest),
     )
 
 

@@ -355,10 +355,9 @@ class Ledger(LogTable):
         author = author_of(batch.log)
         if not self._has_room(batch) or not self._may_wait(batch.log):
             return False
-        if batch.log not in self.logs:
-            is_full = len(self.logs) >= self._limits.ledger_logs_max - 1  # One is this node's.
-            if is_full or not self._log_buckets.take(author, now):
-                return False
+        is_new_log = batch.log not in self.logs
+        if is_new_log and (self.is_full or not self._log_buckets.take(author, now)):
+            return False
         return self._entry_buckets.take(author, now, batch.count)
 
     def _store(self, batch: SignedBatch, codes: bytes) -> tuple[EntryRange, ...]:

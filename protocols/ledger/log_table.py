@@ -100,6 +100,11 @@ class LogTable:
         return (self._hash_sum % DIGEST_MODULUS).to_bytes(DIGEST_BYTES, "big")
 
     @property
+    def is_full(self) -> bool:
+        """True if there is room for at most one more log, which is kept for this node."""
+        return len(self.logs) >= self._limits.ledger_logs_max - 1
+
+    @property
     def authors(self) -> set[PeerId]:
         """The authors of all logs."""
         return set(self._by_author)
@@ -210,7 +215,7 @@ class LogTable:
             self._drop_oldest(applied, bytes_max=bytes_low, live_max=live_low)
 
         logs_high, logs_low = (level * self._limits.ledger_logs_max for level in LOG_LEVELS)
-        if len(self.logs) <= logs_high:
+        if len(self.logs) <= logs_high and not self.is_full:
             return []
         idle = [log for log in self.logs.values() if not log.stored and log.id != keep]
         idle.sort(key=lambda log: log.last_arrival)

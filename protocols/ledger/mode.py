@@ -270,7 +270,9 @@ class LedgerMode(LearningMode):
             case Pong(token):
                 state.window.on_pong(token, turn.now)
             case LedgerCheckpointRequest() if not self.adoption.on_probation:
-                if self.checkpoints.on_request(state.link.peer, message, turn):
+                # If both sides of a close conflict yield, they would only swap their histories.
+                is_yielding = state.conflict is not None and state.conflict.should_yield
+                if not is_yielding and self.checkpoints.on_request(state.link.peer, message, turn):
                     self._request_save()
             case LedgerCheckpointOffer():
                 self.adoption.on_offer(state, message, turn)

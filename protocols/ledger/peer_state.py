@@ -85,6 +85,7 @@ class PeerLedgerState:
     needs_summary: bool = True  # Send a summary at once.
     needs_graft: bool = False  # In that summary, ask the peer to push all logs again.
     vector_sent_at: float = NEVER
+    entries_at_vector: int = 0  # In the ledger when the last complete vector was sent.
     entry_bytes: float = 0.0  # Batch traffic on this link that can pay for anti-entropy.
     vector_rows: dict[bytes, AuthorSummary] = field(default_factory=dict)  # Its parts so far.
 
