@@ -146,14 +146,17 @@ def test_false_row_changes_nothing() -> None:
     assert vector_of(ledger) == before
 
 
-@pytest.mark.parametrize(("lag", "yielding"), [(0, 1), (2, 1), (20, 0)])
-def test_tie_is_broken_although_vectors_are_out_of_date(lag: int, yielding: int) -> None:
-    """Each of two equally fast nodes sees itself ahead by `lag` of 100 entries."""
-    views = [
-        difference(ledger_of(batch(ours, 0, 100 + lag)), ledger_of(batch(theirs, 0, 100)))
-        for ours, theirs in ((2, 3), (3, 2))
-    ]
-    assert sum(view.should_yield for view in views) == yielding
+@pytest.mark.parametrize("lag", [0, 2, 20])
+def test_tie_is_broken_although_vectors_are_out_of_date(lag: int) -> None:
+    """Two equally fast nodes each see a lead of `lag` entries. A round trip takes twice as many."""
+    yielding = 0
+    for ours, theirs, handicap in ((2, 3, 0), (3, 2, 2 * lag)):
+        ledger = ledger_of(batch(ours, 0, 100 + lag))
+        peer = ledger_of(batch(theirs, 0, 100))
+        rows = [log.row for log in peer.live.values()]
+        view = compare_histories(ledger, rows, entries=100, digest=peer.digest, handicap=handicap)
+        yielding += view.should_yield
+    assert yielding == 1
 
 
 def test_work_done_apart_is_added_up_only_if_one_side_has_done_little() -> None:
