@@ -134,7 +134,9 @@ def _draw_ledger_keys(randomness: Random, drawn: Values) -> Values:
         batches = drawn["nodes"] * randomness.randint(*SMALL_LEDGER_ROUNDS)
         values["limits"] = {"ledger_bytes_max": batches * BATCH_MEMORY_BYTES}
         if randomness.random() < SMALL_TABLE_SHARE:
-            values["limits"]["ledger_logs_max"] = drawn["nodes"] * SMALL_TABLE_LOGS
+            # A table supports half as many concurrent members as it has logs.
+            newcomers = drawn.get("flash_crowd", 0) + (2 if "join_per_minute" in drawn else 0)
+            values["limits"]["ledger_logs_max"] = (drawn["nodes"] + newcomers) * SMALL_TABLE_LOGS
     if drawn["mode"] == "sparse":
         values["step_s"] = SPARSE_STEP_S
         values["alpha"] = randomness.choice([0.0, 0.3])  # Skewed data causes probations.
