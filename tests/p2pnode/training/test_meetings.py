@@ -69,11 +69,11 @@ def test_work_of_the_half_that_yields_is_kept_without_further_learning(is_kept: 
 
 
 @pytest.mark.parametrize("apart", [2, pytest.param(30, marks=pytest.mark.long)])
-def test_late_meeting_does_not_increase_the_error(apart: int) -> None:
+def test_late_meeting_does_not_add_up_the_progress(apart: int) -> None:
+    """The untrained model's error is about 1, and the sum of all entries has about 30 or more."""
     swarm = late_meeting(apart)
-    before = max(member.score() for member in swarm.members)
     swarm.heal()
-    assert max(worst_errors(swarm, 12)) < 1.5 * before
+    assert max(worst_errors(swarm, 12)) < 0.5
     swarm.settle()
     assert not any(member.ever_ignored for member in swarm.members)
 
