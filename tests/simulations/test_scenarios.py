@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -271,7 +272,8 @@ def test_sweep_runs_every_combination(
     plot = tmp_path / "curves.png"
     drawn = ("--plot", str(plot)) if find_spec("matplotlib") else ()
     status, stdout, stderr = simulate(str(path), "--set", "nodes=3", "--out", str(table), *drawn)
-    assert (status, stderr) == (0, "")
+    assert status == 0
+    assert re.fullmatch(r"(\d+ of 8 runs\n)*", stderr), "only the progress of a slow machine"
     assert not drawn or plot.read_bytes().startswith(b"\x89PNG")
     rows = stdout.splitlines()[1:5]
     assert [row.split()[:2] for row in rows] == [
