@@ -357,7 +357,7 @@ class LedgerSwarm(Swarm):
 
         self.run_until(is_one_history, seconds)
         self.pause()
-        self.settle(20)
+        self.settle(seconds)
 
     def check(self, numbers: Iterable[int]) -> None:
         """Assert that each node's sum matches its ledger, and that all sums are equal."""
