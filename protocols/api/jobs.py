@@ -240,6 +240,8 @@ class TrainedLocally:
         loss: The mean training loss, or NaN if there are no entries.
         steps: All local optimizer steps so far, if the mode uses an optimizer.
         probation: `GOOD` or `BAD` in the round that ends a checkpoint's probation; see `Adopt`.
+        is_partial: True if only a part of the round's steps were made, so that peers' updates can
+            be applied in between. There are no entries, and the next `TrainLocally` continues.
     """
 
     first: int
@@ -252,6 +254,7 @@ class TrainedLocally:
     ignored: Ignored | None = None
     spent: PrivacySpent | None = None
     probation: Verdict | None = None
+    is_partial: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,6 +266,8 @@ class TrainLocally(Request[TrainedLocally]):
         count: Number of entries. With 0, only train, if the mode supports that.
         size_max: Limit on an entry's size, in the units of its code; 0 for none.
         authors: Number of authors in the swarm, including this node.
+        density: A sparse update holds one value in this many. 0 stands for the code's default.
+        peers: The other authors that `authors` counts.
     """
 
     first: int
@@ -270,6 +275,8 @@ class TrainLocally(Request[TrainedLocally]):
     size_max: int = 0
     authors: int = 1
     log: LogId = LogId(b"")
+    density: int = 0
+    peers: tuple[PeerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
