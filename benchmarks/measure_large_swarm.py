@@ -38,6 +38,7 @@ MEMBERSHIP = ("shuffle_s=60", "swap_s=120", "ping_interval_s=20", "fill_s_max=60
 def measure(members: int, window: int, compactions: int, seed: int) -> dict[str, float]:
     """Run the swarm, with a compaction after each `window` entries, and return its figures."""
     code = SparseCode.named(SparseCode(PARAMETERS).name)  # The instance that all cores share.
+    update_memory = BATCH_BYTES + code.update_bytes(code.default_density)
     # All members decode the same entries, so once is enough.
     vars(code).update(
         {name: cache(getattr(code, name)) for name in ("unpack", "sizes", "integers")}
@@ -51,7 +52,7 @@ def measure(members: int, window: int, compactions: int, seed: int) -> dict[str,
         f"cycle_s={cycle_s}",
         "checkpoint_every_s=0",
         "limits.startup_grace_s=1e-30",  # A member publishes as soon as it starts.
-        f"limits.ledger_bytes_max={3 * window * (BATCH_BYTES + code.payload_bytes_max)}",
+        f"limits.ledger_bytes_max={3 * window * update_memory}",
         *(f"limits.{limit}" for limit in MEMBERSHIP),
     ]
     started = time.process_time()

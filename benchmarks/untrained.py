@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from hashlib import sha256
 from typing import Any
 from unittest.mock import patch
@@ -18,7 +18,7 @@ import numpy as np
 
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally, Verdict
 from p2pnode.protocols.ledger.mode import LedgerMode
-from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId
@@ -29,16 +29,18 @@ from p2pnode.simulations.training.learners import Learners
 from p2pnode.training.ledger_rounds import counts_of
 
 
-def random_entry(code: SparseCode, seed: int = 0) -> bytes:
-    """Return an entry with random indices and signs."""
+def random_entry(code: SparseCode, seed: int = 0, header: UpdateHeader | None = None) -> bytes:
+    """Return an entry with random indices and signs, by default at the default density."""
+    header = header or UpdateHeader(density=code.default_density)
+    kept = code.kept(header.density)
     rng = np.random.default_rng(seed)
-    shape = (code.blocks, code.kept)
+    shape = (code.blocks, kept)
     shortest_block = code.length - code.block * (code.blocks - 1)
     order = rng.random((code.blocks, shortest_block)).argsort(1)
-    places = np.sort(order[:, : code.kept])
+    places = np.sort(order[:, :kept])
     levels = np.full(code.blocks, 80)
     return code.entry(
-        places, levels, levels + 8, rng.integers(2, size=shape), rng.integers(2, size=shape)
+        header, places, levels, levels + 8, rng.integers(2, size=shape), rng.integers(2, size=shape)
     )
 
 
@@ -59,7 +61,7 @@ class UntrainedModel(EntrySum):
         self.sum = self
         self.rounds = self
         self._code = code
-        self._entry = random_entry(code, index)
+        self._entry = cache(partial(random_entry, code, index))
         self._values = np.zeros(code.parameters, np.int32)
 
     @property
@@ -72,7 +74,9 @@ class UntrainedModel(EntrySum):
             np.add.at(self._values, indices, sign * changes)
 
     def train(self, job: TrainLocally) -> TrainedLocally:
-        codes = self._entry * job.count
+        density = job.density or self._code.default_density
+        header = UpdateHeader(density=density, requested_density=job.requested_density)
+        codes = self._entry(header) * job.count
         self.add(EntryRange(job.log, job.first, codes))
         return TrainedLocally(job.first, codes, loss=1.0)
 

@@ -26,7 +26,7 @@ from p2pnode.loop.notices import notify
 from p2pnode.loop.sparse_steps import LoopSteps, unflatten
 from p2pnode.loop.validation import LoopValidator
 from p2pnode.protocols.encoding.tensors import State
-from p2pnode.protocols.sparse.model import SparseModel, is_adapter
+from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
@@ -174,7 +174,6 @@ class SparseLoopLearner(LoopLearner):
                 _parameter_container(initial),
                 log_id(PeerId(self._settings.author), 0),
                 self._settings.byzantine_max,
-                adapter=is_adapter(self._loop.model),
             )
         except ValueError as error:
             raise ConfigError(

@@ -15,6 +15,7 @@ from typing import Any
 from torch import Tensor
 
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
+from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
 from p2pnode.protocols.sparse.pace import steps_for_entries, swarm_age
@@ -106,11 +107,15 @@ class SparseRounds(LedgerRounds):
         elif math.isfinite(loss):
             self.check_outliers()
 
-        codes = b""
+        header = UpdateHeader(
+            density=job.density or self.model.code.default_density,
+            requested_density=job.requested_density,
+        )
+        entries = []
         with self.outliers.publishing():
             if math.isfinite(loss) and not (self._is_idle or self.outliers.is_muted):
                 for position in range(job.first, job.first + job.count):
-                    codes += self.publish_entry(position, authors, job.size_max)
+                    entries.append(self.publish_entry(position, header, authors, job.size_max))
                     if interrupt.is_set():
                         break
 
@@ -118,7 +123,7 @@ class SparseRounds(LedgerRounds):
         self._step_s = seconds / max(1, new_steps)
         return TrainedLocally(
             first=job.first,
-            codes=codes,
+            codes=b"".join(entries),
             loss=loss,
             seconds=seconds,
             steps=self.local.steps,
@@ -131,9 +136,12 @@ class SparseRounds(LedgerRounds):
         """Update the set of ignored members. Simulated attackers override this."""
         self.outliers.check(self.local.steps)
 
-    def publish_entry(self, position: int, authors: int, size_max: int) -> bytes:
+    def publish_entry(
+        self, position: int, header: UpdateHeader, authors: int, size_max: int
+    ) -> bytes:
         """Make one entry and return its bytes. Simulated attackers override this."""
-        return self.model.publish(position, authors, self.local.optimizer.state, size_max).codes
+        state = self.local.optimizer.state
+        return self.model.publish(position, authors, state, size_max, header).codes
 
     def state_dict(self) -> dict[str, Any]:
         """Return state for a checkpoint, including the sum that the local model belongs to."""
@@ -215,7 +223,7 @@ class SparseRounds(LedgerRounds):
     @property
     def _is_idle(self) -> bool:
         code = self.model.code
-        return self._idle_entries > MAX_IDLE_PASSES * code.slices * code.block // code.kept
+        return self._idle_entries > MAX_IDLE_PASSES * code.slices * code.default_density
 
     def _changes_too_fast(self, job: TrainLocally) -> bool:
         if self.saved_state is not None or self._has_adopted or self.outliers.ignored is not None:

@@ -268,6 +268,7 @@ class TrainLocally(Request[TrainedLocally]):
         authors: Number of authors in the swarm, including this node.
         density: A sparse update holds one value in this many. 0 stands for the code's default.
         peers: The other authors that `authors` counts.
+        requested_density: Goes into the update's header; see `UpdateHeader`.
     """
 
     first: int
@@ -277,6 +278,7 @@ class TrainLocally(Request[TrainedLocally]):
     log: LogId = LogId(b"")
     density: int = 0
     peers: tuple[PeerId, ...] = ()
+    requested_density: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,8 +13,8 @@ from hashlib import sha256
 # The line for parameters that aren't exchanged. Its shape is a prefix of their digest.
 FROZEN = "frozen parameters"
 ENTRIES = "entries"  # The line for ledger entries. Its shape is the name of their code.
-# The size and density in a code's name. The tensors describe those better.
-SIZE = re.compile(r"(?<=^sparse)-\d+(-1in\d+)?")
+# The size in a code's name. The tensors describe it better.
+SIZE = re.compile(r"(?<=^sparse)-\d+")
 HASH = "~"  # Marks a hashed name.
 SHOWN_MAX = 60  # Characters that are shown of a peer's text.
 

@@ -62,7 +62,7 @@ class ChangeDispatcher:
             self._broadcast.push_to_peers(batch, source)
             self._jobs.on_new_entries(batch.log)
             self.link_entries += batch.count * len(self._peer_states)
-            if self._settings.ends_update(batch.end):
+            if self._settings.ends_update(batch):
                 self._participants.on_update(author_of(batch.log), turn.now)
 
         if change.proof is not None:

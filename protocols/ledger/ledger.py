@@ -421,7 +421,10 @@ class Ledger(LogTable):
         self._unpublished += codes
 
     def sign(self, identity: Identity, count: int, batch_entries: int) -> tuple[SignedBatch, ...]:
-        """Sign the oldest `count` unpublished entries as one update, in batches of a given size."""
+        """Sign the oldest `count` unpublished entries as one update.
+
+        A batch has `batch_entries` entries, or fewer if the limits or the code require that.
+        """
         width = self._code.entry_bytes
         batch_bytes = width * min(batch_entries, self._limits.batch_entries_max)
         codes = self._unpublished[: count * width]
@@ -430,12 +433,14 @@ class Ledger(LogTable):
         first = self.count(self.own_log)
         unsigned = []
         sizes = []
-        for offset in range(0, len(codes), batch_bytes):
-            part = codes[offset : offset + batch_bytes]
+        offset = 0
+        while offset < len(codes):
+            length = self._code.count_batchable(codes[offset : offset + batch_bytes])
+            part = codes[offset : offset + length * width]
             step = first + offset // width
-            payload = self._code.pack(part)
-            unsigned.append(SignedBatch(self.own_log, step, len(part) // width, payload, b""))
+            unsigned.append(SignedBatch(self.own_log, step, length, self._code.pack(part), b""))
             sizes.append(sum(self._code.sizes(part)))
+            offset += len(part)
         batches = sign_update(identity, self._scope, unsigned) if unsigned else ()
         for batch, size in zip(batches, sizes, strict=True):
             self._append(batch, size)

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Self
 
+from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX
 from p2pnode.protocols.wire.codec import HEADER_BYTES
 from p2pnode.protocols.wire.entries import (
     PATH_HASH_BYTES,
@@ -33,7 +34,6 @@ TAG_BYTES = 20
 COUNT_MAX = (1 << 48) - 1
 ROWS_MAX = 250  # Per `VersionVector` message: 12 kB.
 CODE_BYTES_MAX = 4  # The widest scalar entry.
-ENTRY_BYTES_MAX = 5_248  # The largest sparse entry. A proof with two of them fits in a frame.
 PATH_HASHES_MAX = 20  # Enough for an update of a million batches.
 BATCH_OVERHEAD_BYTES = LOG_ID_BYTES + 6 + 2 + 2 + 1 + SIGNATURE_BYTES
 FRAME_OVERHEAD_BYTES = 40  # Approximate cost of Noise, yamux, TCP and IP.
@@ -350,7 +350,7 @@ def _unpack_batch(data: memoryview, offset: int, limits: Limits) -> tuple[Signed
         raise malformed("batch with a path of an impossible length")
     if not 1 <= count <= limits.batch_entries_max or first + count > COUNT_MAX:
         raise malformed("batch of an impossible length or place")
-    if not 1 <= size <= max(CODE_BYTES_MAX * count, ENTRY_BYTES_MAX) or end > len(data):
+    if not 1 <= size <= max(CODE_BYTES_MAX * count, PAYLOAD_BYTES_MAX) or end > len(data):
         raise malformed("batch with a payload of an impossible size")
     payload = bytes(data[start : start + size])
     signature = bytes(data[start + size : path_start])

@@ -155,7 +155,7 @@ class LedgerMode(LearningMode):
             repair=self.repair,
             adoption=self.adoption,
             publisher=self._publisher,
-            entry_bytes=code.entry_bytes,
+            code=code,
             now=now,
         )
 

@@ -28,12 +28,14 @@ from p2pnode.protocols.ledger.repair import RangeRepair
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.ledger.status import HoldReason
 from p2pnode.protocols.ledger.sum_jobs import SumJobs
+from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 
 CATCH_UP_COOLDOWN_FACTOR = 10  # Catching up takes at most a tenth of the time. Not tuned.
-OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of 8 kbit/s.
-BACKLOG_DIVISOR = 4  # Missing entries of this fraction of the authors count as a backlog.
+OVERHEAD_FACTOR = 3  # Requests, duplicates and membership use half of a link of 8 kbit/s.
+BACKLOG_DIVISOR = 4  # Missing updates of this fraction of the authors count as a backlog.
 
 
 class Pacer:
@@ -50,7 +52,7 @@ class Pacer:
         repair: RangeRepair,
         adoption: Adoption,
         publisher: Publisher,
-        entry_bytes: int,
+        code: EntryCode,
         now: float,
     ) -> None:
         self._ledger = ledger
@@ -61,7 +63,7 @@ class Pacer:
         self._repair = repair
         self._adoption = adoption
         self._publisher = publisher
-        self._entry_bytes = entry_bytes
+        self._code = code
         self._started_at = now
         self._now = now
         self._catch_up_until: float | None = None  # None while the node is not lagging.
@@ -133,14 +135,16 @@ class Pacer:
         windows = [state.window for state in self._peer_states.values()]
         if not any(window.has_seen_queue or window.is_late(self._now) for window in windows):
             return False
-        round_bytes = self._jobs.authors * self._settings.local_steps * self._entry_bytes
+        assert isinstance(self._code, SparseCode)
+        round_bytes = self._jobs.authors * self._code.update_bytes(self._code.default_density)
         elapsed_s = self._now - self._publisher.published_at
         capacity = elapsed_s * sum(window.bytes_per_s for window in windows)
         return capacity < OVERHEAD_FACTOR * round_bytes
 
     def _has_backlog(self) -> bool:
         """Return True if this node is behind its peers, or most peers are behind this node."""
-        if BACKLOG_DIVISOR * self._repair.median_missing_entries > self._jobs.authors:
+        missing_updates = self._repair.median_missing_entries / self._settings.local_steps
+        if BACKLOG_DIVISOR * missing_updates > self._jobs.authors:
             return True
         tag = self._ledger.tag(self._ledger.own_log)
         own_count = self._ledger.count(self._ledger.own_log)

@@ -6,10 +6,10 @@ import math
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
-from p2pnode.protocols.sparse.code import PREFIX, SparseCode
+from p2pnode.protocols.sparse.code import BATCH_ENTRIES_MAX, PAYLOAD_BYTES_MAX, PREFIX, SparseCode
 from p2pnode.protocols.sparse.pace import steps_behind
 from p2pnode.protocols.spsa.codes import code_named
-from p2pnode.protocols.wire.entries import EntryCode
+from p2pnode.protocols.wire.entries import EntryCode, SignedBatch
 from p2pnode.protocols.wire.limits import Limits
 
 # Rounds per author and second. A small model needs 1,500 optimizer steps per second to reach this.
@@ -24,7 +24,9 @@ MERGE_ROUNDS_MAX = 1
 # which is what the swarm can produce while a peer with a sufficient link fetches a checkpoint.
 LEDGER_CHECKPOINTS = 3
 UPDATES_IN_FLIGHT = 4  # Queues and bursts hold at least this many updates. Not tuned.
-CATCH_UP_ENTRIES_MIN = 256  # For fewer entries, no checkpoint is worth the wait. Not tuned.
+# Missing updates above which a node fetches a checkpoint instead. At a density of 64 they cost more
+# than the checkpoint. Denser updates do so sooner, but they imply fast links. Not tuned.
+SPARSE_CATCH_UP_MAX = 256
 
 
 def entry_code(name: str) -> EntryCode:
@@ -37,21 +39,20 @@ def adapt_limits(code: EntryCode, limits: Limits) -> Limits:
     if not isinstance(code, SparseCode):
         return limits
     checkpoint_bytes = SUM_BYTES * code.parameters
-    in_flight = UPDATES_IN_FLIGHT * code.slices  # In entries, each of which may take a frame.
-    in_flight_bytes = in_flight * code.entry_bytes
-    catch_up_entries = max(CATCH_UP_ENTRIES_MIN, 2 * checkpoint_bytes // code.entry_bytes)
+    batches = code.update_batches(code.default_density)  # Each of them may take a frame.
+    in_flight = UPDATES_IN_FLIGHT * batches
     return replace(
         limits,
-        batch_entries_max=1,
+        batch_entries_max=code.batch_entries(code.densities[-1]),
         ledger_bytes_max=max(limits.ledger_bytes_max, LEDGER_CHECKPOINTS * checkpoint_bytes),
-        early_bytes_max=max(limits.early_bytes_max, in_flight_bytes),
+        early_bytes_max=max(limits.early_bytes_max, in_flight * PAYLOAD_BYTES_MAX),
         waiting_batches_max=max(limits.waiting_batches_max, in_flight),
-        pushes_per_s_max=max(limits.pushes_per_s_max, code.slices),
+        pushes_per_s_max=max(limits.pushes_per_s_max, batches),
         pushes_burst_max=max(limits.pushes_burst_max, in_flight),
         entries_per_s_max=SPARSE_PER_S_MAX * code.slices,
-        entries_burst_max=max(SPARSE_BURST_MAX, catch_up_entries),
+        entries_burst_max=SPARSE_BURST_MAX * code.slices,
         lag_entries_max=min(limits.lag_entries_max, SPARSE_LAG_MAX) * code.slices,
-        catch_up_entries_max=min(limits.catch_up_entries_max, catch_up_entries),
+        catch_up_entries_max=min(limits.catch_up_entries_max, SPARSE_CATCH_UP_MAX) * code.slices,
     )
 
 
@@ -88,8 +89,8 @@ class ScalarsSettings:
         """Return the number of local steps that an author took to produce `entries` entries."""
         return entries
 
-    def ends_update(self, step: int) -> bool:
-        """Return True if a batch that ends at `step` is the last of an update."""
+    def ends_update(self, batch: SignedBatch) -> bool:
+        """Return True if a batch holds the last entry of an update."""
         return True
 
 
@@ -104,7 +105,7 @@ class SparseSettings:
 
     mode: ClassVar[str] = "sparse"
     trains_without_entries: ClassVar[bool] = True  # The next entry includes all steps.
-    batch_entries: ClassVar[int] = 1  # An entry is large enough to be a chunk of its own.
+    batch_entries: ClassVar[int] = BATCH_ENTRIES_MAX  # The code allows fewer dense entries.
     batch_wait_s: ClassVar[float] = 0.0
 
     code: str = "sparse-1000"
@@ -120,9 +121,9 @@ class SparseSettings:
         """Entries per author up to which work that was done apart is added up."""
         return MERGE_ROUNDS_MAX * self.local_steps
 
-    def ends_update(self, step: int) -> bool:
-        """Return True if a batch that ends at `step` is the last of an update."""
-        return step % self.local_steps == 0
+    def ends_update(self, batch: SignedBatch) -> bool:
+        """Return True if a batch holds the last entry of an update."""
+        return batch.end // self.local_steps > batch.first // self.local_steps
 
     def estimate_steps(self, authors: int, entries: int) -> int:
         """Estimate the number of local steps that an author took to produce `entries` entries."""

@@ -34,7 +34,7 @@ from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import Limits
 
 # Limits of one `Apply` job, so that decoding it is quick, and the sum can be saved in between.
-APPLY_BYTES_MAX = 2 << 20
+APPLY_BYTES_MAX = 8 << 20  # Decoded: 1,000 sparse entries, or 2 million values by default.
 APPLY_ENTRIES_MAX = 1 << 14
 
 Job = TypeVar("Job", bound=LedgerJob)

@@ -4,25 +4,22 @@ An entry decodes to integers in units of 2^-24, without any floating-point opera
 same value on every machine.
 
 Entry n of an author covers slice n mod `slices` of the parameters, in schema order. All slices are
-equally long, so all entries have one length; the last may begin within the one before it. A slice
-is divided into blocks of at most 4,096 parameters, the last one shorter. In each block `kept`
-values are sent; each is ±LEVELS[low] or ±LEVELS[high].
+equally long; the last may begin within the one before it. A slice is divided into blocks of at most
+4,096 parameters, the last one shorter. The entry's header states its density, and so how many
+values of each block are sent (`kept`). Each value is ±LEVELS[low] or ±LEVELS[high].
 
-The largest allowed value, about 6 / cbrt(P), depends only on the number of parameters P, so all
-nodes agree on it. An author keeps any excess for its next entries. Honest entries rarely come near
-the limit, and an entry whose values are all at the limit costs no accuracy (measured in
-docs/figures/sparse-updates.md).
+The largest allowed value, about 6 / cbrt(P), depends only on the number of parameters P and on the
+density, so all nodes agree on it. An author keeps any excess for its next entries. See
+docs/decisions/entries-are-bounded-by-the-models-size.md.
 
-An adapter uses dense entries of shorter slices. Like sparse entries, they hold at most 4,096
-values, so the same limits apply. Their largest value is lowered until an entry's total change is no
-larger than that of a sparse entry of the same model (docs/figures/adapters.md).
+In memory, all entries of a model have one length. An entry begins with its header of four bytes.
+Each block follows as `low` and `high`, one byte each, and `kept` little-endian 16-bit words in
+ascending order of position. Bits 0 to 11 of a word hold the position (its *place*), bit 12 selects
+the high level, and bit 13 is set for a negative value. Zeros fill the rest.
 
-In memory and in hashes, each block consists of `low` and `high`, one byte each, and `kept`
-little-endian 16-bit words in ascending order of position. Bits 0 to 11 of a word hold the position
-(its *place*), bit 12 selects the high level, and bit 13 is set for a negative value.
-
-On the wire, all `low` and `high` bytes come first. A bit stream follows, most significant bit
-first, grouped so that it can be decoded with vector operations:
+On the wire, the entries of a batch share one header. All their `low` and `high` bytes come next. A
+bit stream follows, most significant bit first, grouped so that the whole batch can be decoded with
+vector operations:
 
 1. The Rice quotient of each gap between positions, in unary: ones, then a zero.
 2. The remainder of each gap, in `rice` bits.
@@ -36,35 +33,115 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import cache
+from itertools import groupby
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.protocols.spsa.codes import Integers, power_of_two
 
-# Parameters per entry, at most. For any model, two entries then fit into a frame, as a proof of
-# equivocation requires.
-SLICE = 1 << 18
+SLICE = 1 << 14  # Parameters per entry, at most. An entry of any density then fits into a batch.
 BLOCK = 1 << 12  # Parameters that share a pair of quantization levels.
-# One value in this many is sent. Small models send more, because their signatures cost as much as
-# their values.
-DENSITY = 64
-DENSITY_SMALL = 16
-SMALL = 10_000  # Models with fewer parameters use `DENSITY_SMALL`.
-DENSITY_ADAPTER = 4  # Measured in docs/figures/adapters.md.
-# Values per round of entries, about 700 kB. Larger adapters are sparser. Not tuned.
-ADAPTER_VALUES_MAX = 1 << 20
+DENSITIES = (4, 8, 16, 32, 64, 128, 256)  # One value in this many is sent.
+# The density where bandwidth is no concern. Small models send more, because their signatures cost
+# as much as their values.
+DENSITY = 8
+DENSITY_SMALL = 4
+SMALL = 10_000  # Models with fewer parameters are small.
+# The largest value and the Byzantine bound were measured at these densities.
+BOUNDED_DENSITY = 64
+BOUNDED_DENSITY_SMALL = 16
+# The worst update may have this many times the Euclidean norm that it has at the bounded density.
+# Two members publish all of their progress, and the limit was measured when they published half.
+NORM_FACTOR_MAX = 2
+
+HEADER_BYTES = 4
+# Of a batch: 16 full slices at a density of 64. Two batches then fit into a frame, as a proof of
+# equivocation requires.
+PAYLOAD_BYTES_MAX = HEADER_BYTES + 5_248
+BATCH_ENTRIES_MAX = 64  # Bounds the memory of a decoded batch: 0.5 MB.
+
 # 2^(c / 8), in units of 2^-24: 6e-8 to 5.2.
 LEVELS = np.array([power_of_two(eighth) for eighth in range(212)], np.int32)
 HIGH = 1 << 12
 NEGATIVE = 1 << 13
 PLACE = BLOCK - 1
 PREFIX = "sparse-"
-NAME = re.compile(PREFIX + r"([1-9]\d{0,11})(?:-([1-9]\d?)|(-1in\d+))?", re.ASCII)
+NAME = re.compile(PREFIX + r"([1-9]\d{0,11})(?:-([1-9]\d?))?", re.ASCII)
+
 ROUNDS_MIN = 8  # The Byzantine bound always admits this many rounds of an author. Not tuned.
-# Mean change per parameter that is always admitted, so that training can start. Measured.
+# Mean change per parameter that is always admitted, so that training can start. It was measured for
+# models of up to `MOVED_PARAMETERS_MAX` parameters, and larger models get no more in total.
 MOVED_MIN = 0.0003
+MOVED_PARAMETERS_MAX = 1 << 18
+LOG_BLOCK_ROUNDS = 16  # An author produces this many rounds in minutes.
+LOG_BLOCK_MAX = 256  # In entries. A round of a large model takes longer.
+
+_IS_LAST = 0x80  # In the first byte of a header.
+_MANTISSA_BITS = 3  # Of a count in a header. It is exact up to 16, and then within 6%.
+
+Words = NDArray[np.uint16]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UpdateHeader:
+    """What an author states about an update. Only `density` affects the sum.
+
+    Attributes:
+        density: The update holds one value in this many; one of `DENSITIES`.
+        samples: The author's number of training samples, or 0 if it is unknown.
+        steps: The author's local steps since its previous update.
+        is_last: The author has finished training, and this is its last update.
+        requested_density: The densest updates that the author's own bandwidth allows it to receive,
+            or 0 if it has no such limit.
+    """
+
+    density: int
+    samples: int = 0
+    steps: int = 0
+    is_last: bool = False
+    requested_density: int = 0
+
+    def pack(self) -> bytes:
+        """Encode the header. `samples` and `steps` are rounded to four significant bits."""
+        first = DENSITIES.index(self.density) | self.is_last * _IS_LAST
+        request = (0, *DENSITIES).index(self.requested_density)
+        return bytes((first, request, _encode_count(self.samples), _encode_count(self.steps)))
+
+    @staticmethod
+    def unpack(data: bytes) -> UpdateHeader:
+        """Decode the header at the start of an entry or of a batch's payload.
+
+        Raises:
+            ValueError: The data is too short, or states an unknown density.
+        """
+        if len(data) < HEADER_BYTES:
+            raise ValueError("an incomplete header")
+        first, request, samples, steps = data[:HEADER_BYTES]
+        if first & ~_IS_LAST >= len(DENSITIES) or request > len(DENSITIES):
+            raise ValueError("an unknown density")
+        return UpdateHeader(
+            density=DENSITIES[first & ~_IS_LAST],
+            samples=_decode_count(samples),
+            steps=_decode_count(steps),
+            is_last=bool(first & _IS_LAST),
+            requested_density=(0, *DENSITIES)[request],
+        )
+
+
+def _encode_count(count: int) -> int:
+    """Round a count to a floating-point number of one byte. It saturates at 1.6e10."""
+    exponent = max(0, count.bit_length() - _MANTISSA_BITS - 1)
+    mantissa = (count + (1 << exponent) // 2) >> exponent
+    return min(0xFF, (exponent << _MANTISSA_BITS) + mantissa)
+
+
+def _decode_count(byte: int) -> int:
+    exponent = max(0, (byte >> _MANTISSA_BITS) - 1)
+    return (byte - (exponent << _MANTISSA_BITS)) << exponent
 
 
 class SparseCode:
@@ -73,68 +150,104 @@ class SparseCode:
     Args:
         parameters: Number of trainable parameters.
         byzantine_max: Number of attackers to tolerate; see `ledger.byzantine_bound`.
-        adapter: Use dense entries. This has no effect with `byzantine_max`, whose bounds were
-            measured with sparse entries.
+
+    Attributes:
+        densities: The densities that entries may have, densest first. With `byzantine_max` there is
+            only one, because the bound compares the sizes of different authors' entries.
+        default_density: The density to use unless bandwidth requires a sparser one.
+        value_max: The largest magnitude in an entry of any density, in units of 2^-24.
+        entry_bytes: The length of an entry in memory. On the wire it is much shorter.
     """
 
-    # Entries per link of a log's hash chain. An author produces this many in minutes.
-    log_block = 16
     size_max = 0  # Authors scale their entries to fit the Byzantine bound.
 
-    def __init__(self, parameters: int, byzantine_max: int = 0, *, adapter: bool = False) -> None:
+    def __init__(self, parameters: int, byzantine_max: int = 0) -> None:
         self.parameters = parameters
         self.byzantine_max = byzantine_max
-        density = max(DENSITY_ADAPTER, 1 << ((parameters - 1) // ADAPTER_VALUES_MAX).bit_length())
-        dense = adapter and not byzantine_max and density < DENSITY
-        self.slices = -(-parameters // (SLICE // DENSITY * density if dense else SLICE))
+        self.name = f"{PREFIX}{parameters}" + (f"-{byzantine_max}" if byzantine_max else "")
+        self.slices = -(-parameters // SLICE)
         self.length = -(-parameters // self.slices)
         self.blocks = -(-self.length // BLOCK)
         self.block = -(-self.length // self.blocks)
-        if not dense:
-            density = DENSITY if parameters >= SMALL else DENSITY_SMALL
-        self.kept = max(1, round(self.block / density))
-        self.values = self.blocks * self.kept
-        # Number of levels that entries may use: up to 6 / cbrt(P).
-        self.levels = len(LEVELS) - 8 * parameters.bit_length() // 3
-        if dense:  # Drop one level for each factor of 2^(1/8) more values.
-            self.levels -= ((self.values**8 - 1) // SparseCode(parameters).values ** 8).bit_length()
-        self.value_max = int(LEVELS[self.levels - 1])  # In units of 2^-24.
-        self.entry_bytes = self.blocks * (2 + 2 * self.kept)
-        self.rice = max(0, int(math.log2(max(1.0, math.log(2) * self.block / self.kept))))
-        self.name = f"{PREFIX}{parameters}"
-        if byzantine_max:
-            self.name += f"-{byzantine_max}"
-        elif dense:
-            self.name += f"-1in{density}"
-        self.count_min = ROUNDS_MIN * self.slices
-        self.size_min = math.ceil(MOVED_MIN * (1 << 24) * self.length)
         self._starts = self.block * np.arange(self.blocks)
+        self._lengths = np.minimum(self.block, self.length - self._starts)
+
+        is_small = parameters < SMALL
+        self._bounded_density = BOUNDED_DENSITY_SMALL if is_small else BOUNDED_DENSITY
+        self.densities: tuple[int, ...] = DENSITIES
+        self.default_density = DENSITY_SMALL if is_small else DENSITY
+        if byzantine_max:
+            self.densities = (self._bounded_density,)
+            self.default_density = self._bounded_density
+
+        self.value_max = self.value_limit(self.densities[-1])
+        self.entry_bytes = HEADER_BYTES + 2 * self.blocks * (1 + self.kept(self.densities[0]))
+        self.log_block = min(LOG_BLOCK_MAX, LOG_BLOCK_ROUNDS * self.slices)
+        self.count_min = ROUNDS_MIN * self.slices
+        self.size_min = math.ceil(MOVED_MIN * (1 << 24) * min(parameters, MOVED_PARAMETERS_MAX))
 
     @staticmethod
     @cache
     def named(name: str) -> SparseCode:
         """Return the code with this name, or raise `ValueError`."""
         found = NAME.fullmatch(name)
-        code = found and SparseCode(int(found[1]), int(found[2] or 0), adapter=bool(found[3]))
-        if not code or code.name != name:
+        if not found:
             raise ValueError(f"there is no code '{name}'")
-        return code
+        return SparseCode(int(found[1]), int(found[2] or 0))
 
     def slice_of(self, step: int) -> tuple[int, int]:
         """Return the first parameter that entry `step` covers, and the end of its range."""
         first = min(step % self.slices * self.length, self.parameters - self.length)
         return first, first + self.length
 
-    @property
-    def payload_bytes_max(self) -> int:
-        """Worst-case size of an entry on the wire, with all values at the ends of their blocks."""
-        quotients = self.values + self.blocks * (self.block >> self.rice)
-        return 2 * self.blocks + -(-(quotients + self.values * (self.rice + 2)) // 8)
+    # What depends on the density
+
+    def kept(self, density: int) -> int:
+        """Return the number of values per block."""
+        return max(1, round(self.block / density))
+
+    def levels(self, density: int) -> int:
+        """Return how many of `LEVELS` an entry may use."""
+        levels = len(LEVELS) - 8 * self.parameters.bit_length() // 3  # Up to 6 / cbrt(P).
+        excess_values = self._bounded_density // (NORM_FACTOR_MAX**2 * density)
+        # Twice as many values have the same norm if they are four levels lower.
+        return levels - 4 * max(0, excess_values.bit_length() - 1)
+
+    def value_limit(self, density: int) -> int:
+        """Return the largest magnitude that an entry may hold, in units of 2^-24."""
+        return int(LEVELS[self.levels(density) - 1])
+
+    def batch_entries(self, density: int) -> int:
+        """Return the largest number of entries in a batch."""
+        # In the worst case, all values are at the ends of their blocks.
+        worst_bits = self._entry_bits(density, quotients=self.block >> self._rice(density))
+        fitting = 8 * (PAYLOAD_BYTES_MAX - HEADER_BYTES) // worst_bits
+        return min(fitting, BATCH_ENTRIES_MAX, self.slices)
+
+    def update_batches(self, density: int) -> int:
+        """Return the number of batches in an update of all slices."""
+        return -(-self.slices // self.batch_entries(density))
+
+    def update_bytes(self, density: int) -> int:
+        """Estimate the total payload of an update of all slices."""
+        # A quotient is rounded down, by about a half.
+        quotients = (self.block >> self._rice(density)) - self.kept(density) // 2
+        return self.slices * self._entry_bits(density, quotients=quotients) // 8
+
+    def _rice(self, density: int) -> int:
+        """Return the number of bits in the remainder of a gap: log2 of ln(2) mean gaps."""
+        return max(0, (693 * self.block // (1000 * self.kept(density))).bit_length() - 1)
+
+    def _entry_bits(self, density: int, *, quotients: int) -> int:
+        """Return an entry's size on the wire, given the sum of the quotients in each block."""
+        value_bits = self.kept(density) * (self._rice(density) + 3)
+        return self.blocks * (16 + quotients + value_bits)
 
     # Conversion to and from integers
 
     def entry(
         self,
+        header: UpdateHeader,
         places: Integers,
         low: Integers,
         high: Integers,
@@ -144,93 +257,169 @@ class SparseCode:
         """Encode an entry from arrays with one row per block.
 
         Args:
+            header: Its density must be one of `densities`, and determines `kept`.
             places: Ascending positions within the block, shape (blocks, kept).
             low: Index of the lower level in `LEVELS`, shape (blocks,).
             high: Index of the higher level, shape (blocks,).
             is_high: Whether each value uses the higher level, shape (blocks, kept).
             is_negative: Whether each value is negative, shape (blocks, kept).
         """
-        words = places | is_high * HIGH | is_negative * NEGATIVE
-        rows = np.empty((self.blocks, 1 + self.kept), "<u2")
+        assert header.density in self.densities, "peers would reject the entry"
+        rows = np.empty((self.blocks, 1 + self.kept(header.density)), "<u2")
         rows[:, 0] = low | high << 8
-        rows[:, 1:] = words
-        return rows.tobytes()
+        rows[:, 1:] = places | is_high * HIGH | is_negative * NEGATIVE
+        return self._padded(header.pack(), rows)
+
+    def header(self, codes: bytes) -> UpdateHeader:
+        """Return the header of the last entry."""
+        return UpdateHeader.unpack(codes[-self.entry_bytes :])
+
+    def rows(self, codes: bytes | bytearray) -> Iterator[Words]:
+        """Yield a view of each run of entries of one density, shape (entries, blocks, 1 + kept).
+
+        A row holds a block's pair of levels, and then its words.
+        """
+        entries = np.frombuffer(codes, "<u2").reshape(-1, self.entry_bytes // 2)
+        bodies = entries[:, HEADER_BYTES // 2 :]
+        first = 0
+        for index, run in groupby(byte & ~_IS_LAST for byte in codes[:: self.entry_bytes]):
+            count = len(list(run))
+            width = 1 + self.kept(DENSITIES[index])
+            yield bodies[first : first + count, : self.blocks * width].reshape(count, -1, width)
+            first += count
+
+    def count_values(self, codes: bytes) -> int:
+        """Return the number of values that `integers` would return."""
+        return sum(rows[:, :, 1:].size for rows in self.rows(codes))
 
     def integers(self, codes: bytes, first: int = 0) -> tuple[Integers, NDArray[np.int32]]:
-        """Decode consecutive entries, starting at step `first`.
+        """Decode consecutive entries of any densities, starting at step `first`.
 
         Returns:
-            The indices of the changed parameters, and their changes in units of 2^-24.
+            The indices of the changed parameters, and their changes in units of 2^-24. Both are in
+            the order of the entries.
         """
-        rows = np.frombuffer(codes, "<u2").reshape(-1, 1 + self.kept)  # One row per block.
-        entries = len(rows) // self.blocks
-        levels = rows[:, 0]
-        words = rows[:, 1:]
-        values = LEVELS.take(np.stack([levels & 0xFF, levels >> 8], 1))
-        # Indexed by the two bits above a place: high is 1, negative 2.
-        signed = np.concatenate([values, -values], 1)
-        starts = np.array([self.slice_of(first + index)[0] for index in range(entries)], np.int64)
-        begins = (starts[:, None] + self._starts).reshape(-1, 1)
-        indices = (words & PLACE) + begins
-        changes = signed.take((words >> 12) + 4 * np.arange(len(rows))[:, None])
-        return indices.reshape(-1), changes.reshape(-1)
+        indices = [np.empty(0, np.int64)]
+        changes = [np.empty(0, np.int32)]
+        for rows in self.rows(codes):
+            slices = (first % self.slices + np.arange(len(rows))) % self.slices
+            starts = np.minimum(slices * self.length, self.parameters - self.length)
+            begins = starts[:, None] + self._starts
+            words = rows[:, :, 1:]
+            indices.append(((words & PLACE) + begins[:, :, None]).reshape(-1))
+
+            magnitudes = _magnitudes(rows)
+            # Indexed by the two bits above a place: high is 1, negative 2.
+            signed = np.concatenate([magnitudes, -magnitudes], 2)
+            offsets = np.arange(0, signed.size, 4).reshape(len(rows), self.blocks, 1)
+            changes.append(signed.take((words >> 12) + offsets).reshape(-1))
+            first += len(rows)
+        return np.concatenate(indices), np.concatenate(changes)
 
     def sizes(self, codes: bytes) -> list[int]:
         """Return the sum of the absolute values of each entry."""
-        values = np.abs(self.integers(codes)[1].astype(np.int64))
-        return [int(size) for size in values.reshape(-1, self.values).sum(1)]
+        sizes: list[int] = []
+        for rows in self.rows(codes):
+            words = rows[:, :, 1:]
+            highs = (words & HIGH).sum(2, dtype=np.int64) // HIGH
+            lows = words.shape[2] - highs
+            magnitudes = _magnitudes(rows)
+            sizes += (lows * magnitudes[:, :, 0] + highs * magnitudes[:, :, 1]).sum(1).tolist()
+        return sizes
+
+    def _padded(self, header: bytes, rows: Words) -> bytes:
+        """Return entries in their form in memory, given one row per block."""
+        bodies = rows.reshape(len(rows) // self.blocks, -1)
+        entries = np.zeros((len(bodies), self.entry_bytes // 2), "<u2")
+        start = HEADER_BYTES // 2
+        entries[:, :start] = np.frombuffer(header, "<u2")
+        entries[:, start : start + bodies.shape[1]] = bodies
+        return entries.tobytes()
 
     # Wire format
 
+    def count_batchable(self, codes: bytes) -> int:
+        """Return how many leading entries have the same header and fit into one batch."""
+        header = codes[:HEADER_BYTES]
+        count_max = self.batch_entries(UpdateHeader.unpack(header).density)
+        count = 1
+        while count < count_max and codes.startswith(header, count * self.entry_bytes):
+            count += 1
+        return count
+
     def pack(self, codes: bytes) -> bytes:
-        """Encode one entry for the wire."""
-        rows = np.frombuffer(codes, "<u2").reshape(self.blocks, 1 + self.kept)
-        words = rows[:, 1:].astype(np.int64)
-        gaps = (np.diff(words & PLACE, prepend=-1, axis=1) - 1).reshape(-1)
-        quotients = gaps >> self.rice
-        unary = np.ones(int(quotients.sum()) + self.values, np.uint8)
-        unary[np.cumsum(quotients + 1) - 1] = 0
-        remainders = gaps[:, None] >> np.arange(self.rice)[::-1] & 1
+        """Encode entries for the wire. `count_batchable` must allow all of them."""
+        assert self.count_batchable(codes) * self.entry_bytes == len(codes), "not one batch"
+        rice = self._rice(self.header(codes).density)
+        (rows,) = self.rows(codes)
+        words = rows[:, :, 1:].astype(np.int32)
+        gaps = (np.diff(words & PLACE, prepend=-1) - 1).reshape(-1)
+        ends = np.cumsum((gaps >> rice) + 1) - 1
+        unary = np.ones(ends[-1] + 1, np.uint8)
+        unary[ends] = 0
+        remainders = gaps[:, None] >> np.arange(rice)[::-1] & 1
         flags = np.stack([(words & NEGATIVE) > 0, (words & HIGH) > 0], -1)
-        bits = np.concatenate([unary, remainders.reshape(-1), flags.reshape(-1)]).astype(np.uint8)
-        return rows[:, 0].tobytes() + np.packbits(bits).tobytes()
+        bits = np.concatenate([unary, remainders.reshape(-1).astype(np.uint8), flags.reshape(-1)])
+        return codes[:HEADER_BYTES] + rows[:, :, 0].tobytes() + np.packbits(bits).tobytes()
 
     def unpack(self, payload: bytes, count: int) -> bytes:
-        """Decode one entry from an untrusted payload.
+        """Decode the `count` entries of an untrusted payload.
 
         Raises:
             ValueError: The payload is not exactly what `pack` would produce.
         """
-        if count != 1 or len(payload) > self.payload_bytes_max:
+        density = UpdateHeader.unpack(payload).density
+        if density not in self.densities:
+            raise ValueError(f"a density of {density}, which '{self.name}' does not allow")
+        blocks = count * self.blocks
+        bits_offset = HEADER_BYTES + 2 * blocks
+        has_possible_size = bits_offset < len(payload) <= PAYLOAD_BYTES_MAX
+        if not 1 <= count <= self.batch_entries(density) or not has_possible_size:
             raise ValueError(f"{len(payload)} bytes aren't {count} entries of '{self.name}'")
-        levels = np.frombuffer(payload[: 2 * self.blocks], np.uint8)
-        if len(levels) < 2 * self.blocks or (levels[::2] > levels[1::2]).any():
-            raise ValueError("levels that aren't any")
-        if (levels >= self.levels).any():
+        levels = np.frombuffer(payload[HEADER_BYTES:bits_offset], np.uint8)
+        if (levels[::2] > levels[1::2]).any():
+            raise ValueError("a low level above its high level")
+        if levels.max() >= self.levels(density):
             raise ValueError("more than an entry may change")
-        bits = np.unpackbits(np.frombuffer(payload, np.uint8, offset=2 * self.blocks))
-        ends = np.flatnonzero(bits == 0)[: self.values]
-        if len(ends) < self.values:
-            raise ValueError("fewer places than there must be")
-        start = int(ends[-1]) + 1
-        middle = start + self.rice * self.values
-        end = start + (self.rice + 2) * self.values
-        if len(bits) != -(-end // 8) * 8 or bits[end:].any():
-            raise ValueError("bits that belong to nothing")
-        remainders = bits[start:middle].reshape(self.values, self.rice) @ (
-            1 << np.arange(self.rice, dtype=np.int64)[::-1]
-        )
-        gaps = (np.diff(ends, prepend=-1) - 1 << self.rice) + remainders
-        places = np.cumsum(gaps.reshape(self.blocks, self.kept) + 1, axis=1) - 1
-        lengths = np.full(self.blocks, self.block)
-        lengths[-1] = self.length - self.block * (self.blocks - 1)
-        if (places[:, -1] >= lengths).any():
+
+        kept = self.kept(density)
+        bits = np.unpackbits(np.frombuffer(payload, np.uint8, offset=bits_offset))
+        gaps, flags = _read_values(bits, count=blocks * kept, rice=self._rice(density))
+        places = np.cumsum(gaps.reshape(blocks, kept) + 1, axis=1) - 1
+        if (places[:, -1].reshape(count, self.blocks) >= self._lengths).any():
             raise ValueError("a place outside its block")
-        flags = bits[middle:end].reshape(self.blocks, self.kept, 2).astype(np.int64)
-        return self.entry(
-            places,
-            levels[::2].astype(np.int64),
-            levels[1::2].astype(np.int64),
-            flags[:, :, 1],
-            flags[:, :, 0],
-        )
+        rows = np.empty((blocks, 1 + kept), "<u2")
+        rows[:, 0] = levels.view("<u2")
+        rows[:, 1:] = places
+        rows[:, 1:] |= flags.reshape(blocks, kept)
+        return self._padded(payload[:HEADER_BYTES], rows)
+
+
+def _magnitudes(rows: Words) -> NDArray[np.int32]:
+    """Return the low and the high magnitude of each block, shape (entries, blocks, 2)."""
+    levels = rows[:, :, 0]
+    return LEVELS.take(np.stack([levels & 0xFF, levels >> 8], 2))
+
+
+def _read_values(bits: NDArray[np.uint8], *, count: int, rice: int) -> tuple[Integers, Words]:
+    """Return the gaps in a bit stream, and the flags as they are in a word.
+
+    Raises:
+        ValueError: The stream does not hold exactly `count` values.
+    """
+    ends = np.flatnonzero(bits == 0)[:count]
+    if len(ends) < count:
+        raise ValueError("fewer places than there must be")
+    remainders_start = int(ends[-1]) + 1
+    flags_start = remainders_start + rice * count
+    end = flags_start + 2 * count
+    if len(bits) != -(-end // 8) * 8 or bits[end:].any():
+        raise ValueError("bits that belong to nothing")
+
+    gaps = ends.copy()
+    gaps[1:] -= ends[:-1] + 1
+    for bit in range(rice):
+        gaps <<= 1
+        gaps |= bits[remainders_start + bit : flags_start : rice]
+    flags = bits[flags_start:end].astype(np.uint16)
+    return gaps, flags[::2] * NEGATIVE | flags[1::2] * HIGH

@@ -27,7 +27,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.protocols.encoding.tensors import blocks
-from p2pnode.protocols.sparse.code import PLACE, SLICE, SparseCode
+from p2pnode.protocols.sparse.code import PLACE, SLICE, SparseCode, UpdateHeader
 from p2pnode.protocols.spsa.codes import Integers
 from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
 from p2pnode.protocols.spsa.parameters import trainable
@@ -70,7 +70,6 @@ class SparseModel(EntrySum):
             `local`.
         log: The log to which this node's entries belong.
         byzantine_max: See `SparseCode`.
-        adapter: True if `model` is only the trainable part of an adapter.
 
     Raises:
         ValueError: The model has no trainable parameters, or they are not float32.
@@ -78,9 +77,7 @@ class SparseModel(EntrySum):
 
     unit = UNIT
 
-    def __init__(
-        self, model: nn.Module, log: LogId, byzantine_max: int = 0, *, adapter: bool = False
-    ) -> None:
+    def __init__(self, model: nn.Module, log: LogId, byzantine_max: int = 0) -> None:
         self.live = trainable(model)
         if not self.live:
             raise ValueError("the model has no parameters to train")
@@ -91,12 +88,12 @@ class SparseModel(EntrySum):
                 f"'{other}' is {self.live[other].dtype}; sparse updates are of float32 parameters"
             )
         parameters = sum(value.numel() for value in self.live.values())
-        self.code = SparseCode(parameters, byzantine_max, adapter=adapter or is_adapter(model))
+        self.code = SparseCode(parameters, byzantine_max)
         super().__init__(self.code.entry_bytes)
         self.model = model
         self.log = log
         self.device = next(iter(self.live.values())).device
-        # The last entry's largest value before clipping, relative to the limit for sparse entries.
+        # The last entry's largest value before clipping, relative to `code.value_max`.
         self.excess = 0.0
         self.sums = Sums(self.code.parameters, self.device)
         self.local = torch.cat([value.reshape(-1) for value in self.live.values()])
@@ -251,7 +248,7 @@ class SparseModel(EntrySum):
                 self.on_update(span, indices, changes)
             self.sums.reserve(len(span.codes) // self.width * self.code.value_max)
             self.sums.values.index_add_(0, indices, (values * sign).to(self.sums.values.dtype))
-            unignored = self._num_unignored(span) * self.code.values
+            unignored = self.code.count_values(span.codes[: self._num_unignored(span) * self.width])
             self.local.index_add_(0, indices[:unignored], changes[:unignored])
             if self.ignored_sum is not None:
                 self.ignored_sum.index_add_(0, indices[unignored:], changes[unignored:])
@@ -264,7 +261,12 @@ class SparseModel(EntrySum):
         return entries if logs is None else min(entries, max(0, logs.get(span.log, 0) - span.first))
 
     def publish(
-        self, step: int, authors: int, state: OptimizerState | None = None, size_max: int = 0
+        self,
+        step: int,
+        authors: int,
+        state: OptimizerState | None = None,
+        size_max: int = 0,
+        header: UpdateHeader | None = None,
     ) -> EntryRange:
         """Encode the largest local changes in one slice as an entry, and add it to the sum.
 
@@ -274,8 +276,10 @@ class SparseModel(EntrySum):
             state: The optimizer's state. Adam moves all parameters about equally, so changes are
                 ranked with its second moments, which indicate their effect on the loss.
             size_max: The entry is scaled down to this size. 0 means no limit.
+            header: By default, it states only the code's default density.
         """
         code = self.code
+        header = header or UpdateHeader(density=code.default_density)
         share = published_share(authors)
         first, last = code.slice_of(step)
         progress = self.shared_parameters(first, last)
@@ -283,18 +287,20 @@ class SparseModel(EntrySum):
         torch.sub(self.local[first:last], progress, out=progress)
         indices = torch.from_numpy(
             _largest(
-                progress.abs() if sensitivity is None else sensitivity.mul_(progress).abs_(), code
+                progress.abs() if sensitivity is None else sensitivity.mul_(progress).abs_(),
+                code,
+                code.kept(header.density),
             )
         ).to(self.device)
         starts = torch.arange(0, code.length, code.block, device=self.device)
         values = progress[indices + starts[:, None]] * (share / UNIT)
-        value_max = code.value_max
-        self.excess = float(values.abs().max()) / SparseCode(code.parameters).value_max
+        value_max = code.value_limit(header.density)
+        self.excess = float(values.abs().max()) / code.value_max
         values = values.clamp(-value_max, value_max)
-        codes = self._encode(indices, values)
+        codes = self._encode(header, indices, values)
         size = code.sizes(codes)[0] if size_max else 0
         if size > SHRINK_THRESHOLD * size_max:
-            codes = self._encode(indices, values * (SHRINK_TARGET * size_max / size))
+            codes = self._encode(header, indices, values * (SHRINK_TARGET * size_max / size))
         entry = EntryRange(self.log, step, codes)
         self.add(entry)
         changed, published = (
@@ -304,7 +310,7 @@ class SparseModel(EntrySum):
         self.local.index_add_(0, changed, published * (-UNIT / share))
         return entry
 
-    def _encode(self, indices: Tensor, values: Tensor) -> bytes:
+    def _encode(self, header: UpdateHeader, indices: Tensor, values: Tensor) -> bytes:
         """Quantize `values`, in units of 2^-24, and encode them with each block's `indices`."""
         sizes = values.abs()
         is_high = sizes > sizes.mean(1, keepdim=True)
@@ -313,7 +319,7 @@ class SparseModel(EntrySum):
             array.cpu().numpy().astype(np.int64)
             for array in (indices, low, torch.maximum(low, high), is_high, values < 0)
         )
-        return self.code.entry(*arrays)
+        return self.code.entry(header, *arrays)
 
     def _sensitivity(self, first: int, last: int, state: OptimizerState) -> Tensor | None:
         """Estimate the loss's sensitivity to a range of parameters.
@@ -346,7 +352,7 @@ def published_share(authors: int) -> float:
     return 1.0 if authors == 1 else min(SHARE_MAX, max(AUTHORS_SHARE / authors, authors**-0.5 / 2))
 
 
-def _largest(scores: Tensor, code: SparseCode) -> Integers:
+def _largest(scores: Tensor, code: SparseCode, kept: int) -> Integers:
     """Return the ascending positions of the `kept` largest scores in each block.
 
     `scores` holds one non-negative float32 per parameter of a slice. Such floats sort like their
@@ -354,8 +360,7 @@ def _largest(scores: Tensor, code: SparseCode) -> Integers:
     largest scores lie in the groups with the largest maxima, and searching only those groups takes
     a fifth of the time.
     """
-    size = min(GROUP, code.block // code.kept)
-    kept = code.kept
+    size = min(GROUP, code.block // kept)
     groups = -(-code.block // size)
     bits = np.full(code.blocks * code.block, -1, np.int32)  # Padding is never chosen.
     np.bitwise_and(scores.cpu().numpy().view(np.int32), 0x7FFFFFFF - PLACE, out=bits[: code.length])

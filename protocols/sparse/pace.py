@@ -18,8 +18,8 @@ from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 # `FIRST_STEPS` were measured in docs/figures/sparse-updates.md.
 STEPS_MIN = 10
 STEPS = 30  # The maximum, up to 15 authors. Beyond that, it is two steps per author.
-# Rounds get longer if a node would receive more bytes of decoded entries per step. Not tuned.
-RECEIVED_MAX = 1200
+# Rounds get longer if a node would receive more bytes per step. Not tuned.
+RECEIVED_MAX = 700
 # Steps in an author's first round. Every second round adds a step, up to the usual number.
 FIRST_STEPS = 5
 AGE_AUTHORS_MIN = 3  # The smallest number whose median one attacker does not control.
@@ -82,7 +82,7 @@ def _bounds(code: SparseCode, authors: int) -> tuple[int, int]:
     Rounds grow with the total size of all authors' entries. With `byzantine_max`, even the first
     round is long: such swarms have many members, although a new member has not seen them yet.
     """
-    received = authors * code.slices * code.entry_bytes
+    received = authors * code.update_bytes(code.default_density)
     usual = min(_max_steps(authors), max(STEPS_MIN, received // RECEIVED_MAX))
     return usual if code.byzantine_max else min(usual, max(FIRST_STEPS, 2 * authors)), usual
 

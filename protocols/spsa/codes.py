@@ -72,6 +72,10 @@ class Code(EntryCode):
         `codes` are valid entries, as `encode` and `unpack` return them.
         """
 
+    def count_batchable(self, codes: bytes) -> int:
+        """Return the number of entries, because any of them can share a batch."""
+        return len(codes) // self.entry_bytes
+
     def pack(self, codes: bytes) -> bytes:
         """Encode entries for the wire. Only `sign` changes them."""
         return codes

@@ -226,7 +226,7 @@ class Limits:
 
     # ledger mode: checkpoints
     # A node that lacks more entries than this when it meets a peer fetches a checkpoint instead.
-    # `sparse` lowers it to the entries that cost as much as two checkpoints. Not tuned.
+    # `sparse` counts updates instead, and allows fewer. Not tuned.
     catch_up_entries_max: int = 1 << 16
     # How long two histories must conflict before a node gives up its own, and how long it waits for
     # an offer. Meanwhile other peers may deliver what is missing. Not tuned.

@@ -74,9 +74,10 @@ def equivocation(identity: Identity, scope: bytes, code: EntryCode) -> Tampering
 
 def _negated(code: EntryCode, codes: bytes) -> bytes:
     if isinstance(code, SparseCode):
-        blocks = np.frombuffer(codes, "<u2").reshape(-1, 1 + code.kept).copy()
-        blocks[:, 1:] ^= NEGATIVE  # The first word of a block holds its levels.
-        return blocks.tobytes()
+        negated = bytearray(codes)
+        for rows in code.rows(negated):
+            rows[:, :, 1:] ^= NEGATIVE  # The first word of a block holds its levels.
+        return bytes(negated)
     rule = code_named(code.name)
     values = rule.integers(codes).tolist()
     return b"".join(rule.encode(-float(value), float(UNIT)) for value in values)

@@ -32,7 +32,6 @@ from p2pnode.protocols.merging.mean import FedAvg
 from p2pnode.protocols.merging.merger import Merger, adapt_rule, is_sound
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.sparse.model import is_adapter
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.spsa.recipe import Recipe
@@ -208,9 +207,7 @@ class Learners:
         self.code: EntryCode | None = None if self.recipe is None else self.recipe.rule
         if mode.uses_optimizer and not mode.exchanges_models:
             trained = sum(value.numel() for value in trainable(tasks[0].model).values())
-            self.code = SparseCode(
-                trained, scenario.byzantine_max, adapter=is_adapter(tasks[0].model)
-            )
+            self.code = SparseCode(trained, scenario.byzantine_max)
         self.parameters = sum(parameter.numel() for parameter in tasks[0].model.parameters())
         if self.code is None:
             inputs = self._validation_batch(0).inputs

@@ -13,6 +13,7 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.protocols.wire.entries import EntryRange
@@ -57,11 +58,13 @@ class _AttackerRounds(SparseRounds):
     def check_outliers(self) -> None:
         pass
 
-    def publish_entry(self, position: int, authors: int, size_max: int) -> bytes:
+    def publish_entry(
+        self, position: int, header: UpdateHeader, authors: int, size_max: int
+    ) -> bytes:
         model = self.model
         progress = model.local - model.shared_parameters()
         model.local.copy_(model.shared_parameters() + self._distort(progress))
-        codes = super().publish_entry(position, authors, size_max)
+        codes = super().publish_entry(position, header, authors, size_max)
         model.local.copy_(model.shared_parameters() + progress)
         return codes
 

@@ -28,7 +28,7 @@ from p2pnode.protocols.ledger.messages import SignedBatches
 from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.entries import (
@@ -125,11 +125,14 @@ def some_codes(count: int, seed: object) -> bytes:
 
 
 @cache
-def sparse_entry(code: SparseCode, level: int = SPARSE_LEVEL) -> bytes:
+def sparse_entry(
+    code: SparseCode, level: int = SPARSE_LEVEL, header: UpdateHeader | None = None
+) -> bytes:
     """Return an entry that changes the first parameters of each block by the same level."""
-    places = np.tile(np.arange(code.kept), (code.blocks, 1))
+    header = header or UpdateHeader(density=code.default_density)
+    places = np.tile(np.arange(code.kept(header.density)), (code.blocks, 1))
     levels = np.full(code.blocks, level)
-    return code.entry(places, levels, levels, np.zeros_like(places), np.zeros_like(places))
+    return code.entry(header, places, levels, levels, np.zeros_like(places), np.zeros_like(places))
 
 
 @dataclass(frozen=True)
@@ -532,7 +535,10 @@ class LedgerSwarm(Swarm):
     def _train(self, number: int, job: fx.TrainLocally) -> tuple[float, ev.Event]:
         trainer = self.trainers[number]
         if isinstance(self.code, SparseCode):
-            codes = job.count * sparse_entry(self.code, SPARSE_LEVEL + self.draw.randrange(8))
+            density = job.density or self.code.default_density
+            header = UpdateHeader(density=density, requested_density=job.requested_density)
+            level = SPARSE_LEVEL + self.draw.randrange(8)
+            codes = job.count * sparse_entry(self.code, level, header)
             duration_s = SPARSE_ROUND_S
         else:
             codes = some_codes(job.count, (number, job.first, self.draw.random()))

@@ -6,7 +6,6 @@ import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -22,6 +21,7 @@ from p2pnode.training.messages import SaveSum, SumSaved, TrainerSettings, TrainL
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.sparse_rounds import EXCESS_ROUND, NOT_NORMALIZED
 from tests.support.errors import raises
+from tests.support.ledger_swarm import sparse_entry
 from tests.support.tasks import make_task
 
 ADAM, BATCH_NORM = (
@@ -190,14 +190,8 @@ def largest(session: TrainingSession, author: bytes, count: int) -> EntryRange:
     Each entry makes the largest change allowed.
     """
     code = session.learner.model.code
-    places = np.tile(np.arange(code.kept), (code.blocks, 1))
-    levels = np.full(code.blocks, code.levels - 1)
-    nothing = np.zeros_like(places)
-    return EntryRange(
-        log_id(PeerId(author * 32), 0),
-        0,
-        count * code.entry(places, levels, levels, nothing, nothing),
-    )
+    entry = sparse_entry(code, code.levels(code.default_density) - 1)
+    return EntryRange(log_id(PeerId(author * 32), 0), 0, count * entry)
 
 
 def test_extreme_entries_from_peers_do_not_stop_training(tmp_path: Path) -> None:

@@ -94,12 +94,12 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
             "'1.weight' is 4x16 there and 3x16 here; do both have the same number of classes?",
         ),
         (
-            (*adapted(rank=8), "entries sparse-4800000-1in8"),
-            (*adapted(rank=4), "entries sparse-2400000-1in4"),
+            (*adapted(rank=8), "entries sparse-4800000"),
+            (*adapted(rank=4), "entries sparse-2400000"),
             f"'{PREFIX}5.attention",
         ),
         (
-            (*outline(8, 3), "entries sparse-27-1in4"),
+            (*outline(8, 3), "entries sparse-27"),
             (*outline(8, 3), "entries sparse-27-3"),
             "it exchanges sparse-27-3, we",
         ),

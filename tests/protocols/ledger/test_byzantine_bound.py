@@ -20,29 +20,23 @@ from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedL
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import identity, log_of
+from tests.support.ledger_swarm import sparse_entry
 from tests.support.ledgers import RECIPE, SCOPE, SWARM, compact_to
 
 CODE = SparseCode(2000, byzantine_max=2)
 LIMITS = adapt_limits(CODE, LAPTOP)
+VALUES = CODE.count_values(sparse_entry(CODE))
 # One entry of a lower level is always admitted.
-FIRST = int(np.searchsorted(LEVELS, CODE.size_min // CODE.values))
-HIGHEST = CODE.levels - 1
+FIRST = int(np.searchsorted(LEVELS, CODE.size_min // VALUES))
+HIGHEST = CODE.levels(CODE.default_density) - 1
 SMALL = FIRST - 1 - 8 * 6  # 64 of this level move the model as far as one of level FIRST - 1
 LATER = 1e9  # In seconds: long enough to avoid the rate limit.
-
-
-def entry(level: int) -> bytes:
-    """Return an entry whose values all have this level."""
-    places = np.tile(np.arange(CODE.kept), (CODE.blocks, 1))
-    levels = np.full(CODE.blocks, level)
-    nothing = np.zeros_like(places)
-    return CODE.entry(places, levels, levels, nothing, nothing)
 
 
 def batches(author: int, levels: Sequence[int]) -> list[SignedBatch]:
     """A log of entries of these levels."""
     return [
-        sign_batch(identity(author), SCOPE, step, 1, CODE.pack(entry(level)))
+        sign_batch(identity(author), SCOPE, step, 1, CODE.pack(sparse_entry(CODE, level)))
         for step, level in enumerate(levels)
     ]
 
@@ -103,7 +97,9 @@ def test_admission_is_independent_of_order_and_compaction(seed: int) -> None:
     attackers = [
         batches(author, [draw.choice([0, FIRST, HIGHEST]) for _ in range(60)]) for author in (5, 6)
     ]
-    other = sign_batch(identity(6), SCOPE, 17, 1, CODE.pack(entry(draw.randrange(1, 200))))
+    other = sign_batch(
+        identity(6), SCOPE, 17, 1, CODE.pack(sparse_entry(CODE, draw.randrange(1, 200)))
+    )
     proof = EquivocationProof(attackers[1][17], other)
 
     def interleaved() -> list[SignedBatch]:
@@ -170,10 +166,10 @@ def test_bound_applies_to_local_entries() -> None:
     me = identity(9)
     made = Ledger(me.peer, SCOPE, CODE, LIMITS)
     assert made.allowance() == (8, CODE.size_min)
-    made.append_own(entry(SMALL) * 8)
+    made.append_own(sparse_entry(CODE, SMALL) * 8)
     left, spare = made.allowance()
     assert left == 0, "unsigned entries count in the sum too"
-    assert spare == CODE.size_min - sum(CODE.sizes(entry(SMALL) * 8))
+    assert spare == CODE.size_min - sum(CODE.sizes(sparse_entry(CODE, SMALL) * 8))
     made.sign(me, 8, 1)
     fill(made, [batch for author in (1, 2) for batch in batches(author, [SMALL] * 4)])
     assert made.allowance()[0] == 5
@@ -185,7 +181,7 @@ def test_author_at_the_size_bound_waits() -> None:
     attacker = batches(4, [FIRST - 1] * 17)
     assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [17, 17, 17, 2, 0, 0]
     made = Ledger(identity(9).peer, SCOPE, CODE, LIMITS)
-    made.append_own(entry(FIRST - 1))
+    made.append_own(sparse_entry(CODE, FIRST - 1))
     assert made.allowance()[0] == 0, "an entry that fits would be negligible"
 
 

@@ -11,9 +11,9 @@ import pytest
 
 from p2pnode.protocols.errors import Violation
 from p2pnode.protocols.ledger.ledger import NO_CHANGE, Ledger, LedgerChange
-from p2pnode.protocols.ledger.messages import ENTRY_BYTES_MAX, PATH_HASHES_MAX, Equivocation
-from p2pnode.protocols.ledger.settings import adapt_limits
-from p2pnode.protocols.sparse.code import SLICE, SparseCode
+from p2pnode.protocols.ledger.messages import PATH_HASHES_MAX, Equivocation
+from p2pnode.protocols.ledger.settings import SparseSettings, adapt_limits
+from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX, SLICE, SparseCode, UpdateHeader
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.entries import (
     PATH_HASH_BYTES,
@@ -168,10 +168,10 @@ WIDE = SparseCode(37 * SLICE)
 WIDE_LIMITS = adapt_limits(WIDE, LAPTOP)
 
 
-def wide_update(author: Identity, level: int = 100) -> tuple[SignedBatch, ...]:
+def wide_update(author: Identity, level: int = 100, rounds: int = 1) -> tuple[SignedBatch, ...]:
     ledger = Ledger(author.peer, SCOPE, WIDE, WIDE_LIMITS)
-    ledger.append_own(WIDE.slices * sparse_entry(WIDE, level))
-    return ledger.sign(author, WIDE.slices, 1)
+    ledger.append_own(rounds * WIDE.slices * sparse_entry(WIDE, level))
+    return ledger.sign(author, rounds * WIDE.slices, 1)
 
 
 def test_update_of_many_slices_is_signed_and_verified_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -185,6 +185,22 @@ def test_update_of_many_slices_is_signed_and_verified_once(monkeypatch: pytest.M
         receiver.add(chunk, 0.0)
     assert receiver.counts() == {ALICE: 37}
     assert (signing.call_count, verifying.call_count) == (1, 1)
+
+
+def test_batches_are_as_long_as_their_density_allows() -> None:
+    author = Ledger(identity(2).peer, SCOPE, WIDE, WIDE_LIMITS)
+    codes = b"".join(
+        count * sparse_entry(WIDE, header=UpdateHeader(density=density))
+        for count, density in ((5, 8), (32, 64), (37, 256))
+    )
+    author.append_own(codes)
+    batches = author.sign(identity(2), author.unpublished, SparseSettings.batch_entries)
+    assert [batch.count for batch in batches] == [2, 2, 1, 16, 16, 37]
+    receiver = Ledger(ME, SCOPE, WIDE, WIDE_LIMITS)
+    for chunk in batches:
+        receiver.add(chunk, 0.0)
+    assert receiver.digest == author.digest
+    assert b"".join(entries.codes for entries in receiver.ranges_after({})) == codes
 
 
 def test_verified_signature_covers_only_the_chunks_of_its_update() -> None:
@@ -210,9 +226,10 @@ def test_verified_signature_covers_only_the_chunks_of_its_update() -> None:
 
 def test_chunks_of_two_updates_prove_a_fork() -> None:
     receiver = Ledger(ME, SCOPE, WIDE, WIDE_LIMITS)
-    for chunk in wide_update(identity(2)):
+    for chunk in wide_update(identity(2), rounds=8):
         receiver.add(chunk, 0.0)
-    proof = receiver.add(wide_update(identity(2), level=101)[20], 0.0).proof
+    other = wide_update(identity(2), level=101, rounds=8)
+    proof = receiver.add(other[WIDE.log_block + 4], 0.0).proof
     assert proof is not None
     assert receiver.counts() == {ALICE: WIDE.log_block}
     witness = Ledger(identity(3).peer, SCOPE, WIDE, WIDE_LIMITS)
@@ -221,12 +238,8 @@ def test_chunks_of_two_updates_prove_a_fork() -> None:
 
 @pytest.mark.parametrize("limits", [LAPTOP, EDGE], ids=["laptop", "edge"])
 def test_proof_of_two_maximal_chunks_fits_into_a_frame(limits: Limits) -> None:
-    assert (
-        max(WIDE.payload_bytes_max, SparseCode(1 << 22, adapter=True).payload_bytes_max)
-        <= ENTRY_BYTES_MAX
-    )
     path = bytes(PATH_HASHES_MAX * PATH_HASH_BYTES)
-    chunk = SignedBatch(ALICE, 0, 1, bytes(ENTRY_BYTES_MAX), bytes(64), path)
+    chunk = SignedBatch(ALICE, 0, 1, bytes(PAYLOAD_BYTES_MAX), bytes(64), path)
     message = Equivocation(EquivocationProof(chunk, chunk))
     frame = encode(message)
     assert len(frame) <= limits.frame_bytes_max

@@ -6,7 +6,6 @@ import random
 import time
 from dataclasses import replace
 
-import numpy as np
 import pytest
 
 from p2pnode.protocols.api import effects as fx
@@ -40,7 +39,7 @@ from p2pnode.protocols.wire.messages import Message, Neighbor, Ping, Pong
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from tests.support.core import SCOPE, Bench, identity, log_of
 from tests.support.core_tables import check_tables
-from tests.support.ledger_swarm import signed, small, some_codes
+from tests.support.ledger_swarm import signed, small, some_codes, sparse_entry
 
 AUTHORS = 60
 SETTINGS = ScalarsSettings("log", batch_entries=16, batch_wait_s=0.5)
@@ -401,9 +400,7 @@ def test_requests_and_claims_cost_little_cpu_time() -> None:
     bench = Bench(scalars=SparseSettings(code.name))
     bench.tick()
     bench.befriend(1, 2)
-    places = np.arange(code.kept)[None]
-    levels = np.zeros(1, np.int64)
-    payload = code.pack(code.entry(places, levels, levels, 0 * places, 0 * places))
+    payload = code.pack(sparse_entry(code, 0))
     batches = [sign_batch(identity(9), SCOPE, step, 1, payload) for step in range(799)]
     for group in split_into_frames(batches, LAPTOP):
         bench.say(1, SignedBatches(group, BatchesKind.PUSH), after=0.02)

@@ -9,7 +9,7 @@ import pytest
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.messages import LedgerMessage, VectorKind, VersionVector
 from p2pnode.protocols.ledger.participants import ROUND_S_MIN, SILENT_ROUNDS_MAX
-from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.code import SLICE, SparseCode
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.entries import AuthorSummary
 from p2pnode.protocols.wire.identity import PeerId
@@ -19,7 +19,7 @@ from tests.support.ledger_swarm import LedgerSwarm
 
 # At the last size, an entry exceeds the initial congestion window.
 SMALL = SparseCode(16)
-LARGE = SparseCode(100_000)
+LARGE = SparseCode(SLICE)
 CYCLE_S = 0.25
 
 
@@ -152,9 +152,9 @@ def test_early_rounds_follow_the_slowest_member() -> None:
 
 
 @pytest.mark.long
-def test_largest_dense_adapter_is_replicated_and_compacted() -> None:
+def test_dense_updates_of_a_large_model_are_replicated_and_compacted() -> None:
     """A round of one author is 256 entries, 2 MB in memory, and the ledger holds 50 MB."""
-    code = SparseCode(1 << 22, adapter=True)
+    code = SparseCode(1 << 22)
     swarm = SparseSwarm.of(3, limits=EDGE, sparse=code, cycle_s=20.0)
     swarm.run_until(lambda: swarm.status(0).compactions, 400, step_s=20)
     swarm.pause()

@@ -9,65 +9,140 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pnode.protocols.ledger.messages import BATCH_OVERHEAD_BYTES, ENTRY_BYTES_MAX
 from p2pnode.protocols.ledger.settings import entry_code
-from p2pnode.protocols.sparse.code import BLOCK, LEVELS, SLICE, SparseCode
-from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.training.entry_ranges import PART_BYTES_MAX
+from p2pnode.protocols.sparse.code import (
+    BLOCK,
+    DENSITIES,
+    HEADER_BYTES,
+    LEVELS,
+    NORM_FACTOR_MAX,
+    PAYLOAD_BYTES_MAX,
+    SLICE,
+    SparseCode,
+    UpdateHeader,
+)
 
-SIZES = [1, 17, 4096, 4097, 9_999, 10_000, 25_450, SLICE, SLICE + 1, 1_775_234]
-# Digest of the entry that `drawn` returns for 25,450 parameters and seed 0. Machines that disagree
-# on it end up with different models.
-GOLDEN = "154bc1bcaf1ab8c76cd80684e3476ed0ae7aeac4ac28e0af4be66852da5d6d12"
+SIZES = [1, 17, 4096, 4097, 9_999, 10_000, SLICE, SLICE + 1, 25_450, 64 * SLICE, 1_775_234]
+# Digest of entries that `drawn` returns for 25,450 parameters. Machines that disagree on it end up
+# with different models.
+GOLDEN = "985c8f244e919ab54dc5c6ab34a27bdcfaa75d928b95a778fae77744db4b7b1d"
 
 
-def drawn(code: SparseCode, seed: int) -> bytes:
+def block_lengths(code: SparseCode) -> list[int]:
+    return [min(code.block, code.length - first) for first in range(0, code.length, code.block)]
+
+
+def drawn(code: SparseCode, density: int, seed: int = 0, steps: int = 30) -> bytes:
     """Return a random entry."""
     rng = np.random.default_rng(seed)
-    lengths = [min(code.block, code.length - first) for first in range(0, code.length, code.block)]
-    places = np.array([np.sort(rng.choice(length, code.kept, replace=False)) for length in lengths])
-    low = rng.integers(0, code.levels, code.blocks)
+    kept = code.kept(density)
+    places = np.array(
+        [np.sort(rng.choice(length, kept, replace=False)) for length in block_lengths(code)]
+    )
+    low = rng.integers(0, code.levels(density), code.blocks)
     return code.entry(
+        UpdateHeader(density=density, samples=600, steps=steps),
         places,
         low,
-        rng.integers(low, code.levels),
+        rng.integers(low, code.levels(density)),
         rng.integers(0, 2, places.shape),
         rng.integers(0, 2, places.shape),
     )
+
+
+def drawn_batch(code: SparseCode, density: int) -> bytes:
+    """Return as many random entries as a batch holds."""
+    return b"".join(drawn(code, density, seed) for seed in range(code.batch_entries(density)))
 
 
 @pytest.mark.parametrize("parameters", SIZES)
-def test_entries_round_trip(parameters: int) -> None:
+def test_batches_round_trip(parameters: int) -> None:
+    code = entry_code(SparseCode(parameters).name)
+    assert isinstance(code, SparseCode)
+    for density in DENSITIES:
+        count = code.batch_entries(density)
+        codes = drawn_batch(code, density)
+        assert len(codes) == count * code.entry_bytes
+        assert code.unpack(code.pack(codes), count) == codes
+
+
+@pytest.mark.parametrize("parameters", SIZES)
+def test_longest_encoding_fits_a_batch(parameters: int) -> None:
     code = SparseCode(parameters)
-    assert entry_code(code.name) == code or entry_code(code.name).entry_bytes == code.entry_bytes
-    for seed in range(5):
-        entry = drawn(code, seed)
-        payload = code.pack(entry)
-        assert len(entry) == code.entry_bytes
-        assert len(payload) <= code.payload_bytes_max <= ENTRY_BYTES_MAX
-        assert code.unpack(payload, 1) == entry
+    levels = np.zeros(code.blocks, np.int64)
+    for density in DENSITIES:
+        kept = code.kept(density)
+        places = np.array([np.arange(length - kept, length) for length in block_lengths(code)])
+        flags = np.zeros_like(places)
+        entry = code.entry(UpdateHeader(density=density), places, levels, levels, flags, flags)
+        assert len(code.pack(entry * code.batch_entries(density))) <= PAYLOAD_BYTES_MAX
 
 
-def test_entry_size_fits_a_proof_in_one_frame() -> None:
-    code = SparseCode(SLICE)
-    assert LAPTOP.frame_bytes_max > 2 * (ENTRY_BYTES_MAX + BATCH_OVERHEAD_BYTES), (
-        "a proof of equivocation holds two entries"
-    )
-    assert 8 * len(code.pack(drawn(code, 0))) / SLICE < 0.153
+@pytest.mark.parametrize(("density", "bits_max"), [(8, 0.82), (64, 0.153), (256, 0.049)])
+def test_bits_per_parameter(density: int, bits_max: float) -> None:
+    code = SparseCode(64 * SLICE)
+    count = code.batch_entries(density)
+    bits = 8 * len(code.pack(drawn_batch(code, density))) / (count * SLICE)
+    assert bits < bits_max
+    assert 8 * code.update_bytes(density) / code.parameters == pytest.approx(bits, rel=0.02)
+    assert count * code.blocks * code.kept(density) >= 3200, "a batch's overhead stays small"
 
 
 def test_encoding_matches_golden_bytes() -> None:
     code = SparseCode(25_450)
-    entry = drawn(code, 0)
-    places, values = code.integers(entry, 0)
-    whole = (
-        entry
-        + code.pack(entry)
-        + places.astype("<i8").tobytes()
-        + values.astype("<i4").tobytes()
-        + LEVELS.astype("<i8").tobytes()
-    )
+    whole = LEVELS.astype("<i8").tobytes()
+    for density in DENSITIES:
+        codes = drawn_batch(code, density)
+        places, values = code.integers(codes, 1)
+        whole += codes + code.pack(codes)
+        whole += places.astype("<i8").tobytes() + values.astype("<i4").tobytes()
     assert sha256(whole).hexdigest() == GOLDEN
+
+
+def test_entry_changes_the_stated_parameters() -> None:
+    code = SparseCode(512)
+    flags = np.array([[0, 1]])
+    levels = np.array([8])
+    places = np.array([[3, 500]])
+    entry = code.entry(UpdateHeader(density=256), places, levels, 2 * levels, flags, 1 - flags)
+    indices, changes = code.integers(entry)
+    assert (indices.tolist(), changes.tolist()) == ([3, 500], [-2, 4])
+
+
+def test_entries_of_mixed_densities_decode_as_they_do_alone() -> None:
+    code = SparseCode(2 * SLICE + 5)
+    entries = [drawn(code, density, seed) for seed, density in enumerate((8, 8, 256, 4, 64, 64))]
+    alone = [code.integers(entry, step) for step, entry in enumerate(entries, 7)]
+    codes = b"".join(entries)
+    indices, changes = code.integers(codes, 7)
+    assert np.array_equal(indices, np.concatenate([part for part, _ in alone]))
+    assert np.array_equal(changes, np.concatenate([part for _, part in alone]))
+    assert code.sizes(codes) == [np.abs(part).sum() for _, part in alone]
+    assert code.count_values(codes) == len(indices)
+    assert code.header(codes).density == 64
+    for step, (part, _) in enumerate(alone, 7):
+        first, last = code.slice_of(step)
+        assert first <= part.min() <= part.max() < last
+
+
+def test_batch_ends_when_it_is_full_or_the_header_changes() -> None:
+    code = SparseCode(64 * SLICE)
+    entry = drawn(code, 64)
+    assert code.count_batchable(40 * entry) == 16
+    assert code.count_batchable(3 * entry) == 3
+    assert code.count_batchable(2 * entry + drawn(code, 64, steps=60) + entry) == 2
+
+
+def test_header_round_trips_with_rounded_counts() -> None:
+    exact = UpdateHeader(density=256, samples=0, steps=30, is_last=True, requested_density=16)
+    assert UpdateHeader.unpack(exact.pack()) == exact
+    for count in (*range(1, 300), 60_000, 10**10):
+        rounded = UpdateHeader.unpack(UpdateHeader(density=8, samples=count).pack()).samples
+        assert rounded == pytest.approx(count, rel=1 / 16)
+    assert UpdateHeader.unpack(UpdateHeader(density=8, samples=10**30).pack()).samples > 10**10
+    for byte in range(256):
+        data = bytes((0, 0, byte, byte))
+        assert UpdateHeader.unpack(data).pack() == data
 
 
 @pytest.mark.parametrize("parameters", [17, SLICE + 1, 3 * SLICE])
@@ -83,87 +158,83 @@ def test_consecutive_entries_cover_all_parameters(parameters: int) -> None:
     assert code.block <= BLOCK
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(st.data())
 def test_arbitrary_payload_is_canonical_or_rejected(data: st.DataObject) -> None:
-    code = SparseCode(9_000)
-    payload = bytearray(code.pack(drawn(code, 1)))
+    code = SparseCode(20_001)
+    density = data.draw(st.sampled_from(DENSITIES))
+    payload = bytearray(code.pack(drawn_batch(code, density)))
     for _ in range(data.draw(st.integers(1, 3))):
         payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
-    cut = (
-        bytes(payload[: data.draw(st.integers(0, len(payload)))])
-        if data.draw(st.booleans())
-        else bytes(payload)
-    )
+    if data.draw(st.booleans()):
+        del payload[data.draw(st.integers(0, len(payload))) :]
     try:
-        entry = code.unpack(cut, 1)
+        codes = code.unpack(bytes(payload), code.batch_entries(density))
     except ValueError:
         return
-    assert code.pack(entry) == cut, "the encoding is canonical"
-    places, _ = code.integers(entry)
-    assert 0 <= places.min() <= places.max() < 9_000
+    assert code.pack(codes) == payload, "the encoding is canonical"
+    places, _ = code.integers(codes)
+    assert 0 <= places.min() <= places.max() < code.parameters
 
 
 def test_rejects_malformed_entries_and_code_names() -> None:
-    code = SparseCode(9_000)
-    payload = code.pack(drawn(code, 1))
-    wrong = {
-        "aren't 2 entries": (payload, 2),
-        "aren't 1 entries": (payload + bytes(100), 1),
-        "more than an entry may change": (bytes([0, code.levels]) + payload[2:], 1),
-        "levels that aren't any": (b"\x01\x00" + payload[2:], 1),
-        "fewer places": (payload[:6] + b"\xff" * (len(payload) - 6), 1),
-        "belong to nothing": (payload + b"\x00", 1),
-    }
-    for why, (data, count) in wrong.items():
+    code = SparseCode(20_001)
+    payload = code.pack(drawn(code, 8))
+    header = payload[:HEADER_BYTES]
+    levels_end = HEADER_BYTES + 2 * code.blocks
+    after_first_levels = payload[HEADER_BYTES + 2 :]
+    places = np.tile(np.arange(code.block - code.kept(8), code.block), (code.blocks, 1))
+    outside = code.entry(
+        UpdateHeader(density=8), places, *[0 * places[:, 0]] * 2, *[0 * places] * 2
+    )
+    wrong = [
+        ("incomplete header", payload[:3], 1),
+        ("unknown density", b"\x07" + payload[1:], 1),
+        ("unknown density", b"\x00\x08" + payload[2:], 1),
+        ("aren't 0 entries", payload, 0),
+        ("aren't 3 entries", payload, 3),
+        ("aren't 1 entries", payload + bytes(PAYLOAD_BYTES_MAX), 1),
+        ("more than an entry may", header + bytes([0, code.levels(8)]) + after_first_levels, 1),
+        ("above its high level", header + b"\x01\x00" + after_first_levels, 1),
+        ("fewer places", payload[:levels_end] + b"\xff" * 900, 1),
+        ("belong to nothing", payload + b"\x00", 1),
+        ("outside its block", code.pack(outside), 1),
+    ]
+    for why, data, count in wrong:
         with pytest.raises(ValueError, match=why):
             code.unpack(data, count)
-    for name in ("sparse-", "sparse-0", "sparse-x", "sparse--1"):
+    for name in ("sparse-", "sparse-0", "sparse-x", "sparse--1", "sparse-110592-1in4"):
         with pytest.raises(ValueError, match="no code"):
             entry_code(name)
 
 
 def test_maximum_change_shrinks_with_model_size() -> None:
-    most = [
+    largest = [
         SparseCode(parameters).value_max * 2.0**-24
         for parameters in (100, 4_810, 207_178, 993_760, 25_000_000)
     ]
-    assert most == pytest.approx([1.09, 0.27, 0.081, 0.054, 0.017], rel=0.05)
+    assert largest == pytest.approx([1.09, 0.27, 0.081, 0.054, 0.017], rel=0.05)
 
 
-@pytest.mark.parametrize(
-    "parameters", [*SIZES, 16_384, 110_592, 2_400_000, 1 << 22, (1 << 22) + 1, 12_345_678, 1 << 25]
-)
-def test_dense_entries_stay_within_the_sparse_limits(
-    parameters: int,
+@pytest.mark.parametrize(("parameters", "measured_density"), [(4_810, 16), (207_178, 64)])
+def test_worst_update_has_a_bounded_norm_at_every_density(
+    parameters: int, measured_density: int
 ) -> None:
-    dense = SparseCode(parameters, adapter=True)
-    sparse = SparseCode(parameters)
-    entry = drawn(dense, 0)
-    assert SparseCode.named(dense.name).unpack(dense.pack(entry), 1) == entry
-    assert dense.name != sparse.name
-    assert dense.payload_bytes_max <= ENTRY_BYTES_MAX
-    assert dense.entry_bytes <= SparseCode(SLICE).entry_bytes <= PART_BYTES_MAX
-    # Levels are rounded.
-    assert dense.values * dense.value_max <= 1.0001 * sparse.values * sparse.value_max
-    assert dense.value_max <= sparse.value_max
+    code = SparseCode(parameters)
+    norms = {
+        density: code.value_limit(density) * code.kept(density) ** 0.5 for density in DENSITIES
+    }
+    assert max(norms.values()) / norms[measured_density] == pytest.approx(NORM_FACTOR_MAX, rel=0.02)
+    assert max(map(code.value_limit, DENSITIES)) == code.value_max
 
 
-def test_large_adapters_and_bounded_swarms_use_sparser_entries() -> None:
-    names = [
-        SparseCode(parameters, adapter=True).name
-        for parameters in (110_592, 4_000_000, 5_000_000, 40_000_000)
-    ]
-    assert names == [
-        "sparse-110592-1in4",
-        "sparse-4000000-1in4",
-        "sparse-5000000-1in8",
-        "sparse-40000000",
-    ]
-    assert (
-        vars(SparseCode(110_592, 2, adapter=True)).items()
-        >= {"name": "sparse-110592-2", "kept": 64}.items()
-    )
-    for name in ("sparse-110592-1in8", "sparse-110592-2-1in4", "sparse-40000000-1in64"):
-        with pytest.raises(ValueError, match="no code"):
-            entry_code(name)
+@pytest.mark.parametrize(("parameters", "allowed"), [(4_810, 16), (110_592, 64)])
+def test_byzantine_bound_allows_one_density(parameters: int, allowed: int) -> None:
+    bounded = SparseCode(parameters, byzantine_max=2)
+    unbounded = SparseCode(parameters)
+    assert bounded.default_density == allowed
+    payload = unbounded.pack(drawn(unbounded, allowed))
+    assert bounded.unpack(payload, 1) == drawn(bounded, allowed)
+    for density in (allowed // 2, allowed * 2):
+        with pytest.raises(ValueError, match="does not allow"):
+            bounded.unpack(unbounded.pack(drawn(unbounded, density)), 1)

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.model import UNIT, SparseModel, _largest, published_share
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
@@ -148,10 +148,13 @@ def test_published_share_falls_with_more_authors() -> None:
 def test_sum_does_not_overflow() -> None:
     """An int32 overflows at 128, in units of 2^-24. Larger sums stay exact in any order."""
     code = SparseModel(network(), AUTHORS[0]).code
-    places = np.tile(np.arange(code.kept), (code.blocks, 1))
-    levels = np.full(code.blocks, code.levels - 1)
+    header = UpdateHeader(density=64)
+    places = np.tile(np.arange(code.kept(64)), (code.blocks, 1))
+    levels = np.full(code.blocks, code.levels(64) - 1)
     nothing = np.zeros_like(places)
-    up, down = (code.entry(places, levels, levels, nothing, nothing + sign) for sign in (0, 1))
+    up, down = (
+        code.entry(header, places, levels, levels, nothing, nothing + sign) for sign in (0, 1)
+    )
     far = EntryRange(AUTHORS[1], 0, up * 1500)
     back = EntryRange(AUTHORS[2], 0, down * 1400)
     sparse_model, other = (SparseModel(network(), AUTHORS[0]) for _ in range(2))
@@ -169,28 +172,15 @@ def test_sum_does_not_overflow() -> None:
     assert sparse_model.digest == start
 
 
-def test_adapter_code_ignores_the_frozen_part() -> None:
-    def code_with(frozen: int) -> str:
-        model = torch.nn.Sequential(
-            torch.nn.Linear(frozen, 10).requires_grad_(False), torch.nn.Linear(10, 10)
-        )
-        return SparseModel(model, AUTHORS[0]).code.name
-
-    assert code_with(10) == "sparse-110"
-    assert (
-        code_with(11)
-        == SparseModel(torch.nn.Linear(10, 10), AUTHORS[0], adapter=True).code.name
-        == "sparse-110-1in4"
-    )
-
-
-@pytest.mark.parametrize("adapter", [False, True])
+@pytest.mark.parametrize("density", [4, 64, 256])
 @pytest.mark.parametrize("parameters", [1, 7, 100, 4810, 10_001, 300_007])
-def test_selects_the_largest_scores_of_each_block(parameters: int, adapter: bool) -> None:
-    code = SparseCode(parameters, adapter=adapter)
+def test_selects_the_largest_scores_of_each_block(parameters: int, density: int) -> None:
+    code = SparseCode(parameters)
     # Clear the bits that will hold the positions.
     scores = (torch.rand(code.length) * (torch.rand(code.length) > 0.5)).half().float()
-    places = torch.from_numpy(_largest(scores, code))
+    places = torch.from_numpy(_largest(scores, code, code.kept(density)))
     for block, chosen in zip(scores.split(code.block), places, strict=True):
         assert (chosen.diff() > 0).all()
-        assert torch.equal(block[chosen].sort().values, block.topk(code.kept).values.flip(0))
+        assert torch.equal(
+            block[chosen].sort().values, block.topk(code.kept(density)).values.flip(0)
+        )
