@@ -26,10 +26,11 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.input_capture import InputCapture
 from p2pnode.loop.master_weights import MasterWeights
 from p2pnode.loop.ranks import Ranks, placed_like
+from p2pnode.loop.running_statistics import RunningStatistics, unwrapped
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Model, State
-from p2pnode.protocols.sparse.model import is_adapter
 from p2pnode.tasks.evaluation import make_forward
+from p2pnode.tasks.running_statistics import remember
 
 LOSS_WINDOW = 50  # Number of recent losses by which a merge is evaluated.
 RANK_SYNC_INTERVAL = 10  # Steps between two checks for a job; each check is a collective call.
@@ -75,8 +76,8 @@ class LoopModel:
         steps: Number of optimizer steps so far.
         ended: True once the loop has left the swarm.
         interrupt: While this is set, a waiting job runs at the next step, even if it is not due.
-        half_dtypes: For an adapter, the dtype of each half-precision parameter, as in a 4-bit
-            model. These are exchanged in float32, because peers may use either precision.
+        half_dtypes: The dtype of each half-precision parameter. These are exchanged in float32,
+            because updates can be smaller than their last bit, and peers may use any precision.
     """
 
     def __init__(self, model: nn.Module, names: frozenset[str], ranks: Ranks | None = None) -> None:
@@ -87,7 +88,7 @@ class LoopModel:
         self.steps = 0
         self.ended = False
         self.interrupt = threading.Event()
-        self.half_dtypes = _half_dtypes(self._live()) if is_adapter(model) else {}
+        self.half_dtypes = _half_dtypes(self._live())
         self._losses: deque[Tensor | float] = deque(maxlen=LOSS_WINDOW)
         self._lock = threading.Lock()  # Guards `_job` and `_job_step`.
         self._job: tuple[Callable[[], Any], Future[Any]] | None = None
@@ -103,6 +104,7 @@ class LoopModel:
         }
         self._warned_layers_changed = False
         self._capture = InputCapture(model)
+        self._statistics = RunningStatistics(model)
         self._masters = MasterWeights(model, is_sharded=self.is_sharded)
 
     @property
@@ -114,6 +116,11 @@ class LoopModel:
     def has_inputs(self) -> bool:
         """True if inputs have been captured for `copy_forward`."""
         return self._capture.inputs is not None
+
+    @property
+    def can_measure_statistics(self) -> bool:
+        """True if the model has running statistics, and inputs to recompute them with."""
+        return bool(self._statistics.inputs.calls)
 
     @property
     def has_losses(self) -> bool:
@@ -129,6 +136,8 @@ class LoopModel:
         self.steps += 1
         if self.ranks is None:
             self._capture.after_step()
+        if self._is_leader and not self.ended:
+            self._statistics.after_step()
         self._masters.after_step()
         if loss is not None:
             self._losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
@@ -166,6 +175,7 @@ class LoopModel:
             call is not collective.
         """
         self._capture.close()
+        self._statistics.inputs.clear()
         is_lost = self._layers_changed() or (self.is_sharded and not collective)
         self._gathered = State() if is_lost else self.copy()
         self.ended = True
@@ -207,6 +217,19 @@ class LoopModel:
             for name, value in tensors.named_tensors(self.model):
                 if name in buffers and buffers[name].shape == value.shape:
                     value.copy_(buffers[name])
+
+    def recompute_statistics(self) -> None:
+        """Fit the running statistics, such as BatchNorm's, to the weights that the model now has.
+
+        Call this after `load`. In a distributed job it is a collective call, and all ranks get the
+        statistics of rank 0. Statistics that cannot be recomputed stay, which is reported once.
+        """
+        if self._is_leader:
+            self.recompute_local_statistics()
+        if self.ranks is not None:
+            live = self._statistics.live()
+            for name, value in self.ranks.broadcast_state(live if self._is_leader else None, live):
+                live[name].data.copy_(value)
 
     # Called by the background thread
 
@@ -263,10 +286,34 @@ class LoopModel:
             if name not in parameters
         }
 
-    def copy_forward(self) -> Callable[[Model], object] | None:
+    def recompute_local_statistics(self) -> None:
+        """Like `recompute_statistics`, but only in this process."""
+        live = self._statistics.live()
+        for name, value in self._statistics.measure().items():
+            live[name].data.copy_(value)
+
+    def statistics_of(self, state: State) -> State:
+        """Return the running statistics that the weights `state` would have, on the CPU."""
+        if not self.can_measure_statistics or self._layers_changed():
+            return {}
+        # Through `.data`, as in `_add`.
+        live = {name: value.data for name, value in self._live().items()}
+        restore = remember(live.values())
+        try:
+            for name, value in state.items():
+                live[name].copy_(value)
+            return {name: value.cpu() for name, value in self._statistics.measure().items()}
+        finally:
+            restore()
+
+    def copy_forward(self, *, batch_statistics: bool = False) -> Callable[[Model], object] | None:
         """Return a function that computes the outputs of given weights for the captured inputs.
 
         It runs on a copy of the model, so any thread may call it. Frozen parameters are not copied.
+
+        Args:
+            batch_statistics: Whether to normalize with the statistics of the captured inputs. The
+                loop's running statistics fit only its own weights.
 
         Returns:
             None if no inputs were captured, or if the model cannot be copied.
@@ -279,9 +326,19 @@ class LoopModel:
             if name not in self.names
         }
         try:
-            return make_forward(copy.deepcopy(self.model, memo=frozen), self._capture.inputs)
+            twin = copy.deepcopy(unwrapped(self.model), memo=frozen)
         except Exception:  # A model may hold anything: a lock, a file, a tensor with its graph.
             return None
+        forward = make_forward(twin, self._capture.inputs)
+        if not batch_statistics:
+            return forward
+        normalization = self._statistics.using_batch_statistics(twin)
+
+        def outputs(state: Model) -> object:
+            with normalization:
+                return forward(state)
+
+        return outputs
 
     def add(self, delta: State, backup: State | None = None) -> None:
         """Add `delta` to the weights, which preserves the loop's progress since the last copy.
@@ -329,6 +386,10 @@ class LoopModel:
         return losses[0] if losses else math.nan
 
     # Running jobs
+
+    @property
+    def _is_leader(self) -> bool:
+        return self.ranks is None or self.ranks.is_leader
 
     def _is_job_due(self) -> bool:
         return self._job is not None and (self.steps >= self._job_step or self.interrupt.is_set())

@@ -12,8 +12,6 @@ import threading
 from dataclasses import replace
 from typing import Any
 
-from torch import nn
-
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.learner import (
     LoopContext,
@@ -32,6 +30,7 @@ from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile
+from p2pnode.training.half_precision import parameter_container
 from p2pnode.training.initial_weights import read_initial_weights, write_initial_weights
 from p2pnode.training.messages import (
     Adopted,
@@ -104,11 +103,14 @@ class SparseLoopLearner(LoopLearner):
 
         with self._lock:
             result = self._store.answer(request)
-            if result == Adopted() or (
+            is_replaced = result == Adopted() or (
                 isinstance(request, RestoreSum) and request.discard_progress
-            ):
+            )
+            if is_replaced:
                 self._steps.forget_losses()
             self._update_loop()
+        if is_replaced and self._loop.can_measure_statistics:
+            self._loop.between_steps(self._recompute_statistics)
         if self.starting_point is not None:
             if isinstance(request, Apply):
                 self._context.events.queue_merge(kept=True)
@@ -135,8 +137,11 @@ class SparseLoopLearner(LoopLearner):
         weights = self.merged_weights()
         if weights is None:
             with self._lock:
-                weights = unflatten(self._model, self._model.local)
-        return weights | self._steps.buffers
+                return unflatten(self._model, self._model.local) | self._steps.buffers
+        statistics: State = {}
+        if self._loop.can_measure_statistics:
+            statistics = self._loop.between_steps(lambda: self._loop.statistics_of(weights))
+        return weights | self._steps.buffers | statistics
 
     def close(self) -> None:
         self._steps.optimizer.close()
@@ -171,7 +176,7 @@ class SparseLoopLearner(LoopLearner):
     def _build_sparse_model(self, initial: State) -> SparseModel:
         try:
             return SparseModel(
-                _parameter_container(initial),
+                parameter_container(initial),
                 log_id(PeerId(self._settings.author), 0),
                 self._settings.byzantine_max,
             )
@@ -219,6 +224,10 @@ class SparseLoopLearner(LoopLearner):
         self._context.events.count_round(is_alone=self._is_alone)
         return result
 
+    def _recompute_statistics(self) -> None:
+        if not self._loop.ended:  # The model is the user's again.
+            self._loop.recompute_local_statistics()
+
     def _update_loop(self) -> None:
         """Apply new entries to the loop's model, once the ledger has been replayed."""
         if self.starting_point is None:
@@ -228,17 +237,3 @@ class SparseLoopLearner(LoopLearner):
         except RuntimeError as error:
             if not self._loop.ended:
                 notify(f"could not apply the peers' updates to your model ({error}); will retry")
-
-
-def _parameter_container(state: State) -> nn.Module:
-    """Return a module without a forward pass that holds copies of `state` under the same names."""
-    root = nn.Module()
-    for name, value in state.items():
-        *path, leaf = name.split(".")
-        module = root
-        for part in path:
-            if part not in module._modules:
-                module.add_module(part, nn.Module())
-            module = module.get_submodule(part)
-        module.register_parameter(leaf, nn.Parameter(value.clone()))
-    return root

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -109,7 +110,7 @@ class LoopSteps:
         self._mean_loss = mean_loss
         self._lock = lock
         self._budget = budget
-        self._copy_forward = budget.disclosure.signal(loop.copy_forward)
+        self._copy_forward = budget.disclosure.signal(partial(loop.copy_forward, batch_statistics=True))
         # The optimizer's moments may include steps beyond the privacy budget.
         if budget.disclosure.signal(self.optimizer) is None:
             self.optimizer.close()

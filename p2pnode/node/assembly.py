@@ -313,8 +313,8 @@ class _NodeBuilder:
         if LEARNING_MODES[mode].exchanges_models:
             swarm_mode = MODELS_MODE
             log.info(
-                "this swarm exchanges models: for sparse updates the task would have to be without "
-                "BatchNorm, in float32, and keep no layer local"
+                "this swarm exchanges models: for sparse updates the task would have to keep no "
+                "layer local, and have no float64 or complex parameters"
             )
         settle(store, access, swarm_mode)
         self._config = replace(self._config, **swarm_mode._asdict())

@@ -46,6 +46,9 @@ class Checkpointer:
             state["alone"] = self.baseline.state_dict("alone", tensors, warnings)
         state |= self.policy.state_dict()
         state |= self.learner.save_state(tensors)
+        for spec in self.schema.tensors:  # The schema may be wider than a half-precision model.
+            for name in tensors.keys() & {f"model.{spec.name}", f"alone.{spec.name}"}:
+                tensors[name] = tensors[name].to(spec.dtype)
         state["generators"] = save_rng_state(self.data.device, self.data.shard.rng, tensors)
         metadata = metadata | self._describe_model(tensors)
         sha256, size = write_checkpoint(path, tensors, state, metadata, self.beat)

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from p2pnode.protocols.spsa.parameters import trainable
-from p2pnode.tasks.running_statistics import measured_layers
+from p2pnode.training.half_precision import HALF_DTYPES
 
 
 def resolve_mode(
@@ -21,9 +21,8 @@ def resolve_mode(
 ) -> str:
     """Return `requested`, or the mode that suits `model` if it is "auto".
 
-    Sparse updates are preferred. They need peers to receive all trained tensors, in float32. They
-    also suit BatchNorm badly: after 200 steps each, two nodes reached 87% with sparse updates and
-    96% with whole models.
+    Sparse updates are preferred. They need peers to receive all trained tensors, and are summed in
+    float32, which would round wider parameters.
 
     Args:
         requested: The `mode` setting.
@@ -41,7 +40,7 @@ def resolve_mode(
         dtypes = _trained_dtypes(model)
     elif any(parameter.is_complex() for parameter in model.parameters()):
         return "models"  # Complex tensors are exchanged as pairs of floats.
-    if shares_all and set(dtypes) == {torch.float32} and not measured_layers(model):
+    if shares_all and dtypes and set(dtypes) <= {torch.float32, *HALF_DTYPES}:
         return "sparse"
     return "models"
 

@@ -91,8 +91,11 @@ class TrainingSession:
         self._policy = policy_for(task, settings, blobs.parent, uses_gradients=uses_gradients)
         self.data = startup.load_data(task, shard, device)
         schema = startup.find_schema(self.data, settings, heartbeat, uses_gradients=uses_gradients)
+        if learner_type.shares_float32:
+            schema = schema.widened()
+        swarm_weights = None
         if settings.is_invited:
-            startup.adopt_initial_weights(task.model, schema, blobs.parent)
+            swarm_weights = startup.adopt_initial_weights(task.model, schema, blobs.parent)
 
         # These need the untrained model, so they come before it is resumed.
         signals = self._policy.make_signals(self.data, settings, heartbeat.beat)
@@ -119,12 +122,15 @@ class TrainingSession:
         seed_rng = make_rng(settings, RandomStream.TORCH_SEED, resumed.steps)
         torch.manual_seed(int(seed_rng.integers(1 << 62)))  # For dropout and augmentation.
 
+        # A ledger starts from the swarm's weights, which the model may hold only rounded.
+        weights = swarm_weights if learner_type.has_ledger else None
+        weights = weights or startup.shared_weights(task.model, schema)
         self.context = LearnerContext(
             settings=settings,
             schema=schema,
             shares_all=task.share is None,
             encoding=encoding,
-            offered=startup.offer_model(task.model, schema, encoding, blobs, resumed.blob),
+            offered=startup.offer_model(weights, schema, encoding, blobs, resumed.blob),
             local=steps,
             signals=signals,
             merge_rule=merge_rule,

@@ -12,7 +12,7 @@ from torch import nn
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.protocols.encoding.base import Encoding
-from p2pnode.protocols.encoding.tensors import Schema, frozen_digest, state_of
+from p2pnode.protocols.encoding.tensors import Schema, State, frozen_digest, state_of
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.tasks.evaluation import placed, resolve_device
@@ -79,12 +79,23 @@ def find_schema(
     return shared_schema(data.task, trial.learned, frozen)
 
 
-def adopt_initial_weights(model: nn.Module, schema: Schema, directory: Path) -> None:
-    """Load the swarm's initial weights if a member has sent them, and store them for newcomers."""
-    load_state(model, read_initial_weights(directory / SWARM_WEIGHTS_FILE, schema) or {})
-    shared = state_of(model, {spec.name for spec in schema.tensors})
+def shared_weights(model: nn.Module, schema: Schema) -> State:
+    """Return the tensors that peers receive, in the schema's dtypes. They may not be copies."""
+    state = state_of(model, {spec.name for spec in schema.tensors})
+    return {spec.name: state[spec.name].to(spec.dtype) for spec in schema.tensors}
+
+
+def adopt_initial_weights(model: nn.Module, schema: Schema, directory: Path) -> State | None:
+    """Load the swarm's initial weights if a member has sent them, and store them for newcomers.
+
+    Returns:
+        The weights that a member has sent, if any.
+    """
+    weights = read_initial_weights(directory / SWARM_WEIGHTS_FILE, schema)
+    load_state(model, weights or {})
     with suppress(DiskError):  # A node keeps learning with a full disk.
-        write_initial_weights(directory, model, schema, shared)
+        write_initial_weights(directory, model, schema, weights or shared_weights(model, schema))
+    return weights
 
 
 def make_baseline(
@@ -152,12 +163,11 @@ def resume_model(
 
 
 def offer_model(
-    model: nn.Module, schema: Schema, encoding: Encoding, blobs: Path, known: Tree | None
+    weights: State, schema: Schema, encoding: Encoding, blobs: Path, known: Tree | None
 ) -> OfferedModel:
-    """Write the model as a blob, unless `known` already holds it. Raises DiskError."""
-    shared = state_of(model, {spec.name for spec in schema.tensors})
+    """Write `weights` as a blob, unless `known` already holds them. Raises DiskError."""
     try:
-        return OfferedModel(schema, encoding, blobs, shared, known)
+        return OfferedModel(schema, encoding, blobs, weights, known)
     except OSError as error:
         raise DiskError(
             f"the model can't be written to {blobs}: {error}; make room there.",

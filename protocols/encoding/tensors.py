@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace, field
 from enum import Enum, StrEnum
 from hashlib import sha256
 
@@ -168,6 +168,11 @@ class Schema:
         ]
         return (*lines, f"{FROZEN} {self.base.hex()[:8]}") if self.base else tuple(lines)
 
+    def widened(self) -> Schema:
+        """Return this schema with float32 in place of half precision."""
+        specs = (replace(spec, dtype=working_dtype(spec.dtype)) for spec in self.tensors)
+        return replace(self, tensors=tuple(specs))
+
 
 def schema_of(module: nn.Module, names: Collection[str] | None = None, base: bytes = b"") -> Schema:
     """Return the schema of a module's tensors, in `state_dict` order.
@@ -252,6 +257,15 @@ def parameters_of(module: nn.Module) -> dict[str, nn.Parameter]:
     return {
         _plain_name(name, wrappers): value
         for name, value in module.named_parameters(remove_duplicate=False)
+    }
+
+
+def buffers_of(module: nn.Module) -> State:
+    """Return a module's buffers themselves by schema name, with tied buffers under every name."""
+    wrappers = _wrappers(module)
+    return {
+        _plain_name(name, wrappers): value
+        for name, value in module.named_buffers(remove_duplicate=False)
     }
 
 

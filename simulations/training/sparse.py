@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 import dataclasses
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 import numpy as np
 from torch import Tensor
@@ -19,19 +20,20 @@ from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.simulations.training.data import Pairs
-from p2pnode.simulations.training.fleet import measured
 from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.members import MemberResult
 from p2pnode.simulations.training.optimizers import check_optimizer_owns_model
 from p2pnode.simulations.training.state import cloned
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import VALIDATION_SAMPLES_MAX, evaluate_module
-from p2pnode.tasks.running_statistics import measured_layers
+from p2pnode.tasks.running_statistics import measure_statistics, measured_layers, remember, tracked_statistics
 from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.task import Task
+from p2pnode.training.half_precision import make_sparse_model, steps_for_model
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.personal import personalize
 from p2pnode.training.sparse_rounds import SparseRounds
+from p2pnode.training.steps import Steps
 from p2pnode.training.validation import TaskValidator, ValidationSet
 from p2pnode.training.watchdog import Heartbeat
 
@@ -42,7 +44,7 @@ class _AttackerRounds(SparseRounds):
     def __init__(
         self,
         model: SparseModel,
-        local: LocalSteps,
+        local: Steps,
         *,
         distort: Callable[[Tensor], Tensor],
         steps_per_interval: int,
@@ -99,23 +101,24 @@ class SparseLedgerModel(LedgerModel):
         self._untrained = copy.deepcopy(task.model)
         self._first_ignored_step: dict[PeerId, int] = {}
         self._first_muted_step: int | None = None
-        self.sum = SparseModel(task.model, log, byzantine_max)
+        self.sum = make_sparse_model(task.model, log, byzantine_max)
         test = Samples.of(task, "test_data", samples.device)
         validation = ValidationSet(task, task.model, test, rng)
         self._local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
         check_optimizer_owns_model(self._local.optimizer, task.model)
-        statistics_batches = [self._statistics_batch()] if measured_layers(task.model) else []
+        self._statistics_batches = [self._statistics_batch()] if measured_layers(task.model) else []
+        steps = steps_for_model(self._local, self.sum)
         if distort is None:
             self.rounds = SparseRounds(
                 self.sum,
-                self._local,
-                compare=lambda parameters: validation.compare(self.sum.shown(parameters)),
-                validator=TaskValidator(task, self.sum, test, rng.spawn(1)[0], statistics_batches),
+                steps,
+                compare=lambda parameters: validation.compare(self._showing(parameters)),
+                validator=TaskValidator(task, self.sum, test, rng.spawn(1)[0], self._statistics_batches),
                 steps_per_interval=steps_per_interval,
             )
         else:
             self.rounds = _AttackerRounds(
-                self.sum, self._local, distort=distort, steps_per_interval=steps_per_interval
+                self.sum, steps, distort=distort, steps_per_interval=steps_per_interval
             )
 
     def train(self, effect: TrainLocally) -> TrainedLocally:
@@ -131,16 +134,26 @@ class SparseLedgerModel(LedgerModel):
 
     def state(self) -> State:
         """Return the shared model, with running statistics of its own."""
-        with self.sum.shown():
-            state = super().state()
-        return state | measured(self.sum.model, state, self._statistics_batch())
+        with self._showing():
+            return super().state()
+
+    @contextmanager
+    def _showing(self, parameters: Tensor | None = None) -> Iterator[None]:
+        """Load `parameters`, or else the shared model, with running statistics of their own."""
+        restore_statistics = remember(tracked_statistics(self.sum.model))
+        try:
+            with self.sum.shown(parameters):
+                measure_statistics(self.sum.model, self._statistics_batches)
+                yield
+        finally:
+            restore_statistics()
 
     def _statistics_batch(self) -> Batch:
         samples = self._local.samples
         return samples.take(range(min(VALIDATION_SAMPLES_MAX, len(samples))))
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
-        fresh = SparseModel(
+        fresh = make_sparse_model(
             copy.deepcopy(self._untrained), self.sum.log, self.sum.code.byzantine_max
         )
         fresh.add(*spans)
@@ -172,7 +185,7 @@ class SparseLedgerModel(LedgerModel):
         alone = accuracy(solo)
 
         local_state = cloned(task.model.state_dict())
-        with self.sum.shown():
+        with self._showing():
             shared = accuracy(task)
             personalize(
                 task,

@@ -28,6 +28,7 @@ from p2pnode.training.messages import (
     RestoreSum,
     Start,
     TrainerSettings,
+    TrainLocally,
 )
 from p2pnode.training.service import Connection
 
@@ -64,7 +65,7 @@ class Loop:
         stack.enter_context(ours)
         stack.enter_context(node)
         self.loop = LoopModel(self.model, frozenset(tensors.parameters_of(model)))
-        schema = tensors.schema_of(self.model)
+        schema = tensors.schema_of(self.model, self.loop.names).widened()
         self.trainer = LoopTrainer(
             Connection(ours, lambda: None),
             self.loop,
@@ -85,7 +86,9 @@ class Loop:
         )
         self.trainer.answer(Apply(spans))
         self.trainer.answer(Fingerprint())
-        self.loop.load(self.trainer.restored.result(0).weights)
+        point = self.trainer.restored.result(0)
+        self.loop.load(point.weights)
+        self.loop.load_buffers(point.buffers)
         return self
 
     def ask(self, request: Request[Any]) -> Any:
@@ -103,6 +106,13 @@ class Loop:
             self.step()
             time.sleep(0.001)  # simulates the duration of a step
         return done.result()
+
+    def publish(self, position: int) -> bytes:
+        """Complete a round in a swarm of two, and return its one entry."""
+        while (result := self.ask(TrainLocally(position, 1, authors=2))).is_partial:
+            pass
+        codes: bytes = result.codes
+        return codes
 
     def step(self) -> None:
         with torch.no_grad():

@@ -61,6 +61,7 @@ class Learner(ABC):
         has_ledger: Whether the model is the initial weights plus a sum of ledger entries. Such a
             learner always starts from the initial weights, and can do without a checkpoint.
         has_local_model: Whether the model in training permanently differs from the shared one.
+        shares_float32: Whether half-precision tensors are shared and saved in float32.
         digest: Equal on all nodes that can learn together.
         code: Name of the format of ledger entries, or empty without a ledger.
     """
@@ -68,6 +69,7 @@ class Learner(ABC):
     uses_gradients: ClassVar[bool] = True
     has_ledger: ClassVar[bool] = False
     has_local_model: ClassVar[bool] = False
+    shares_float32: ClassVar[bool] = False
 
     digest: bytes
     code: str = ""

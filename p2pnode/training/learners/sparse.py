@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
+
+from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import state_of
@@ -12,6 +14,7 @@ from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.running_statistics import remember, tracked_statistics
 from p2pnode.training.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
+from p2pnode.training.half_precision import HalfSparseModel, make_sparse_model, steps_for_model
 from p2pnode.training.learners.base import Learner, LearnerContext
 from p2pnode.training.messages import Request, TrainLocally
 from p2pnode.training.packing import Json, Tensors
@@ -25,6 +28,7 @@ class SparseLearner(Learner):
 
     has_ledger = True
     has_local_model = True
+    shares_float32 = True
 
     def __init__(self, context: LearnerContext) -> None:
         settings = context.settings
@@ -37,8 +41,8 @@ class SparseLearner(Learner):
         compare = context.signals.make_comparator()
         self._rounds = SparseRounds(
             self.model,
-            context.local,
-            compare=lambda parameters: compare(self.model.shown(parameters)),
+            steps_for_model(context.local, self.model),
+            compare=lambda parameters: compare(self._showing(parameters)),
             validator=context.signals.make_validator(self.model),
             interval_s=settings.cycle_s,
         )
@@ -51,12 +55,20 @@ class SparseLearner(Learner):
 
     def answer(self, request: Request[Any]) -> Any:
         if isinstance(request, TrainLocally):
-            return self._rounds.train(request, self._context.interrupt)
-        return self.store.answer(request)
+            result = self._rounds.train(request, self._context.interrupt)
+        else:
+            result = self.store.answer(request)
+        if isinstance(self.model, HalfSparseModel):
+            self.model.update_module()
+        return result
+
+    def using_shared_model(self) -> AbstractContextManager[None]:
+        return self._showing(None)
 
     @contextmanager
-    def using_shared_model(self) -> Iterator[None]:
-        with self.model.shown():
+    def _showing(self, parameters: Tensor | None) -> Iterator[None]:
+        """Load `parameters`, or else the shared model, with running statistics of their own."""
+        with self.model.shown(parameters):
             restore_statistics = remember(tracked_statistics(self._context.local.model))
             try:
                 self._context.signals.update_statistics()
@@ -65,12 +77,15 @@ class SparseLearner(Learner):
                 restore_statistics()
 
     def save_state(self, tensors: Tensors) -> dict[str, Json]:
+        # A half-precision module holds only a rounded copy of the local model.
+        tensors |= {f"model.{name}": value for name, value in self.model.live.items()}
         return {LEDGER_STATE_KEY: self._rounds.state_dict()}
 
     def load_state(self, file: CheckpointFile) -> None:
         """Load the local model. `SparseRounds.restore` decides later whether it is kept."""
         local = self._context.local
         file.copy_into(state_of(local.model), "model")
+        file.copy_into(self.model.live, "model")
         local.steps = file.steps
         self._rounds.saved_state = file.state.get(LEDGER_STATE_KEY)
 
@@ -85,7 +100,8 @@ def _make_sparse_model(context: LearnerContext) -> SparseModel:
         )
     log = log_id(PeerId(settings.author), 0)
     try:
-        return SparseModel(context.local.model, log, settings.byzantine_max)
+        initial = context.offered.reader()
+        return make_sparse_model(context.local.model, log, settings.byzantine_max, initial)
     except ValueError as error:
         raise ConfigError(
             f"task '{settings.task}' can't learn by sparse updates: {error}.",

@@ -216,7 +216,30 @@ def tensors_in(path: Path) -> dict[str, torch.Tensor]:
     return found
 
 
-def test_rejects_a_half_precision_model(tmp_path: Path) -> None:
-    with ExitStack() as stack, raises(ErrorCode.UNSUITABLE_MODE, "mode") as caught:
-        Loop(1, 1.0, tmp_path, stack, torch.bfloat16)
-    assert "'weight' is torch.bfloat16" in str(caught.value)
+def test_rejects_a_float64_model(tmp_path: Path) -> None:
+    with ExitStack() as stack, raises(ErrorCode.UNSUITABLE_MODE, "mode"):
+        Loop(1, 1.0, tmp_path, stack, torch.float64)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+def test_updates_below_the_last_bit_of_a_half_precision_loop_add_up(
+    dtype: torch.dtype, tmp_path: Path
+) -> None:
+    """The author trains in float32. The reader learns nothing, and must not undo any update."""
+    last_bit = torch.finfo(dtype).eps
+    with ExitStack() as stack:
+        author = Loop(1, 1.0, tmp_path, stack, initial=1.0).restore()
+        reader = Loop(2, 1.0, tmp_path, stack, dtype, initial=1.0).restore()
+        assert author.ready.schema_digest == reader.ready.schema_digest
+        author.step = lambda: author.loop.step(1.0)  # type: ignore[method-assign]
+        reader.step = lambda: reader.loop.step(1.0)  # type: ignore[method-assign]
+        published = {author: 0, reader: 0}
+        for _ in range(40):
+            author.model.weight.data[:, :4] += last_bit / 10
+            for here, there in ((author, reader), (reader, author)):
+                codes = here.publish(published[here])
+                there.ask(Apply((EntryRange(here.log, published[here], codes),)))
+                published[here] += 1
+        assert float(reader.shared[0, :4].min()) > 1 + 2 * last_bit
+        assert reader.model.weight.dtype == dtype
+        assert torch.allclose(reader.model.weight.float(), reader.shared, rtol=0, atol=last_bit)

@@ -180,11 +180,7 @@ def task_with_a_local_layer(shard: Shard) -> Task:
 
 
 def task_with_batch_norm(shard: Shard) -> Task:
-    """Return a task with batch normalization.
-
-    With a residual network and 200 steps each, two nodes reach an accuracy of 0.96 in `models` mode
-    and 0.87 in `sparse` mode.
-    """
+    """Return a task with batch normalization, whose running statistics stay local."""
     task = make_task(shard)
     task.model = nn.Sequential(nn.BatchNorm1d(2), task.model)
     return task
@@ -193,7 +189,7 @@ def task_with_batch_norm(shard: Shard) -> Task:
 TASKS = [
     (make_task, "sparse"),
     (task_with_a_local_layer, "models"),
-    (task_with_batch_norm, "models"),
+    (task_with_batch_norm, "sparse"),
 ]
 
 

@@ -17,7 +17,9 @@ from p2pnode.training.mode import resolve_mode
         (nn.Linear(2, 2), {}, "sparse"),
         (nn.Linear(2, 2), {"has_reward": True}, "scalars"),
         (nn.Linear(2, 2), {"shares_all": False}, "models"),
-        (nn.BatchNorm1d(2), {}, "models"),
+        (nn.BatchNorm1d(2), {}, "sparse"),
+        (nn.Linear(2, 2).bfloat16(), {}, "sparse"),
+        (nn.Sequential(nn.Linear(2, 2).half(), nn.LayerNorm(2)), {}, "sparse"),
         (nn.Linear(2, 2).double(), {}, "models"),
         (nn.Linear(2, 2).bfloat16(), {"dtypes": {torch.float32}}, "sparse"),
         (nn.Linear(2, 2, dtype=torch.cfloat), {}, "models"),
@@ -31,4 +33,4 @@ def test_auto_prefers_sparse_updates_where_they_work(
 
 
 def test_explicit_mode_is_kept() -> None:
-    assert resolve_mode("sparse", nn.BatchNorm1d(2)) == "sparse"
+    assert resolve_mode("models", nn.Linear(2, 2)) == "models"
