@@ -57,6 +57,10 @@ class _CaptureHook:
     def __init__(self) -> None:
         self.inputs: object = None
 
+    def __reduce__(self) -> tuple[type[_CaptureHook], tuple[()]]:
+        """Keep the inputs out of files that hold the model."""
+        return _CaptureHook, ()
+
     def __call__(
         self, model: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]
     ) -> None:

@@ -104,7 +104,9 @@ class RunningStatistics:
         """Return the means and variances themselves, not copies, by name."""
         ids = {id(value) for layer in self._layers for value in _statistics_of(layer)}
         return {
-            name: value for name, value in tensors.buffers_of(self._model).items() if id(value) in ids
+            name: value
+            for name, value in tensors.buffers_of(self._model).items()
+            if id(value) in ids
         }
 
     def measure(self) -> State:

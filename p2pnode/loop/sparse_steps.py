@@ -110,7 +110,9 @@ class LoopSteps:
         self._mean_loss = mean_loss
         self._lock = lock
         self._budget = budget
-        self._copy_forward = budget.disclosure.signal(partial(loop.copy_forward, batch_statistics=True))
+        self._copy_forward = budget.disclosure.signal(
+            partial(loop.copy_forward, batch_statistics=True)
+        )
         # The optimizer's moments may include steps beyond the privacy budget.
         if budget.disclosure.signal(self.optimizer) is None:
             self.optimizer.close()

@@ -340,13 +340,6 @@ class SparseModel(EntrySum):
         return torch.cat(result).float().sqrt_()
 
 
-def is_adapter(model: nn.Module) -> bool:
-    """Return True if the frozen parameters of `model` outnumber the trainable ones."""
-    frozen = sum(value.numel() for value in model.parameters() if not value.requires_grad)
-    trained = sum(value.numel() for value in model.parameters() if value.requires_grad)
-    return frozen > trained
-
-
 def published_share(authors: int) -> float:
     """Return the fraction of its local progress that each author publishes."""
     return 1.0 if authors == 1 else min(SHARE_MAX, max(AUTHORS_SHARE / authors, authors**-0.5 / 2))

@@ -26,7 +26,12 @@ from p2pnode.simulations.training.optimizers import check_optimizer_owns_model
 from p2pnode.simulations.training.state import cloned
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import VALIDATION_SAMPLES_MAX, evaluate_module
-from p2pnode.tasks.running_statistics import measure_statistics, measured_layers, remember, tracked_statistics
+from p2pnode.tasks.running_statistics import (
+    measure_statistics,
+    measured_layers,
+    remember,
+    tracked_statistics,
+)
 from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.task import Task
 from p2pnode.training.half_precision import make_sparse_model, steps_for_model
@@ -113,7 +118,9 @@ class SparseLedgerModel(LedgerModel):
                 self.sum,
                 steps,
                 compare=lambda parameters: validation.compare(self._showing(parameters)),
-                validator=TaskValidator(task, self.sum, test, rng.spawn(1)[0], self._statistics_batches),
+                validator=TaskValidator(
+                    task, self.sum, test, rng.spawn(1)[0], self._statistics_batches
+                ),
                 steps_per_interval=steps_per_interval,
             )
         else:

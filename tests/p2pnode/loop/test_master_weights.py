@@ -70,6 +70,11 @@ def looped(dtype: torch.dtype) -> tuple[nn.Module, LoopModel]:
     return model, LoopModel(model, frozenset(tensors.parameters_of(model)))
 
 
+def random_weights(model: nn.Module) -> dict[str, Tensor]:
+    """Return float32 values that the model's dtype holds exactly."""
+    return {name: torch.randn_like(value).float() for name, value in model.state_dict().items()}
+
+
 def changes(loop: LoopModel) -> dict[str, Tensor]:
     return {
         name: torch.full_like(value, 1.0 + number)
@@ -96,7 +101,7 @@ def test_load_add_and_roll_back_survive_an_optimizer_step(
 ) -> None:
     model, loop = looped(dtype)
     step = optimizer(model)
-    resumed = {name: torch.randn_like(value) for name, value in loop.copy().items()}
+    resumed = random_weights(model)
     loop.load(resumed)
     step()
     assert same(loop.copy(), resumed)
@@ -145,7 +150,8 @@ def test_merge_is_applied_once_to_masters_in_two_places() -> None:
     before = loop.copy()
     change = changes(loop)
     loop.add(change)
-    assert same(loop.copy(), {name: before[name] + change[name] for name in before})
+    expected = {name: (before[name] + change[name]).half().float() for name in before}
+    assert same(loop.copy(), expected)
 
 
 def test_equal_model_in_the_same_optimizer_is_unchanged() -> None:
@@ -172,7 +178,7 @@ def test_slow_weights_that_agree_in_their_first_values_undo_no_training() -> Non
 def test_equal_layers_get_their_own_masters_in_any_order() -> None:
     model, loop = looped(torch.float16)
     optimizer = InState(model)
-    resumed = {name: torch.randn_like(value) for name, value in loop.copy().items()}
+    resumed = random_weights(model)
     optimizer.param_groups[0]["params"].reverse()
     optimizer.step()
     loop.load(resumed)

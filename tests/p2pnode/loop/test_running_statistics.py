@@ -69,7 +69,10 @@ def fits(net: Net, inputs: Tensor = INPUTS, tolerance: float = 1e-4) -> bool:
     hidden = linear(inputs).detach().float()
     return all(
         torch.allclose(found.float(), expected, atol=tolerance)
-        for found, expected in ((norm.running_mean, hidden.mean(0)), (norm.running_var, hidden.var(0)))
+        for found, expected in (
+            (norm.running_mean, hidden.mean(0)),
+            (norm.running_var, hidden.var(0)),
+        )
     )
 
 
@@ -93,6 +96,7 @@ def test_only_the_statistics_of_trained_layers_change(capsys: pytest.CaptureFixt
     assert (net.body[2].momentum, net.body[2].num_batches_tracked) == (0.1, 3)
     assert torch.equal(torch.get_rng_state(), torch_state)
     assert random.getstate() == python_state
+    loop.end()
     assert list(net._forward_pre_hooks) == [handle.id]
     assert num_notices(capsys) == 0
 

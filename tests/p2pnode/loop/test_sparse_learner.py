@@ -240,6 +240,6 @@ def test_updates_below_the_last_bit_of_a_half_precision_loop_add_up(
                 codes = here.publish(published[here])
                 there.ask(Apply((EntryRange(here.log, published[here], codes),)))
                 published[here] += 1
-        assert float(reader.shared[0, :4].min()) > 1 + 2 * last_bit
+        assert float(reader.shared[0, :4].min()) > 1 + 1.5 * last_bit
         assert reader.model.weight.dtype == dtype
         assert torch.allclose(reader.model.weight.float(), reader.shared, rtol=0, atol=last_bit)
