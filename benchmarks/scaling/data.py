@@ -1,0 +1,140 @@
+"""The data sets of the workloads, and their division among members.
+
+Files are read from the directory in `P2PNODE_DATA`. All except the movie reviews are downloaded if
+they are missing. No member ever sees the held-out data, not even for validation.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import Protocol
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import Dataset
+
+from p2pnode import Shard
+from p2pnode.tasks import digits as built_in
+from p2pnode.tasks.downloads import fetch_file
+from p2pnode.tasks.images import fashion_mnist_images
+
+CLASSES = 10
+CHARACTERS = 64
+CONTEXT = 32  # Characters per sample.
+PASSAGE = 1000  # The text is dealt to the members in passages of this many characters.
+HELD_OUT_STRIDE = 3 * CONTEXT  # A third of the held-out text is evaluated.
+HELD_OUT_SENTENCES = 600
+SHAKESPEARE_URL = (
+    "https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt"
+)
+SHAKESPEARE_SHA256 = "86c4e6aa9db7c042ec79f339dcb96d42b0075e16b8fc2e86bf0ca57e2dc565ed"
+
+Pairs = tuple[Tensor, Tensor]  # Inputs and targets.
+Review = tuple[str, int]  # A sentence, and 1 if it is positive.
+
+
+class Source(Protocol):
+    """A data set."""
+
+    @property
+    def held_out(self) -> Pairs:
+        """The samples on which results are measured."""
+
+    def part(self, shard: Shard) -> Pairs | Dataset[Pairs]:
+        """Return one member's training samples."""
+
+
+class Windows(Dataset[Pairs]):
+    """Pieces of a text. The target of each character is the next character."""
+
+    def __init__(self, text: Tensor, starts: np.ndarray) -> None:
+        self._text = text
+        self._starts = starts
+
+    def __len__(self) -> int:
+        return len(self._starts)
+
+    def __getitem__(self, index: int) -> Pairs:
+        start = self._starts[index]
+        window = self._text[start : start + CONTEXT + 1]
+        return window[:-1], window[1:]
+
+
+@dataclass(frozen=True, slots=True)
+class Text:
+    """A `Source` of characters. It has no labels, so `Shard.alpha` has no effect."""
+
+    training: Tensor
+    held_out: Pairs
+
+    def part(self, shard: Shard) -> Windows:
+        starts = np.arange(len(self.training) - CONTEXT)
+        return Windows(self.training, starts[starts // PASSAGE % shard.count == shard.index])
+
+
+@dataclass(frozen=True, slots=True)
+class Images:
+    """A `Source` of labeled images."""
+
+    training: Pairs
+    held_out: Pairs
+
+    def part(self, shard: Shard) -> Pairs:
+        images, labels = self.training
+        if shard.count == 1:
+            return images, labels
+        indices = torch.from_numpy(shard.split(labels.numpy()))
+        return images[indices], labels[indices]
+
+
+@cache
+def shakespeare() -> Text:
+    """Return Tiny Shakespeare. Its last tenth is held out."""
+    content = fetch_file(
+        "text/tinyshakespeare.txt", SHAKESPEARE_URL, SHAKESPEARE_SHA256, gzipped=False
+    )
+    # Without its only "$", the text has 64 different characters.
+    characters = np.frombuffer(content.replace(b"$", b"l"), np.uint8)
+    text = torch.from_numpy(np.unique(characters, return_inverse=True)[1])
+    end = len(text) * 9 // 10
+    windows = text[end:].unfold(0, CONTEXT + 1, HELD_OUT_STRIDE)
+    return Text(text[:end], (windows[:, :-1], windows[:, 1:]))
+
+
+@cache
+def fashion_mnist() -> Images:
+    """Return Fashion-MNIST, with images of shape (1, 28, 28)."""
+    data = fashion_mnist_images()
+    return Images(
+        training=(data.train_images.view(-1, 1, 28, 28), data.train_labels),
+        held_out=(data.test_images.view(-1, 1, 28, 28), data.test_labels),
+    )
+
+
+@cache
+def digits() -> Images:
+    """Return the 1,797 small digits that come with p2pnode."""
+    task = built_in.digits(Shard())
+    assert isinstance(task.train_data, tuple)
+    assert isinstance(task.test_data, tuple)
+    return Images(task.train_data, task.test_data)
+
+
+def movie_reviews(seed: int) -> tuple[list[Review], list[Review]]:
+    """Return training sentences in an order that depends on `seed`, and the held-out sentences.
+
+    The files are those of "sentence polarity 1.0" (Pang and Lee 2005).
+    """
+    training: list[Review] = []
+    held_out: list[Review] = []
+    for label, suffix in enumerate(("neg", "pos")):
+        path = Path(os.environ["P2PNODE_DATA"], "text", f"rt-polarity.{suffix}")
+        reviews = [(line.decode("latin-1"), label) for line in path.read_bytes().splitlines()]
+        held_out += reviews[: HELD_OUT_SENTENCES // 2]
+        training += reviews[HELD_OUT_SENTENCES // 2 :]
+    order = np.random.default_rng(seed).permutation(len(training))
+    return [training[index] for index in order], held_out
