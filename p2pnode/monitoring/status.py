@@ -307,6 +307,7 @@ class LedgerProgress:
         authors: Number of members that have ever published.
         participants: Number of members that have published recently, including this node.
         own_steps: Entries that this node has made, including unpublished ones.
+        density: In `sparse` mode, this node's updates hold one value in this many.
         pending: Accepted, but not applied yet.
         waiting: Held back by the Byzantine bound.
         held_back: Why this node does not publish, if it doesn't.
@@ -331,6 +332,7 @@ class LedgerProgress:
     authors: int = 0
     participants: int = 0
     own_steps: int = 0
+    density: int | None = None
     unpublished: int = 0
     pending: int = 0
     waiting: int = 0

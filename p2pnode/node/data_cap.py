@@ -10,6 +10,9 @@ A day runs from midnight to midnight UTC, through up to three states:
 * **no models**: from 95% of the cap, models wait. The rest is reserved for pings and offers.
 * **spent**: there are no links and no dials until the next day.
 
+In `sparse` mode, a node that has used half of its cap spreads the rest over the day, by making the
+swarm's updates sparser.
+
 The count is saved every few seconds, and on a clean stop. Setting the clock back by less than a day
 does not start a new day.
 """
@@ -18,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -32,6 +36,8 @@ from p2pnode.node.disk_writer import DISK_ERRORS, DiskWriter
 from p2pnode.protocols.api.events import BulkAllowed
 
 BULK_SHARE = 0.95  # The rest of the cap lasts for a few hours of pings and offers.
+# This share of the cap is used at any rate, so that a short run is not slowed down. Not tuned.
+UNPACED_SHARE = 0.5
 DAY_S = 86_400
 NOTE = "traffic of the day"  # The key of the count in the store.
 # The count is saved every SAVE_S seconds, or after each SAVE_SHARE of the cap on a fast connection.
@@ -106,6 +112,16 @@ class DailyCount:
         """The end of the day, in Unix seconds."""
         return (self.day + 1.0) * DAY_S
 
+    def sustainable_rate(self, wire_bytes: int, now: float) -> float:
+        """Return the bytes per second and direction at which the cap lasts for the day.
+
+        The result is infinite until `UNPACED_SHARE` of the cap is used.
+        """
+        used = self.used(wire_bytes)
+        if used < UNPACED_SHARE * self.limit:
+            return math.inf
+        return max(0, self.limit - used) / max(1.0, self.until - now) / 2
+
     def note(self, wire_bytes: int) -> str:
         """Return the count as JSON text for the store."""
         return json.dumps({"day": self.day, "used": self.used(wire_bytes)})
@@ -164,14 +180,20 @@ class DailyDataCap:
         self._flow = flow
         self._post_event(BulkAllowed(flow is Flow.ALL))
 
-    async def run(self) -> None:
-        """Save the count and start new days, until canceled. The core must be running."""
+    async def run(self, on_rate: Callable[[float], None] = lambda bytes_per_s: None) -> None:
+        """Save the count and start new days, until canceled. The core must be running.
+
+        Args:
+            on_rate: Called at once, and then periodically, with `DailyCount.sustainable_rate`.
+        """
         if not self._limit:
+            on_rate(math.inf)
             return
         if self._flow is not Flow.ALL:
             self._post_event(BulkAllowed(False))
         while True:
             before = self._wire_bytes
+            on_rate(self._count.sustainable_rate(before, self._clock()))
             started = time.monotonic()
             await asyncio.sleep(self._next_check_s())
             if self._count.roll_over(self._wire_bytes, self._clock()):

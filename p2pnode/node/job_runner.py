@@ -195,18 +195,21 @@ class JobRunner:
 
     async def _train_locally(self, job: TrainLocally) -> None:
         progress = self._progress
-        steps_before = self._ledger_jobs.last_round.steps
+        steps_before = self._ledger_jobs.steps
         started = time.monotonic()
         progress.set_failure(FailureKind.DIVERGENCE, await self._ledger_jobs.run(job))
         duration_s = time.monotonic() - started
-        result = self._ledger_jobs.last_round
-        steps_taken = result.steps - steps_before if steps_before else job.count
+        # In `scalars` mode, each entry is a step.
+        steps_taken = max(0, self._ledger_jobs.steps - steps_before) or job.count
         self._ledger_step_s = duration_s / max(1, steps_taken)
         progress.spent_s["learning"] += duration_s
+        progress.unsaved_steps += steps_taken
+        if self._ledger_jobs.is_in_round:
+            return
+        result = self._ledger_jobs.last_round
         progress.metrics.train_loss = finite_or_none(result.loss)
         progress.metrics.samples = result.samples or progress.metrics.samples
         progress.record_data_problem(result.trouble)
-        progress.unsaved_steps += job.count
 
     async def _run_ledger_job(self, job: LedgerJob) -> None:
         started = time.monotonic()

@@ -48,8 +48,10 @@ class LedgerJobs:
         steps: Local steps taken in earlier runs.
 
     Attributes:
-        last_round: The result of the last `TrainLocally` job.
+        last_round: The result of the last whole round.
+        steps: All local steps so far, including those of an unfinished round.
         merges: How often peers' entries have been applied.
+        is_in_round: True if the last `TrainLocally` job has made only a part of a round.
         is_restored: True once `restore` has succeeded.
     """
 
@@ -76,7 +78,9 @@ class LedgerJobs:
         self.is_restored = False
         self._failed_rounds = 0
         self.last_round = TrainedLocally(0, b"", math.nan, 0.0, steps)
+        self.steps = steps
         self.merges = 0
+        self.is_in_round = False
 
     async def restore(self) -> None:
         """Load the ledger into the training process, now and after each restart of that process.
@@ -108,7 +112,7 @@ class LedgerJobs:
 
     def skip_round(self, job: TrainLocally) -> None:
         """Report a round without steps or entries, so that the core issues its next job."""
-        self._post_event(TrainedLocally(job.first, b"", math.nan, 0.0, self.last_round.steps))
+        self._post_event(TrainedLocally(job.first, b"", math.nan, 0.0, self.steps))
 
     async def _ask(self, job: LedgerJob) -> LedgerEvent:
         try:
@@ -127,13 +131,19 @@ class LedgerJobs:
 
     def _record_round(self, job: TrainLocally, result: TrainedLocally) -> str:
         """Return why training keeps failing, if it does."""
+        self.steps = result.steps
+        self.is_in_round = result.is_partial
+        if not result.is_partial:
+            self._record_whole_round(job, result)
+        if self._failed_rounds < FAILED_ROUNDS_MAX:
+            return ""
+        return describe_failed_rounds(self.last_round.trouble)
+
+    def _record_whole_round(self, job: TrainLocally, result: TrainedLocally) -> None:
         self.last_round = result
         # A round may also be empty because the node ignores all others or has no work.
         is_silent = not job.count or math.isfinite(result.loss)
         self._failed_rounds = 0 if result.codes or is_silent else self._failed_rounds + 1
-        if self._failed_rounds < FAILED_ROUNDS_MAX:
-            return ""
-        return describe_failed_rounds(result.trouble)
 
     @property
     def _checkpoint_digest(self) -> Digest | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
@@ -37,7 +38,7 @@ from p2pnode.node.reports import (
 )
 from p2pnode.node.status import collect_status, roster_rows
 from p2pnode.node.transport_setup import TransportFactory
-from p2pnode.protocols.api.events import Leave, ModelEvaluated, Pause, PauseModels
+from p2pnode.protocols.api.events import BandwidthAllowed, Leave, ModelEvaluated, Pause, PauseModels
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage import checkpoints
@@ -152,7 +153,7 @@ class Node:
             parts.active_hours.run(),  # First, so that a suspended node starts nothing.
             parts.jobs.run(self._on_evaluated),
             parts.discovery.run(),
-            parts.data_cap.run(),
+            parts.data_cap.run(self._limit_bandwidth),
             self._save_contacts_forever(parts),
             self._log_alerts_forever(),
             parts.metrics.run(lambda: measurements(parts, self.report(), driver.errors)),
@@ -356,6 +357,13 @@ class Node:
     def admission(self) -> AccessAdmin:
         """Invites, allows and bans members. Raises `RuntimeError` unless the node is running."""
         return AccessAdmin(self._running.access, self.addresses, self._driver.post_event)
+
+    def _limit_bandwidth(self, capped_bytes_per_s: float) -> None:
+        """Pass the lowest of the data cap's rate and the rate limits to a ledger mode."""
+        if not self.config.mode_spec.exchanges_models:
+            rates = self.config.rates
+            lowest = min(capped_bytes_per_s, rates.upload or math.inf, rates.download or math.inf)
+            self._driver.post_event(BandwidthAllowed(lowest))
 
     def pause(self, paused: bool) -> bool:
         """Pause or resume training and new exchanges. Returns `paused`."""

@@ -80,7 +80,7 @@ def collect_report(parts: Components, uptime_s: float) -> NodeReport:
         steps = core.steps
         merges = (core.of(GossipStatus) or GossipStatus()).merges
     else:
-        steps = parts.jobs.ledger_jobs.last_round.steps
+        steps = parts.jobs.ledger_jobs.steps
         age = steps + ledger.updates
         merges = parts.jobs.ledger_jobs.merges
     metrics = parts.jobs.progress.metrics

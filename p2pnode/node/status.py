@@ -182,6 +182,7 @@ def _with_ledger(
         authors=ledger.authors,
         participants=ledger.participants,
         own_steps=ledger.own_steps,
+        density=ledger.density or None,
         unpublished=ledger.unpublished,
         pending=ledger.pending,
         waiting=ledger.waiting,

@@ -135,6 +135,16 @@ class BulkAllowed:
 
 
 @dataclass(frozen=True, slots=True)
+class BandwidthAllowed:
+    """The rate limits and the data cap allow this many bytes per second in each direction.
+
+    Infinity means no limit. In `sparse` mode, updates become as sparse as this requires.
+    """
+
+    bytes_per_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class Pause:
     """Pause or resume training in a ledger mode. Existing entries are still spread and applied."""
 
@@ -186,6 +196,7 @@ LedgerEvent = (
     | SaveRequested
     | Pause
     | ModelImproving
+    | BandwidthAllowed
 )
 
 Event = (

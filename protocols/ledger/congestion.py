@@ -34,14 +34,14 @@ class CongestionWindow:
     Attributes:
         size: The window, in bytes.
         round_trip_s: The latest round-trip time, or 0 before the first pong.
-        has_seen_queue: True once a pong has indicated a queue.
+        queue_seen_at: When a pong last indicated a queue, or minus infinity.
         was_blocked: True if a batch has had to wait since the last pong.
     """
 
     def __init__(self) -> None:
         self.size = INITIAL_WINDOW
         self.round_trip_s = 0.0
-        self.has_seen_queue = False
+        self.queue_seen_at = -math.inf
         self.was_blocked = False
         self._min_round_trip_s = math.inf
         self._in_flight = 0
@@ -49,6 +49,11 @@ class CongestionWindow:
         self._token = 0
         self._ping_sent_at: float | None = None  # None unless a pong is outstanding.
         self._timed_out_ping: tuple[int, float] | None = None  # Its token and time.
+
+    @property
+    def has_seen_queue(self) -> bool:
+        """True once a pong has indicated a queue."""
+        return self.queue_seen_at > -math.inf
 
     @property
     def available(self) -> int:
@@ -82,7 +87,9 @@ class CongestionWindow:
 
     def ping(self, now: float) -> int | None:
         """Return the token of a ping to send after the entries, or None if no ping is due."""
-        is_due = self.was_blocked or not self.round_trip_s or 2 * self._in_flight >= self.size
+        # The first round trip is unknown, and one with a queue may have been a passing stall.
+        needs_measurement = not 0 < self.round_trip_s <= self._min_round_trip_s + QUEUE_DELAY_S
+        is_due = self.was_blocked or needs_measurement or 2 * self._in_flight >= self.size
         if self._ping_sent_at is not None or not self._in_flight or not is_due:
             return None
         self._ping_sent_at = now
@@ -93,11 +100,11 @@ class CongestionWindow:
     def on_pong(self, token: int, now: float) -> None:
         """Acknowledge everything that was sent before the matching ping."""
         if self._timed_out_ping is not None and token == self._timed_out_ping[0]:
-            self._resize(now - self._timed_out_ping[1], delivered=self.size)
+            self._resize(self._timed_out_ping[1], now, delivered=self.size)
             self._timed_out_ping = None
         elif self._ping_sent_at is not None and token == self._token:
             delivered = self._in_flight - self._sent_since_ping
-            self._resize(now - self._ping_sent_at, delivered=delivered)
+            self._resize(self._ping_sent_at, now, delivered=delivered)
             self._finish_ping()
 
     @property
@@ -123,8 +130,9 @@ class CongestionWindow:
         expected_s = min(self._min_round_trip_s, ROUND_TRIP_S_MAX)
         return now > self._ping_sent_at + expected_s + QUEUE_DELAY_S
 
-    def _resize(self, round_trip_s: float, *, delivered: int) -> None:
+    def _resize(self, sent_at: float, now: float, *, delivered: int) -> None:
         """Adjust the window to a pong. After an oversized batch, `delivered` exceeds the window."""
+        round_trip_s = now - sent_at
         self.round_trip_s = round_trip_s
         aged_minimum_s = MIN_ROUND_TRIP_GROWTH * self._min_round_trip_s
         self._min_round_trip_s = min(round_trip_s, aged_minimum_s, ROUND_TRIP_S_MAX)
@@ -133,7 +141,7 @@ class CongestionWindow:
             on_time = target_s / round_trip_s
             reduced = int(self.size * max(0.5, on_time))
             self.size = max(WINDOW_MIN, reduced, int(delivered * on_time))
-            self.has_seen_queue = True
+            self.queue_seen_at = now
         elif self.was_blocked:
             self.size += WINDOW_STEP if self.has_seen_queue else max(self.size, delivered)
         self.size = min(WINDOW_MAX, self.size)

@@ -3,7 +3,8 @@
 The shared model is a function of the set of entries, so the protocol's only task is to give every
 node the same set. An entry takes this path:
 
-1. `sum_jobs` asks the training process for entries, when `pacer` allows it.
+1. `sum_jobs` asks the training process for entries, when `pacer` allows it. `density` chooses
+   how sparse they are.
 2. `publisher` signs them in batches.
 3. `broadcast` pushes them to peers. `anti_entropy` finds what was missed, and `repair` requests it.
 4. `ledger` verifies them, `changes` has them stored, and `sum_jobs` applies them to the sum.
@@ -22,6 +23,7 @@ from typing import get_args
 from p2pnode.protocols.api.events import (
     Adopted,
     Applied,
+    BandwidthAllowed,
     Event,
     Fingerprinted,
     Inspected,
@@ -43,6 +45,7 @@ from p2pnode.protocols.ledger.anti_entropy import AntiEntropy
 from p2pnode.protocols.ledger.broadcast import Broadcast
 from p2pnode.protocols.ledger.changes import FORKED_REASON, ChangeDispatcher
 from p2pnode.protocols.ledger.checkpoint_server import CheckpointServer
+from p2pnode.protocols.ledger.density import DensityControl
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.messages import (
     BatchesKind,
@@ -64,6 +67,7 @@ from p2pnode.protocols.ledger.repair import RangeRepair
 from p2pnode.protocols.ledger.settings import LedgerSettings, adapt_limits, entry_code
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.ledger.sum_jobs import SumJobs
+from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.entries import (
     EntryCode,
     EntryRange,
@@ -103,6 +107,9 @@ class LedgerMode(LearningMode):
         self.participants = Participants(
             self.ledger, me, limits, entries_per_round=settings.local_steps, now=now
         )
+        self._densities = (
+            DensityControl(code, limits, self.peer_states) if isinstance(code, SparseCode) else None
+        )
         self.checkpoints = CheckpointServer(self.ledger, context, limits)
         self.jobs = SumJobs(
             self.ledger,
@@ -111,6 +118,7 @@ class LedgerMode(LearningMode):
             limits,
             vector=self.checkpoints.vector,
             entry_bytes=code.entry_bytes,
+            densities=self._densities,
             now=now,
         )
         self.broadcast = Broadcast(self.ledger, limits, self.peer_states)
@@ -135,6 +143,7 @@ class LedgerMode(LearningMode):
             jobs=self.jobs,
             broadcast=self.broadcast,
             participants=self.participants,
+            densities=self._densities,
             peer_states=self.peer_states,
             settings=settings,
         )
@@ -155,7 +164,7 @@ class LedgerMode(LearningMode):
             repair=self.repair,
             adoption=self.adoption,
             publisher=self._publisher,
-            code=code,
+            densities=self._densities,
             now=now,
         )
 
@@ -164,9 +173,9 @@ class LedgerMode(LearningMode):
     def on_event(self, event: Event, turn: Turn) -> None:
         """Process the result of a job, or a change of pace."""
         match event:
-            case TrainedLocally(first, codes):
-                if self.jobs.on_trained(first, codes, turn.now):
-                    self._publisher.append(codes, turn.now)
+            case TrainedLocally():
+                if self.jobs.on_trained(event, turn.now):
+                    self._publisher.append(event.codes, turn.now)
                 if event.probation is not None:
                     self.adoption.on_verdict(event.probation, turn)
             case Applied():
@@ -195,6 +204,8 @@ class LedgerMode(LearningMode):
                 self.repair.is_idle = paused
             case ModelImproving(is_improving):
                 self.jobs.schedule.is_improving = is_improving
+            case BandwidthAllowed(bytes_per_s) if self._densities is not None:
+                self._densities.allowed_bytes_per_s = bytes_per_s
         self._advance(turn)
 
     def _request_save(self) -> None:
@@ -378,6 +389,7 @@ class LedgerMode(LearningMode):
             state_digest=jobs.state.hex() if has_fingerprint else "",
             state_at=jobs.fingerprinted.hex() if has_fingerprint else "",
             rounds=jobs.rounds,
+            density=0 if self._densities is None else self._densities.density,
             held_back=self._pacer.hold_reason(),
             paused=jobs.is_paused,
             settled=self.settled,

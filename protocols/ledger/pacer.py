@@ -8,7 +8,8 @@ In `sparse` mode a node can instead *withhold* entries: it keeps training, and i
 includes all steps since the last. It does so:
 
 * after a start, until it has compared ledgers with a peer;
-* while congested links cannot have carried one round of every author since its last entry;
+* while its bandwidth cannot have carried one round of every author since its last entry, although
+  `density` has made updates as sparse as it may;
 * while entries are backlogged, or its last entry is still in transit, for at most `silence_s_max`.
 
 Peers' claims are unverified, so none of these rules lets a peer stop a node indefinitely.
@@ -21,6 +22,7 @@ from collections.abc import Mapping
 from statistics import median_high
 
 from p2pnode.protocols.ledger.adoption import Adoption
+from p2pnode.protocols.ledger.density import DensityControl
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.ledger.publisher import Publisher
@@ -28,13 +30,10 @@ from p2pnode.protocols.ledger.repair import RangeRepair
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.ledger.status import HoldReason
 from p2pnode.protocols.ledger.sum_jobs import SumJobs
-from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 
 CATCH_UP_COOLDOWN_FACTOR = 10  # Catching up takes at most a tenth of the time. Not tuned.
-OVERHEAD_FACTOR = 3  # Requests, duplicates and membership use half of a link of 8 kbit/s.
 BACKLOG_DIVISOR = 4  # Missing updates of this fraction of the authors count as a backlog.
 
 
@@ -52,7 +51,7 @@ class Pacer:
         repair: RangeRepair,
         adoption: Adoption,
         publisher: Publisher,
-        code: EntryCode,
+        densities: DensityControl | None,
         now: float,
     ) -> None:
         self._ledger = ledger
@@ -63,7 +62,7 @@ class Pacer:
         self._repair = repair
         self._adoption = adoption
         self._publisher = publisher
-        self._code = code
+        self._densities = densities
         self._started_at = now
         self._now = now
         self._catch_up_until: float | None = None  # None while the node is not lagging.
@@ -132,14 +131,13 @@ class Pacer:
 
     def _are_links_saturated(self) -> bool:
         """Each node forwards about one round of every author between two of its own rounds."""
-        windows = [state.window for state in self._peer_states.values()]
-        if not any(window.has_seen_queue or window.is_late(self._now) for window in windows):
+        densities = self._densities
+        if densities is None or self._publisher.published_at == NEVER:
             return False
-        assert isinstance(self._code, SparseCode)
-        round_bytes = self._jobs.authors * self._code.update_bytes(self._code.default_density)
-        elapsed_s = self._now - self._publisher.published_at
-        capacity = elapsed_s * sum(window.bytes_per_s for window in windows)
-        return capacity < OVERHEAD_FACTOR * round_bytes
+        # The earliest update is that of the next job, and it is sent when that job has ended.
+        elapsed_s = self._now + self._jobs.last_job_s - self._publisher.published_at
+        capacity = elapsed_s * densities.bytes_per_s(self._now)
+        return capacity < densities.round_bytes(self._jobs.authors, densities.density)
 
     def _has_backlog(self) -> bool:
         """Return True if this node is behind its peers, or most peers are behind this node."""
@@ -162,4 +160,4 @@ class Pacer:
             return False
         round_trip_s = median_high(state.round_trip_s for state in self._peer_states.values())
         arrives_at = self._publisher.published_at + round_trip_s / 2
-        return self._now + self._jobs.last_round_s < arrives_at
+        return self._now + self._jobs.last_job_s < arrives_at

@@ -77,10 +77,14 @@ class Participants:
 
     def count(self, now: float) -> int:
         """Return the number of participants. This node is always one of them."""
+        return 1 + len(self.peers(now))
+
+    def peers(self, now: float) -> tuple[PeerId, ...]:
+        """Return the participants other than this node, sorted."""
         others = [author for author in self.active(now) if author != self._me]
         entry_size = self._own_entry_size() or max(map(self._entry_size, others), default=0.0)
         min_size = MIN_CONTRIBUTION * self._entries_per_round * entry_size
-        return 1 + sum(self._ledger.author_size(author) >= min_size for author in others)
+        return tuple(sorted(peer for peer in others if self._ledger.author_size(peer) >= min_size))
 
     def _own_entry_size(self) -> float:
         """Like `_entry_size`, for this node's current log. A checkpoint can forge any other."""

@@ -12,7 +12,7 @@ class HoldReason(Enum):
     """Why a node is not publishing. Each value is an explanation for the user."""
 
     CATCHING_UP = "it lacks many entries of other nodes, and fetches them first"
-    SLOW_LINKS = "the links are too slow for more; the next entry contains all steps since the last"
+    SLOW_LINKS = "the bandwidth allows no more; the next entry contains all steps since the last"
     BYZANTINE_BOUND = "its next entry waits until others have contributed as much"
 
 
@@ -33,7 +33,8 @@ class LedgerStatus:
         missing: Entries that peers report and this node lacks.
         state_digest: The last hash of the sum, or empty if there is none yet.
         state_at: The ledger's digest at the time of that hash.
-        rounds: Number of completed training jobs.
+        rounds: Number of completed rounds of training.
+        density: This node's updates hold one value in this many. It is 0 in `scalars` mode.
         held_back: Why this node is not publishing, or None.
         paused: True if training is paused.
         settled: True if nothing is pending, unpublished or missing, and `state_digest` is current.
@@ -65,6 +66,7 @@ class LedgerStatus:
     state_digest: str
     state_at: str
     rounds: int
+    density: int
     held_back: HoldReason | None
     paused: bool
     settled: bool

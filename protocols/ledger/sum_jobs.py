@@ -5,6 +5,10 @@ hashed, saved, or replaced by a checkpoint. Entries are not queued: the schedule
 each log are in the sum, and takes the rest from the ledger. Once they are in the sum, the ledger
 may compact them.
 
+The trainer may make a round in *parts*, so that entries are applied sooner. Any other job may come
+between two parts, and the next part follows without waiting for the schedule. Each part is told
+what to publish, because only the trainer knows which of them completes the round.
+
 Only one job runs at a time, and no step of a log is trained twice.
 """
 
@@ -22,9 +26,11 @@ from p2pnode.protocols.api.jobs import (
     LedgerJob,
     RollBack,
     SaveSum,
+    TrainedLocally,
     TrainLocally,
 )
 from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.ledger.density import DensityControl
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.participants import Participants
 from p2pnode.protocols.ledger.round_schedule import RoundSchedule
@@ -45,6 +51,7 @@ class SumJobs:
 
     Args:
         vector: The version vector of the checkpoint from which the sum starts.
+        densities: Chooses the density of updates, if the mode has one.
 
     Attributes:
         schedule: Decides when rounds start.
@@ -52,9 +59,10 @@ class SumJobs:
         is_blocked: True if training must wait for another reason.
         wants_save: True if the sum is to be saved next. All its entries must be signed by then.
         checkpoint_job: A job that goes before all but saving.
-        authors: The number of participants at the start of the last round.
+        authors: The number of participants at the start of the last round or part.
         rounds: The number of completed rounds.
-        last_round_s: The duration of the last round.
+        last_round_s: The duration of the last round, without the time between its parts.
+        last_job_s: The duration of the last part, which may have been a whole round.
         state: The last hash of the sum, or zeros.
         fingerprinted: The ledger's digest at the time of that hash, or zeros.
     """
@@ -68,6 +76,7 @@ class SumJobs:
         *,
         vector: Sequence[PrefixHash],
         entry_bytes: int,
+        densities: DensityControl | None,
         now: float,
     ) -> None:
         self._ledger = ledger
@@ -75,6 +84,7 @@ class SumJobs:
         self._settings = settings
         self._limits = limits
         self._entry_bytes = entry_bytes
+        self._densities = densities
         self._job: LedgerJob | None = None
         self.reset(vector)
         # The stored entries count as applied from the start, because a driver may load them
@@ -91,7 +101,10 @@ class SumJobs:
         self.authors = 1
         self.rounds = 0
         self.last_round_s = 0.0
-        self._round_started_at = now
+        self.last_job_s = 0.0
+        self._job_started_at = now
+        self._is_in_round = False  # True between the parts of a round.
+        self._round_s = 0.0  # Of the current round's parts so far.
 
         self.state = bytes(16)
         self.fingerprinted = bytes(16)
@@ -157,7 +170,7 @@ class SumJobs:
             self._restored = ()
             return
         self._compact()
-        can_train = self._is_training_allowed and turn.now >= self.schedule.next_round_at
+        can_train = self._is_training_allowed and turn.now >= self._train_at
         has_applied_backlog = self._backlog is not None and self._backlog <= 0
 
         if self._to_retract:
@@ -169,14 +182,14 @@ class SumJobs:
             self._start(self.checkpoint_job, turn)
             self.checkpoint_job = None
         elif can_train and has_applied_backlog:
-            self._train(turn, withhold=should_withhold())
+            self._train(turn, should_withhold)
         elif self.pending:
             self._apply(turn)
         elif turn.now >= self._fingerprint_at:
             self._fingerprinting = self._ledger.digest
             self._start(Fingerprint(), turn)
         elif can_train:
-            self._train(turn, withhold=should_withhold())
+            self._train(turn, should_withhold)
 
     @property
     def deadline(self) -> float:
@@ -184,7 +197,7 @@ class SumJobs:
         if self._job is not None:
             return math.inf
         if self._is_training_allowed:
-            return min(self._fingerprint_at, self.schedule.next_round_at)
+            return min(self._fingerprint_at, self._train_at)
         return self._fingerprint_at
 
     # Results
@@ -196,18 +209,30 @@ class SumJobs:
         self._job = None
         return job
 
-    def on_trained(self, first: int, codes: bytes, now: float) -> bool:
-        """Finish a round whose entries are already in the sum.
+    def on_trained(self, result: TrainedLocally, now: float) -> bool:
+        """Finish a part, or a round whose entries are already in the sum.
 
         Returns:
             False if their log was abandoned meanwhile. They are then rolled back.
         """
         job = self.finish(TrainLocally)
-        self.rounds += 1
-        self.last_round_s = now - self._round_started_at
         self._backlog = None
+        self._is_in_round = result.is_partial
+        self.last_job_s = now - self._job_started_at
+        self._round_s += self.last_job_s
+        if result.is_partial:
+            assert not result.codes, "only a whole round has entries"
+            return True
+        self.rounds += 1
+        self.last_round_s = self._round_s
+        self._round_s = 0.0
+
+        first = result.first
+        codes = result.codes
         if not codes:
             return True
+        if self._densities is not None:
+            self._densities.on_published(now)
         if job.log != self._ledger.own_log:
             self._to_retract.append(EntryRange(job.log, first, codes))
             return False
@@ -261,20 +286,33 @@ class SumJobs:
     def _is_training_allowed(self) -> bool:
         return not self.is_paused and not self.is_blocked
 
-    def _train(self, turn: Turn, *, withhold: bool) -> None:
-        self.schedule.on_round_started(turn.now)
+    @property
+    def _train_at(self) -> float:
+        return self._job_started_at if self._is_in_round else self.schedule.next_round_at
+
+    def _train(self, turn: Turn, should_withhold: Callable[[], bool]) -> None:
+        if not self._is_in_round:
+            self.schedule.on_round_started(turn.now)
+        peers = self._participants.peers(turn.now)
+        self.authors = 1 + len(peers)
+        densities = self._densities
+        if densities is not None:
+            round_s = max(self.last_round_s, self._settings.cycle_s, self._limits.round_s_min)
+            densities.choose(peers, round_s=round_s, now=turn.now)
         allowed, total_size_max = self._ledger.allowance()
-        count = 0 if withhold else max(0, min(allowed, self._settings.local_steps))
+        count = 0 if should_withhold() else max(0, min(allowed, self._settings.local_steps))
         if not count and not self._settings.trains_without_entries:
             return
-        self._round_started_at = turn.now
-        self.authors = self._participants.count(turn.now)
+        self._job_started_at = turn.now
         job = TrainLocally(
             first=self._ledger.next_step,
             count=count,
             size_max=total_size_max // max(1, count),
             authors=self.authors,
             log=self._ledger.own_log,
+            density=0 if densities is None else densities.density,
+            peers=peers,
+            requested_density=0 if densities is None else densities.request,
         )
         self._start(job, turn)
 

@@ -7,7 +7,7 @@ that was under way, the round that produces the entries, and the wait for a batc
 The clock restarts whenever a node is unable to publish, or a rule without a time limit applies:
 
 * Its process is frozen, its training is paused or has diverged, or it ignores all other members.
-* The Byzantine bound or slow links hold it back.
+* The Byzantine bound or the bandwidth hold it back.
 * It has just joined, and is receiving a checkpoint.
 """
 
@@ -34,6 +34,7 @@ class _Progress:
     round_s: float  # Its longest round.
     produced: int = 0
     published: int = 0
+    current_round_s: float = 0.0  # The parts of its current round so far.
     can_produce: bool = True
 
 
@@ -60,13 +61,17 @@ class PublishingCheck:
         self._nodes[node] = _Progress(silent_since=now, round_s=self._cycle_s)
 
     def round_started(self, node: int, seconds: float) -> None:
-        """Record that a node has begun a round of this length."""
+        """Record that a node has begun a round, or a part of one, of this length."""
         progress = self._nodes[node]
-        progress.round_s = max(progress.round_s, seconds)
+        progress.current_round_s += seconds
+        progress.round_s = max(progress.round_s, progress.current_round_s)
 
     def round_ended(self, node: int, result: TrainedLocally) -> None:
-        """Record the entries of a round."""
+        """Record the entries of a round. A part has none."""
+        if result.is_partial:
+            return
         progress = self._nodes[node]
+        progress.current_round_s = 0.0
         progress.produced += len(result.codes) // self._entry_bytes
         is_isolated = result.ignored is not None and result.ignored.is_isolated
         progress.can_produce = math.isfinite(result.loss) and not is_isolated

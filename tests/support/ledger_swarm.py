@@ -190,6 +190,7 @@ class Trainer:
         probation: The verdict with which its next round ends a probation, if there is one.
         crashes_in: It answers its next job of this kind with `RolledBack`.
         slowness: Factor on the duration of its rounds.
+        parts: It makes each round of `sparse` mode in this many parts.
     """
 
     def __init__(self, checkpoint: Checkpoint, width: int) -> None:
@@ -200,6 +201,8 @@ class Trainer:
         self.is_on_probation = False
         self.crashes_in: type | None = None
         self.slowness = 1.0
+        self.parts = 1
+        self.parts_made = 0
         self.written = Checkpoint()  # The result of the last `SaveSum`.
         self.load(checkpoint)
 
@@ -535,11 +538,15 @@ class LedgerSwarm(Swarm):
     def _train(self, number: int, job: fx.TrainLocally) -> tuple[float, ev.Event]:
         trainer = self.trainers[number]
         if isinstance(self.code, SparseCode):
+            duration_s = SPARSE_ROUND_S / trainer.parts
+            trainer.parts_made = (trainer.parts_made + 1) % trainer.parts
+            if trainer.parts_made:
+                part = ev.TrainedLocally(job.first, b"", 1.0, is_partial=True)
+                return trainer.slowness * duration_s, part
             density = job.density or self.code.default_density
             header = UpdateHeader(density=density, requested_density=job.requested_density)
             level = SPARSE_LEVEL + self.draw.randrange(8)
             codes = job.count * sparse_entry(self.code, level, header)
-            duration_s = SPARSE_ROUND_S
         else:
             codes = some_codes(job.count, (number, job.first, self.draw.random()))
             duration_s = job.count * PROBE_S

@@ -1,0 +1,127 @@
+"""Choose the density of this node's updates: the default, or as sparse as bandwidth requires.
+
+Every member receives every update, and forwards about as much. A node therefore *requires* the
+densest updates of which its bandwidth carries one per author and round. Its own next update is at
+least that sparse. A requirement that lasts becomes a *request*, which the other authors read in the
+headers of its updates. A request is withdrawn one step at a time, to probe for more bandwidth.
+
+An author follows the sparsest request down to `SINGLE_REQUEST_MAX`, and beyond that the median. A
+request depends only on its author's own bandwidth, never on the densities or requests of others, so
+members cannot keep each other sparse. Large swarms are sparser in any case, so that a node's
+traffic per round stays bounded.
+
+If even the sparsest updates are too large, `pacer` withholds them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Mapping, Sequence
+from statistics import median_high
+
+from p2pnode.protocols.ledger.messages import BATCH_OVERHEAD_BYTES
+from p2pnode.protocols.ledger.peer_state import NEVER, PeerLedgerState
+from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
+from p2pnode.protocols.wire.entries import PATH_HASH_BYTES, SignedBatch
+from p2pnode.protocols.wire.identity import PeerId, author_of
+from p2pnode.protocols.wire.limits import Limits, remember
+
+OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of 8 kbit/s.
+# In a round, a node receives at most this many values per parameter, as from 16 authors by default.
+VALUES_PER_PARAMETER_MAX = 2
+# One member, honest or not, can make the whole swarm this sparse. A swarm still learns there; the
+# Byzantine bound always uses it.
+SINGLE_REQUEST_MAX = 64
+# A requirement must hold for this many updates to become a request, so that one late pong does not
+# affect the other authors. Not tuned.
+REQUEST_AFTER_UPDATES = 3
+# A request is halved after this many updates that would have allowed more. Not tuned.
+RELAX_AFTER_UPDATES = 4
+# A window grows only while it is full, so it underestimates a link that has had no queue for this
+# long. Not tuned.
+QUEUE_MEMORY_S = 30.0
+
+
+class DensityControl:
+    """Applies the rules in the module docstring.
+
+    Attributes:
+        density: The density that was chosen last.
+        allowed_bytes_per_s: What the user's rate limits and data cap allow in each direction.
+    """
+
+    def __init__(
+        self, code: SparseCode, limits: Limits, peer_states: Mapping[PeerId, PeerLedgerState]
+    ) -> None:
+        self._code = code
+        self._limits = limits
+        self._peer_states = peer_states
+        self._densities = [each for each in code.densities if each >= code.default_density]
+        self._peer_requests: dict[PeerId, int] = {}
+        self._request = code.default_density
+        self._required = code.default_density
+        self._recently_required: deque[int] = deque(maxlen=RELAX_AFTER_UPDATES)
+        self._published_at = NEVER
+        self.density = code.default_density
+        self.allowed_bytes_per_s = math.inf
+
+    @property
+    def request(self) -> int:
+        """The density that this node requests of the other authors, or 0 for none."""
+        return 0 if self._request == self._code.default_density else self._request
+
+    def on_update(self, batch: SignedBatch) -> None:
+        """Record the request in a valid batch of any author."""
+        request = UpdateHeader.unpack(batch.payload).requested_density
+        remember(self._peer_requests, author_of(batch.log), request, self._limits.ledger_logs_max)
+
+    def choose(self, peers: Sequence[PeerId], *, round_s: float, now: float) -> None:
+        """Set `density` for the next update.
+
+        Args:
+            peers: The other participants.
+            round_s: The time between two of this node's updates, if none is withheld.
+            now: The current time.
+        """
+        authors = 1 + len(peers)
+        queue_since = min(now - QUEUE_MEMORY_S, self._published_at)
+        capacity = round_s * self.bytes_per_s(now, queue_since=queue_since)
+        fitting = (each for each in self._densities if self.round_bytes(authors, each) <= capacity)
+        self._required = next(fitting, self._densities[-1])
+
+        requests = [self._request, *(self._peer_requests.get(peer, 0) for peer in peers)]
+        requested = max(min(SINGLE_REQUEST_MAX, max(requests)), median_high(requests))
+        wanted = max(self._required, self._request, requested, authors / VALUES_PER_PARAMETER_MAX)
+        sparse_enough = (each for each in self._densities if each >= wanted)
+        self.density = next(sparse_enough, self._densities[-1])
+
+    def on_published(self, now: float) -> None:
+        """Adjust this node's request, after it has produced an update."""
+        self._published_at = now
+        recent = self._recently_required
+        recent.append(self._required)
+        if len(recent) >= REQUEST_AFTER_UPDATES:
+            self._request = max(self._request, min(list(recent)[-REQUEST_AFTER_UPDATES:]))
+        if len(recent) == RELAX_AFTER_UPDATES and max(recent) < self._request:
+            self._request //= 2
+            recent.clear()
+
+    def bytes_per_s(self, now: float, *, queue_since: float = NEVER) -> float:
+        """Return the node's bandwidth, or infinity if nothing is known to limit it.
+
+        The links count only if one of them has had a queue after `queue_since`.
+        """
+        windows = [state.window for state in self._peer_states.values()]
+        if not windows:
+            return math.inf
+        if any(window.queue_seen_at > queue_since or window.is_late(now) for window in windows):
+            return min(self.allowed_bytes_per_s, sum(window.bytes_per_s for window in windows))
+        return self.allowed_bytes_per_s
+
+    def round_bytes(self, authors: int, density: int) -> int:
+        """Estimate the bytes that a node sends, and receives, for one update of every author."""
+        batches = self._code.update_batches(density)
+        path_bytes = PATH_HASH_BYTES * (batches - 1).bit_length()
+        overhead_bytes = batches * (BATCH_OVERHEAD_BYTES + path_bytes)
+        return OVERHEAD_FACTOR * authors * (self._code.update_bytes(density) + overhead_bytes)
