@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from p2pnode.config.config import Config
     from p2pnode.config.privacy import Private
     from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
+    from p2pnode.loop.outcome import Outcome, OutcomeReason
     from p2pnode.loop.swarm import Swarm, join
     from p2pnode.monitoring.alerts import Alert, AlertCode
     from p2pnode.monitoring.status import NodeStatus
@@ -33,6 +34,8 @@ __all__ = [
     "Metric",
     "Node",
     "NodeStatus",
+    "Outcome",
+    "OutcomeReason",
     "P2PNodeError",
     "Private",
     "Recipe",
@@ -52,6 +55,8 @@ _MODULES = {
     "Metric": "p2pnode.tasks.task",
     "Node": "p2pnode.node.node",
     "NodeStatus": "p2pnode.monitoring.status",
+    "Outcome": "p2pnode.loop.outcome",
+    "OutcomeReason": "p2pnode.loop.outcome",
     "P2PNodeError": "p2pnode.errors",
     "Private": "p2pnode.config.privacy",
     "Recipe": "p2pnode.protocols.spsa.recipe",

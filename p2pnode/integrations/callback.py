@@ -6,13 +6,15 @@ framework's callback decides when to do so.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sized
+from collections.abc import Collection, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
 
+from p2pnode.loop.ending import WAIT_S
+from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
 from p2pnode.protocols.encoding.tensors import parameters_of
 
@@ -21,10 +23,11 @@ class LoopCallback:
     """Keeps a model in a swarm while a framework's trainer trains it.
 
     The arguments are those of `p2pnode.join`, except that `samples` defaults to the length of the
-    training data.
+    training data. `wait_s` is that of `Swarm.close`.
 
     Attributes:
         swarm: The swarm handle during training, and None otherwise.
+        outcome: Which weights the model was left with, and why. None until training has ended.
     """
 
     def __init__(
@@ -36,21 +39,24 @@ class LoopCallback:
         data_dir: str | Path | None = None,
         config: Mapping[str, object] | None = None,
         resume: bool = True,
+        wait_s: float = WAIT_S,
     ) -> None:
+        self._wait_s = wait_s
         self._samples = samples
         self._resume = resume
         self._join_swarm = partial(
             join, swarm=swarm, invitation=invitation, data_dir=data_dir, config=config
         )
         self.swarm: Swarm | None = None
+        self.outcome: Outcome | None = None
         # A backup of the local model while the merged weights are loaded.
         self._local_state: dict[str, Tensor] | None = None
         self._merged_checksums: list[float] = []  # To detect changes by other callbacks.
 
     def _join(self, model: nn.Module, loader: Any, *, resume: bool) -> None:
-        """Join the swarm. `loader` is the training `DataLoader`, or None."""
-        data = getattr(loader, "dataset", None)
-        samples = self._samples or (len(data) if isinstance(data, Sized) else None)
+        """Join the swarm. `loader` is the training `DataLoader`, a collection of them, or None."""
+        samples = self._samples or _count_samples(loader)
+        self.outcome = None
         self._local_state = None  # It may be left over from a run that raised an exception.
         self.swarm = self._join_swarm(model, samples=samples, resume=resume and self._resume)
 
@@ -68,6 +74,18 @@ class LoopCallback:
             if _checksums(self.swarm.model, self._local_state) == self._merged_checksums:
                 self.swarm._restore_local(self._local_state)
             self._local_state = None
+
+
+def _count_samples(loader: Any) -> int:
+    """Return the total length of the data sets behind `loader`, or 0 if it is unknown."""
+    if isinstance(loader, Mapping):
+        loader = list(loader.values())
+    if isinstance(loader, list | tuple):
+        return sum(map(_count_samples, loader))
+    try:
+        return len(loader.dataset)
+    except (AttributeError, TypeError):  # A stream of data has no length.
+        return 0
 
 
 def _checksums(model: nn.Module, names: Collection[str]) -> list[float]:

@@ -1,12 +1,17 @@
 """Peer-to-peer training for Lightning.
 
-The merged weights replace the local ones while the model is validated or saved, and at the end of
-training. Training never waits for the network. In a distributed job, rank 0 runs the node.
+The merged weights replace the local ones while the model is validated or saved. At the end of
+training they stay, unless they have a higher validation loss. Training never waits for the network.
+In a distributed job, rank 0 runs the node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 from p2pnode.integrations.callback import LoopCallback
@@ -95,13 +100,16 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
             self._restore_local()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Leave the swarm with the merged weights, unless another callback has averaged them."""
+        """Leave the swarm with the better model, unless another callback averages the weights."""
         is_averaged = any(
             isinstance(callback, AVERAGING_CALLBACKS) for callback in trainer.callbacks
         )
         self._restore_local()
         if self.swarm is not None:
-            self.swarm.close(keep=is_averaged)
+            evaluate = partial(_validation_loss, trainer) if trainer.enable_validation else None
+            self.outcome = self.swarm.close(
+                evaluate=evaluate, wait_s=self._wait_s, keep=is_averaged
+            )
             self.swarm = None
 
     def on_exception(
@@ -111,4 +119,33 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         self._restore_local()
         if self.swarm is not None:
             self.swarm._abort()
+            self.outcome = self.swarm.outcome
             self.swarm = None
+
+
+def _validation_loss(trainer: Trainer) -> float:
+    """Return the loss that the module logs for its validation data, or NaN if it logs none."""
+    with _unobserved(trainer):
+        outputs = trainer.fit_loop.epoch_loop.val_loop.run()
+    metrics = {name: value for output in outputs for name, value in output.items()}
+    names = [name for name in metrics if "loss" in name and not name.startswith("train")]
+    return float(metrics[min(names, key=len)]) if names else math.nan
+
+
+@contextmanager
+def _unobserved(trainer: Trainer) -> Iterator[None]:
+    """Hide a validation from loggers and callbacks, by running it as a sanity check of all data."""
+    with ExitStack() as stack:
+        for name, value in {"callbacks": [], "num_sanity_val_steps": sys.maxsize}.items():
+            stack.callback(setattr, trainer, name, getattr(trainer, name))
+            setattr(trainer, name, value)
+        for metrics in (
+            trainer.callback_metrics,
+            trainer.logged_metrics,
+            trainer.progress_bar_metrics,
+        ):
+            stack.callback(metrics.update, dict(metrics))
+            stack.callback(metrics.clear)
+        stack.callback(setattr, trainer.state, "stage", trainer.state.stage)
+        trainer.sanity_checking = True
+        yield

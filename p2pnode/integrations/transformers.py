@@ -1,20 +1,28 @@
 """Peer-to-peer training for the `Trainer` of Hugging Face transformers.
 
-The merged weights replace the local ones while the model is evaluated or saved, and at the end of
-training. Training never waits for the network. In a distributed job (`torchrun`,
-`accelerate launch`), rank 0 runs the node.
+The merged weights replace the local ones while the model is evaluated or saved. After the last
+step they stay, unless they have a higher loss on the evaluation data. That choice comes before the
+trainer's last evaluation and checkpoint, so `load_best_model_at_end` considers the final model too.
+Training never waits for the network. In a distributed job (`torchrun`, `accelerate launch`), rank 0
+runs the node.
 """
 
 from __future__ import annotations
 
+import inspect
+import math
 from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from p2pnode.integrations.callback import LoopCallback
+from p2pnode.loop.outcome import Outcome, OutcomeReason
+from p2pnode.loop.swarm import Swarm
 
 
 class _LossHook:
@@ -48,6 +56,8 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
 
     _loss_hook = _LossHook()
     _hook_handle: RemovableHandle | None = None
+    _saved_step = 0
+    _final_checkpoint = ""  # The name of the checkpoint that holds the model chosen on leaving.
 
     def on_train_begin(
         self,
@@ -61,6 +71,8 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         """Join the swarm. With `resume_from_checkpoint`, that checkpoint's weights are kept."""
         self._remove_hook()  # It may be left over from a run that raised an exception.
         self._join(model, kwargs.get("train_dataloader"), resume=state.global_step == 0)
+        self._saved_step = 0
+        self._final_checkpoint = ""
         self._loss_hook = _LossHook()
         self._hook_handle = model.register_forward_hook(self._loss_hook)
 
@@ -75,17 +87,42 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         """Exchange updates, and load the merged weights if the trainer evaluates or saves next."""
         if self.swarm is not None:
             self.swarm.step(self._loss_hook.loss)
-            self._swap_in_merged_if_due(control)
+            self._prepare_model(state, control)
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Load the merged weights if the trainer evaluates or saves next."""
-        self._swap_in_merged_if_due(control)
+        self._prepare_model(state, control)
 
-    def _swap_in_merged_if_due(self, control: TrainerControl) -> None:
-        if control.should_evaluate or control.should_save:
+    def _prepare_model(self, state: TrainerState, control: TrainerControl) -> None:
+        if self.swarm is None or self.swarm.outcome is not None:
+            return
+        if control.should_training_stop:
+            # After early stopping, this step's checkpoint has been saved with other weights.
+            is_saved = self._saved_step == state.global_step
+            self._final_checkpoint = "" if is_saved else f"checkpoint-{state.global_step}"
+            self._leave(self.swarm)
+        elif control.should_evaluate or control.should_save:
             self._swap_in_merged()
+
+    def _leave(self, swarm: Swarm) -> Outcome:
+        """Leave the swarm with the better model, unless that is done. Nothing is reported yet."""
+        if swarm.outcome is not None:
+            return swarm.outcome
+        self._remove_hook()
+        self._restore_local()
+        trainer = _find_calling_trainer()
+        evaluate = None
+        if trainer is not None and trainer.eval_dataset is not None:
+            evaluate = partial(_evaluation_loss, trainer)
+        return swarm._leave(evaluate=evaluate, wait_s=self._wait_s)
+
+    def on_save(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Remember the step of the latest checkpoint."""
+        self._saved_step = state.global_step
 
     def on_evaluate(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -110,14 +147,46 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Leave the swarm with the merged weights, unless the trainer has just loaded its best
-        model.
-        """
+        """Report which weights the model holds. The trainer may have just loaded its best model."""
+        if self.swarm is None:
+            return
         self._remove_hook()
-        is_best = bool(args.load_best_model_at_end and state.best_model_checkpoint)
-        if is_best:
+        if args.load_best_model_at_end and state.best_model_checkpoint:
             self._local_state = None
-        self._restore_local()
-        if self.swarm is not None:
-            self.swarm.close(keep=is_best)
-            self.swarm = None
+            outcome = self.swarm.outcome or self.swarm._leave(keep=True)
+            if Path(state.best_model_checkpoint).name != self._final_checkpoint:
+                outcome = Outcome(reason=OutcomeReason.BEST_CHECKPOINT)
+        else:
+            outcome = self._leave(self.swarm)
+        self.outcome = self.swarm._report_outcome(outcome)
+        self.swarm = None
+
+
+def _find_calling_trainer() -> Trainer | None:
+    """Return the trainer that is running this callback. It passes no reference to itself."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if isinstance(trainer := frame.f_locals.get("self"), Trainer):
+            return trainer
+        frame = frame.f_back
+    return None
+
+
+def _evaluation_loss(trainer: Trainer) -> float:
+    """Return the mean loss on the evaluation data, or NaN if they have no labels.
+
+    Unlike `Trainer.evaluate`, this logs nothing, calls no callbacks and generates no text.
+    """
+    data = trainer.eval_dataset
+    loader = trainer.get_eval_dataloader(next(iter(data)) if isinstance(data, dict) else None)
+    model = trainer.model_wrapped
+    was_training = model.training
+    model.eval()
+    try:
+        losses = [
+            trainer.prediction_step(model, batch, prediction_loss_only=True)[0] for batch in loader
+        ]
+    finally:
+        model.train(was_training)
+    values = [float(loss) for loss in losses if loss is not None]
+    return sum(values) / len(values) if values else math.nan

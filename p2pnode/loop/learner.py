@@ -146,7 +146,7 @@ class LoopContext:
     """Everything about a training loop that is known before the node chooses a mode.
 
     Attributes:
-        samples: Number of local training samples.
+        samples: Number of local training samples, or 0 if it is unknown.
         resume: Whether to continue from the model in the data directory.
         beat: Signals to the node that long work is still making progress.
     """
@@ -231,7 +231,7 @@ class LoopLearner(ABC):
             size=offered.size,
             size_max=self._encoding.size_max(schema),
             parameters=sum(spec.numel for spec in schema.tensors),
-            samples=self._context.samples,
+            samples=max(1, self._context.samples),
             batch_size=1,
             device=str(self._loop.device),
             digest=offered.tree.digest,

@@ -11,6 +11,7 @@ import copy
 import math
 import signal
 import threading
+import time
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -75,6 +76,7 @@ class LoopModel:
     Attributes:
         steps: Number of optimizer steps so far.
         ended: True once the loop has left the swarm.
+        job_s: The CPU time that jobs have taken from the loop's thread.
         interrupt: While this is set, a waiting job runs at the next step, even if it is not due.
         half_dtypes: The dtype of each half-precision parameter. These are exchanged in float32,
             because updates can be smaller than their last bit, and peers may use any precision.
@@ -87,6 +89,7 @@ class LoopModel:
         self.device = next(iter(model.parameters())).device
         self.steps = 0
         self.ended = False
+        self.job_s = 0.0
         self.interrupt = threading.Event()
         self.half_dtypes = _half_dtypes(self._live())
         self._losses: deque[Tensor | float] = deque(maxlen=LOSS_WINDOW)
@@ -175,12 +178,16 @@ class LoopModel:
             call is not collective.
         """
         self._capture.close()
-        self._statistics.inputs.clear()
+        self._statistics.inputs.remove_hooks()
         is_lost = self._layers_changed() or (self.is_sharded and not collective)
         self._gathered = State() if is_lost else self.copy()
         self.ended = True
         self._run_job()
         return self._gathered
+
+    def free_inputs(self) -> None:
+        """Free the inputs of `recompute_statistics`, once the final weights are loaded."""
+        self._statistics.inputs.clear()
 
     def load(self, state: State | None, *, permanently: bool = True) -> bool:
         """Load weights into the model. In a distributed job, all ranks load those of rank 0.
@@ -239,11 +246,13 @@ class LoopModel:
         Raises:
             RuntimeError: The job failed or was interrupted.
         """
+        if self.ended:  # From now on, several threads may call this.
+            return job()
         result: Future[T] = Future()
         with self._lock:
             self._job = (job, result)
             self._job_step = at_step
-        if self.ended:  # There will be no further step.
+        if self.ended:  # It has ended just now, and there will be no further step.
             self._run_job()
         return result.result()
 
@@ -293,8 +302,11 @@ class LoopModel:
             live[name].data.copy_(value)
 
     def statistics_of(self, state: State) -> State:
-        """Return the running statistics that the weights `state` would have, on the CPU."""
-        if not self.can_measure_statistics or self._layers_changed():
+        """Return the running statistics that the weights `state` would have, on the CPU.
+
+        After the loop's end there are none, because another thread may be using the model.
+        """
+        if self.ended or not self.can_measure_statistics or self._layers_changed():
             return {}
         # Through `.data`, as in `_add`.
         live = {name: value.data for name, value in self._live().items()}
@@ -402,6 +414,7 @@ class LoopModel:
         if waiting is None:
             return
         job, result = waiting
+        started = time.thread_time()
         try:
             result.set_result(job())
         except BaseException as error:
@@ -410,6 +423,7 @@ class LoopModel:
             result.set_exception(failure)
             if not isinstance(error, Exception):
                 raise  # Ctrl-C is meant for the loop.
+        self.job_s += time.thread_time() - started
 
     def _run_job_on_all_ranks(self, ranks: Ranks) -> None:
         """Run the job on rank 0, then apply the change that it requested on all ranks."""

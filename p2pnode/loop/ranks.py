@@ -59,6 +59,12 @@ class Ranks:
         _broadcast(buffer)
         return int(buffer)
 
+    def broadcast_float(self, value: float) -> float:
+        """Return the `value` that rank 0 passed."""
+        buffer = torch.tensor([value], dtype=torch.float64, device=self._device)
+        _broadcast(buffer)
+        return float(buffer)
+
     def broadcast_state(
         self, state: Mapping[str, Tensor] | None, like: Mapping[str, Tensor]
     ) -> Iterator[tuple[str, Tensor]]:

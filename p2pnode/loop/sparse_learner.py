@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import threading
+import time
 from dataclasses import replace
 from typing import Any
 
@@ -21,7 +22,7 @@ from p2pnode.loop.learner import (
     unsupported_mode,
 )
 from p2pnode.loop.notices import notify
-from p2pnode.loop.sparse_steps import LoopSteps, unflatten
+from p2pnode.loop.sparse_steps import LoopSteps, flatten, is_finite, output_regression, unflatten
 from p2pnode.loop.validation import LoopValidator
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.model import SparseModel
@@ -48,6 +49,10 @@ from p2pnode.training.privacy.loop_budget import LoopBudget
 from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.sum_file import compatibility_digest, ledger_scope
 from p2pnode.training.sum_store import SumStore
+
+# The fraction of a loop's time that exchanging updates may take. Work in the background thread
+# counts in full, because for a small model most of it holds the GIL.
+EXCHANGE_SHARE_MAX = 0.1
 
 
 class SparseLoopLearner(LoopLearner):
@@ -88,6 +93,10 @@ class SparseLoopLearner(LoopLearner):
         self._rounds = SparseRounds(
             self._model, self._steps, compare=self._steps.compare, validator=validator
         )
+        self._exchange_s = 0.0  # CPU time of the requests since the last round.
+        self._job_s = 0.0  # `LoopModel.job_s` at that time.
+        self._final_weights: State | None = None  # From `finish` until the next round.
+        self._is_final_model_stored = False
         scope = ledger_scope(settings.swarm, self._digest)
         self._store = SumStore(self._rounds, scope=scope, blobs=self._blobs, beat=context.beat)
         write_initial_weights(self._directory, self._loop.model, self._schema, initial)
@@ -96,8 +105,16 @@ class SparseLoopLearner(LoopLearner):
         return self._make_ready(self._offered, self._digest, self._model.code.name)
 
     def answer(self, request: Request[Any]) -> Any:
-        if isinstance(request, TrainLocally):
-            return self._train(request)
+        started = time.thread_time()
+        result = (
+            self._train(request) if isinstance(request, TrainLocally) else self._update(request)
+        )
+        self._exchange_s += time.thread_time() - started
+        if isinstance(result, TrainedLocally) and not result.is_partial:
+            return replace(result, pause_s=self._take_exchange_s() / EXCHANGE_SHARE_MAX)
+        return result
+
+    def _update(self, request: Request[Any]) -> Any:
         if not isinstance(request, EntryRequest):
             raise unsupported_mode()
 
@@ -126,7 +143,7 @@ class SparseLoopLearner(LoopLearner):
             return unflatten(self._model, self._model.shared_parameters())
 
     def merged_weights(self, max_age_s: float = 0.0) -> State | None:
-        if self._is_alone or self._steps.is_stale(max_age_s):
+        if self.is_alone or self._steps.is_stale(max_age_s):
             return None
         return self.shared_weights()
 
@@ -151,16 +168,58 @@ class SparseLoopLearner(LoopLearner):
         untrained_loss = self._losses.first
         state = {
             "sum": self._digest.hex(),
-            "merged": not self._is_alone or self._rounds.is_on_probation,
+            "merged": not self.is_alone or self._rounds.is_on_probation,
             "untrained_loss": untrained_loss if math.isfinite(untrained_loss) else None,
         }
         return self.exported_tensors(), state
 
     @property
-    def _is_alone(self) -> bool:
+    def is_alone(self) -> bool:
         """True if this node has published all entries so far."""
         authors = {author_of(log) for log in list(self._model.counts) if log != FORGOTTEN_LOGS}
         return authors <= {author_of(self._model.log)}
+
+    # The end of the loop. Its thread calls these after `LoopModel.end`.
+
+    def finish(self, weights: State | None) -> None:
+        """Make the next rounds publish what remains, including the final `weights` if finite."""
+        self._final_weights = weights if weights and is_finite(weights) else State()
+
+    @property
+    def has_published_everything(self) -> bool:
+        """True if the shared model includes the loop's last step."""
+        return self._is_final_model_stored and self._rounds.has_finished
+
+    @property
+    def finished_peers(self) -> frozenset[PeerId]:
+        """The members whose last update is in the shared model."""
+        with self._lock:
+            return frozenset(self._rounds.finished_peers)
+
+    @property
+    def is_isolated(self) -> bool:
+        """True if this node ignores all other members."""
+        with self._lock:
+            return self._rounds.outliers.is_isolated
+
+    @property
+    def is_on_probation(self) -> bool:
+        """True if the shared model stems from a checkpoint that has not proved itself yet."""
+        return self._rounds.is_on_probation
+
+    def unfiltered_weights(self) -> State:
+        """Return a copy of the shared model's parameters, with the updates of ignored members."""
+        with self._lock:
+            return unflatten(self._model, self._model.unfiltered_parameters())
+
+    def regression(self, local: State, merged: State) -> float:
+        """Estimate the fraction of the progress of `local` that `merged` loses; 0 if unknown."""
+        model = self._model
+        with self._lock:
+            outputs = self._steps.outputs(
+                [model.base, flatten(model, local), flatten(model, merged)]
+            )
+        return 0.0 if outputs is None else output_regression(*outputs)
 
     # Startup
 
@@ -198,14 +257,14 @@ class SparseLoopLearner(LoopLearner):
         buffers: State = {}
         # Once peers have contributed, `resume=False` is ignored: an older model would undo their
         # work.
-        if self._context.resume or not self._is_alone:
+        if self._context.resume or not self.is_alone:
             weights = self.shared_weights()
             if checkpoint is not None and checkpoint.fits(self._schema, "model"):
                 buffers = self._read_buffers(checkpoint)
                 if not is_other_run:
                     self._losses.first = checkpoint.state.get("untrained_loss") or math.nan
                 # The ledger may have been rolled back since, which the saved model must not undo.
-                if self._is_alone and not is_other_run and not checkpoint.state.get("merged"):
+                if self.is_alone and not is_other_run and not checkpoint.state.get("merged"):
                     weights = {name: checkpoint.tensor(f"model.{name}").clone() for name in weights}
         return StartingPoint(
             weights=weights,
@@ -218,15 +277,32 @@ class SparseLoopLearner(LoopLearner):
 
     def _train(self, request: TrainLocally) -> TrainedLocally:
         with self._lock:
+            if self._final_weights is not None:
+                self._start_finishing(self._final_weights)
             result = self._rounds.train(request, self._loop.interrupt)
             self._update_loop()
         result = replace(result, spent=self._budget.spent())
-        self._context.events.count_round(is_alone=self._is_alone)
+        if not result.is_partial:
+            self._context.events.count_round(is_alone=self.is_alone)
         return result
 
     def _recompute_statistics(self) -> None:
         if not self._loop.ended:  # The model is the user's again.
             self._loop.recompute_local_statistics()
+
+    def _start_finishing(self, weights: State) -> None:
+        self._final_weights = None
+        if weights:
+            self._is_final_model_stored = self._steps.store_copy(weights, self._loop.steps)
+        self._rounds.finish()
+
+    def _take_exchange_s(self) -> float:
+        """Return the CPU time that exchanging has taken in both threads since the last call."""
+        job_s = self._loop.job_s
+        exchange_s = self._exchange_s + job_s - self._job_s
+        self._exchange_s = 0.0
+        self._job_s = job_s
+        return exchange_s
 
     def _update_loop(self) -> None:
         """Apply new entries to the loop's model, once the ledger has been replayed."""

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -30,6 +31,8 @@ from p2pnode.training.privacy.loop_budget import LoopBudget
 # Converts squared distances between outputs into the regression that losses would show: 0.75 by
 # outputs corresponds to 0.5 by losses (measured).
 OUTPUT_REGRESSION_SCALE = 2 / 3
+
+T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -85,7 +88,6 @@ class LoopSteps:
         budget: Decides whether a copy may be published, and what may depend on local data.
 
     Attributes:
-        steps: The loop's step count at the latest copy.
         buffers: The loop's buffers at the latest copy.
         loss: The loop's recent mean loss at the latest copy, or NaN if it has reported none since
             the sum was last replaced. A loss that is not finite counts as infinite.
@@ -100,7 +102,6 @@ class LoopSteps:
         lock: threading.Lock,
         budget: LoopBudget,
     ) -> None:
-        self.steps = loop.steps
         self.buffers = loop.copy_buffers()
         self.loss = math.nan
         self.model = model.model
@@ -117,49 +118,78 @@ class LoopSteps:
         if budget.disclosure.signal(self.optimizer) is None:
             self.optimizer.close()
         self._synchronized = model.local.clone()  # The local model as the loop last had it.
+        self._round_loss = 0.0
+        self._copied_step = loop.steps
+        self._is_budget_spent = False
         self._round_steps = 0  # Steps between the last two copies.
         self._copied_at = -math.inf
         self._must_replace = False
         self._must_clear_losses = False
 
+    @property
+    def steps(self) -> int:
+        """The loop's step count. It stops when the privacy budget allows no further copy."""
+        return self._copied_step if self._is_budget_spent else self._loop.steps
+
+    @steps.setter
+    def steps(self, steps: int) -> None:
+        self._loop.steps = steps
+
     def is_stale(self, max_age_s: float) -> bool:
         """Return True if the latest copy is more than two rounds behind and `max_age_s` old."""
-        is_behind = self._loop.steps - self.steps > 2 * self._round_steps
+        is_behind = self._loop.steps - self._copied_step > 2 * self._round_steps
         return is_behind and time.monotonic() - self._copied_at >= max_age_s
+
+    def advance(self, steps: int, age: int) -> None:
+        """Wait until the loop has taken `steps` more steps, or has ended."""
+        self._after_steps(steps, lambda: None)
 
     def learn(self, steps: int, age: int) -> float:
         """Wait until the loop has taken `steps` more steps, and copy its model.
 
+        With 0, the copy is made after the current step. After the loop's end there is no copy.
+
         Returns:
-            The mean loss. It is 0 if the loop reports no finite loss, and NaN if the loop has
-            ended.
+            The mean loss, or 0 if the loop reports no finite loss. Divergence is detected in the
+            weights.
         """
         loop = self._loop
-        at_step = loop.steps + steps
-        self.synchronize()
-        if loop.ended:
-            return math.nan
-        if self._must_clear_losses:
-            with self._unlocked():
-                loop.between_steps(loop.clear_losses)
-            self._must_clear_losses = False
 
-        def copy_model() -> tuple[State, State, int, float]:
+        def copy_model() -> tuple[State, State, int, float] | None:
+            if loop.ended:
+                return None
             if loop.has_losses:
                 recent_loss = loop.mean_loss()
                 self.loss = recent_loss if math.isfinite(recent_loss) else math.inf
             return loop.copy(), loop.copy_buffers(), loop.steps, self._mean_loss()
 
-        with self._unlocked():
-            weights, buffers, total_steps, loss = loop.between_steps(copy_model, at_step=at_step)
-        self.buffers = buffers
-        if self._budget.allows():
-            self._store_copy(weights, total_steps)
-        return loss if math.isfinite(loss) else 0.0  # Divergence is detected in the weights.
+        if (copy := self._after_steps(steps, copy_model)) is not None:
+            weights, self.buffers, total_steps, loss = copy
+            self._round_loss = loss if math.isfinite(loss) else 0.0
+            self.store_copy(weights, total_steps)
+        return self._round_loss
+
+    def store_copy(self, weights: State, total_steps: int) -> bool:
+        """Take over the loop's progress, unless the privacy budget forbids it.
+
+        Returns:
+            True if the progress was taken over.
+        """
+        self._is_budget_spent = not self._budget.allows()
+        if self._is_budget_spent:
+            return False
+        self._round_steps = total_steps - self._copied_step
+        self._copied_step = total_steps
+        self._copied_at = time.monotonic()
+        # The loop lacks what half precision has rounded away, and entries from after its end.
+        residual = self._sparse.local - self._synchronized
+        self._synchronized = flatten(self._sparse, weights)
+        torch.add(self._synchronized, residual, out=self._sparse.local)
+        return True
 
     def give_up_round(self) -> None:
         """Replace the loop's model at the next `synchronize`, instead of adding a change to it."""
-        self._must_replace = not self._loop.ended  # The loop's end also yields a NaN loss.
+        self._must_replace = True
 
     def forget_losses(self) -> None:
         """Disregard the losses that the loop has reported so far, because the sum was replaced."""
@@ -187,40 +217,50 @@ class LoopSteps:
             return None
 
     def synchronize(self) -> None:
-        """Add the effect of the entries since the latest copy to the loop's model.
+        """Add the effect of the entries since the latest copy to the loop's model, until it ends.
 
         Raises:
             RuntimeError: The loop could not apply the change.
         """
+        loop = self._loop
+        if loop.ended:
+            return
         local = self._rounded_local_model()
-        if self._must_replace and not self._loop.ended:
-            weights = unflatten(self._sparse, local)
-            with self._unlocked():
-                self._loop.between_steps(lambda: self._loop.replace(weights))
-            if not self._synchronized.isfinite().all():
-                notify("your model is no longer finite; continuing from the shared model")
+        if self._must_replace:
+            change = partial(loop.replace, unflatten(self._sparse, local))
         elif not torch.equal(local, self._synchronized):
-            delta = unflatten(self._sparse, local - self._synchronized)
-            with self._unlocked():
-                self._loop.between_steps(lambda: self._loop.add(delta))
-            self._loop.commit()
+            change = partial(loop.add, unflatten(self._sparse, local - self._synchronized))
         else:
             return
+
+        def apply() -> bool:
+            change()
+            return not loop.ended
+
+        with self._unlocked():
+            is_applied = loop.between_steps(apply)
+        if not is_applied:
+            return
+        loop.commit()
+        if self._must_replace and not self._synchronized.isfinite().all():
+            notify("your model is no longer finite; continuing from the shared model")
         self._must_replace = False
-        self.mark_synchronized()
+        self._synchronized = local
 
     def mark_synchronized(self) -> None:
         """Record that the loop holds the current local model."""
         self._synchronized = self._rounded_local_model()
 
-    def _store_copy(self, weights: State, total_steps: int) -> None:
-        self._round_steps = total_steps - self.steps
-        self.steps = total_steps
-        self._copied_at = time.monotonic()
-        # What half precision has rounded away stays in the local model until it adds up.
-        residual = self._sparse.local - self._synchronized if self._loop.half_dtypes else 0.0
-        self._synchronized = torch.cat([weights[name].reshape(-1) for name in self._sparse.live])
-        torch.add(self._synchronized, residual, out=self._sparse.local)
+    def _after_steps(self, steps: int, job: Callable[[], T]) -> T:
+        """Bring the loop's model up to date, and run `job` after `steps` more steps."""
+        loop = self._loop
+        at_step = loop.steps + steps
+        self.synchronize()
+        with self._unlocked():
+            if self._must_clear_losses:
+                loop.between_steps(loop.clear_losses)
+                self._must_clear_losses = False
+            return loop.between_steps(job, at_step=at_step)
 
     def _rounded_local_model(self) -> Tensor:
         """Return a flat copy of the local model, rounded to the loop's precision."""
@@ -244,6 +284,16 @@ def output_regression(initial: Tensor, own: Tensor, other: Tensor) -> float:
     """Estimate the fraction of a model's progress that another model loses, from their outputs."""
     progress = (initial - own).norm().clamp(min=1e-9)
     return OUTPUT_REGRESSION_SCALE * float((other - own).norm() / progress) ** 2
+
+
+def is_finite(state: State) -> bool:
+    """Return True if all values are finite."""
+    return all(bool(value.isfinite().all()) for value in state.values())
+
+
+def flatten(model: SparseModel, state: State) -> Tensor:
+    """Join the named tensors of `model` into a flat parameter vector."""
+    return torch.cat([state[name].reshape(-1) for name in model.live])
 
 
 def unflatten(model: SparseModel, vector: Tensor) -> State:

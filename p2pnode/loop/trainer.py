@@ -57,7 +57,7 @@ class LoopTrainer:
         loop: The loop's model.
         schema: The tensors that are shared with peers.
         initial: A copy of the loop's current weights.
-        samples: Number of local training samples.
+        samples: Number of local training samples, or 0 if it is unknown.
         counter: The step counter of a private loop.
         resume: Whether to continue from the model in the data directory.
 
@@ -76,7 +76,7 @@ class LoopTrainer:
         *,
         schema: Schema,
         initial: State,
-        samples: int = 1,
+        samples: int = 0,
         counter: StepCounter | None = None,
         resume: bool = True,
     ) -> None:
@@ -137,6 +137,12 @@ class LoopTrainer:
         return result
 
     # Called by the loop's thread
+
+    @property
+    def learner(self) -> LoopLearner:
+        """The learner of the node's mode, once `restored` has completed."""
+        assert self._learner is not None, "the node sends Start first"
+        return self._learner
 
     def merged_weights(self, max_age_s: float = 0.0) -> State | None:
         """See `LoopLearner.merged_weights`."""

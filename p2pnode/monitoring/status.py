@@ -358,6 +358,23 @@ class LedgerProgress:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FinishProgress:
+    """The answer to a `finish` request. The other fields are those of `DepartureStatus`.
+
+    Attributes:
+        own_entries: Entries that this node has made.
+        is_paused: True if the node publishes nothing for now.
+    """
+
+    own_entries: int
+    is_paused: bool
+    is_published: bool
+    is_delivered: bool
+    is_agreed: bool
+    peers: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
     """Everything that a node reports about itself.
 

@@ -147,6 +147,8 @@ async def _handle_request(
             return {"joining": redact("".join(find_invitations(address)) or address)}
         case {"do": "pause" | "resume" as action}:
             return {"paused": node.pause(action == "pause")}
+        case {"do": "finish"}:
+            return dict(to_json(node.finish()))
         case {"do": "diagnose", "addresses": list(addresses)}:
             return {"traces": await node.trace_dials(addresses)}
         case {"do": "invite" | "allow" | "ban" | "came_with" | "renew" | "renewals"}:

@@ -86,10 +86,9 @@ class Evaluator:
         self._post_event = post_event
         self._due_at = time.monotonic()
         self._due_if_idle_at = self._due_at  # An idle trainer is exempt from the time share.
-        sets_pace = (
-            config.mode == "sparse" and config.cycle_s == CYCLE_S and config.task != CUSTOM_LOOP
-        )
-        self._plateau = PlateauDetector(progress.initial_steps) if sets_pace else None
+        self._sets_pace = config.mode == "sparse" and config.cycle_s == CYCLE_S
+        has_test_loss = self._sets_pace and config.task != CUSTOM_LOOP
+        self._plateau = PlateauDetector(progress.initial_steps) if has_test_loss else None
 
     def idle_timeout_s(self) -> float:
         """Return how long to wait for a job before evaluating instead."""
@@ -147,4 +146,7 @@ class Evaluator:
             steps = self._ledger_jobs.last_round.steps
             is_improving = self._plateau.update(loss=loss, steps=steps)
             self._post_event(ModelImproving(is_improving))
+        elif self._sets_pace and self._plateau is None:
+            # A custom loop never waits, so a later round would only hold more of its steps.
+            self._post_event(ModelImproving(on=True))
         return result.seconds

@@ -20,7 +20,7 @@ from typing import Any, Self
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport
 from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
-from p2pnode.monitoring.status import NodeState, NodeStatus, StoragePart
+from p2pnode.monitoring.status import FinishProgress, NodeState, NodeStatus, StoragePart
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.joining import join_addresses
 from p2pnode.network.discovery.sources import StaticAddresses
@@ -38,13 +38,21 @@ from p2pnode.node.reports import (
 )
 from p2pnode.node.status import collect_status, roster_rows
 from p2pnode.node.transport_setup import TransportFactory
-from p2pnode.protocols.api.events import BandwidthAllowed, Leave, ModelEvaluated, Pause, PauseModels
+from p2pnode.protocols.api.events import (
+    BandwidthAllowed,
+    Finish,
+    Leave,
+    ModelEvaluated,
+    Pause,
+    PauseModels,
+)
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage import checkpoints
 from p2pnode.tasks.loading import to_task_spec
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training import is_trainer
+from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.errors import log_level_for
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.trainer import Trainer
@@ -373,6 +381,31 @@ class Node:
         if parts.config.mode_spec.exchanges_models:
             self._driver.post_event(PauseModels(paused))
         return paused
+
+    def finish(self) -> FinishProgress:
+        """Publish the last updates of a custom training loop. Call this again for the progress.
+
+        Raises:
+            ConfigError: The node does not exchange sparse updates for such a loop.
+        """
+        if self.config.task != CUSTOM_LOOP or self._running.ledger_writer is None:
+            raise ConfigError(
+                "only a custom training loop in sparse mode can finish; use stop",
+                code=ErrorCode.INVALID_REQUEST,
+                subject="do",
+            )
+        self._driver.post_event(Finish())
+        ledger = self._driver.snapshot().of(LedgerStatus)
+        assert ledger is not None
+        assert ledger.departure is not None
+        return FinishProgress(
+            own_entries=ledger.own_steps,
+            is_paused=ledger.paused or self._running.active_hours.suspended,
+            is_published=ledger.departure.is_published,
+            is_delivered=ledger.departure.is_delivered,
+            is_agreed=ledger.departure.is_agreed,
+            peers=tuple(map(peer_text, ledger.departure.peers)),
+        )
 
     async def trace_dials(self, addresses: Sequence[str]) -> list[dict[str, Any]]:
         """Trace a dial to each address; by default, to the join addresses and connected peers."""

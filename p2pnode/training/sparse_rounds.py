@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from threading import Event
 from typing import Any
 
@@ -19,7 +19,8 @@ from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
 from p2pnode.protocols.sparse.pace import steps_for_entries, swarm_age
-from p2pnode.protocols.wire.identity import LogId
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.tasks.running_statistics import remember
 from p2pnode.training.ledger_rounds import LedgerRounds
 from p2pnode.training.steps import Steps
@@ -33,6 +34,7 @@ EXCESS_ROUND = 8
 # After this many passes over all parameters without a new step, little is left to publish. Not
 # tuned.
 MAX_IDLE_PASSES = 2
+FINAL_UPDATES = 8  # A stand-in until the outer step lands.
 NOT_NORMALIZED = (
     "parameters change by more than sparse updates carry, so peers receive the changes late: "
     "normalize inputs and targets, lower the learning rate, or set mode to models"
@@ -77,6 +79,27 @@ class SparseRounds(LedgerRounds):
         self._has_adopted = False
         # The saved local model and the ledger's entry counts, while the ledger is being replayed.
         self._resuming: tuple[Tensor, Mapping[LogId, int]] | None = None
+        self._final_updates_left: int | None = None
+        self.finished_peers: set[PeerId] = set()
+
+    @property
+    def has_finished(self) -> bool:
+        """True if the last update has been published."""
+        return self._final_updates_left == 0
+
+    def finish(self) -> None:
+        """Publish the remainder in the next rounds."""
+        self._final_updates_left = FINAL_UPDATES
+
+    def apply(
+        self, add: Sequence[EntryRange], retract: Sequence[EntryRange], forget: Sequence[LogId] = ()
+    ) -> None:
+        """See `LedgerRounds`."""
+        super().apply(add, retract, forget)
+        for entries in add:
+            self.finished_peers.discard(author_of(entries.log))
+            if entries.codes and self.model.code.header(entries.codes).is_last:
+                self.finished_peers.add(author_of(entries.log))
 
     def steps_for(self, job: TrainLocally) -> int:
         """Return the number of local steps that `train` would make now."""
@@ -110,14 +133,18 @@ class SparseRounds(LedgerRounds):
         header = UpdateHeader(
             density=job.density or self.model.code.default_density,
             requested_density=job.requested_density,
+            is_last=self._final_updates_left == 1,
         )
         entries = []
         with self.outliers.publishing():
-            if math.isfinite(loss) and not (self._is_idle or self.outliers.is_muted):
+            is_done = self._is_idle if self._final_updates_left is None else self.has_finished
+            if math.isfinite(loss) and not (is_done or self.outliers.is_muted):
                 for position in range(job.first, job.first + job.count):
                     entries.append(self.publish_entry(position, header, authors, job.size_max))
                     if interrupt.is_set():
                         break
+        if entries and self._final_updates_left:
+            self._final_updates_left -= 1
 
         seconds = time.perf_counter() - started
         self._step_s = seconds / max(1, new_steps)

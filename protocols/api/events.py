@@ -152,6 +152,15 @@ class Pause:
 
 
 @dataclass(frozen=True, slots=True)
+class Finish:
+    """Training is over in `sparse` mode, and the trainer has only its last updates to publish.
+
+    Rounds follow each other as fast as the rate limits allow, until one has no entries. Entries are
+    still spread and applied afterward. See `DepartureStatus` for when to `Leave`.
+    """
+
+
+@dataclass(frozen=True, slots=True)
 class SaveRequested:
     """The driver wants the sum on disk. A `SaveSum` follows once the current job has ended.
 
@@ -195,6 +204,7 @@ LedgerEvent = (
     | RolledBack
     | SaveRequested
     | Pause
+    | Finish
     | ModelImproving
     | BandwidthAllowed
 )

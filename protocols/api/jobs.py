@@ -242,6 +242,8 @@ class TrainedLocally:
         probation: `GOOD` or `BAD` in the round that ends a checkpoint's probation; see `Adopt`.
         is_partial: True if only a part of the round's steps were made, so that peers' updates can
             be applied in between. There are no entries, and the next `TrainLocally` continues.
+        pause_s: Time for which no early round should start, because rounds cost the trainer too
+            much of its time.
     """
 
     first: int
@@ -255,6 +257,7 @@ class TrainedLocally:
     spent: PrivacySpent | None = None
     probation: Verdict | None = None
     is_partial: bool = False
+    pause_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

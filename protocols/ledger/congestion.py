@@ -61,6 +61,11 @@ class CongestionWindow:
         return max(0, self.size - self._in_flight)
 
     @property
+    def is_empty(self) -> bool:
+        """True if nothing is in flight."""
+        return not self._in_flight
+
+    @property
     def bytes_per_s(self) -> float:
         """Estimated throughput, or 0 if it is unknown."""
         if not self.round_trip_s:
@@ -85,12 +90,15 @@ class CongestionWindow:
         self._in_flight += size
         self._sent_since_ping += size
 
-    def ping(self, now: float) -> int | None:
-        """Return the token of a ping to send after the entries, or None if no ping is due."""
+    def ping(self, now: float, *, is_urgent: bool = False) -> int | None:
+        """Return the token of a ping to send after the entries, or None if no ping is due.
+
+        With `is_urgent`, a ping is due however few bytes are in flight.
+        """
         # The first round trip is unknown, and one with a queue may have been a passing stall.
         needs_measurement = not 0 < self.round_trip_s <= self._min_round_trip_s + QUEUE_DELAY_S
         is_due = self.was_blocked or needs_measurement or 2 * self._in_flight >= self.size
-        if self._ping_sent_at is not None or not self._in_flight or not is_due:
+        if self._ping_sent_at is not None or not self._in_flight or not (is_due or is_urgent):
             return None
         self._ping_sent_at = now
         self._sent_since_ping = 0

@@ -26,6 +26,7 @@ from p2pnode.protocols.api.events import (
     BandwidthAllowed,
     Event,
     Fingerprinted,
+    Finish,
     Inspected,
     LedgerEvent,
     ModelImproving,
@@ -46,6 +47,7 @@ from p2pnode.protocols.ledger.broadcast import Broadcast
 from p2pnode.protocols.ledger.changes import FORKED_REASON, ChangeDispatcher
 from p2pnode.protocols.ledger.checkpoint_server import CheckpointServer
 from p2pnode.protocols.ledger.density import DensityControl
+from p2pnode.protocols.ledger.departure import Departure
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.messages import (
     BatchesKind,
@@ -167,6 +169,12 @@ class LedgerMode(LearningMode):
             densities=self._densities,
             now=now,
         )
+        self._departure = Departure(
+            self.ledger,
+            peer_states=self.peer_states,
+            participants=self.participants,
+            jobs=self.jobs,
+        )
 
     # Driver events
 
@@ -176,6 +184,7 @@ class LedgerMode(LearningMode):
             case TrainedLocally():
                 if self.jobs.on_trained(event, turn.now):
                     self._publisher.append(event.codes, turn.now)
+                self.jobs.schedule.pause(turn.now + event.pause_s)
                 if event.probation is not None:
                     self.adoption.on_verdict(event.probation, turn)
             case Applied():
@@ -200,13 +209,19 @@ class LedgerMode(LearningMode):
                 self._on_history_replaced(None, turn.now)
             case Pause(paused):
                 self.jobs.is_paused = paused
-                self.anti_entropy.is_idle = paused
-                self.repair.is_idle = paused
+                self._set_idle(paused or self.jobs.is_finishing)
+            case Finish():
+                self.jobs.is_finishing = True
+                self._set_idle(True)
             case ModelImproving(is_improving):
                 self.jobs.schedule.is_improving = is_improving
             case BandwidthAllowed(bytes_per_s) if self._densities is not None:
                 self._densities.allowed_bytes_per_s = bytes_per_s
         self._advance(turn)
+
+    def _set_idle(self, is_idle: bool) -> None:
+        self.anti_entropy.is_idle = is_idle
+        self.repair.is_idle = is_idle
 
     def _request_save(self) -> None:
         if not self.adoption.on_probation:
@@ -339,6 +354,7 @@ class LedgerMode(LearningMode):
         must_flush = self.jobs.wants_save or self.jobs.checkpoint_job is not None
         self._publisher.publish(turn, flush=must_flush or self.jobs.is_paused)
         self.broadcast.send_pending(turn)
+        self._departure.request_acknowledgments(turn)
         self.repair.request_missing(turn)
         self._changes.save(turn, with_batches=not self.adoption.on_probation)
         self._pacer.update(turn.now)
@@ -409,6 +425,7 @@ class LedgerMode(LearningMode):
             link_entries=self._changes.link_entries,
             batches=self.broadcast.new_batches,
             copies=self.broadcast.duplicates,
+            departure=self._departure.status(self._now),
         )
 
 

@@ -17,6 +17,24 @@ class HoldReason(Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DepartureStatus:
+    """How far a node has come since `Finish`.
+
+    Attributes:
+        is_published: True once the last round is over.
+        is_delivered: True if all connected peers have acknowledged this node's entries.
+        is_agreed: True if all connected peers report the same ledger, and all of it is in the sum.
+        peers: The members that are connected or have published recently, sorted. It is empty if no
+            member is connected.
+    """
+
+    is_published: bool
+    is_delivered: bool
+    is_agreed: bool
+    peers: tuple[PeerId, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LedgerStatus:
     """The state of a ledger and of the sum of its entries. Digests are in hex.
 
@@ -51,6 +69,7 @@ class LedgerStatus:
         link_entries: New entries times active peers: the denominator of bytes per gradient.
         batches: Number of new batches, received or produced.
         copies: Number of batches that were pushed to this node a second time.
+        departure: None until `Finish`.
     """
 
     ledger: str
@@ -82,3 +101,4 @@ class LedgerStatus:
     link_entries: int
     batches: int
     copies: int
+    departure: DepartureStatus | None = None

@@ -57,6 +57,8 @@ class SumJobs:
         schedule: Decides when rounds start.
         is_paused: True if the user has paused training.
         is_blocked: True if training must wait for another reason.
+        is_finishing: True if rounds only publish what remains, so that they need not wait.
+        has_finished: True once such a round has had no entries. No further round starts.
         wants_save: True if the sum is to be saved next. All its entries must be signed by then.
         checkpoint_job: A job that goes before all but saving.
         authors: The number of participants at the start of the last round or part.
@@ -96,6 +98,9 @@ class SumJobs:
         self.schedule = RoundSchedule(settings, limits, participants, now)
         self.is_paused = False
         self.is_blocked = False
+        self.is_finishing = False
+        self.has_finished = False
+        self._is_final_round = False  # Whether the last round started while finishing.
         self.wants_save = False
         self.checkpoint_job: Inspect | Adopt | RollBack | None = None
         self.authors = 1
@@ -230,6 +235,7 @@ class SumJobs:
         first = result.first
         codes = result.codes
         if not codes:
+            self.has_finished = self._is_final_round
             return True
         if self._densities is not None:
             self._densities.on_published(now)
@@ -284,11 +290,13 @@ class SumJobs:
 
     @property
     def _is_training_allowed(self) -> bool:
-        return not self.is_paused and not self.is_blocked
+        return not (self.is_paused or self.is_blocked or self.has_finished)
 
     @property
     def _train_at(self) -> float:
-        return self._job_started_at if self._is_in_round else self.schedule.next_round_at
+        if self._is_in_round:
+            return self._job_started_at
+        return self.schedule.earliest_round_at if self.is_finishing else self.schedule.next_round_at
 
     def _train(self, turn: Turn, should_withhold: Callable[[], bool]) -> None:
         if not self._is_in_round:
@@ -300,10 +308,12 @@ class SumJobs:
             round_s = max(self.last_round_s, self._settings.cycle_s, self._limits.round_s_min)
             densities.choose(peers, round_s=round_s, now=turn.now)
         allowed, total_size_max = self._ledger.allowance()
-        count = 0 if should_withhold() else max(0, min(allowed, self._settings.local_steps))
+        withhold = not self.is_finishing and should_withhold()
+        count = 0 if withhold else max(0, min(allowed, self._settings.local_steps))
         if not count and not self._settings.trains_without_entries:
             return
         self._job_started_at = turn.now
+        self._is_final_round = self.is_finishing
         job = TrainLocally(
             first=self._ledger.next_step,
             count=count,

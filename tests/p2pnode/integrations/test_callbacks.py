@@ -1,8 +1,11 @@
-"""Other callbacks keep their changes to the model, and can copy it."""
+"""The callbacks choose a model at the end. Other callbacks can change and copy the model."""
 
 from __future__ import annotations
 
 import copy
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +13,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
+
+import p2pnode
+from tests.support.waiting import COME_S
 
 ALONE = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
 
@@ -110,3 +116,160 @@ def test_a_model_that_hugging_faces_trainer_trains_can_be_copied(tmp_path: Path)
     assert len(copies) == 3
     copy.deepcopy(trainer.model)
     assert not trainer.model._forward_hooks, "no hook of ours stays"
+
+
+@contextmanager
+def training_peer(model: nn.Module, directory: Path) -> Iterator[str]:
+    """Yield the invitation of a member that moves its model a little, publishes and never ends."""
+    swarm = p2pnode.join(model, data_dir=directory, config=ALONE)
+    has_ended = threading.Event()
+
+    def train() -> None:
+        while not has_ended.wait(0.005):
+            next(model.parameters()).data.add_(1e-5)
+            swarm.step(1.0)
+
+    thread = threading.Thread(target=train)
+    thread.start()
+    try:
+        yield swarm.invite()
+    finally:
+        has_ended.set()
+        thread.join()
+        swarm.close(keep=True)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
+def test_lightning_compares_both_models_unnoticed_on_the_validation_data(tmp_path: Path) -> None:
+    lightning = pytest.importorskip(
+        "lightning.pytorch", reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
+    )
+    from p2pnode.integrations.lightning import SwarmCallback
+
+    inputs = torch.randn(128, 8, generator=torch.Generator().manual_seed(0))
+    labels = inputs[:, :3].argmax(1)
+    data = DataLoader(TensorDataset(inputs, labels), 16)
+    validated: list[float] = []
+
+    class Net(lightning.LightningModule):  # type: ignore[misc, name-defined]
+        def __init__(self) -> None:
+            super().__init__()
+            self.layer = nn.Linear(8, 3)
+
+        def training_step(self, batch: Any, index: int) -> Tensor:
+            return nn.functional.cross_entropy(self.layer(batch[0]), batch[1])
+
+        def validation_step(self, batch: Any, index: int) -> None:
+            self.log("val_loss", self.training_step(batch, index))
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.parameters(), 0.05)
+
+    class StopsAfterMerges(lightning.Callback):  # type: ignore[misc, name-defined]
+        def on_validation_end(self, trainer: Any, net: Net) -> None:
+            assert ours.swarm is not None
+            validated.append(float(trainer.callback_metrics["val_loss"]))
+            status = ours.swarm.status()
+            assert status.samples == len(inputs)
+            trainer.should_stop = status.merges > 2
+
+    net = Net()
+    logger = lightning.loggers.CSVLogger(tmp_path / "logs")
+    with training_peer(Net(), tmp_path / "peer") as invitation:
+        ours = SwarmCallback(invitation=invitation, data_dir=tmp_path / "n", config=ALONE, wait_s=0)
+        trainer = lightning.Trainer(
+            max_time={"seconds": COME_S},
+            accelerator="cpu",
+            callbacks=[ours, StopsAfterMerges()],
+            logger=logger,
+            num_sanity_val_steps=0,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+        )
+        trainer.fit(net, data, data)
+
+    outcome = ours.outcome
+    assert outcome is not None
+    chosen_loss = outcome.merged_loss if outcome.is_merged else outcome.local_loss
+    loss = nn.functional.cross_entropy(net.layer(inputs), labels).item()
+    assert chosen_loss == pytest.approx(loss, rel=1e-5)
+    assert outcome.merged_loss != outcome.local_loss
+    assert len(validated) == trainer.current_epoch
+    assert float(trainer.callback_metrics["val_loss"]) == validated[-1]
+    rows = Path(logger.log_dir, "metrics.csv").read_text().splitlines()
+    assert len(rows) == 1 + len(validated)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("best", [None, "last", "first"])
+def test_hugging_faces_trainer_compares_both_models_unnoticed_on_the_evaluation_data(
+    best: str | None, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    transformers = pytest.importorskip(
+        "transformers", reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
+    )
+    from p2pnode.integrations.transformers import SwarmCallback
+
+    inputs = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
+    labels = inputs[:, :3].argmax(1)
+    data = [{"inputs": row, "labels": label} for row, label in zip(inputs, labels, strict=True)]
+
+    class Net(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.layer = nn.Linear(8, 3)
+
+        def forward(self, inputs: Tensor, labels: Tensor) -> dict[str, Tensor]:
+            logits = self.layer(inputs)
+            return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
+
+    class StopsAfterMerges(transformers.TrainerCallback):  # type: ignore[misc, name-defined]
+        def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+            assert ours.swarm is not None
+            if state.global_step % 20 == 0 and ours.swarm.status().merges > 2:
+                control.should_training_stop = True
+            is_first_or_last = state.global_step == 1 or control.should_training_stop
+            control.should_evaluate = control.should_save = bool(best) and is_first_or_last
+
+    strategy = "steps" if best else "no"
+    settings = transformers.TrainingArguments(
+        str(tmp_path / "out"),
+        max_steps=100_000,
+        learning_rate=0.01,
+        eval_strategy=strategy,
+        save_strategy=strategy,
+        load_best_model_at_end=bool(best),
+        metric_for_best_model="loss" if best else None,
+        greater_is_better=best == "first",
+        report_to=[],
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    net = Net()
+    with training_peer(Net(), tmp_path / "peer") as invitation:
+        ours = SwarmCallback(invitation=invitation, data_dir=tmp_path / "n", config=ALONE, wait_s=0)
+        trainer = transformers.Trainer(
+            net,
+            settings,
+            train_dataset=data,
+            eval_dataset=data,
+            callbacks=[StopsAfterMerges(), ours],
+        )
+        trainer.train()
+        outcome = ours.outcome
+        assert outcome is not None
+        assert capsys.readouterr().err.count(str(outcome)) == 1
+
+    logged = [entry["eval_loss"] for entry in trainer.state.log_history if "eval_loss" in entry]
+    assert len(logged) == (2 if best else 0)
+    loss = net(inputs, labels)["loss"].item()
+    if best == "first":
+        assert outcome.reason is p2pnode.OutcomeReason.BEST_CHECKPOINT
+        assert loss == pytest.approx(logged[0], rel=1e-5)
+    else:
+        chosen_loss = outcome.merged_loss if outcome.is_merged else outcome.local_loss
+        assert loss == pytest.approx(chosen_loss, rel=1e-5)
+        assert outcome.merged_loss != outcome.local_loss

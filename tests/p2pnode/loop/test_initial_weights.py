@@ -68,6 +68,7 @@ def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
             return float((newcomer_model(inputs.bfloat16()).detach() - 1).square().mean()) < 0.1
 
         wait_for(has_learned, "the creator's work in the newcomer's model")
+        newcomer.close(wait_s=0)
 
 
 def test_daemon_adopts_initial_weights_of_a_loop_and_non_member_gets_none(
@@ -131,3 +132,4 @@ def test_newcomer_fetches_initial_weights_at_its_next_start_if_the_inviter_was_o
         assert torch.equal(newcomer_model[1].weight, creator_model[1].weight)
         assert "replaced your weights" in capsys.readouterr().err
         wait_for(lambda: newcomer.status().peers, "a link")
+        newcomer.close(wait_s=0)

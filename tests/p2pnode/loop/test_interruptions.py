@@ -125,7 +125,9 @@ def test_resumes_after_ctrl_c_and_a_second_join(
             torch.equal(parameter, other)
             for parameter, other in zip(again.parameters(), model.parameters(), strict=True)
         )
-    [line] = capsys.readouterr().err.splitlines()
+        [line] = capsys.readouterr().err.splitlines()
+    assert second.outcome == p2pnode.Outcome(reason=p2pnode.OutcomeReason.ALONE)
+    assert capsys.readouterr().err == f"p2pnode: {second.outcome}\n"
     assert line.startswith(f"p2pnode: resuming from step {first.steps:,} in {tmp_path / 'n'}")
     assert "ERROR" not in (tmp_path / "n" / "node.log").read_text()
     p2pnode.join(network(), data_dir=tmp_path / "n", config=config, resume=False).close()

@@ -96,6 +96,8 @@ def test_peers_receive_only_steps_within_the_privacy_budget(
         assert not torch.allclose(lab_model.weight, first + 0.01, atol=0.01), (
             "the lab has learned from the clinic"
         )
+        clinic.close(wait_s=0)  # Its remainder must not include the steps beyond the budget.
+        lab.close()
         assert lab_model.bias.abs().max() < 2
     assert "the privacy budget of epsilon 3 is spent" in capsys.readouterr().err
     later = private_loop()

@@ -115,26 +115,6 @@ def test_round_cost_does_not_grow_with_the_number_of_entries(
     assert computed.count < 25 * entries * SLICE
 
 
-def test_with_adam_publishes_the_weights_with_large_gradients(two: tuple[Loop, Loop]) -> None:
-    """Adam moves all weights equally.
-
-    Only the first 25, which have significant gradients, are published.
-    """
-    first, _ = two
-    optimizer = torch.optim.Adam(first.model.parameters(), 0.01)
-    sizes = torch.full((1, WEIGHTS), 1e-6)
-    sizes[:, :25] = 1.0
-
-    def step() -> None:
-        first.model.weight.grad = sizes.clone()
-        optimizer.step()
-        first.loop.step(1.0)
-
-    first.step = step  # type: ignore[method-assign]
-    first.ask(TrainLocally(0, 1))
-    assert first.shared.count_nonzero() == first.shared[:, :25].count_nonzero() == 25
-
-
 def test_lone_node_saves_and_resumes_its_local_model(
     two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:

@@ -1,0 +1,267 @@
+"""The end of a training loop: publish what remains, wait for peers, and choose a model.
+
+The loop has ended before any of this starts, so peers' updates no longer reach its model. That
+model therefore stays available for a comparison, and rank 0 can wait without collective calls.
+
+Members that have all finished, and whose ledgers agree, have the same shared model bit for bit. If
+a peer trains on, the candidate is the shared model from before the wait: afterward it drifts toward
+that peer's data.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import torch
+
+from p2pnode.errors import ControlError, NotRunning
+from p2pnode.loop.learner import LoopLearner
+from p2pnode.loop.model import LoopModel
+from p2pnode.loop.notices import notify
+from p2pnode.loop.outcome import GUESSES, Outcome, OutcomeReason, compare_losses
+from p2pnode.loop.ranks import Ranks
+from p2pnode.loop.sparse_learner import SparseLoopLearner
+from p2pnode.loop.sparse_steps import is_finite
+from p2pnode.monitoring.client import ask, fetch_status
+from p2pnode.monitoring.serialization import from_json
+from p2pnode.monitoring.status import FinishProgress
+from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.sparse.outliers import SEVERE_REGRESSION
+from p2pnode.protocols.wire.identity import peer_text
+
+# The default wait for peers. Copies of one script end seconds apart, and nobody can tell such a
+# peer from one that trains for another hour. Not tuned.
+WAIT_S = 10.0
+DELIVERY_S_MAX = 10.0  # Further time for the last updates to cross a slow link. Not tuned.
+STALL_S_MAX = 30.0  # For the next update, which takes seconds if the model is large. Not tuned.
+POLL_INTERVAL_S = 0.05
+
+Evaluate = Callable[[], float | torch.Tensor]
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """The merged model that may replace the local model.
+
+    Attributes:
+        outcome: What to do if the models cannot be compared on held-out data.
+        weights: None if there is no merged model, and on every rank but 0.
+    """
+
+    outcome: Outcome
+    weights: State | None = None
+
+
+def find_candidate(
+    learner: LoopLearner, directory: Path, local: State, *, wait_s: float
+) -> Candidate:
+    """Finish the exchange with the peers, and assess the merged model without held-out data.
+
+    Args:
+        learner: The learner of a loop that has ended.
+        directory: The node's data directory.
+        local: The loop's final weights.
+        wait_s: How long to wait for peers to finish.
+    """
+    if not local:
+        return Candidate(Outcome(reason=OutcomeReason.LAYERS_CHANGED))
+    if isinstance(learner, SparseLoopLearner):
+        candidate = _find_shared_model(learner, directory, local, wait_s)
+    else:
+        candidate = _find_last_merge(learner)
+    if candidate.weights is None:
+        return candidate
+    if not is_finite(candidate.weights):
+        return Candidate(replace(candidate.outcome, reason=OutcomeReason.MERGED_NOT_FINITE))
+    if not is_finite(local):
+        outcome = replace(candidate.outcome, reason=OutcomeReason.LOCAL_NOT_FINITE)
+        return Candidate(outcome, candidate.weights)
+    return candidate
+
+
+def publish_remainder(learner: LoopLearner, directory: Path) -> None:
+    """Publish what the last round has left over, without waiting for peers to finish.
+
+    The loop's final model is not read. It may be an average or an old checkpoint, whose difference
+    from the shared model would undo the peers' work.
+    """
+    if isinstance(learner, SparseLoopLearner):
+        departure = _Departure(learner, directory)
+        if departure.publish(None):
+            departure.deliver()
+
+
+def choose_model(
+    loop: LoopModel,
+    candidate: Candidate | None,
+    *,
+    evaluate: Evaluate | None,
+    holding: Callable[[State | None], AbstractContextManager[object]],
+) -> Outcome:
+    """Decide between the local model and the candidate. All ranks get the decision of rank 0.
+
+    Args:
+        loop: The loop's model, which holds the local weights before and after this call.
+        candidate: None on every rank but 0.
+        evaluate: Returns the held-out loss of the loop's model.
+        holding: Returns a context in which the model holds the given weights.
+    """
+    outcome = _broadcast(loop.ranks, candidate.outcome if candidate else None)
+    if evaluate is None or outcome.reason not in GUESSES:
+        return outcome
+    local_loss = _held_out_loss(evaluate, loop.device)
+    with holding(candidate.weights if candidate else None):
+        merged_loss = _held_out_loss(evaluate, loop.device)
+    if local_loss is not None and merged_loss is not None:
+        reason = compare_losses(local=local_loss, merged=merged_loss)
+        if reason is not None:
+            outcome = replace(
+                outcome, reason=reason, local_loss=local_loss, merged_loss=merged_loss
+            )
+    return _broadcast(loop.ranks, outcome)
+
+
+def _held_out_loss(evaluate: Evaluate, device: torch.device) -> float | None:
+    """Return None after an error: the script has yet to save its model, and other ranks wait."""
+    try:
+        # Both models get the same random batches.
+        with torch.random.fork_rng([device] if device.type == "cuda" else []):
+            loss = evaluate()
+        return float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
+    except Exception as error:
+        notify(f"could not evaluate the model: {type(error).__name__}: {error}")
+        return None
+
+
+def _find_last_merge(learner: LoopLearner) -> Candidate:
+    """In `models` mode there is neither a remainder nor a model that all members share."""
+    weights = learner.merged_weights(max_age_s=math.inf)
+    if weights is None:
+        return Candidate(Outcome(reason=OutcomeReason.ALONE))
+    is_recent = learner.merged_weights() is not None
+    reason = OutcomeReason.NO_SIGN_OF_HARM if is_recent else OutcomeReason.OUT_OF_DATE
+    return Candidate(Outcome(reason=reason), weights)
+
+
+def _find_shared_model(
+    learner: SparseLoopLearner, directory: Path, local: State, wait_s: float
+) -> Candidate:
+    if learner.is_isolated:  # It publishes nothing, so its peers do not change its decision.
+        return Candidate(Outcome(reason=OutcomeReason.ISOLATED), learner.unfiltered_weights())
+
+    departure = _Departure(learner, directory)
+    early_weights = None
+    unfinished = 0
+    if departure.publish(local):
+        early_weights = None if learner.is_alone else learner.shared_weights()
+        unfinished = departure.wait_for_peers(wait_s)
+        departure.deliver()
+    if learner.is_alone:
+        return Candidate(Outcome(reason=OutcomeReason.ALONE, unfinished_peers=unfinished))
+
+    weights = early_weights if unfinished and early_weights else learner.shared_weights()
+    if learner.is_on_probation:
+        reason = OutcomeReason.ON_PROBATION
+    elif not learner.has_published_everything:
+        reason = OutcomeReason.OUT_OF_DATE
+    elif learner.regression(local, weights) > SEVERE_REGRESSION:
+        reason = OutcomeReason.OUTPUTS_DIFFER
+    else:
+        reason = OutcomeReason.NO_SIGN_OF_HARM
+    return Candidate(Outcome(reason=reason, unfinished_peers=unfinished), weights)
+
+
+class _Departure:
+    """Waits for the node. Each wait ends at once if the node has stopped."""
+
+    def __init__(self, learner: SparseLoopLearner, directory: Path) -> None:
+        self._learner = learner
+        self._directory = directory
+
+    def publish(self, local: State | None) -> bool:
+        """Have the node publish the last updates.
+
+        Return False if it can't, or nobody needs them.
+        """
+        if self._learner.is_alone and not self._has_peers():
+            return False
+        self._learner.finish(local)
+        entries = 0
+        deadline = time.monotonic() + STALL_S_MAX
+        while (progress := self._poll()) is not None:
+            if progress.is_published:
+                return True
+            if progress.own_entries > entries:
+                entries = progress.own_entries
+                deadline = time.monotonic() + STALL_S_MAX
+            if progress.is_paused or time.monotonic() >= deadline:
+                break
+            time.sleep(POLL_INTERVAL_S)
+        return False
+
+    def wait_for_peers(self, wait_s: float) -> int:
+        """Wait until all peers have finished and have the same ledger as this node.
+
+        Returns:
+            The number of peers that are still training.
+        """
+        deadline = time.monotonic() + wait_s
+        while True:
+            # Read first, so that the ledgers' agreement covers these peers' last updates.
+            finished = set(map(peer_text, self._learner.finished_peers))
+            progress = self._poll()
+            if progress is None:
+                return 0
+            unfinished = len(set(progress.peers) - finished)
+            if progress.is_agreed and not unfinished:
+                return 0
+            if time.monotonic() >= deadline:
+                if wait_s and not unfinished:
+                    notify("the last updates are still in transit, so members' weights may differ")
+                return unfinished
+            time.sleep(POLL_INTERVAL_S)
+
+    def deliver(self) -> None:
+        """Wait until the connected peers have received this node's last updates."""
+        deadline = time.monotonic() + DELIVERY_S_MAX
+        while (progress := self._poll()) is not None and not progress.is_delivered:
+            if time.monotonic() >= deadline:
+                notify("some peers lack this loop's last updates; they get them at its next start")
+                return
+            time.sleep(POLL_INTERVAL_S)
+
+    def _has_peers(self) -> bool:
+        try:
+            return fetch_status(self._directory).peers > 0
+        except (ControlError, NotRunning, TimeoutError):
+            return False
+
+    def _poll(self) -> FinishProgress | None:
+        try:
+            return from_json(FinishProgress, ask(self._directory, {"do": "finish"}))
+        except NotRunning:  # `NodeProcess` has reported that.
+            return None
+        except (ControlError, TimeoutError) as error:
+            notify(f"could not finish the exchange with the peers: {error}")
+            return None
+
+
+def _broadcast(ranks: Ranks | None, outcome: Outcome | None) -> Outcome:
+    """Return the `outcome` that rank 0 passed."""
+    outcome = outcome or Outcome(reason=OutcomeReason.ALONE)
+    if ranks is None:
+        return outcome
+    reason = OutcomeReason(ranks.broadcast_int(outcome.reason.value))
+    shared = Outcome(reason=reason, unfinished_peers=ranks.broadcast_int(outcome.unfinished_peers))
+    if not ranks.broadcast_int(int(outcome.local_loss is not None)):
+        return shared
+    return replace(
+        shared,
+        local_loss=ranks.broadcast_float(outcome.local_loss or 0.0),
+        merged_loss=ranks.broadcast_float(outcome.merged_loss or 0.0),
+    )

@@ -1,0 +1,114 @@
+"""Which model a training loop leaves the swarm with, and why."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from enum import Enum, auto
+
+# Held-out losses that differ by less than this fraction count as equal, so that members do not
+# split over noise. Runs with different seeds differ by about 1%.
+LOSS_TOLERANCE = 0.02
+
+
+class OutcomeReason(Enum):
+    """Why a training loop has the merged model, or its local model."""
+
+    # The model holds the merged weights.
+    MERGED_IS_BETTER = auto()
+    EQUALLY_GOOD = auto()
+    NO_SIGN_OF_HARM = auto()
+    LOCAL_NOT_FINITE = auto()
+    # The model holds the local weights.
+    LOCAL_IS_BETTER = auto()
+    ALONE = auto()
+    ISOLATED = auto()
+    ON_PROBATION = auto()
+    OUTPUTS_DIFFER = auto()
+    OUT_OF_DATE = auto()
+    MERGED_NOT_FINITE = auto()
+    LAYERS_CHANGED = auto()
+    INTERRUPTED = auto()
+    KEPT = auto()
+    # The model holds the weights of a checkpoint.
+    BEST_CHECKPOINT = auto()
+
+
+_MERGED_EXPLANATIONS = {
+    OutcomeReason.MERGED_IS_BETTER: "they are better",
+    OutcomeReason.EQUALLY_GOOD: f"both models are equally good, within {LOSS_TOLERANCE:.0%}",
+    OutcomeReason.NO_SIGN_OF_HARM: "nothing suggests that they are worse",
+    OutcomeReason.LOCAL_NOT_FINITE: "the local weights are not finite",
+}
+_LOCAL_EXPLANATIONS = {
+    OutcomeReason.LOCAL_IS_BETTER: "they are better",
+    OutcomeReason.ALONE: "no other member has contributed",
+    OutcomeReason.ISOLATED: "the other members' updates undo what this loop learns",
+    OutcomeReason.ON_PROBATION: "the merged model stems from a checkpoint that is worse here",
+    OutcomeReason.OUTPUTS_DIFFER: "the merged model's outputs for local data are very different",
+    OutcomeReason.OUT_OF_DATE: "the merged model lacks this loop's latest steps",
+    OutcomeReason.MERGED_NOT_FINITE: "the merged weights are not finite",
+    OutcomeReason.LAYERS_CHANGED: "its layers have changed since join()",
+    OutcomeReason.INTERRUPTED: "the loop ended without reaching close()",
+    OutcomeReason.KEPT: "keep=True was passed",
+}
+# With these reasons there is a choice, which held-out data would have made better.
+GUESSES = frozenset(
+    {
+        OutcomeReason.NO_SIGN_OF_HARM,
+        OutcomeReason.ISOLATED,
+        OutcomeReason.ON_PROBATION,
+        OutcomeReason.OUTPUTS_DIFFER,
+        OutcomeReason.OUT_OF_DATE,
+    }
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """The result of `Swarm.close`. As a string, it is the line that is shown on stderr.
+
+    Attributes:
+        reason: Why the model holds the weights that it does.
+        local_loss: The held-out loss of the local model, or None if the models were not compared.
+        merged_loss: The same for the merged model.
+        unfinished_peers: Number of peers that were still training when this member left. They will
+            end with other weights.
+    """
+
+    reason: OutcomeReason
+    local_loss: float | None = None
+    merged_loss: float | None = None
+    unfinished_peers: int = 0
+
+    @property
+    def is_merged(self) -> bool:
+        """True if the model holds the swarm's final merged weights."""
+        return self.reason in _MERGED_EXPLANATIONS
+
+    def __str__(self) -> str:
+        if self.reason is OutcomeReason.BEST_CHECKPOINT:
+            line = "the model holds an earlier checkpoint, which the Trainer has found to be best"
+        elif self.is_merged:
+            line = f"the model holds the merged weights: {_MERGED_EXPLANATIONS[self.reason]}"
+        else:
+            line = f"the model holds the local weights: {_LOCAL_EXPLANATIONS[self.reason]}"
+        if self.local_loss is not None:
+            line += f" (held-out loss: merged {self.merged_loss:.4g}, local {self.local_loss:.4g})"
+        elif self.reason in GUESSES:
+            line += " (the models were not compared on held-out data)"
+        if self.unfinished_peers:
+            subject = "peer was" if self.unfinished_peers == 1 else "peers were"
+            line += f"; {self.unfinished_peers} {subject} still training"
+        return f"left the swarm; {line}"
+
+
+def compare_losses(*, local: float, merged: float) -> OutcomeReason | None:
+    """Choose a model by its held-out loss. Return None if neither loss is finite."""
+    if not math.isfinite(merged):
+        return OutcomeReason.LOCAL_IS_BETTER if math.isfinite(local) else None
+    if not math.isfinite(local):
+        return OutcomeReason.MERGED_IS_BETTER
+    if abs(merged - local) <= LOSS_TOLERANCE * abs(local):
+        return OutcomeReason.EQUALLY_GOOD
+    return OutcomeReason.MERGED_IS_BETTER if merged < local else OutcomeReason.LOCAL_IS_BETTER

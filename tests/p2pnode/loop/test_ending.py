@@ -1,0 +1,270 @@
+"""The end of a training loop: what it publishes, how long it waits, and which model it keeps."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+
+import p2pnode
+from p2pnode import Outcome, OutcomeReason
+from p2pnode.loop.outcome import compare_losses
+from tests.p2pnode.loop.test_scripts import end_well, invitation_of
+from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
+from tests.support.scripts import forked
+from tests.support.waiting import COME_S, wait_for
+
+FOREVER_S = 10 * COME_S  # A member that waits this long fails its test.
+
+
+class Member:
+    """A training loop with a real node."""
+
+    def __init__(
+        self,
+        directory: Path,
+        invitation: str | None = None,
+        *,
+        labels: Tensor = LABELS,
+        model: nn.Module | None = None,
+    ) -> None:
+        self.model = model or network()
+        self.labels = labels
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.05)
+        self.swarm = p2pnode.join(
+            self.model, invitation=invitation, data_dir=directory, config=ALONE
+        )
+
+    def train(self, steps: int = 10) -> None:
+        for _ in range(steps):
+            batch = torch.randint(len(INPUTS), (16,))
+            loss = cross_entropy(self.model(INPUTS[batch]), self.labels[batch])
+            loss.backward()  # type: ignore[no-untyped-call]
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            self.swarm.step(loss)
+
+    def loss(self) -> float:
+        with torch.no_grad():
+            return float(cross_entropy(self.model(INPUTS), self.labels))
+
+    @property
+    def weights(self) -> Tensor:
+        return nn.utils.parameters_to_vector(self.model.parameters()).detach()
+
+    @property
+    def ledger(self) -> Any:
+        return self.swarm.status().ledger
+
+
+def train_until(members: tuple[Member, ...], is_done: Callable[[], object], what: str) -> None:
+    def train_and_check() -> object:
+        for member in members:
+            member.train(50)
+        return is_done()
+
+    wait_for(train_and_check, what)
+
+
+def start_pair(directory: Path, stack: ExitStack, *, peer_labels: Tensor) -> tuple[Member, Member]:
+    ours = Member(directory / "ours")
+    stack.callback(ours.swarm.close, keep=True)
+    peer = Member(directory / "peer", ours.swarm.invite(), labels=peer_labels)
+    stack.callback(peer.swarm.close, keep=True)
+    return ours, peer
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[tuple[Member, Member]]:
+    """Two members that have both applied updates of the other."""
+    with ExitStack() as stack:
+        pair = start_pair(tmp_path, stack, peer_labels=LABELS)
+        train_until(pair, lambda: all(each.swarm.status().merges > 2 for each in pair), "merges")
+        yield pair
+
+
+# Members in processes of their own
+
+
+def finish_in_turn(number: int, count: int, directory: Path, invitation: str | None) -> None:
+    """Train until the previous member has begun to leave, and a little longer. Then leave."""
+    torch.manual_seed(number)
+    is_job = "RANK" in os.environ
+    model = network()
+    if is_job:
+        torch.distributed.init_process_group("gloo")
+        model = nn.parallel.DistributedDataParallel(model)
+    rank = int(os.environ.get("RANK", "0"))
+    member = Member(directory / str(number), invitation, model=model)
+    torch.manual_seed(10 * number + rank)
+
+    def is_turn() -> bool:
+        is_due = torch.zeros(1)
+        if rank == 0 and member.ledger.authors == count:
+            (directory / f"{number}.met").touch()
+            have_all_met = len(list(directory.glob("*.met"))) == count
+            is_due += (directory / f"{number - 1}.leaving").exists() if number else have_all_met
+        if is_job:
+            torch.distributed.broadcast(is_due, 0)
+        return bool(is_due)
+
+    train_until((member,), is_turn, "this member's turn")
+    member.train(200)
+    (directory / f"{number}.leaving").touch()
+    local_loss = member.loss()
+    # Ranks may get different losses, but they must not choose different models.
+    losses = iter([1.0, 5.0 if rank else 0.5])
+    outcome = member.swarm.close(evaluate=losses.__next__ if is_job else None, wait_s=FOREVER_S)
+    metadata = {"reason": outcome.reason.name, "losses": json.dumps([local_loss, member.loss()])}
+    save_file({"weights": member.weights}, directory / f"{number}-{rank}.safetensors")
+    (directory / f"{number}-{rank}.json").write_text(json.dumps(metadata))
+    if is_job:
+        os._exit(0)  # Without destroying a process group that the model still uses.
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ranks", [(1, 1), (1, 1, 1, 1), (2, 1)], ids=["two", "four", "torchrun"])
+def test_members_that_finish_one_after_another_leave_with_identical_weights(
+    ranks: tuple[int, ...], tmp_path: Path
+) -> None:
+    with ExitStack() as stack:
+        processes = []
+        invitation = None
+        for number, count in enumerate(ranks):
+            arguments = (number, len(ranks), tmp_path, invitation)
+            output = tmp_path / f"{number}.out"
+            processes += stack.enter_context(
+                forked(finish_in_turn, *arguments, output=output, count=count)
+            )
+            invitation = invitation or invitation_of(tmp_path / "0", processes)
+        end_well(processes)
+
+    first, *others = (load_file(path)["weights"] for path in tmp_path.glob("*.safetensors"))
+    assert len(others) == sum(ranks) - 1
+    assert all(torch.equal(first, other) for other in others)
+    for path in tmp_path.glob("*.json"):
+        result = json.loads(path.read_text())
+        assert Outcome(reason=OutcomeReason[result["reason"]]).is_merged
+        local_loss, merged_loss = json.loads(result["losses"])
+        assert merged_loss < 1.5 * local_loss
+
+
+# Members in this process
+
+
+@pytest.mark.long
+def test_leaves_a_peer_that_trains_on_after_delivering_the_remainder(
+    pair: tuple[Member, Member], capsys: pytest.CaptureFixture[str]
+) -> None:
+    ours, peer = pair
+    with torch.no_grad():  # Progress that no round has seen, and that changes no prediction.
+        ours.model[2].bias += 0.25  # type: ignore[index]
+    level = float(peer.model[2].bias.detach().mean())  # type: ignore[index]
+    outcome = ours.swarm.close(wait_s=0)
+    assert outcome == Outcome(reason=OutcomeReason.NO_SIGN_OF_HARM, unfinished_peers=1)
+    assert capsys.readouterr().err.count(str(outcome)) == 1
+    assert ours.swarm.close() is outcome
+
+    def has_received_half() -> bool:
+        return float(peer.model[2].bias.detach().mean()) > level + 0.1  # type: ignore[index]
+
+    train_until((peer,), has_received_half, "the remainder")
+    assert peer.swarm.close(wait_s=FOREVER_S).unfinished_peers == 0
+
+
+@pytest.mark.long
+def test_keeps_the_local_model_if_its_held_out_loss_is_lower(pair: tuple[Member, Member]) -> None:
+    ours, peer = pair
+    ours.train()
+    local = ours.weights
+    outcome = ours.swarm.close(evaluate=lambda: 1 + (ours.weights != local).any(), wait_s=0)
+    assert outcome.reason is OutcomeReason.LOCAL_IS_BETTER
+    assert (outcome.local_loss, outcome.merged_loss) == (1.0, 2.0)
+    assert torch.equal(ours.weights, local)
+
+    # An evaluation that fails costs neither the model nor the script.
+    outcome = peer.swarm.close(evaluate=lambda: 1 / 0)
+    assert outcome.is_merged
+    assert outcome.local_loss is None
+
+
+@pytest.mark.long
+def test_ctrl_c_leaves_the_model_as_it_is_and_a_diverged_loop_gets_the_merged_model(
+    pair: tuple[Member, Member],
+) -> None:
+    ours, peer = pair
+    local = ours.weights
+    with pytest.raises(KeyboardInterrupt), ours.swarm:
+        signal.raise_signal(signal.SIGINT)
+    assert ours.swarm.outcome == Outcome(reason=OutcomeReason.INTERRUPTED)
+    assert torch.equal(ours.weights, local)
+
+    with torch.no_grad():
+        next(peer.model.parameters()).fill_(math.nan)
+    assert peer.swarm.close(wait_s=FOREVER_S).reason is OutcomeReason.LOCAL_NOT_FINITE
+    assert peer.weights.isfinite().all()
+
+
+@pytest.mark.long
+def test_keeps_the_local_model_if_the_node_has_died(pair: tuple[Member, Member]) -> None:
+    ours, _ = pair
+    pid = ours.swarm.status().pid
+    assert pid is not None
+    os.kill(pid, signal.SIGKILL)
+    ours.train(100)
+    local = ours.weights
+    assert ours.swarm.close(wait_s=FOREVER_S).reason is OutcomeReason.OUT_OF_DATE
+    assert torch.equal(ours.weights, local)
+
+
+@pytest.mark.long
+def test_an_isolated_loop_reports_that_it_has_the_local_model(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        pair = start_pair(tmp_path, stack, peer_labels=1 - LABELS)
+
+        def find_isolated() -> list[Member]:
+            return [each for each in pair if each.swarm._trainer.learner.is_isolated]  # type: ignore[union-attr]
+
+        train_until(pair, find_isolated, "an isolation")
+        member = find_isolated()[0]
+        local = member.weights
+        outcome = member.swarm.close(wait_s=FOREVER_S)
+    assert outcome.reason is OutcomeReason.ISOLATED
+    assert not outcome.is_merged
+    assert torch.equal(member.weights, local)
+
+
+@pytest.mark.parametrize(
+    ("local", "merged", "reason"),
+    [
+        (2.0, 1.9, OutcomeReason.MERGED_IS_BETTER),
+        (2.0, 2.03, OutcomeReason.EQUALLY_GOOD),
+        (2.0, 2.05, OutcomeReason.LOCAL_IS_BETTER),
+        (-2.0, -1.97, OutcomeReason.EQUALLY_GOOD),
+        (2.0, math.nan, OutcomeReason.LOCAL_IS_BETTER),
+        (math.inf, 9.0, OutcomeReason.MERGED_IS_BETTER),
+        (math.nan, math.nan, None),
+    ],
+)
+def test_only_a_clearly_lower_loss_keeps_the_local_model(
+    local: float, merged: float, reason: OutcomeReason | None
+) -> None:
+    assert compare_losses(local=local, merged=merged) is reason
+
+
+@pytest.mark.parametrize("reason", OutcomeReason)
+def test_each_outcome_is_one_line_with_both_losses(reason: OutcomeReason) -> None:
+    [line] = str(Outcome(reason=reason, local_loss=2.25, merged_loss=2.125)).splitlines()
+    assert "2.25" in line
+    assert "2.125" in line
