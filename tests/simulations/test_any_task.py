@@ -293,3 +293,11 @@ def test_complete_examples_run(example: str, mode: str) -> None:
     first = result.series[0].accuracy_mean
     last = result.series[-1].accuracy_mean
     assert last < first if result.lower_is_better else last > first
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("task", [f"{__name__}:normalised", "tests.support.tasks:bfloat"])
+def test_batch_norm_and_half_precision_learn_in_the_default_mode(task: str) -> None:
+    result = run(build({"task": task, "nodes": 2, "seconds": 10.0, "evaluate_s": 5.0}))
+    assert result.ok, result.violations
+    assert result.series[-1].accuracy_mean > result.series[0].accuracy_mean + 0.15
