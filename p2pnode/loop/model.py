@@ -27,7 +27,8 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.input_capture import InputCapture
 from p2pnode.loop.master_weights import MasterWeights
 from p2pnode.loop.ranks import Ranks, placed_like
-from p2pnode.loop.running_statistics import RunningStatistics, unwrapped
+from p2pnode.loop.recent_inputs import unwrapped
+from p2pnode.loop.running_statistics import RunningStatistics
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.tasks.evaluation import make_forward

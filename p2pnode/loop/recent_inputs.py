@@ -6,6 +6,8 @@ memory: a copy or a pickle of the model gets a hook that holds nothing.
 
 from __future__ import annotations
 
+import gc
+import sys
 from collections import deque
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
@@ -15,6 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from p2pnode.protocols.encoding.tensors import WRAPPERS
 from p2pnode.tasks.samples import leaves, map_tensors, tensors_in
 
 # Statistics from this many samples were as good as a loop's own after a long run (measured).
@@ -51,8 +54,9 @@ class RecentInputs:
     """Records the calls of `model` in which one of `layers` is trained.
 
     Hooks are installed for one step at a time, and never before the first step, because that is
-    when users copy, script and compile their models. A loop that never calls the model itself, as
-    is usual with Lightning, has the calls of the model's parts recorded instead.
+    when users copy, script and compile their models. A hook inside compiled code has no effect,
+    and a Lightning loop may never call the model itself. So if no call arrives, the hooks move to
+    the model's compiled wrapper, or else to its parts.
 
     Attributes:
         calls: The recent calls, oldest first.
@@ -73,10 +77,7 @@ class RecentInputs:
         """Remove the hooks, and install them for the next step if a new batch is due."""
         self.remove_hooks()
         if not self._was_called and self._steps == MAX_STEPS_WITHOUT_CALL:
-            parts = (part for module in self._entry_points for part in _parts(module))
-            self._entry_points = [
-                part for part in parts if not self._layers.isdisjoint(part.modules())
-            ]
+            self._entry_points = self._other_entry_points()
             self._steps = 0
         self._steps += 1
         if self._has_enough and self._steps % REFRESH_INTERVAL:
@@ -127,6 +128,13 @@ class RecentInputs:
         while self._exceeds_limits():
             self.calls.popleft()
 
+    def _other_entry_points(self) -> list[nn.Module]:
+        """Return the modules to watch next, because the loop calls none of the present ones."""
+        if self._entry_points == [self._model] and (wrappers := _compiled_wrappers(self._model)):
+            return wrappers
+        parts = (part for module in self._entry_points for part in _parts(unwrapped(module)))
+        return [part for part in parts if not self._layers.isdisjoint(part.modules())]
+
     def _exceeds_limits(self) -> bool:
         samples = [call.num_samples for call in self.calls]
         return (
@@ -147,6 +155,30 @@ class _Hook:
     def __reduce__(self) -> tuple[type[_Hook], tuple[()]]:
         """Keep the inputs out of copies of the model, and out of files that hold it."""
         return _Hook, ()
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    """Return the module inside the wrappers of DDP, `DataParallel` and `torch.compile`."""
+    if isinstance(model, WRAPPERS):
+        return unwrapped(model.module)
+    inner = model._modules.get("_orig_mod")
+    return model if inner is None else unwrapped(inner)
+
+
+def _compiled_wrappers(model: nn.Module) -> list[nn.Module]:
+    """Find the results of `torch.compile(model)`. This takes about 0.1 s."""
+    compiler = sys.modules.get("torch._dynamo")
+    if compiler is None:
+        return []
+    # Not `gc.get_objects`; see `master_weights.py`.
+    instances = gc.get_referrers(compiler.OptimizedModule)
+    return [
+        wrapper
+        for wrapper in instances
+        if type(wrapper) is compiler.OptimizedModule
+        and wrapper is not model
+        and unwrapped(wrapper) is unwrapped(model)
+    ]
 
 
 def _parts(module: nn.Module) -> Iterator[nn.Module]:

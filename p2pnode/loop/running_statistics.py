@@ -26,7 +26,7 @@ from torch.overrides import TorchFunctionMode
 
 from p2pnode.errors import first_line
 from p2pnode.loop.notices import notify
-from p2pnode.loop.recent_inputs import RecentInputs, RecordedCall
+from p2pnode.loop.recent_inputs import RecentInputs, RecordedCall, unwrapped
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.tasks.samples import map_tensors
@@ -164,14 +164,6 @@ def _layers_with_statistics(model: nn.Module) -> list[_NormBase]:
 
 def _statistics_of(layer: _NormBase) -> tuple[Tensor | None, Tensor | None]:
     return layer.running_mean, layer.running_var
-
-
-def unwrapped(model: nn.Module) -> nn.Module:
-    """Return the module inside the wrappers of DDP, `DataParallel` and `torch.compile`."""
-    if isinstance(model, tensors.WRAPPERS):
-        return unwrapped(model.module)
-    inner = model._modules.get("_orig_mod")
-    return model if inner is None else unwrapped(inner)
 
 
 def _needs_all_ranks(model: nn.Module) -> bool:

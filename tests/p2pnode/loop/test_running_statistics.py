@@ -40,7 +40,6 @@ class Net(nn.Module):
 
     def forward(self, inputs: Tensor, *, extra: dict[str, Tensor] | None = None) -> Tensor:
         torch.rand(1)
-        random.random()
         if extra is not None:
             inputs = inputs + extra["offset"].sub_(1)
         outputs: Tensor = self.last(self.body(inputs))
@@ -83,7 +82,7 @@ def num_notices(capsys: pytest.CaptureFixture[str]) -> int:
 def test_only_the_statistics_of_trained_layers_change(capsys: pytest.CaptureFixture[str]) -> None:
     net = Net()
     net.last.eval()
-    handle = net.register_forward_pre_hook(lambda module, inputs: None)
+    handle = net.register_forward_pre_hook(lambda module, inputs: random.shuffle([1, 2]))
     loop = looped(net, lambda: net(INPUTS, extra={"offset": torch.ones(16, 4)}))
     flags = [module.training for module in net.modules()]
     torch_state = torch.get_rng_state()
@@ -216,8 +215,8 @@ def test_outputs_of_other_weights_are_compared_with_their_own_statistics() -> No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("part", ["model", "body"])
-def test_compiled_model_is_not_compiled_again(part: str) -> None:
+@pytest.mark.parametrize("when", ["before join", "after join", "one layer"])
+def test_compiled_model_is_not_compiled_again(when: str) -> None:
     graphs = []
 
     def backend(graph: Any, inputs: Any) -> Any:
@@ -227,18 +226,17 @@ def test_compiled_model_is_not_compiled_again(part: str) -> None:
     torch.compiler.reset()
     net = Net()
     model: Any = net
-    if part == "model":
-        model = torch.compile(net, backend=backend)
+    if when == "one layer":
+        net.body[0] = torch.compile(net.body[0], backend=backend)  # type: ignore[assignment]
     else:
-        net.body.compile(backend=backend)  # type: ignore[no-untyped-call]
-        net.body[0].compile(backend=backend)
+        model = torch.compile(net, backend=backend, fullgraph=True)
     model(INPUTS)
     num_graphs = len(graphs)
-    loop = looped(model, lambda: model(INPUTS))
+    loop = looped(net if when == "after join" else model, lambda: model(INPUTS), steps=10)
     hand_over(loop)
-    model(INPUTS)
-    assert len(graphs) == num_graphs
     assert fits(net)
+    model(INPUTS)
+    assert len(graphs) == num_graphs > 0
 
 
 class NetLoop(Loop):
