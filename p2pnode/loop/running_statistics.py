@@ -116,6 +116,8 @@ class RunningStatistics:
         """
         self.inputs.remove_hooks()
         calls = self.inputs.calls
+        if any(map(_is_scripted_batch_norm, self._model.modules())):
+            self._notify("it is scripted")
         covered = {layer for call in calls for layer in call.module.modules()}
         if not self._trained <= covered:
             self._notify(_NEEDS_ALL_RANKS if self._needs_all_ranks else _NO_INPUTS)
@@ -160,6 +162,11 @@ def _layers_with_statistics(model: nn.Module) -> list[_NormBase]:
         for layer in model.modules()
         if isinstance(layer, _NormBase) and layer.running_mean is not None
     ]
+
+
+def _is_scripted_batch_norm(module: nn.Module) -> bool:
+    is_scripted = isinstance(module, torch.jit.ScriptModule)
+    return is_scripted and module.training and "running_mean" in module._buffers
 
 
 def _statistics_of(layer: _NormBase) -> tuple[Tensor | None, Tensor | None]:

@@ -60,7 +60,9 @@ class Member:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-def test_loops_with_batch_norm_learn_each_others_classes(dtype: torch.dtype, tmp_path: Path) -> None:
+def test_loops_with_batch_norm_learn_each_others_classes(
+    dtype: torch.dtype, tmp_path: Path
+) -> None:
     """The creator has `dtype`. The newcomer has float32."""
     first = Member(0, dtype)
     second = Member(1, torch.float32)

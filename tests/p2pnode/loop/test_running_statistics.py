@@ -197,6 +197,13 @@ def test_statistics_that_cannot_be_recomputed_stay(
     assert num_notices(capsys) == (0 if cause == "frozen" else 1)
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_scripted_model_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
+    model = torch.jit.script(nn.Sequential(nn.BatchNorm1d(4)))
+    looped(model, lambda: model(INPUTS)).recompute_statistics()
+    assert num_notices(capsys) == 1
+
+
 def test_a_model_without_statistics_gets_no_hook() -> None:
     model = nn.Linear(4, 3)
     loop = looped(model, lambda: model(INPUTS))
