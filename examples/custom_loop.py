@@ -38,7 +38,14 @@ def accuracy() -> float:
         return float((model(data.test_data[0]).argmax(1) == data.test_data[1]).float().mean())
 
 
-with p2pnode.join(model, "digits", invitation=args.invitation, data_dir=args.data_dir) as swarm:
+def held_out_loss() -> float:
+    with torch.no_grad():
+        return float(loss_function(model(data.test_data[0]), data.test_data[1]))
+
+
+with p2pnode.join(
+    model, "digits", samples=len(labels), invitation=args.invitation, data_dir=args.data_dir
+) as swarm:
     if args.invitation is None:
         print(swarm.invite(), flush=True)
     deadline = time.monotonic() + seconds
@@ -57,4 +64,5 @@ with p2pnode.join(model, "digits", invitation=args.invitation, data_dir=args.dat
                 f"{swarm.report['accuracy']:.3f}",
                 flush=True,
             )
+    swarm.close(evaluate=held_out_loss)  # Optional: take the merged model only if it is no worse.
 print(f"at the end {accuracy():.3f}", flush=True)

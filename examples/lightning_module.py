@@ -38,7 +38,9 @@ class Digits(lightning.LightningModule):
         return cross_entropy(self.layers(batch[0]), batch[1])
 
     def validation_step(self, batch, index):
-        self.log("val_accuracy", (self.layers(batch[0]).argmax(1) == batch[1]).float().mean())
+        outputs = self.layers(batch[0])
+        self.log("val_loss", cross_entropy(outputs, batch[1]))  # It chooses the final model.
+        self.log("val_accuracy", (outputs.argmax(1) == batch[1]).float().mean())
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.05, momentum=0.9)

@@ -253,8 +253,8 @@ class Config:
     cycle_s: float = _key(
         CYCLE_S,
         "Minimum seconds from one round of training and exchange to the next; more saves traffic. "
-        "At the default, sparse updates don't wait while the test loss falls and all members keep "
-        "up. Not tuned.",
+        "At the default, sparse updates don't wait while all members keep up and the test loss "
+        "falls, or a custom loop trains. Not tuned.",
         low=0,
         high=86_400,
     )

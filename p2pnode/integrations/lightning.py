@@ -126,9 +126,9 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
 def _validation_loss(trainer: Trainer) -> float:
     """Return the loss that the module logs for its validation data, or NaN if it logs none."""
     with _unobserved(trainer):
-        outputs = trainer.fit_loop.epoch_loop.val_loop.run()
-    metrics = {name: value for output in outputs for name, value in output.items()}
-    names = [name for name in metrics if "loss" in name and not name.startswith("train")]
+        trainer.fit_loop.epoch_loop.val_loop.run()
+        metrics = dict(trainer.callback_metrics)
+    names = [name for name in metrics if "loss" in name]
     return float(metrics[min(names, key=len)]) if names else math.nan
 
 
@@ -146,6 +146,8 @@ def _unobserved(trainer: Trainer) -> Iterator[None]:
         ):
             stack.callback(metrics.update, dict(metrics))
             stack.callback(metrics.clear)
+            metrics.clear()
         stack.callback(setattr, trainer.state, "stage", trainer.state.stage)
         trainer.sanity_checking = True
+        stack.callback(trainer._logger_connector.reset_results)  # This resets torchmetrics too.
         yield
