@@ -95,4 +95,9 @@ def test_loops_with_batch_norm_learn_each_others_classes(
             return not torch.equal(found, own) and torch.allclose(found, expected, atol=1e-5)
 
         wait_for(merged_model_has_its_own_statistics, "a merged model that is not stale")
+
+        losses = iter([1.0, 0.0])  # Of the local model, and of the merged model.
+        assert newcomer.close(evaluate=lambda: next(losses), wait_s=0).is_merged
+        torch.testing.assert_close(*second.statistics())
+        creator.close(wait_s=0)
     assert first.model[1].weight.dtype == dtype

@@ -20,7 +20,7 @@ from p2pnode.loop.model import LoopModel
 from p2pnode.loop.ranks import Ranks
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.entries import EntryRange
-from p2pnode.training.messages import Apply, SaveModel, WriteCheckpoint
+from p2pnode.training.messages import Apply, RestoreSum, SaveModel, WriteCheckpoint
 from tests.support.scripts import forked
 from tests.support.sparse_loop import Loop
 from tests.support.waiting import COME_S
@@ -274,6 +274,17 @@ def test_exports_and_checkpoints_have_the_statistics_of_the_shared_model(tmp_pat
         assert fits(exported)
         resumed = NetLoop(1, SHIFT, tmp_path, stack, model=Net(), saved=tmp_path / "checkpoint")
         assert fits(resumed.restore(*entries).model)
+
+
+def test_statistics_follow_when_the_sum_is_replaced(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        loop = NetLoop(1, SHIFT, tmp_path, stack, model=Net()).restore()
+        loop.publish(0)
+        assert not fits(loop.model)
+        loop.step = loop.loop.idle  # type: ignore[method-assign]
+        loop.ask(RestoreSum(None, (), discard_progress=True))
+        torch.testing.assert_close(loop.model.body[0].bias, Net().body[0].bias)
+        assert fits(loop.model)
 
 
 def take_part(kind: str) -> None:
