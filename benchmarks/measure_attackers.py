@@ -26,6 +26,7 @@ import torch
 
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import Ledger
+from p2pnode.protocols.ledger.packed_ranges import DecodingView
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -99,7 +100,7 @@ def learn(
                 )
         for run in published:
             ledger.add(run, 0.0)
-        common.add(*ledger.ranges_after(common.counts))
+        common.add(*DecodingView(ledger.ranges_after(common.counts)))
     common.materialize()
     test = Samples(task.test_data, torch.device("cpu"))
     right = 0

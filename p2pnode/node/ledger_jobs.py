@@ -8,7 +8,7 @@ process has set the sum back. All other errors propagate.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from p2pnode.errors import DiskError
@@ -63,7 +63,7 @@ class LedgerJobs:
         post_event: Callable[[Event], None],
         disclosure: Disclosure,
         ledger_checkpoint: LedgerCheckpointFile | None,
-        entries: Callable[[], tuple[EntryRange, ...] | None],
+        entries: Callable[[], Iterable[EntryRange] | None],
         steps: int = 0,
     ) -> None:
         self._trainer = trainer
@@ -149,7 +149,7 @@ class LedgerJobs:
     def _checkpoint_digest(self) -> Digest | None:
         return self.ledger_checkpoint[0] if self.ledger_checkpoint else None
 
-    def _contents(self) -> tuple[Digest | None, tuple[EntryRange, ...] | None]:
+    def _contents(self) -> tuple[Digest | None, Iterable[EntryRange] | None]:
         entries = self._entries() if self.is_restored else self._initial_entries
         return self._checkpoint_digest, entries
 

@@ -30,7 +30,7 @@ from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import REQUESTS, Request, Result
 
 LENGTH_BYTES = 4
-FRAME_BYTES_MAX = 1 << 26  # The leaf hashes of a 2 GiB model take 256 KiB, a traceback less.
+FRAME_BYTES_MAX = 1 << 29  # A sparse update of a 2 GiB model takes 256 MiB in canonical form.
 
 # Failures that the trainer survives. A subclass comes before its base class.
 FAILURES: Mapping[str, type[P2PNodeError]] = {

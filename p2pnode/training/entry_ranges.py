@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
@@ -14,9 +14,12 @@ PART_BYTES_MAX = 2 << 20
 
 
 def restore_requests(
-    ledger_checkpoint: Digest | None, spans: Sequence[EntryRange], entry_bytes: int
+    ledger_checkpoint: Digest | None, spans: Iterable[EntryRange], entry_bytes: int
 ) -> tuple[RestoreSum, Iterator[Apply]]:
-    """Return the request that loads a ledger checkpoint, and those that add `spans` to it."""
+    """Return the request that loads a ledger checkpoint, and those that add `spans` to it.
+
+    `spans` is iterated over twice.
+    """
     ends = tuple(range_ends(spans, entry_bytes).items())
     return RestoreSum(ledger_checkpoint, ends), map(Apply, split_ranges(spans, entry_bytes))
 

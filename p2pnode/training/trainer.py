@@ -6,7 +6,7 @@ that it has applied. The shared model is the initial weights plus that sum.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from p2pnode.protocols.api.jobs import (
@@ -19,7 +19,7 @@ from p2pnode.training.messages import Ready, RestoreResult
 
 # Returns what the sum should hold now: the ledger checkpoint, and the entries beyond it. Those are
 # None if the sum cannot be rebuilt from that checkpoint.
-LedgerContents = Callable[[], tuple[Digest | None, tuple[EntryRange, ...] | None]]
+LedgerContents = Callable[[], tuple[Digest | None, Iterable[EntryRange] | None]]
 
 
 class Trainer(Protocol):

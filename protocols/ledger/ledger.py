@@ -41,6 +41,7 @@ from p2pnode.protocols.ledger.equivocation import (
     unpack_batch,
 )
 from p2pnode.protocols.ledger.log_table import AUTHOR_BYTES, DIGEST_BYTES, LogTable
+from p2pnode.protocols.ledger.packed_ranges import PackedRange, packed_ranges
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.entries import (
     FORGOTTEN_LOGS,
@@ -85,7 +86,7 @@ class LedgerChange:
     """
 
     batches: tuple[SignedBatch, ...] = ()
-    retract: tuple[EntryRange, ...] = ()
+    retract: tuple[PackedRange, ...] = ()
     proof: EquivocationProof | None = None
 
 
@@ -257,20 +258,17 @@ class Ledger(LogTable):
             batches.append(batch)
         return tuple(batches)
 
-    def decode(self, batches: Sequence[SignedBatch]) -> tuple[EntryRange, ...]:
-        """Return the entries of consecutive batches as one range, or none if there is no batch."""
-        if not batches:
-            return ()
-        codes = b"".join(self._code.unpack(batch.payload, batch.count) for batch in batches)
-        return (EntryRange(batches[0].log, batches[0].first, codes),)
+    def ranges_of(self, batches: Sequence[SignedBatch]) -> tuple[PackedRange, ...]:
+        """Return the entries of consecutive batches."""
+        return packed_ranges(batches, self._code)
 
-    def ranges_after(self, counts: Mapping[LogId, int]) -> tuple[EntryRange, ...]:
+    def ranges_after(self, counts: Mapping[LogId, int]) -> tuple[PackedRange, ...]:
         """Return the uncompacted entries that belong in the sum, above `counts` (default 0)."""
-        ranges: list[EntryRange] = []
+        ranges: list[PackedRange] = []
         for name in sorted(self.live):
             first = counts.get(name, 0)
             batches = self.batches_from(name, first, self.memory_bytes, self.admitted(name))
-            ranges += self.decode(batches)
+            ranges += self.ranges_of(batches)
         return (*ranges, *self._unpublished_range())
 
     # The Byzantine bound
@@ -360,7 +358,7 @@ class Ledger(LogTable):
             return False
         return self._entry_buckets.take(author, now, batch.count)
 
-    def _store(self, batch: SignedBatch, codes: bytes) -> tuple[EntryRange, ...]:
+    def _store(self, batch: SignedBatch, codes: bytes) -> tuple[PackedRange, ...]:
         """Append a batch that this process has not signed. Return the entries to retract."""
         discarded = self._begin_log() if batch.log == self.own_log else ()
         self._append(batch, sum(self._code.sizes(codes)))
@@ -397,7 +395,7 @@ class Ledger(LogTable):
         self._proofs[name] = proof
         self._disputed[name] = min(block_start, self._disputed.get(name, STEPS_MAX))
         discarded = self._begin_log() if name == self.own_log else ()
-        voided = self.decode(self._truncate(name, self._disputed[name]))
+        voided = self.ranges_of(self._truncate(name, self._disputed[name]))
         return LedgerChange(retract=(*discarded, *voided), proof=proof)
 
     def apply_membership(self) -> LedgerChange:
@@ -406,10 +404,10 @@ class Ledger(LogTable):
         for member in (*self._members.members, *self._members.banned):
             if member not in known:
                 self._member_tags[self.author_tag(member)] = member
-        retracted: list[EntryRange] = []
+        retracted: list[PackedRange] = []
         for name in sorted(self.live):
             if self.count(name) > (void_from := self.void_from(name)):
-                retracted += self.decode(self._truncate(name, void_from))
+                retracted += self.ranges_of(self._truncate(name, void_from))
         return LedgerChange(retract=tuple(retracted))
 
     # The local log
@@ -446,12 +444,13 @@ class Ledger(LogTable):
             self._append(batch, size)
         return batches
 
-    def _unpublished_range(self) -> tuple[EntryRange, ...]:
+    def _unpublished_range(self) -> tuple[PackedRange, ...]:
         if not self._unpublished:
             return ()
-        return (EntryRange(self.own_log, self.count(self.own_log), self._unpublished),)
+        entries = EntryRange(self.own_log, self.count(self.own_log), self._unpublished)
+        return (PackedRange.of(entries, self._code.entry_bytes),)
 
-    def _begin_log(self) -> tuple[EntryRange, ...]:
+    def _begin_log(self) -> tuple[PackedRange, ...]:
         """Abandon this node's log for a new one. Return the unpublished entries, which are lost."""
         discarded = self._unpublished_range()
         # A clone of this process has other entries, and so chooses another id.

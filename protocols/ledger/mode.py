@@ -18,6 +18,7 @@ Source: Zelikman et al. 2023, "Just One Byte (per gradient)", arXiv 2306.10015.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import get_args
 
 from p2pnode.protocols.api.events import (
@@ -363,7 +364,7 @@ class LedgerMode(LearningMode):
 
     # Status
 
-    def entries(self) -> tuple[EntryRange, ...] | None:
+    def entries(self) -> Iterable[EntryRange] | None:
         """Return the entries from which a new trainer rebuilds the sum, above the saved checkpoint.
 
         The result is None if that is impossible. The trainer must then answer with `RolledBack`.

@@ -32,6 +32,12 @@ from p2pnode.protocols.api.jobs import (
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.density import DensityControl
 from p2pnode.protocols.ledger.ledger import Ledger
+from p2pnode.protocols.ledger.packed_ranges import (
+    DECODED_BYTES_MAX,
+    DecodingView,
+    PackedRange,
+    decode_leading,
+)
 from p2pnode.protocols.ledger.participants import Participants
 from p2pnode.protocols.ledger.round_schedule import RoundSchedule
 from p2pnode.protocols.ledger.settings import LedgerSettings
@@ -39,8 +45,8 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import Limits
 
-# Limits of one `Apply` job, so that decoding it is quick, and the sum can be saved in between.
-APPLY_BYTES_MAX = 8 << 20  # Decoded: 1,000 sparse entries, or 2 million values by default.
+# Per `Apply` job, like `DECODED_BYTES_MAX`, so that it is quick, and the sum can be saved in
+# between.
 APPLY_ENTRIES_MAX = 1 << 14
 
 Job = TypeVar("Job", bound=LedgerJob)
@@ -91,9 +97,9 @@ class SumJobs:
         self.reset(vector)
         # The stored entries count as applied from the start, because a driver may load them
         # together with the checkpoint. Otherwise a `SaveSum` could come first, and omit them.
-        self._restored = ledger.ranges_after(self._applied)
+        self._restored: list[PackedRange] = list(ledger.ranges_after(self._applied))
         for entries in self._restored:
-            self._applied[entries.log] = entries.first + len(entries.codes) // entry_bytes
+            self._applied[entries.log] = entries.end
 
         self.schedule = RoundSchedule(settings, limits, participants, now)
         self.is_paused = False
@@ -120,9 +126,10 @@ class SumJobs:
     def reset(self, vector: Sequence[PrefixHash]) -> None:
         """Record that the sum is now that of a checkpoint, which the ledger has adopted."""
         self._job = None
-        self._applied = {prefix.log: prefix.count for prefix in vector}
+        self._restored = []
+        self._applied: dict[LogId, int] = {prefix.log: prefix.count for prefix in vector}
         self._unapplied = dict.fromkeys(self._ledger.live)  # Logs that may have further entries.
-        self._to_retract: list[EntryRange] = []
+        self._to_retract: list[PackedRange] = []
         self._to_forget: list[LogId] = []
         # Entries to apply before the next round, or None if they have not been counted yet. Later
         # arrivals wait for that round, so that training cannot starve.
@@ -141,26 +148,24 @@ class SumJobs:
         """True if the sum matches the ledger and no job is running."""
         return self._job is None and not (self._restored or self._to_retract or self.pending)
 
-    def applied_after(self, vector: Sequence[PrefixHash]) -> tuple[EntryRange, ...]:
+    def applied_after(self, vector: Sequence[PrefixHash]) -> Iterable[EntryRange]:
         """Return the entries above `vector` that are in the sum, or that the running job adds."""
         ranges = self._ledger.ranges_after({prefix.log: prefix.count for prefix in vector})
-        applied = map(self._applied_part, ranges)
-        return tuple(entries for entries in applied if entries.codes)
+        return DecodingView(self._applied_parts(ranges))
 
-    def _applied_part(self, entries: EntryRange) -> EntryRange:
-        count = max(0, self._applied.get(entries.log, 0) - entries.first)
-        return EntryRange(entries.log, entries.first, entries.codes[: count * self._entry_bytes])
+    def _applied_parts(self, ranges: Iterable[PackedRange]) -> list[PackedRange]:
+        parts = (entries.before(self._applied.get(entries.log, 0)) for entries in ranges)
+        return [part for part in parts if part.decoded_bytes]
 
     def on_new_entries(self, log: LogId) -> None:
         """Record that a log has grown."""
         self._unapplied[log] = None
 
-    def retract(self, ranges: Iterable[EntryRange]) -> None:
+    def retract(self, ranges: Iterable[PackedRange]) -> None:
         """Schedule the rollback of void entries, as far as they are in the sum."""
-        for entries in map(self._applied_part, ranges):
-            if entries.codes:
-                self._to_retract.append(entries)
-                self._applied[entries.log] = entries.first
+        for entries in self._applied_parts(ranges):
+            self._to_retract.append(entries)
+            self._applied[entries.log] = min(entries.first, self._applied[entries.log])
 
     def step(self, turn: Turn, should_withhold: Callable[[], bool]) -> None:
         """Start the next job, if there is one and no job is running.
@@ -171,15 +176,15 @@ class SumJobs:
         if self._job is not None:
             return
         if self._restored:
-            self._start(Apply(self._restored), turn)
-            self._restored = ()
+            self._start(Apply(decode_leading(self._restored)), turn)
             return
         self._compact()
         can_train = self._is_training_allowed and turn.now >= self._train_at
         has_applied_backlog = self._backlog is not None and self._backlog <= 0
 
         if self._to_retract:
-            self._apply(turn)
+            self._to_retract.sort(key=lambda entries: -entries.first)  # A log shrinks from its end.
+            self._start(Apply((), retract=decode_leading(self._to_retract)), turn)
         elif self.wants_save:
             self.wants_save = False
             self._start(SaveSum(self._ledger.vector_at(self._applied)), turn)
@@ -240,7 +245,8 @@ class SumJobs:
         if self._densities is not None:
             self._densities.on_published(now)
         if job.log != self._ledger.own_log:
-            self._to_retract.append(EntryRange(job.log, first, codes))
+            entries = EntryRange(job.log, first, codes)
+            self._to_retract.append(PackedRange.of(entries, self._entry_bytes))
             return False
         assert first == self._ledger.next_step, "one job at a time"
         self._applied[job.log] = first + len(codes) // self._entry_bytes
@@ -269,22 +275,21 @@ class SumJobs:
         if self._backlog is None:
             self._backlog = self.pending
         ranges: list[EntryRange] = []
-        room = min(APPLY_ENTRIES_MAX, APPLY_BYTES_MAX // self._entry_bytes)
+        room = min(APPLY_ENTRIES_MAX, DECODED_BYTES_MAX // self._entry_bytes)
         for log in list(self._unapplied):
             if room <= 0:
                 break
             first = self._applied.get(log, 0)
             last = min(self._ledger.admitted(log), first + room)
-            if batches := self._ledger.batches_from(log, first, APPLY_BYTES_MAX, last):
-                ranges += self._ledger.decode(batches)
+            if batches := self._ledger.batches_from(log, first, DECODED_BYTES_MAX, last):
+                ranges += DecodingView(self._ledger.ranges_of(batches))
                 self._applied[log] = batches[-1].end
                 room -= batches[-1].end - first
                 self._backlog -= batches[-1].end - first
             del self._unapplied[log]
             if self._applied.get(log, 0) < self._ledger.count(log):
                 self._unapplied[log] = None  # It goes to the back.
-        job = Apply(tuple(ranges), retract=tuple(self._to_retract), forget=tuple(self._to_forget))
-        self._to_retract = []
+        job = Apply(tuple(ranges), forget=tuple(self._to_forget))
         self._to_forget = []
         self._start(job, turn)
 

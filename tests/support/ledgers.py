@@ -8,7 +8,7 @@ adopts checkpoints.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from torch import Tensor
@@ -22,6 +22,7 @@ from p2pnode.protocols.ledger.history import (
     relate,
 )
 from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
+from p2pnode.protocols.ledger.packed_ranges import PackedRange
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.spsa.directions import direction_key
 from p2pnode.protocols.spsa.recipe import Recipe
@@ -41,6 +42,11 @@ SCOPE = SWARM + b"schema: 16 bytes"
 RECIPE = Recipe(lr=0.01, epsilon=0.001, scale=1.0, code="linear", schedule="linear", horizon=300)
 PARAMETERS = 130  # more than a block of the keystream
 FULL = 1 << 62  # a byte limit that is never reached
+
+
+def decoded(ranges: Iterable[PackedRange]) -> tuple[EntryRange, ...]:
+    """Return the entries of these ranges in canonical form."""
+    return tuple(packed.decode() for packed in ranges)
 
 
 def sum_of(values: Tensor) -> Sums:
@@ -123,12 +129,12 @@ class Replica:
 
     def take(self, change: LedgerChange) -> None:
         """Store and apply what has changed, as a training process does."""
-        for span in change.retract:
+        for span in decoded(change.retract):
             assert self.counts[span.log] == span.first + len(span.codes), "later entries remain"
             self._put(span, -1)
             self.counts[span.log] = span.first
         for batch in change.batches:
-            self.apply(*self.ledger.decode([batch]))
+            self.apply(*decoded(self.ledger.ranges_of([batch])))
         self.disk.batches += change.batches
         self.disk.proofs += [change.proof] if change.proof else []
 
@@ -149,7 +155,7 @@ class Replica:
         """Replace the sum with a checkpoint, and add the ledger's entries above it."""
         self.sums = sum_of(sums.values)
         self.counts = {prefix.log: prefix.count for prefix in vector}
-        self.apply(*self.ledger.ranges_after(self.counts))
+        self.apply(*decoded(self.ledger.ranges_after(self.counts)))
 
     def check(self) -> None:
         """Assert that the sum contains exactly the ledger's entries."""

@@ -21,7 +21,7 @@ from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import identity, log_of
 from tests.support.ledger_swarm import sparse_entry
-from tests.support.ledgers import RECIPE, SCOPE, SWARM, compact_to
+from tests.support.ledgers import RECIPE, SCOPE, SWARM, compact_to, decoded
 
 CODE = SparseCode(2000, byzantine_max=2)
 LIMITS = adapt_limits(CODE, LAPTOP)
@@ -235,8 +235,8 @@ class Node:
         self.take(LedgerChange())
 
     def take(self, change: LedgerChange) -> bool:
-        self.model.retract(*change.retract)
-        self.model.add(*self.ledger.ranges_after(self.model.counts))
+        self.model.retract(*decoded(change.retract))
+        self.model.add(*decoded(self.ledger.ranges_after(self.model.counts)))
         return bool(change.batches)
 
     def receive(self, batches: Iterable[SignedBatch]) -> None:

@@ -21,6 +21,7 @@ from tests.support.ledgers import (
     check_equal,
     codes_of,
     compact_to,
+    decoded,
     log_of,
     meet_until_quiet,
     run_of,
@@ -163,7 +164,7 @@ def test_converges_without_losing_honest_entries_under_equivocation(data: bytes)
     # A restart can leave void entries in a checkpoint. Only an adoption resolves that conflict.
     assume(not any(replica.adoptions for replica in replicas))
     for replica in replicas:
-        held = {span.log: span.codes for span in replica.ledger.ranges_after({})}
+        held = {span.log: span.codes for span in decoded(replica.ledger.ranges_after({}))}
         assert signed.items() <= held.items()
 
 

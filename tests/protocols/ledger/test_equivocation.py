@@ -34,6 +34,7 @@ from tests.support.ledgers import (
     batch,
     codes_of,
     compact_to,
+    decoded,
     difference,
     fault,
     forged,
@@ -65,11 +66,11 @@ def test_conflicting_entries_void_the_log_from_their_block(lie: SignedBatch, cou
     ledger = ledger_of(*HONEST, batch(3, 0, 50))
     change = ledger.add(lie, 0.0)
     assert ledger.counts() == ({ALICE: count, BOB: 50} if count else {BOB: 50})
-    assert change.retract == (EntryRange(ALICE, count, codes_of(2, count, 600)),)
+    assert decoded(change.retract) == (EntryRange(ALICE, count, codes_of(2, count, 600)),)
     assert (change.batches, ledger.forked_logs) == ((), (ALICE,))
     assert change.proof is not None
     other_node = ledger_of(batch(3, 0, 50), *HONEST)
-    assert other_node.add_proof(change.proof).retract == change.retract
+    assert decoded(other_node.add_proof(change.proof).retract) == decoded(change.retract)
     assert (other_node.digest, other_node.proofs_digest) == (ledger.digest, ledger.proofs_digest)
     # A node without her entries accepts only that prefix later.
     stranger = ledger_of(batch(3, 0, 50))
@@ -88,7 +89,7 @@ def test_void_entries_stay_void_and_are_not_served() -> None:
     assert ledger.batches_from(ALICE, 256, FULL) == ()
     for late in (*HONEST, other(256, 600, 300)):
         assert ledger.add(late, 0.0) == NO_CHANGE
-    assert ledger.ranges_after({}) == (EntryRange(ALICE, 0, codes_of(2, 0, 256)),)
+    assert decoded(ledger.ranges_after({})) == (EntryRange(ALICE, 0, codes_of(2, 0, 256)),)
 
 
 def test_batch_across_the_start_of_a_void_block_is_void_on_every_node() -> None:
@@ -151,7 +152,7 @@ def test_compacted_entries_survive_a_proof() -> None:
     early = ledger_of(*HONEST)
     compact_to(late, {ALICE: 512})
     early.add(other(0, 200, 3), 0.0)
-    assert late.add_proof(early.proofs[0]).retract == (
+    assert decoded(late.add_proof(early.proofs[0]).retract) == (
         EntryRange(ALICE, 512, codes_of(2, 512, 600)),
     )
     assert (early.counts(), late.counts()) == ({}, {ALICE: 512})
@@ -200,7 +201,7 @@ def test_batches_are_as_long_as_their_density_allows() -> None:
     for chunk in batches:
         receiver.add(chunk, 0.0)
     assert receiver.digest == author.digest
-    assert b"".join(entries.codes for entries in receiver.ranges_after({})) == codes
+    assert b"".join(entries.codes for entries in decoded(receiver.ranges_after({}))) == codes
 
 
 def test_verified_signature_covers_only_the_chunks_of_its_update() -> None:

@@ -46,6 +46,7 @@ from tests.support.ledgers import (
     batch,
     codes_of,
     compact_to,
+    decoded,
     fault,
     forged,
     identity,
@@ -78,7 +79,7 @@ def test_early_batch_is_added_with_its_predecessor() -> None:
         assert ledger.add(early, 0.0) == NO_CHANGE
     change = ledger.add(first, 0.0)
     assert change.batches == (first, second, third)
-    assert ledger.decode(change.batches) == (EntryRange(ALICE, 0, codes_of(2, 0, 30)),)
+    assert decoded(ledger.ranges_of(change.batches)) == (EntryRange(ALICE, 0, codes_of(2, 0, 30)),)
     assert ledger.counts() == {ALICE: 30}
     assert ledger.add(third, 0.0) == NO_CHANGE
 
@@ -276,7 +277,7 @@ def test_batches_round_trip_in_every_code(code: str) -> None:
         at += size
     ledger = ledger_of(*batches, code=code)
     assert ledger.batches_from(ALICE, 0, FULL) == tuple(batches)
-    assert ledger.ranges_after({}) == (EntryRange(ALICE, 0, codes),)
+    assert decoded(ledger.ranges_after({})) == (EntryRange(ALICE, 0, codes),)
 
 
 # --- checkpoints ----------------------------------------------------------------------------------
@@ -291,7 +292,7 @@ def test_adopting_keeps_the_entries_that_continue_the_checkpoint() -> None:
     node.adopt(vector)
     assert node.digest == ledger_of(*ALICES[:9], batch(3, 0, 256), batch(4, 0, 20)).digest
     assert node.continues(vector)
-    assert set(node.ranges_after({ALICE: 700, BOB: 256})) == {
+    assert set(decoded(node.ranges_after({ALICE: 700, BOB: 256}))) == {
         EntryRange(ALICE, 700, codes_of(2, 700, 900)),
         EntryRange(EVE, 0, codes_of(4, 0, 20)),
     }

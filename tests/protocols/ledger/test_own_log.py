@@ -19,6 +19,7 @@ from tests.support.ledgers import (
     check_equal,
     codes_of,
     compact_to,
+    decoded,
     identity,
     ledger_of,
     meet_until_quiet,
@@ -42,7 +43,7 @@ def test_unsigned_entries_are_invisible_to_peers() -> None:
     )
     assert ledger.digest == ledger_of().digest
     assert ledger.batches_from(local_log, 0, FULL) == ()
-    assert ledger.ranges_after({}) == (EntryRange(local_log, 0, codes),)
+    assert decoded(ledger.ranges_after({})) == (EntryRange(local_log, 0, codes),)
     batches = ledger.sign(identity(1), 600, 256)
     assert [(signed_batch.first, signed_batch.count) for signed_batch in batches] == [
         (0, 256),
