@@ -148,7 +148,7 @@ class LoopModel:
 
         if self.ranks is not None:
             if self.steps % RANK_SYNC_INTERVAL == 0:
-                self._run_job_on_all_ranks(self.ranks)
+                self._run_job_on_all_ranks(self.ranks, is_due=self._is_job_due())
         elif self._is_job_due():
             with _defer_sigint():
                 self._run_job()
@@ -165,6 +165,13 @@ class LoopModel:
                 code=ErrorCode.SINGLE_PROCESS_ONLY,
                 subject="idle",
             )
+        self.run_waiting_job()
+
+    def run_waiting_job(self) -> None:
+        """Like `idle`, but in a distributed job this is a collective call."""
+        if self.ranks is not None:
+            self._run_job_on_all_ranks(self.ranks, is_due=self._job is not None)
+            return
         with _defer_sigint():
             self._run_job()
 
@@ -426,9 +433,9 @@ class LoopModel:
                 raise  # Ctrl-C is meant for the loop.
         self.job_s += time.thread_time() - started
 
-    def _run_job_on_all_ranks(self, ranks: Ranks) -> None:
+    def _run_job_on_all_ranks(self, ranks: Ranks, *, is_due: bool) -> None:
         """Run the job on rank 0, then apply the change that it requested on all ranks."""
-        if not ranks.broadcast_int(int(self._is_job_due())):
+        if not ranks.broadcast_int(int(is_due)):
             return
         self._gathered = self.copy() if ranks.is_sharded else None
         self._run_job()

@@ -324,6 +324,8 @@ class LedgerProgress:
         link_bytes: All traffic except TCP and IP headers.
         link_entries: Sum, over new entries, of the number of active peers.
         settled: True if nothing is pending, unpublished or known to be missing.
+        caught_up: True if the model holds all that the peers are known to have, and there is a
+            peer.
         evaluated: True if the current model has been evaluated.
         lacks_byzantine_bound: True if the swarm is large and any author could spoil the model.
         outgrown: True if the swarm is so large that `modest` mode would use less bandwidth.
@@ -351,6 +353,7 @@ class LedgerProgress:
     link_bytes: int = 0
     link_entries: int = 0
     settled: bool = False
+    caught_up: bool = False
     paused: bool = False
     evaluated: bool = False
     lacks_byzantine_bound: bool = False

@@ -204,6 +204,7 @@ def _with_ledger(
         link_bytes=wire_bytes,
         link_entries=ledger.link_entries,
         settled=ledger.settled,
+        caught_up=ledger.caught_up,
         paused=ledger.paused,
         evaluated=parts.jobs.progress.metrics.tested,
         lacks_byzantine_bound=(

@@ -382,6 +382,15 @@ class LedgerMode(LearningMode):
         is_hashed = self.jobs.fingerprinted == self.ledger.digest
         return is_complete and is_hashed and self.jobs.is_in_sync and not self.ledger.unpublished
 
+    @property
+    def _is_caught_up(self) -> bool:
+        has_compared = any(
+            state.is_compared or (state.conflict is not None and not state.conflict.should_yield)
+            for state in self.peer_states.values()
+        )
+        is_complete = not (self.adoption.is_needed(self._now) or self.repair.missing_entries)
+        return has_compared and is_complete and self.jobs.is_in_sync
+
     def status(self) -> LedgerStatus:
         """Return the state of the ledger and of the sum."""
         ledger = self.ledger
@@ -410,6 +419,7 @@ class LedgerMode(LearningMode):
             held_back=self._pacer.hold_reason(),
             paused=jobs.is_paused,
             settled=self.settled,
+            caught_up=self._is_caught_up,
             forked=tuple(sorted({author_of(log) for log in ledger.forked_logs})),
             diverged=self.anti_entropy.diverged,
             compacted_entries=ledger.entries - ledger.uncompacted_entries,

@@ -15,11 +15,14 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import cross_entropy
 
 import p2pnode
 from p2pnode import Outcome, OutcomeReason
 from p2pnode.loop.outcome import compare_losses
+from p2pnode.protocols.encoding.tensors import whole
 from tests.p2pnode.loop.test_scripts import end_well, invitation_of
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
 from tests.support.scripts import forked
@@ -97,14 +100,19 @@ def pair(tmp_path: Path) -> Iterator[tuple[Member, Member]]:
 # Members in processes of their own
 
 
-def finish_in_turn(number: int, count: int, directory: Path, invitation: str | None) -> None:
+def finish_in_turn(
+    number: int, count: int, kind: str, directory: Path, invitation: str | None
+) -> None:
     """Train until the previous member has begun to leave, and a little longer. Then leave."""
     torch.manual_seed(number)
-    is_job = "RANK" in os.environ
+    is_job = kind != "single"
     model = network()
     if is_job:
         torch.distributed.init_process_group("gloo")
+    if kind == "ddp":
         model = nn.parallel.DistributedDataParallel(model)
+    elif kind == "fsdp":
+        fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
     rank = int(os.environ.get("RANK", "0"))
     member = Member(directory / str(number), invitation, model=model)
     torch.manual_seed(10 * number + rank)
@@ -120,29 +128,38 @@ def finish_in_turn(number: int, count: int, directory: Path, invitation: str | N
         return bool(is_due)
 
     train_until((member,), is_turn, "this member's turn")
-    member.train(200)
+    member.train(50)
     (directory / f"{number}.leaving").touch()
     local_loss = member.loss()
     # Ranks may get different losses, but they must not choose different models.
     losses = iter([1.0, 5.0 if rank else 0.5])
-    outcome = member.swarm.close(evaluate=losses.__next__ if is_job else None, wait_s=FOREVER_S)
+
+    def evaluate() -> float:
+        member.loss()  # A collective call under FSDP.
+        return next(losses)
+
+    outcome = member.swarm.close(evaluate=evaluate if is_job else None, wait_s=FOREVER_S)
+    weights = torch.cat([whole(value).flatten() for value in model.state_dict().values()])
     metadata = {"reason": outcome.reason.name, "losses": json.dumps([local_loss, member.loss()])}
-    save_file({"weights": member.weights}, directory / f"{number}-{rank}.safetensors")
+    save_file({"weights": weights}, directory / f"{number}-{rank}.safetensors")
     (directory / f"{number}-{rank}.json").write_text(json.dumps(metadata))
     if is_job:
         os._exit(0)  # Without destroying a process group that the model still uses.
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("ranks", [(1, 1), (1, 1, 1, 1), (2, 1)], ids=["two", "four", "torchrun"])
+@pytest.mark.parametrize(
+    "kinds", [("single",) * 2, ("single",) * 4, ("ddp", "single"), ("single", "fsdp")], ids="-".join
+)
 def test_members_that_finish_one_after_another_leave_with_identical_weights(
-    ranks: tuple[int, ...], tmp_path: Path
+    kinds: tuple[str, ...], tmp_path: Path
 ) -> None:
+    ranks = [1 if kind == "single" else 2 for kind in kinds]
     with ExitStack() as stack:
         processes = []
         invitation = None
         for number, count in enumerate(ranks):
-            arguments = (number, len(ranks), tmp_path, invitation)
+            arguments = (number, len(kinds), kinds[number], tmp_path, invitation)
             output = tmp_path / f"{number}.out"
             processes += stack.enter_context(
                 forked(finish_in_turn, *arguments, output=output, count=count)
