@@ -27,9 +27,8 @@ from benchmarks.scaling.results import (
     current_commit,
     read_results,
 )
-from benchmarks.scaling.workloads import CPU, WORKLOADS
+from benchmarks.scaling.workloads import WORKLOADS
 from p2pnode import Shard
-from p2pnode.tasks.samples import Samples
 
 PLOT_FILE = Path(__file__).parents[2] / "docs" / "figures" / "scaling.png"
 
@@ -116,7 +115,7 @@ def _steps(arguments: argparse.Namespace, run: Run) -> int:
     workload = WORKLOADS[run.workload]
     if arguments.epochs is None:
         return workload.steps
-    samples = len(Samples(workload.source().part(Shard()), CPU))
+    samples = len(workload.source().part(Shard())[1])
     return arguments.epochs * math.ceil(samples / run.members / workload.batch_size)
 
 

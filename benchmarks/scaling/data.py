@@ -15,7 +15,6 @@ from typing import Protocol
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import Dataset
 
 from p2pnode import Shard
 from p2pnode.tasks import digits as built_in
@@ -44,36 +43,26 @@ class Source(Protocol):
     def held_out(self) -> Pairs:
         """The samples on which results are measured."""
 
-    def part(self, shard: Shard) -> Pairs | Dataset[Pairs]:
+    def part(self, shard: Shard) -> Pairs:
         """Return one member's training samples."""
-
-
-class Windows(Dataset[Pairs]):
-    """Pieces of a text. The target of each character is the next character."""
-
-    def __init__(self, text: Tensor, starts: np.ndarray) -> None:
-        self._text = text
-        self._starts = starts
-
-    def __len__(self) -> int:
-        return len(self._starts)
-
-    def __getitem__(self, index: int) -> Pairs:
-        start = self._starts[index]
-        window = self._text[start : start + CONTEXT + 1]
-        return window[:-1], window[1:]
 
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """A `Source` of characters. It has no labels, so `Shard.alpha` has no effect."""
+    """A `Source` of characters, whose targets are the next characters.
+
+    Samples overlap, so they are kept as uint8. There are no labels, and `Shard.alpha` has no
+    effect.
+    """
 
     training: Tensor
     held_out: Pairs
 
-    def part(self, shard: Shard) -> Windows:
-        starts = np.arange(len(self.training) - CONTEXT)
-        return Windows(self.training, starts[starts // PASSAGE % shard.count == shard.index])
+    def part(self, shard: Shard) -> Pairs:
+        windows = self.training.unfold(0, CONTEXT + 1, 1)
+        owners = torch.arange(len(windows)) // PASSAGE % shard.count
+        own = windows[owners == shard.index]
+        return own[:, :-1], own[:, 1:]
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +88,7 @@ def shakespeare() -> Text:
     )
     # Without its only "$", the text has 64 different characters.
     characters = np.frombuffer(content.replace(b"$", b"l"), np.uint8)
-    text = torch.from_numpy(np.unique(characters, return_inverse=True)[1])
+    text = torch.from_numpy(np.unique(characters, return_inverse=True)[1].astype(np.uint8))
     end = len(text) * 9 // 10
     windows = text[end:].unfold(0, CONTEXT + 1, HELD_OUT_STRIDE)
     return Text(text[:end], (windows[:, :-1], windows[:, 1:]))

@@ -48,7 +48,7 @@ class Gpt(nn.Module):
                 nn.init.normal_(parameter, std=deviation)
 
     def forward(self, text: Tensor) -> Tensor:
-        hidden = self.characters(text) + self.positions.weight
+        hidden = self.characters(text.long()) + self.positions.weight
         return self.head(self.norm(self.blocks(hidden)))
 
 
@@ -69,7 +69,7 @@ class Transformer(nn.Module):
 
     def forward(self, text: Tensor) -> Tensor:
         mask = nn.Transformer.generate_square_subsequent_mask(CONTEXT, text.device)
-        hidden = self.characters(text) + self.positions.weight
+        hidden = self.characters(text.long()) + self.positions.weight
         for layer in self.layers:
             hidden = layer(hidden, mask, is_causal=True)
         return self.head(hidden)
@@ -85,7 +85,7 @@ class Lstm(nn.Module):
         self.head = nn.Linear(width, CHARACTERS)
 
     def forward(self, text: Tensor) -> Tensor:
-        hidden, _ = self.lstm(self.characters(text))
+        hidden, _ = self.lstm(self.characters(text.long()))
         return self.head(hidden)
 
 

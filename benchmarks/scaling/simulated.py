@@ -16,16 +16,19 @@ from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation
 from p2pnode.simulations.swarm.node import SimulatedNode
 from p2pnode.simulations.training.sparse import SparseLedgerModel
+from p2pnode.training.sparse_rounds import SparseRounds
 
 STEP_S = 0.05
-ROUND_S = 30 * STEP_S  # The unit of delays. The swarm chooses the actual length of its rounds.
+ROUND_STEPS = 30  # The unit of delays. The swarm chooses the actual length of its rounds.
+# Nodes take a much longer latency for congestion, so steps get faster for longer delays.
+LATENCY_S_MAX = 1.5
 NEVER_S = 1e6
 DEFAULT_KBIT = 100_000
 JOIN_S = 5.0  # Time for the overlay to form, in addition to `JOIN_LATENCIES`.
 JOIN_LATENCIES = 20
-# A phase that takes this much longer than all steps is stuck.
-STUCK_FACTOR = 10
-STUCK_S = 300.0
+# A run is stuck if it takes this many times as long as its steps, and this much more.
+STUCK_FACTOR = 3
+STUCK_S = 90.0
 
 TIMED_TASK = "fashion-mnist"
 TARGET_ACCURACY = 0.75
@@ -40,14 +43,16 @@ def train(run: Run) -> Result:
         RuntimeError: The swarm is stuck, or has violated an invariant.
     """
     workload = WORKLOADS[run.workload]
-    latency_s = run.delay * ROUND_S / _mean_hops(run.members)
+    latency_steps = run.delay * ROUND_STEPS / _mean_hops(run.members)
+    step_s = min(STEP_S, LATENCY_S_MAX / max(1, latency_steps))
+    latency_s = latency_steps * step_s
     simulation = Simulation(
         Scenario(
             task=partial(workload.task, steps=run.steps),  # type: ignore[arg-type]
             nodes=run.members,
             seed=run.seed,
             alpha=run.alpha,
-            step_s=STEP_S,
+            step_s=step_s,
             speed_spread=run.spread,
             latency_ms_min=1000 * latency_s,
             latency_ms_max=1000 * latency_s,
@@ -61,15 +66,19 @@ def train(run: Run) -> Result:
     gc.freeze()  # Otherwise each full collection scans all of torch's objects.
     _start_together(simulation, join_s=JOIN_S + JOIN_LATENCIES * latency_s)
     members = [_learner_of(node) for node in simulation.nodes.values()]
-    advance = partial(_train_until, simulation, members, run.steps)
+    rounds = [member.rounds for member in members]
+    for member in rounds:
+        _finish_after(simulation, member, run.steps)
+    deadline = simulation.world.now + STUCK_FACTOR * run.steps * step_s + STUCK_S
+    run_until = partial(_run_until, simulation, deadline)
 
     curve = []
     for steps in curve_steps(run):
-        advance(lambda steps=steps: mean(member.rounds.local.steps for member in members) >= steps)
+        run_until(lambda steps=steps: mean(member.local.steps for member in rounds) >= steps)
         curve.append((steps, *workload.score(members[0].state())))
-    advance(lambda: all(member.rounds.has_finished for member in members))
+    run_until(lambda: all(member.has_finished for member in rounds))
     simulation.swarm.pause()
-    advance(lambda: len({member.sum.digest for member in members}) == 1)
+    run_until(lambda: len({member.sum.digest for member in members}) == 1)
     _check_invariants(simulation)
 
     # Members have equal sums now, but those that ignore a peer have models of their own.
@@ -141,9 +150,10 @@ def _start_together(simulation: Simulation, join_s: float) -> None:
     simulation.swarm.quiet_at = 0.0  # Nodes that start from now on are paused.
     world.run(join_s)
     simulation.swarm.quiet_at = math.inf
+    round_s = ROUND_STEPS * simulation.scenario.step_s
     offsets = world.randomness("offsets")
     for node in simulation.nodes.values():
-        world.after(offsets.uniform(0, ROUND_S), partial(node.handle, Pause(False)))
+        world.after(offsets.uniform(0, round_s), partial(node.handle, Pause(False)))
 
 
 def _learner_of(node: SimulatedNode) -> SparseLedgerModel:
@@ -152,26 +162,22 @@ def _learner_of(node: SimulatedNode) -> SparseLedgerModel:
     return node.ledger_jobs.model
 
 
-def _train_until(
-    simulation: Simulation,
-    members: list[SparseLedgerModel],
-    steps: int,
-    is_done: Callable[[], bool],
-) -> None:
-    """Advance the clock until `is_done`. A member finishes once it has made `steps` steps.
+def _finish_after(simulation: Simulation, rounds: SparseRounds, steps: int) -> None:
+    """End a member's training. Its last job may exceed `steps`, but at a learning rate of zero."""
+    if rounds.local.steps >= steps:
+        rounds.finish()
+    else:
+        check = partial(_finish_after, simulation, rounds, steps)
+        simulation.world.after(simulation.scenario.step_s, check)
 
-    It may make a few more to complete its job, but their learning rate is zero.
-    """
+
+def _run_until(simulation: Simulation, deadline: float, is_done: Callable[[], bool]) -> None:
     world = simulation.world
-    deadline = world.now + STUCK_FACTOR * steps * STEP_S + STUCK_S
     while not is_done():
+        _check_invariants(simulation)
         if world.now > deadline:
-            _check_invariants(simulation)
             raise RuntimeError(f"the swarm is stuck after {world.now:.0f} virtual seconds")
-        world.run(world.now + STEP_S)
-        for member in members:
-            if member.rounds.local.steps >= steps:
-                member.rounds.finish()
+        world.run(world.now + simulation.scenario.step_s)
 
 
 def _check_invariants(simulation: Simulation) -> None:

@@ -114,7 +114,7 @@ class Workload:
 
 def mean_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
     """Return the mean loss of outputs whose last dimension holds the classes."""
-    return cross_entropy(outputs.flatten(0, -2), targets.flatten())
+    return cross_entropy(outputs.flatten(0, -2), targets.flatten().long())
 
 
 def _draw(samples: Samples, count: int) -> Batch:
