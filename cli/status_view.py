@@ -153,7 +153,7 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
     if ledger.waiting:
         parts.append(f"{count(ledger.waiting)} held back by the Byzantine bound")
     cost = f"{number(status.bytes_per_gradient, digits=2)} bytes each on a link"
-    yield "updates" if status.mode == "sparse" else "gradients", f"{', '.join(parts)}; {cost}"
+    yield "entries" if status.mode == "sparse" else "gradients", f"{', '.join(parts)}; {cost}"
     if ledger.density:
         yield "density", f"1 value in {ledger.density}"
 

@@ -32,14 +32,15 @@ from benchmarks.untrained import ledger_modes, random_entry, untrained_swarm
 from p2pnode.protocols.api.effects import TrainLocally
 from p2pnode.protocols.api.events import Frame
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.ledger.equivocation import sign_batch
+from p2pnode.protocols.ledger.density import swarm_density
+from p2pnode.protocols.ledger.equivocation import sign_update
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.ledger.mode import LedgerMode
-from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.code import BOUNDED_DENSITY, SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.pace import steps_for_entries
 from p2pnode.protocols.wire.codec import encode
-from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.entries import EntryRange, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, log_id, verify
 from p2pnode.simulations.environment.blobs import BlobCache
 from p2pnode.simulations.environment.network import SimulatedNetwork
@@ -121,22 +122,27 @@ def traffic(mode: str, members: int, start_s: int, end_s: int) -> Run:
 
 
 def add_guests(simulation: Simulation, code: SparseCode, guests: int, round_s: float) -> None:
-    """Add authors without a core. Once per round, a node gets their entry as if from a peer.
-
-    The model must have a single slice.
-    """
+    """Add authors without a core. Once per round, a node gets their update as if from a peer."""
     world = simulation.world
     checks = simulation.checks
-    payload = code.pack(random_entry(code))
+    density = swarm_density(code, guests + len(simulation.nodes))
+    entry = random_entry(code, header=UpdateHeader(density=density))
+    batch_entries = code.batch_entries(density)
+    offsets = range(0, code.slices, batch_entries)
+    counts = [min(batch_entries, code.slices - offset) for offset in offsets]
+    payloads = [code.pack(count * entry) for count in counts]
 
     def publish(key: Identity, host: int, number: int) -> None:
         node = simulation.nodes[host]
-        batch = sign_batch(key, checks.scope, number, 1, payload)
+        unsigned = [
+            SignedBatch(log_id(key.peer, 0), number * code.slices + offset, count, payload, b"")
+            for offset, count, payload in zip(offsets, counts, payloads, strict=True)
+        ]
         mode = node.core.mode(LedgerMode)
         assert mode is not None
-        node.handle(
-            Frame(next(iter(mode.peer_states)), encode(SignedBatches((batch,), BatchesKind.PUSH)))
-        )
+        for batch in sign_update(key, checks.scope, unsigned):
+            frame = encode(SignedBatches((batch,), BatchesKind.PUSH))
+            node.handle(Frame(next(iter(mode.peer_states)), frame))
         world.after(round_s, partial(publish, key, host, number + 1))
 
     for guest in range(guests):
@@ -199,18 +205,19 @@ def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -
                 / nodes
             )
     sent, core_s, entries = totals[1] - totals[0]
+    updates = entries / code.slices
     tables = mean(
         size_of(simulation.nodes[index].core) - modes[index].ledger.memory_bytes
         for index in range(3)
     )
     return {
         "round_steps": steps,
-        "entries_per_step": round(entries * STEP_S / (end_s - start_s), 3),
-        "bytes_per_entry": round(sent / entries),
-        "core_ms_per_entry": round(1000 * core_s / entries, 3),
+        "updates_per_step": round(updates * STEP_S / (end_s - start_s), 3),
+        "bytes_per_update": round(sent / updates),
+        "core_ms_per_update": round(1000 * core_s / updates, 3),
         "held": round(mean(mode.ledger.memory_bytes for mode in modes)),
         "tables": round(tables),
-        "above_cut": round(mean(mode.ledger.uncompacted_entries for mode in modes)),
+        "above_cut": round(mean(mode.ledger.uncompacted_entries for mode in modes) / code.slices),
         "violations": simulation.checks.violation_messages,
     }
 
@@ -220,8 +227,9 @@ def adding(parameters: int, members: int) -> Run:
     key = Identity(bytes(32))
     model = SparseModel(torch.nn.Linear(parameters // 1000, 1000, bias=False), log_id(key.peer, 0))
     code = model.code
+    header = UpdateHeader(density=swarm_density(code, members))
     rounds = [
-        b"".join(random_entry(code, 100 * seed + index) for index in range(code.slices))
+        b"".join(random_entry(code, 100 * seed + index, header) for index in range(code.slices))
         for seed in range(3)
     ]
     payload = code.pack(random_entry(code))
@@ -234,14 +242,9 @@ def adding(parameters: int, members: int) -> Run:
             job(number)
         return 1000 * (time.process_time() - began) / times
 
-    add = (
-        ms(
-            lambda member: model.add(
-                EntryRange(log_id(key.peer, member + 1), 0, rounds[member % 3])
-            ),
-            members,
-        )
-        / code.slices
+    add = ms(
+        lambda member: model.add(EntryRange(log_id(key.peer, member + 1), 0, rounds[member % 3])),
+        members,
     )
     return {
         "add_ms": round(add, 4),
@@ -282,8 +285,8 @@ NAMES = (
 )
 
 
-def per_entry(runs: dict[str, Run], parameters: int, members: int) -> tuple[float, float, float]:
-    """Return bytes sent, bytes held and the core's milliseconds for an entry.
+def per_update(runs: dict[str, Run], parameters: int, members: int) -> tuple[float, float, float]:
+    """Return bytes sent, bytes held and the core's milliseconds for an update.
 
     Without a run: as with ten members, plus the rise in time that the small model has.
     """
@@ -291,10 +294,12 @@ def per_entry(runs: dict[str, Run], parameters: int, members: int) -> tuple[floa
         run = runs[name]
         nodes = int(name.split()[3])
         # No node sends a guest's first copy.
-        sent = run["bytes_per_entry"] * (nodes / (nodes - 1) if nodes < members else 1)
-        return sent, run["held"] / run["above_cut"], run["core_ms_per_entry"]
-    sent, held, core_ms = per_entry(runs, parameters, 10)
-    return sent, held, core_ms + per_entry(runs, SMALL, members)[2] - per_entry(runs, SMALL, 10)[2]
+        sent = run["bytes_per_update"] * (nodes / (nodes - 1) if nodes < members else 1)
+        return sent, run["held"] / run["above_cut"], run["core_ms_per_update"]
+    sent, held, core_ms = per_update(runs, parameters, 10)
+    rise_ms = per_update(runs, SMALL, members)[2] - per_update(runs, SMALL, 10)[2]
+    batches = SparseCode(parameters).update_batches(BOUNDED_DENSITY)
+    return sent, held, core_ms + batches * rise_ms
 
 
 def per_step(runs: dict[str, Run], parameters: int, members: int) -> tuple[float, float]:
@@ -311,12 +316,11 @@ def per_step(runs: dict[str, Run], parameters: int, members: int) -> tuple[float
 
 def cost_row(runs: dict[str, Run], parameters: int, members: int) -> str:
     """Return a line of the table of costs; † marks extrapolated figures."""
-    code = SparseCode(parameters)
     added = runs[f"adding {parameters} {members}"]
-    steps = steps_for_entries(code, members, 1 << 20, code.slices)
+    steps = runs[CORES.get((parameters, members)) or CORES[SMALL, members]]["round_steps"]
     mark = "" if (parameters, members) in CORES else "†"
-    sent, held, core_ms = (cost * code.slices for cost in per_entry(runs, parameters, members))
-    ms = core_ms + (added["add_ms"] + added["verify_ms"]) * code.slices
+    sent, held, core_ms = per_update(runs, parameters, members)
+    ms = core_ms + added["add_ms"] + added["verify_ms"]
     member = [sent / 1000, held / 1000, ms]
     step = [sent / 1000 * members / steps, ms * members / steps]
     cells = [f"{cost:,.{0 if cost >= 10 else 1}f}{mark}" for cost in (*member, *step)]

@@ -43,6 +43,12 @@ RELAX_AFTER_UPDATES = 4
 QUEUE_MEMORY_S = 30.0
 
 
+def swarm_density(code: SparseCode, authors: int) -> int:
+    """Return the density of a swarm of this size, if bandwidth is no concern."""
+    wanted = max(code.default_density, authors / VALUES_PER_PARAMETER_MAX)
+    return next((each for each in code.densities if each >= wanted), code.densities[-1])
+
+
 class DensityControl:
     """Applies the rules in the module docstring.
 
@@ -92,9 +98,8 @@ class DensityControl:
 
         requests = [self._request, *(self._peer_requests.get(peer, 0) for peer in peers)]
         requested = max(min(SINGLE_REQUEST_MAX, max(requests)), median_high(requests))
-        wanted = max(self._required, self._request, requested, authors / VALUES_PER_PARAMETER_MAX)
-        sparse_enough = (each for each in self._densities if each >= wanted)
-        self.density = next(sparse_enough, self._densities[-1])
+        wanted = max(self._required, self._request, requested, swarm_density(self._code, authors))
+        self.density = min(wanted, self._densities[-1])  # The code may allow only one density.
 
     def on_published(self, now: float) -> None:
         """Adjust this node's request, after it has produced an update."""

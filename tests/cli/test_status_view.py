@@ -312,10 +312,12 @@ def test_a_node_in_conflict_is_not_shown_as_in_sync() -> None:
     assert re.search(r"bits .*; learning, 2 checkpoints adopted, in conflict with 1 peer\n", text)
 
 
-def test_sparse_mode_counts_updates() -> None:
+def test_sparse_mode_counts_entries_and_shows_the_density() -> None:
     scalars = {"authors": 3, "participants": 3, "own_steps": 37, "settled": False, "paused": False}
+    scalars["density"] = 32
     text = "\n".join(shown(document(2, mode="sparse", ledger=scalars, ledger_entries=113)))
-    assert re.search(r"updates +113 of 3 nodes \(3 active\), 37 made here", text)
+    assert re.search(r"entries +113 of 3 nodes \(3 active\), 37 made here", text)
+    assert re.search(r"density +1 value in 32\n", text)
     assert re.search(r"bits .*; learning\n", text)
     assert "measur" not in text
     assert "renew" not in text

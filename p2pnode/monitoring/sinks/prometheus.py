@@ -48,7 +48,7 @@ COUNTERS: Mapping[str, tuple[str, str]] = {
 }
 GAUGES: Mapping[str, tuple[str, str]] = {
     "age": ("model_age_steps", "Local steps of all nodes that the model has seen."),
-    "ledger_entries": ("ledger_entries", "Updates of all nodes that the shared model is made of."),
+    "ledger_entries": ("ledger_entries", "Entries of all nodes that the shared model is made of."),
     "participants": ("participants", "Members that have published updates recently."),
     "peers": ("peers", "Active peers."),
     "train_loss": ("train_loss", "Mean loss of the last local steps."),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import string
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -50,6 +51,14 @@ def test_count_resets_at_midnight_utc() -> None:
     assert meter.roll_over(500, 20_001 * DAY_S)
     assert meter.used(wire_bytes=500) == 0
     assert meter.used(wire_bytes=620) == 120
+
+
+def test_second_half_of_the_cap_is_spread_over_the_rest_of_the_day() -> None:
+    meter = DailyCount.resume(1000, None, NOON)
+    assert meter.sustainable_rate(499, NOON) == math.inf
+    both_directions = 2 * meter.sustainable_rate(600, NOON)
+    assert both_directions * DAY_S / 2 == pytest.approx(400)
+    assert meter.sustainable_rate(1001, NOON) == 0
 
 
 def test_count_survives_restart_on_same_day_only() -> None:

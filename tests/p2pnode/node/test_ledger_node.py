@@ -10,11 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from torch import nn
 
 from p2pnode import Node
 from p2pnode.config.invitation import decode
 from p2pnode.monitoring.status import StoragePart
+from p2pnode.protocols.sparse.code import DENSITY
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.tasks.task import Shard, Task
@@ -46,6 +48,25 @@ async def test_nodes_learn_by_sparse_updates_and_end_with_the_same_bits(
         assert a.status().steps >= first.steps, "known before the next round ends"
         await until(lambda: a.status().ledger.own_steps > first.ledger.own_steps)
         assert a.status().errors == 0
+
+
+@pytest.mark.long
+async def test_download_limit_makes_the_updates_of_both_nodes_sparser(
+    make: Callable[..., Node],
+) -> None:
+    sparse = {"mode": "sparse", "cycle_s": 0.0, "task": wide_task}
+    a = make("a", **sparse)
+    b = make("b", shard_index=1, max_download="10 kB", **sparse)
+    async with together(a, b):
+        await until(lambda: min(node.status().ledger.density for node in (a, b)) > DENSITY)
+        await settle((a, b))
+
+
+def wide_task(shard: Shard) -> Task:
+    """A million parameters, most of them idle. By default an update takes 100 kB."""
+    task = make_task(shard)
+    task.model.register_parameter("idle", nn.Parameter(torch.zeros(1_000_000)))
+    return task
 
 
 def adapter_task(shard: Shard) -> Task:
