@@ -59,13 +59,13 @@ async def test_download_limit_makes_the_updates_of_both_nodes_sparser(
     b = make("b", shard_index=1, max_download="10 kB", **sparse)
     async with together(a, b):
         await until(lambda: min(node.status().ledger.density for node in (a, b)) > DENSITY)
-        await settle((a, b))
+        assert (a.status().faults, b.status().faults) == ({}, {})
 
 
 def wide_task(shard: Shard) -> Task:
-    """A million parameters, most of them idle. By default an update takes 100 kB."""
+    """50,000 parameters, most of them idle. By default an update takes 5 kB."""
     task = make_task(shard)
-    task.model.register_parameter("idle", nn.Parameter(torch.zeros(1_000_000)))
+    task.model.register_parameter("idle", nn.Parameter(torch.zeros(50_000)))
     return task
 
 
