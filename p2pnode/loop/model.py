@@ -400,6 +400,7 @@ class LoopModel:
             float(loss.float().mean()) if isinstance(loss, Tensor) else float(loss)
             for loss in self._losses
         ]
+        self._losses = deque(losses, maxlen=LOSS_WINDOW)  # Reading a tensor again is costly.
         finite = [loss for loss in losses if math.isfinite(loss)]
         if finite:
             return sum(finite) / len(finite)
