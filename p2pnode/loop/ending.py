@@ -32,7 +32,7 @@ from p2pnode.monitoring.serialization import from_json
 from p2pnode.monitoring.status import FinishProgress
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.outliers import SEVERE_REGRESSION
-from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.identity import author_of, peer_text
 
 # The default wait for peers. Copies of one script end seconds apart, and nobody can tell such a
 # peer from one that trains for another hour. Not tuned.
@@ -151,20 +151,25 @@ def _find_last_merge(learner: LoopLearner) -> Candidate:
 def _find_shared_model(
     learner: SparseLoopLearner, directory: Path, local: State, wait_s: float
 ) -> Candidate:
-    if learner.is_isolated:  # It publishes nothing, so its peers do not change its decision.
-        return Candidate(Outcome(reason=OutcomeReason.ISOLATED), learner.unfiltered_weights())
-
     departure = _Departure(learner, directory)
-    early_weights = None
+    weights = None
     unfinished = 0
-    if departure.publish(local):
+    if not learner.is_isolated and departure.publish(local):  # An isolated node publishes nothing.
         early_weights = None if learner.is_alone else learner.shared_weights()
+        early_counts = learner.entry_counts()
         unfinished = departure.wait_for_peers(wait_s)
         departure.deliver()
+        contributors = {
+            author_of(log) for log, _ in learner.entry_counts().items() - early_counts.items()
+        }
+        if unfinished and contributors - learner.finished_peers:
+            weights = early_weights
     if learner.is_alone:
         return Candidate(Outcome(reason=OutcomeReason.ALONE, unfinished_peers=unfinished))
+    if learner.is_isolated:
+        return Candidate(Outcome(reason=OutcomeReason.ISOLATED), learner.unfiltered_weights())
 
-    weights = early_weights if unfinished and early_weights else learner.shared_weights()
+    weights = weights or learner.shared_weights()
     if learner.is_on_probation:
         reason = OutcomeReason.ON_PROBATION
     elif not learner.has_published_everything:

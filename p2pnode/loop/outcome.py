@@ -49,7 +49,7 @@ _LOCAL_EXPLANATIONS = {
     OutcomeReason.OUT_OF_DATE: "the merged model lacks this loop's latest steps",
     OutcomeReason.MERGED_NOT_FINITE: "the merged weights are not finite",
     OutcomeReason.LAYERS_CHANGED: "its layers have changed since join()",
-    OutcomeReason.INTERRUPTED: "the loop ended without reaching close()",
+    OutcomeReason.INTERRUPTED: "an exception or the end of the script came before close() was done",
     OutcomeReason.KEPT: "keep=True was passed",
 }
 # With these reasons there is a choice, which held-out data would have made better.

@@ -27,7 +27,7 @@ from p2pnode.loop.validation import LoopValidator
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
-from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
+from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, log_id
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile
@@ -206,6 +206,11 @@ class SparseLoopLearner(LoopLearner):
     def is_on_probation(self) -> bool:
         """True if the shared model stems from a checkpoint that has not proved itself yet."""
         return self._rounds.is_on_probation
+
+    def entry_counts(self) -> dict[LogId, int]:
+        """Return the number of entries of each log in the shared model."""
+        with self._lock:
+            return dict(self._model.counts)
 
     def unfiltered_weights(self) -> State:
         """Return a copy of the shared model's parameters, with the updates of ignored members."""

@@ -29,6 +29,7 @@ from tests.support.scripts import forked
 from tests.support.waiting import COME_S, wait_for
 
 FOREVER_S = 10 * COME_S  # A member that waits this long fails its test.
+JOBS = ("ddp", "fsdp")  # Members that consist of two processes.
 
 
 class Member:
@@ -105,7 +106,7 @@ def finish_in_turn(
 ) -> None:
     """Train until the previous member has begun to leave, and a little longer. Then leave."""
     torch.manual_seed(number)
-    is_job = kind != "single"
+    is_job = kind in JOBS
     model = network()
     if is_job:
         torch.distributed.init_process_group("gloo")
@@ -138,6 +139,9 @@ def finish_in_turn(
         member.loss()  # A collective call under FSDP.
         return next(losses)
 
+    if kind == "impatient":  # The others need its last updates after it has gone.
+        member.swarm.close(wait_s=0)
+        return
     outcome = member.swarm.close(evaluate=evaluate if is_job else None, wait_s=FOREVER_S)
     weights = torch.cat([whole(value).flatten() for value in model.state_dict().values()])
     metadata = {"reason": outcome.reason.name, "losses": json.dumps([local_loss, member.loss()])}
@@ -149,12 +153,19 @@ def finish_in_turn(
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "kinds", [("single",) * 2, ("single",) * 4, ("ddp", "single"), ("single", "fsdp")], ids="-".join
+    "kinds",
+    [
+        ("single",) * 2,
+        ("impatient", "single", "single", "single"),
+        ("ddp", "single"),
+        ("single", "fsdp"),
+    ],
+    ids="-".join,
 )
 def test_members_that_finish_one_after_another_leave_with_identical_weights(
     kinds: tuple[str, ...], tmp_path: Path
 ) -> None:
-    ranks = [1 if kind == "single" else 2 for kind in kinds]
+    ranks = [2 if kind in JOBS else 1 for kind in kinds]
     with ExitStack() as stack:
         processes = []
         invitation = None
@@ -168,7 +179,7 @@ def test_members_that_finish_one_after_another_leave_with_identical_weights(
         end_well(processes)
 
     first, *others = (load_file(path)["weights"] for path in tmp_path.glob("*.safetensors"))
-    assert len(others) == sum(ranks) - 1
+    assert len(others) == sum(ranks) - kinds.count("impatient") - 1
     assert all(torch.equal(first, other) for other in others)
     for path in tmp_path.glob("*.json"):
         result = json.loads(path.read_text())
