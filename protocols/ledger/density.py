@@ -10,6 +10,10 @@ request depends only on its author's own bandwidth, never on the densities or re
 members cannot keep each other sparse. Large swarms are sparser in any case, so that a node's
 traffic per round stays bounded.
 
+Nothing is known about a link until it has carried updates, and one dense update of every author can
+fill a slow link for a long time. So a node's first update is small, and each further one is at most
+twice as dense, unless the links have already shown that they carry more (*slow start*).
+
 If even the sparsest updates are too large, `pacer` withholds them.
 """
 
@@ -41,6 +45,8 @@ RELAX_AFTER_UPDATES = 4
 # A window grows only while it is full, so it underestimates a link that has had no queue for this
 # long. Not tuned.
 QUEUE_MEMORY_S = 30.0
+# Half a second at 64 kbit/s. A first update is still no sparser than `SINGLE_REQUEST_MAX`.
+FIRST_UPDATE_BYTES = 4000
 
 
 def swarm_density(code: SparseCode, authors: int) -> int:
@@ -69,6 +75,8 @@ class DensityControl:
         self._required = code.default_density
         self._recently_required: deque[int] = deque(maxlen=RELAX_AFTER_UPDATES)
         self._published_at = NEVER
+        small = (each for each in self._densities if code.update_bytes(each) <= FIRST_UPDATE_BYTES)
+        self._slow_start = min(SINGLE_REQUEST_MAX, next(small, SINGLE_REQUEST_MAX))
         self.density = code.default_density
         self.allowed_bytes_per_s = math.inf
 
@@ -93,17 +101,20 @@ class DensityControl:
         authors = 1 + len(peers)
         queue_since = min(now - QUEUE_MEMORY_S, self._published_at)
         capacity = round_s * self.bytes_per_s(now, queue_since=queue_since)
-        fitting = (each for each in self._densities if self.round_bytes(authors, each) <= capacity)
-        self._required = next(fitting, self._densities[-1])
+        self._required = self._densest_within(capacity, authors)
+        proven = self._densest_within(round_s * self._link_bytes_per_s, authors)
+        own = max(self._required, self._request, min(self._slow_start, proven))
 
         requests = [self._request, *(self._peer_requests.get(peer, 0) for peer in peers)]
         requested = max(min(SINGLE_REQUEST_MAX, max(requests)), median_high(requests))
-        wanted = max(self._required, self._request, requested, swarm_density(self._code, authors))
+        wanted = max(own, requested, swarm_density(self._code, authors))
         self.density = min(wanted, self._densities[-1])  # The code may allow only one density.
 
     def on_published(self, now: float) -> None:
         """Adjust this node's request, after it has produced an update."""
         self._published_at = now
+        if self._peer_states:
+            self._slow_start //= 2
         recent = self._recently_required
         recent.append(self._required)
         if len(recent) >= REQUEST_AFTER_UPDATES:
@@ -121,8 +132,18 @@ class DensityControl:
         if not windows:
             return math.inf
         if any(window.queue_seen_at > queue_since or window.is_late(now) for window in windows):
-            return min(self.allowed_bytes_per_s, sum(window.bytes_per_s for window in windows))
+            return min(self.allowed_bytes_per_s, self._link_bytes_per_s)
         return self.allowed_bytes_per_s
+
+    @property
+    def _link_bytes_per_s(self) -> float:
+        """What the links have been shown to carry, or infinity if there are none."""
+        states = self._peer_states.values()
+        return sum(state.window.bytes_per_s for state in states) if states else math.inf
+
+    def _densest_within(self, capacity: float, authors: int) -> int:
+        fitting = (each for each in self._densities if self.round_bytes(authors, each) <= capacity)
+        return next(fitting, self._densities[-1])
 
     def round_bytes(self, authors: int, density: int) -> int:
         """Estimate the bytes that a node sends, and receives, for one update of every author."""

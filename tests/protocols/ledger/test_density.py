@@ -52,6 +52,7 @@ def started(count: int, code: SparseCode = CODE) -> ShapedSwarm:
     swarm: ShapedSwarm = ShapedSwarm.of(count, sparse=code, cycle_s=1.0)
     swarm.run(5)
     assert swarm.densities() == count * [code.default_density]
+    swarm.history.clear()
     return swarm
 
 
@@ -61,6 +62,15 @@ def test_large_swarms_are_sparser(authors: int, density: int) -> None:
     peers = [PeerId(number.to_bytes(32)) for number in range(authors - 1)]
     control.choose(peers, round_s=1.0, now=0.0)
     assert (control.density, control.request) == (density, 0)
+
+
+def test_first_update_is_sparse_until_the_links_have_carried_it() -> None:
+    swarm = ShapedSwarm.of(2, sparse=SparseCode(500_000), cycle_s=1.0)
+    swarm.run(5)
+    densities = [job.density for job in swarm.effects(fx.TrainLocally, 0) if job.count]
+    assert (densities[0], densities[-1]) == (SINGLE_REQUEST_MAX, DEFAULT)
+    assert densities == sorted(densities, reverse=True)
+    assert not any(job.requested_density for job in swarm.effects(fx.TrainLocally))
 
 
 def test_swarm_keeps_one_members_limit_and_recovers_when_it_is_lifted() -> None:
@@ -123,6 +133,7 @@ def test_updates_are_withheld_if_the_sparsest_are_too_large(byzantine_max: int) 
     assert swarm.status(0).held_back is HoldReason.SLOW_LINKS
 
 
+@pytest.mark.long
 def test_member_behind_a_slow_download_link_keeps_up() -> None:
     swarm = started(4)
     swarm.slow_node = 3

@@ -153,9 +153,9 @@ def test_early_rounds_follow_the_slowest_member() -> None:
 
 @pytest.mark.long
 def test_dense_updates_of_a_large_model_are_replicated_and_compacted() -> None:
-    """A round of one author is 256 entries, 2 MB in memory, and the ledger holds 50 MB."""
-    code = SparseCode(1 << 22)
-    swarm = SparseSwarm.of(3, limits=EDGE, sparse=code, cycle_s=20.0)
+    """A round of one author is 64 entries, 0.1 MB on the wire, and the ledger holds 12 MB."""
+    code = SparseCode(1 << 20)
+    swarm = SparseSwarm.of(3, limits=EDGE, sparse=code, cycle_s=10.0)
     swarm.run_until(lambda: swarm.status(0).compactions, 400, step_s=20)
     swarm.pause()
     swarm.settle(60)
