@@ -205,9 +205,6 @@ class LoopLearner(ABC):
     def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
         """Return the model's tensors and this mode's JSON state for a checkpoint."""
 
-    def close(self) -> None:  # noqa: B027 - an optional hook
-        """Remove this learner's hooks. The loop's thread calls this, outside an optimizer step."""
-
     def write_checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
         """Save the latest copy of the model, which is at most one round old."""
         started = time.perf_counter()

@@ -91,7 +91,11 @@ class SparseLoopLearner(LoopLearner):
         )
         validator = budget.disclosure.signal(LoopValidator(self._model, self._steps, self._losses))
         self._rounds = SparseRounds(
-            self._model, self._steps, compare=self._steps.compare, validator=validator
+            self._model,
+            self._steps,
+            compare=self._steps.compare,
+            validator=validator,
+            samples=lambda: context.samples,
         )
         self._exchange_s = 0.0  # CPU time of the requests since the last round.
         self._job_s = 0.0  # `LoopModel.job_s` at that time.
@@ -159,9 +163,6 @@ class SparseLoopLearner(LoopLearner):
         if self._loop.can_measure_statistics:
             statistics = self._loop.between_steps(lambda: self._loop.statistics_of(weights))
         return weights | self._steps.buffers | statistics
-
-    def close(self) -> None:
-        self._steps.optimizer.close()
 
     def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
         self._latest.steps = self._loop.steps

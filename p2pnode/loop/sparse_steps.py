@@ -18,13 +18,11 @@ from typing import TypeVar
 
 import torch
 from torch import Tensor
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
-from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import State
-from p2pnode.protocols.sparse.model import SECOND_MOMENTS, OptimizerState, SparseModel
+from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.training.privacy.loop_budget import LoopBudget
 
@@ -35,46 +33,6 @@ OUTPUT_REGRESSION_SCALE = 2 / 3
 T = TypeVar("T")
 
 log = logging.getLogger(__name__)
-
-
-class OptimizerObserver:
-    """Finds the loop's optimizer at its first step, and exposes its second moments.
-
-    Second moments, such as Adam's, indicate how much a change to each parameter matters.
-    """
-
-    def __init__(self, loop: LoopModel, model: SparseModel) -> None:
-        self._parameters = tensors.parameters_of(loop.model)
-        self._copies = model.live
-        # Reading the moments of a sharded parameter would be a collective call.
-        self._ids = set() if loop.is_sharded else {id(value) for value in self._parameters.values()}
-        self._optimizer: torch.optim.Optimizer | None = None
-        self._hook = register_optimizer_step_post_hook(self._on_step)
-
-    @property
-    def state(self) -> OptimizerState:
-        """The second moments on the CPU, keyed by the `SparseModel`'s copies of the parameters."""
-        state = {} if self._optimizer is None else self._optimizer.state
-        return {
-            copy: {
-                key: value.detach().cpu()
-                for key, value in state.get(self._parameters[name], {}).items()
-                if key in SECOND_MOMENTS
-            }
-            for name, copy in self._copies.items()
-        }
-
-    def close(self) -> None:
-        """Stop observing optimizers. Do not call this during an optimizer step."""
-        self._hook.remove()
-        self._optimizer = None
-
-    def _on_step(self, optimizer: torch.optim.Optimizer, args: object, kwargs: object) -> None:
-        if optimizer is self._optimizer:
-            return
-        groups = optimizer.param_groups
-        if any(id(value) in self._ids for group in groups for value in group["params"]):
-            self._optimizer = optimizer
 
 
 class LoopSteps:
@@ -105,7 +63,6 @@ class LoopSteps:
         self.buffers = loop.copy_buffers()
         self.loss = math.nan
         self.model = model.model
-        self.optimizer = OptimizerObserver(loop, model)
         self._loop = loop
         self._sparse = model
         self._mean_loss = mean_loss
@@ -114,9 +71,6 @@ class LoopSteps:
         self._copy_forward = budget.disclosure.signal(
             partial(loop.copy_forward, batch_statistics=True)
         )
-        # The optimizer's moments may include steps beyond the privacy budget.
-        if budget.disclosure.signal(self.optimizer) is None:
-            self.optimizer.close()
         self._synchronized = model.local.clone()  # The local model as the loop last had it.
         self._round_loss = 0.0
         self._copied_step = loop.steps

@@ -157,8 +157,6 @@ class LoopTrainer:
         self._connection.close()
         if self._budget is not None:
             self._budget.close()
-        if self._learner is not None:
-            self._learner.close()
 
     # Requests
 

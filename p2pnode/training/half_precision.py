@@ -85,6 +85,10 @@ class HalfSteps:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._local, name)
 
+    def advance(self, steps: int, age: int) -> None:
+        with self._model.training():
+            self._local.advance(steps, age)
+
     def learn(self, steps: int, age: int) -> float:
         with self._model.training():
             return self._local.learn(steps, age)

@@ -80,6 +80,8 @@ class LocalSteps:
         self._heartbeat = heartbeat
         self.feed = BatchFeed(samples, task.batch_size, rng)
         self.steps = 0
+        self._round_losses: list[float] = []
+        self._round_failures = 0
         self._failed_batches = 0
         self._last_failure = ""
         self._searches = 0
@@ -181,35 +183,42 @@ class LocalSteps:
             f"nothing steps the scheduler that its optimizer gets; add {stepped} where it is made"
         )
 
-    def learn(self, steps: int, age: int) -> float:
-        """Make `steps` optimizer steps. An interrupt ends the round after at least one step.
+    def advance(self, steps: int, age: int) -> None:
+        """Make `steps` optimizer steps. An interrupt ends them after at least one step.
 
         Args:
             steps: Number of steps to attempt.
             age: The model's position in the learning-rate schedule.
-
-        Returns:
-            The mean loss, or NaN if most steps failed and the model should not be kept.
         """
         self.model.train()
-        total = 0.0
-        before = self.steps
-        failed = 0
         for index in range(steps):
             try:
-                total += self.step(age + index)
+                self._round_losses.append(self.step(age + index))
                 self.steps += 1
             except BatchError as error:
-                failed += 1
+                self._round_failures += 1
                 self._failed_batches += 1
                 self._last_failure = str(error)
             self._heartbeat.beat()
             if self.interrupt.is_set():
                 break
+
+    def learn(self, steps: int, age: int) -> float:
+        """Like `advance`, and end the round.
+
+        Returns:
+            The round's mean loss, or NaN if most steps failed and the model should not be kept.
+        """
+        try:
+            self.advance(steps, age)
+            losses = self._round_losses
+            is_usable = bool(losses) and self._round_failures <= len(losses)
+        finally:
+            self._round_losses = []
+            self._round_failures = 0
         if not self._wants_closure:  # SAM starts from the last gradient.
             self.optimizer.zero_grad()  # Frees memory for evaluation and merges.
-        succeeded = self.steps - before
-        return total / succeeded if succeeded and failed <= succeeded else math.nan
+        return sum(losses) / len(losses) if is_usable else math.nan
 
     def step(self, age: int) -> float:
         """Make one optimizer step and return its loss.

@@ -132,6 +132,7 @@ class TrainingSession:
             encoding=encoding,
             offered=startup.offer_model(weights, schema, encoding, blobs, resumed.blob),
             local=steps,
+            count_samples=lambda: len(self.data.train),
             signals=signals,
             merge_rule=merge_rule,
             repeated_merge_rule=self._policy.repeated_merge_rule(merge_rule),

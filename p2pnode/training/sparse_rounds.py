@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from threading import Event
 from typing import Any
 
@@ -16,7 +17,8 @@ from torch import Tensor
 
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.sparse.code import UpdateHeader
-from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.model import Portion, SparseModel
+from p2pnode.protocols.sparse.outer_step import OuterStep
 from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
 from p2pnode.protocols.sparse.pace import steps_for_entries, swarm_age
 from p2pnode.protocols.wire.entries import EntryRange
@@ -34,11 +36,33 @@ EXCESS_ROUND = 8
 # After this many passes over all parameters without a new step, little is left to publish. Not
 # tuned.
 MAX_IDLE_PASSES = 2
-FINAL_UPDATES = 8  # A stand-in until the outer step lands.
+FINAL_UPDATES = 4  # At the default density, they carry nine tenths of the remainder's energy.
+# Peers' updates are applied between the parts of a round. A whole round of delay costs a third of
+# the speed-up. A part is long enough to be worth a job. Not tuned.
+ROUND_PARTS = 5
+PART_STEPS_MIN = 2
+PART_S_MIN = 0.02
 NOT_NORMALIZED = (
     "parameters change by more than sparse updates carry, so peers receive the changes late: "
     "normalize inputs and targets, lower the learning rate, or set mode to models"
 )
+
+
+@dataclass(slots=True)
+class _Round:
+    """A round that has begun.
+
+    Attributes:
+        age: The model's position in the learning-rate schedule at its start.
+        restore_buffers: Undoes the round's changes to the module's buffers.
+        requested_steps: Steps that its parts have asked for. Some may have failed.
+        seconds: The duration of its parts.
+    """
+
+    age: int
+    restore_buffers: Callable[[], None]
+    requested_steps: int = 0
+    seconds: float = 0.0
 
 
 class SparseRounds(LedgerRounds):
@@ -49,11 +73,13 @@ class SparseRounds(LedgerRounds):
         local: Makes optimizer steps on the same model.
         compare: Evaluates a flat parameter vector for the outlier filter.
         validator: Evaluates peers' checkpoints. By default, no data is used.
+        samples: Returns the number of local training samples, or 0 if it is unknown.
         interval_s: Time between rounds. It is filled with steps, at their measured speed.
         steps_per_interval: Replaces that measurement, for callers that run in virtual time.
 
     Attributes:
         saved_state: The result of `state_dict` in a previous process, if there was one.
+        finished_peers: The authors whose latest update was their last.
     """
 
     model: SparseModel
@@ -65,6 +91,7 @@ class SparseRounds(LedgerRounds):
         *,
         compare: Callable[[Tensor], ModelComparison],
         validator: SumValidator | None = None,
+        samples: Callable[[], int] = lambda: 0,
         interval_s: float = 0.0,
         steps_per_interval: int | None = None,
     ) -> None:
@@ -72,6 +99,12 @@ class SparseRounds(LedgerRounds):
         self.local = local
         self.outliers = OutlierFilter(model, compare)
         self.saved_state: Mapping[str, Any] | None = None
+        self.outer_step = OuterStep(model)
+        self._samples = samples
+        self._round: _Round | None = None
+        # The step counts at the end of the last round and at the last update, once there is one.
+        self._round_end_step: int | None = None
+        self._update_step = 0
         self._interval_s = interval_s
         self._steps_per_interval = steps_per_interval
         self._step_s = math.inf
@@ -88,69 +121,71 @@ class SparseRounds(LedgerRounds):
         return self._final_updates_left == 0
 
     def finish(self) -> None:
-        """Publish the remainder in the next rounds."""
+        """Make no further steps, and publish the remainder in the next few rounds."""
         self._final_updates_left = FINAL_UPDATES
 
     def apply(
         self, add: Sequence[EntryRange], retract: Sequence[EntryRange], forget: Sequence[LogId] = ()
     ) -> None:
-        """See `LedgerRounds`."""
+        """See `LedgerRounds`. This also reads the headers of the added entries."""
         super().apply(add, retract, forget)
+        code = self.model.code
         for entries in add:
-            self.finished_peers.discard(author_of(entries.log))
-            if entries.codes and self.model.code.header(entries.codes).is_last:
-                self.finished_peers.add(author_of(entries.log))
+            author = author_of(entries.log)
+            if not entries.codes or author == author_of(self.model.log):
+                continue
+            header = code.header(entries.codes)
+            updates = len(entries.codes) / (code.entry_bytes * code.slices)
+            is_backlog = self._round_end_step is None  # It says nothing about the author's speed.
+            self.outer_step.record_updates(author, header, 0 if is_backlog else updates)
+            if header.is_last:
+                self.finished_peers.add(author)
+            else:
+                self.finished_peers.discard(author)
 
     def steps_for(self, job: TrainLocally) -> int:
         """Return the number of local steps that `train` would make now."""
-        available = self._steps_per_interval
-        if available is None:
-            available = int(self._interval_s / self._step_s)
-        return steps_for_entries(
-            self.model.code, self._num_authors(job), job.first, job.count, available
-        )
+        return min(self._steps_left(job), self._part_steps(job))
 
     def train(self, job: TrainLocally, interrupt: Event) -> TrainedLocally:
         """Make local steps, then the requested entries. Each entry is added to the sum at once.
 
-        There are fewer entries after an interrupt, and none if training diverged. The model is
-        trained even if no entry is requested.
+        With peers, a call makes only a part of the round's steps, and the last part makes the
+        entries. There are none if training diverged. The model is trained even if no entry is
+        requested.
         """
         started = time.perf_counter()
         self._resume(is_replayed=True)
         if job.log:
             self.model.log = LogId(job.log)
-        steps_before = self.local.steps
-        authors = self._num_authors(job)
-        loss = self._make_steps(job)
-        new_steps = self.local.steps - steps_before
+        current = self._round or self._begin_round(job)
+        age = current.age + current.requested_steps
+        steps = self.steps_for(job)
+        is_partial = steps < self._steps_left(job)
+        current.requested_steps += steps
+        if is_partial:
+            self.local.advance(steps, age)
+            if self.model.is_finite:
+                current.seconds += time.perf_counter() - started
+                return self._partial_result(job)
+            steps = 0
+
+        self._round = None
+        loss = self._complete_steps(steps, age, current)
+        new_steps = self.local.steps - (self._round_end_step or 0)
+        self._round_end_step = self.local.steps
         self._idle_entries = 0 if new_steps else self._idle_entries + job.count
         if self.is_on_probation:
             self.outliers.suspend(self.local.steps)
         elif math.isfinite(loss):
-            self.check_outliers()
+            self._filter_outliers()
+        codes = self._make_update(job) if math.isfinite(loss) else b""
 
-        header = UpdateHeader(
-            density=job.density or self.model.code.default_density,
-            requested_density=job.requested_density,
-            is_last=self._final_updates_left == 1,
-        )
-        entries = []
-        with self.outliers.publishing():
-            is_done = self._is_idle if self._final_updates_left is None else self.has_finished
-            if math.isfinite(loss) and not (is_done or self.outliers.is_muted):
-                for position in range(job.first, job.first + job.count):
-                    entries.append(self.publish_entry(position, header, authors, job.size_max))
-                    if interrupt.is_set():
-                        break
-        if entries and self._final_updates_left:
-            self._final_updates_left -= 1
-
-        seconds = time.perf_counter() - started
-        self._step_s = seconds / max(1, new_steps)
+        seconds = current.seconds + time.perf_counter() - started
+        self._step_s = seconds / max(1, current.requested_steps)
         return TrainedLocally(
             first=job.first,
-            codes=b"".join(entries),
+            codes=codes,
             loss=loss,
             seconds=seconds,
             steps=self.local.steps,
@@ -163,12 +198,9 @@ class SparseRounds(LedgerRounds):
         """Update the set of ignored members. Simulated attackers override this."""
         self.outliers.check(self.local.steps)
 
-    def publish_entry(
-        self, position: int, header: UpdateHeader, authors: int, size_max: int
-    ) -> bytes:
-        """Make one entry and return its bytes. Simulated attackers override this."""
-        state = self.local.optimizer.state
-        return self.model.publish(position, authors, state, size_max, header).codes
+    def publish(self, job: TrainLocally, header: UpdateHeader, portion: Portion) -> bytes:
+        """Make the entries and return their bytes. Simulated attackers override this."""
+        return self.model.publish(job.first, job.count, header, portion, job.size_max).codes
 
     def state_dict(self) -> dict[str, Any]:
         """Return state for a checkpoint, including the sum that the local model belongs to."""
@@ -195,6 +227,7 @@ class SparseRounds(LedgerRounds):
         self.model.replace_sum(counts, values)
         self.model.materialize()
         self.local.give_up_round()
+        self.outer_step.begin_round()
         self.outliers.suspend(self.local.steps)
 
     def _after_apply(self) -> None:
@@ -204,6 +237,7 @@ class SparseRounds(LedgerRounds):
 
     def _replace_sum(self, counts: Mapping[LogId, int], values: Tensor, keep: float) -> None:
         self.model.replace_sum(counts, values, keep)
+        self.outer_step.begin_round()
         self.outliers.suspend(self.local.steps)
         self._idle_entries = 0
         self._has_adopted = True
@@ -232,20 +266,94 @@ class SparseRounds(LedgerRounds):
             self.outliers.load_state_dict(saved, local_parameters)
             self._resuming = None
 
-    def _num_authors(self, job: TrainLocally) -> int:
-        return max(1, job.authors - len(self.model.ignored))
+    # Steps
 
-    def _make_steps(self, job: TrainLocally) -> float:
-        """Return the mean loss. If training diverges, return to the shared model and return NaN."""
-        restore_buffers = remember(self.local.model.buffers())
+    def _begin_round(self, job: TrainLocally) -> _Round:
+        if self._round_end_step is None:
+            self._round_end_step = self.local.steps
+            self._update_step = self.local.steps
+            self.outer_step.begin_round()
         age = swarm_age(self.model.code, self.model.counts, self.local.steps, job.authors)
-        loss = self.local.learn(self.steps_for(job), age)
-        if math.isfinite(loss) and self.model.is_finite:
-            return loss
+        self._round = _Round(age, remember(self.local.model.buffers()))
+        return self._round
+
+    def _round_steps(self, job: TrainLocally) -> int:
+        available = self._steps_per_interval
+        if available is None:
+            available = int(self._interval_s / self._step_s)
+        code = self.model.code
+        authors = max(1, job.authors - len(self.model.ignored))
+        return steps_for_entries(code, authors, job.first, code.slices, available)
+
+    def _steps_left(self, job: TrainLocally) -> int:
+        """A training loop also makes steps between two jobs, and those count."""
+        if self._final_updates_left is not None:
+            return 0
+        made = 0 if self._round_end_step is None else self.local.steps - self._round_end_step
+        requested = 0 if self._round is None else self._round.requested_steps
+        return max(0, self._round_steps(job) - max(made, requested))
+
+    def _part_steps(self, job: TrainLocally) -> int:
+        round_steps = self._round_steps(job)
+        if not job.peers:
+            return round_steps
+        is_timed = self._steps_per_interval is None
+        worthwhile = int(PART_S_MIN / self._step_s) if is_timed else 0
+        return max(PART_STEPS_MIN, worthwhile, math.ceil(round_steps / ROUND_PARTS))
+
+    def _partial_result(self, job: TrainLocally) -> TrainedLocally:
+        return TrainedLocally(
+            first=job.first,
+            codes=b"",
+            loss=math.nan,
+            steps=self.local.steps,
+            ignored=self.outliers.ignored,
+            is_partial=True,
+        )
+
+    def _complete_steps(self, steps: int, age: int, current: _Round) -> float:
+        """Return the mean loss. If training diverges, return to the shared model and return NaN."""
+        loss = self.local.learn(steps, age)
+        is_finishing = self._final_updates_left is not None  # It makes no steps, so it has no loss.
+        if (math.isfinite(loss) or is_finishing) and self.model.is_finite:
+            return loss if math.isfinite(loss) else 0.0
         self.model.materialize()
-        restore_buffers()
+        current.restore_buffers()
         self.local.give_up_round()
+        self.outer_step.begin_round()
         return math.nan
+
+    # Updates
+
+    def _filter_outliers(self) -> None:
+        ignored = set(self.model.ignored)
+        self.check_outliers()
+        if ignored - self.model.ignored.keys():  # Their updates so far have arrived all at once.
+            self.outer_step.begin_round()
+
+    def _make_update(self, job: TrainLocally) -> bytes:
+        is_finishing = self._final_updates_left is not None
+        is_done = self.has_finished if is_finishing else self._is_idle
+        with self.outliers.publishing():
+            if not job.count or is_done or self.outliers.is_muted:
+                return b""
+            header = UpdateHeader(
+                density=job.density or self.model.code.default_density,
+                samples=self._samples(),
+                steps=0 if is_finishing else max(0, self.local.steps - self._update_step),
+                is_last=self._final_updates_left == 1,
+                requested_density=job.requested_density,
+            )
+            # A peer that has finished adds nothing more, except to the mean of the remainders.
+            absent = self.model.ignored.keys() | (set() if is_finishing else self.finished_peers)
+            peers = [peer for peer in job.peers if peer not in absent]
+            authors = 1 + len(peers) if job.peers else job.authors - len(self.model.ignored)
+            codes = self.publish(job, header, self.outer_step.choose(header, peers, authors))
+        self.outer_step.begin_round()
+        self._update_step = self.local.steps
+        if self._final_updates_left:
+            self._final_updates_left -= 1
+        return codes
 
     @property
     def _is_idle(self) -> bool:

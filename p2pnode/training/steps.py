@@ -6,15 +6,6 @@ from typing import Protocol
 
 from torch import nn
 
-from p2pnode.protocols.sparse.model import OptimizerState
-
-
-class HasOptimizerState(Protocol):
-    """The part of an optimizer that `SparseModel.publish` reads."""
-
-    @property
-    def state(self) -> OptimizerState: ...
-
 
 class Steps(Protocol):
     """Trains a model on local data, without giving access to that data.
@@ -30,11 +21,11 @@ class Steps(Protocol):
     @property
     def model(self) -> nn.Module: ...
 
-    @property
-    def optimizer(self) -> HasOptimizerState: ...
+    def advance(self, steps: int, age: int) -> None:
+        """Make `steps` steps of a round that a later `learn` completes."""
 
     def learn(self, steps: int, age: int) -> float:
-        """Make `steps` steps and return their mean loss, or NaN if training diverged."""
+        """Make a round's last `steps` steps. Return its mean loss, or NaN if training diverged."""
 
     def give_up_round(self) -> None:
         """Discard the optimizer's state, because the model has been rolled back."""

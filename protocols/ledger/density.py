@@ -27,13 +27,12 @@ from statistics import median_high
 from p2pnode.protocols.ledger.messages import BATCH_OVERHEAD_BYTES
 from p2pnode.protocols.ledger.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.pace import swarm_density
 from p2pnode.protocols.wire.entries import PATH_HASH_BYTES, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
 
 OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of 8 kbit/s.
-# In a round, a node receives at most this many values per parameter, as from 16 authors by default.
-VALUES_PER_PARAMETER_MAX = 2
 # One member, honest or not, can make the whole swarm this sparse. A swarm still learns there; the
 # Byzantine bound always uses it.
 SINGLE_REQUEST_MAX = 64
@@ -47,12 +46,6 @@ RELAX_AFTER_UPDATES = 4
 QUEUE_MEMORY_S = 30.0
 # Half a second at 64 kbit/s. A first update is still no sparser than `SINGLE_REQUEST_MAX`.
 FIRST_UPDATE_BYTES = 4000
-
-
-def swarm_density(code: SparseCode, authors: int) -> int:
-    """Return the density of a swarm of this size, if bandwidth is no concern."""
-    wanted = max(code.default_density, authors / VALUES_PER_PARAMETER_MAX)
-    return next((each for each in code.densities if each >= wanted), code.densities[-1])
 
 
 class DensityControl:

@@ -9,8 +9,8 @@ model to evaluate and to save. The local model is private to the node, and its o
 of arriving entries. Floats determine only the contents of an author's entries, never how they are
 summed.
 
-A published change becomes part of the shared model, and only the rest remains local progress. So
-nothing is learned twice, and late updates don't pile up.
+A released change leaves the local progress, and only the rest remains. So nothing is learned twice,
+and late updates don't pile up. `outer_step` decides how much is released.
 
 Sources: ALGORITHM.md; Sarfi et al. 2025 (SparseLoCo), arXiv 2508.15706.
 """
@@ -19,11 +19,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from p2pnode.protocols.encoding.tensors import blocks
@@ -36,12 +38,6 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
 UNIT = 2.0**-24
-# Each of N authors publishes 2/N of its progress, or 1/(2 sqrt(N)) if N is above 16. Measured in
-# docs/figures/sparse-updates.md.
-AUTHORS_SHARE = 2
-# Does not apply to a single author. At a high learning rate, four nodes that published all of their
-# progress reached 0.61 instead of 0.95.
-SHARE_MAX = 0.5
 # The largest magnitude in a peer's sum. It takes millions of entries in one direction to get there,
 # and billions more to overflow an int64.
 SUM_MAX = 1 << 48
@@ -49,17 +45,26 @@ SUM_MAX = 1 << 48
 # parameter, so that a forged sum cannot leave huge values in the local model. Not tuned.
 KEPT_ENTRIES_MAX = 16
 
-# `_largest` first compares groups of this many scores by their maximum. This is the square root of
-# the usual density.
-GROUP = 8
 # An entry above the threshold is scaled down to the target. Both are fractions of the size limit.
 # The margin allows for rounding to a level, which can add 9%.
 SHRINK_THRESHOLD = 0.99
 SHRINK_TARGET = 0.9
-# Names of the second moments in Adam and its variants, RMSprop and Adagrad.
-SECOND_MOMENTS = ("exp_avg_sq", "square_avg", "sum")
+ENTRIES_AT_ONCE = 16  # Encoded together. Their temporary arrays take a few megabytes.
 
-OptimizerState = Mapping[Any, Any]  # Keyed by parameter, as in torch's optimizers.
+Floats = NDArray[np.floating[Any]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Portion:
+    """How much of its local progress an author publishes; see `outer_step`.
+
+    Attributes:
+        release: The fraction of the progress that leaves the local model, at the chosen indices.
+        share: The shared model moves by this multiple of what is released.
+    """
+
+    release: float = 1.0
+    share: float = 1.0
 
 
 class SparseModel(EntrySum):
@@ -93,7 +98,7 @@ class SparseModel(EntrySum):
         self.model = model
         self.log = log
         self.device = next(iter(self.live.values())).device
-        # The last entry's largest value before clipping, relative to `code.value_max`.
+        # The last update's largest value before clipping, relative to `code.value_max`.
         self.excess = 0.0
         self.sums = Sums(self.code.parameters, self.device)
         self.local = torch.cat([value.reshape(-1) for value in self.live.values()])
@@ -137,12 +142,14 @@ class SparseModel(EntrySum):
         """Return the flat model that an integer sum stands for."""
         return values.to(self.device, torch.float32).mul_(UNIT).add_(self.base)
 
+    def shared_at(self, indices: Tensor) -> Tensor:
+        """Return the values of `shared_parameters` at these indices."""
+        shared = self.base[indices] + self.sums.values[indices].to(torch.float32).mul_(UNIT)
+        return shared if self.ignored_sum is None else shared.sub_(self.ignored_sum[indices])
+
     def local_progress(self, indices: Tensor) -> Tensor:
         """Return the local model minus the shared model at these indices."""
-        shared = self.base[indices] + self.sums.values[indices].to(torch.float32).mul_(UNIT)
-        if self.ignored_sum is not None:
-            shared.sub_(self.ignored_sum[indices])
-        return self.local[indices] - shared
+        return self.local[indices] - self.shared_at(indices)
 
     def ignore(self, members: Iterable[PeerId]) -> None:
         """Keep further updates of `members` out of the local model and of `shared_parameters`.
@@ -261,115 +268,93 @@ class SparseModel(EntrySum):
         return entries if logs is None else min(entries, max(0, logs.get(span.log, 0) - span.first))
 
     def publish(
-        self,
-        step: int,
-        authors: int,
-        state: OptimizerState | None = None,
-        size_max: int = 0,
-        header: UpdateHeader | None = None,
+        self, first: int, count: int, header: UpdateHeader, portion: Portion, size_max: int = 0
     ) -> EntryRange:
-        """Encode the largest local changes in one slice as an entry, and add it to the sum.
+        """Encode the largest local changes in some slices as entries, and add them to the sum.
 
         Args:
-            step: The entry's step, which selects the slice.
-            authors: Number of authors, including this node.
-            state: The optimizer's state. Adam moves all parameters about equally, so changes are
-                ranked with its second moments, which indicate their effect on the loss.
-            size_max: The entry is scaled down to this size. 0 means no limit.
-            header: By default, it states only the code's default density.
+            first: The step of the first entry, which selects its slice.
+            count: Number of entries.
+            header: States the density.
+            portion: How much of the changes is published.
+            size_max: Each entry is scaled down to this size. 0 means no limit.
         """
+        slices = self.code.slices
+        parts = []
+        step = first
+        self.excess = 0.0
+        while step < first + count:
+            # The last slice overlaps the one before it, so it is encoded on its own.
+            adjacent = max(1, slices - 1 - step % slices)
+            entries = min(first + count - step, adjacent, ENTRIES_AT_ONCE)
+            parts.append(self._publish_adjacent(step, entries, header, portion, size_max))
+            step += entries
+        return EntryRange(self.log, first, b"".join(parts))
+
+    def _publish_adjacent(
+        self, step: int, count: int, header: UpdateHeader, portion: Portion, size_max: int
+    ) -> bytes:
         code = self.code
-        header = header or UpdateHeader(density=code.default_density)
-        share = published_share(authors)
-        first, last = code.slice_of(step)
-        progress = self.shared_parameters(first, last)
-        sensitivity = self._sensitivity(first, last, state or {})
-        torch.sub(self.local[first:last], progress, out=progress)
-        indices = torch.from_numpy(
-            _largest(
-                progress.abs() if sensitivity is None else sensitivity.mul_(progress).abs_(),
-                code,
-                code.kept(header.density),
-            )
-        ).to(self.device)
-        starts = torch.arange(0, code.length, code.block, device=self.device)
-        values = progress[indices + starts[:, None]] * (share / UNIT)
-        value_max = code.value_limit(header.density)
-        self.excess = float(values.abs().max()) / code.value_max
-        values = values.clamp(-value_max, value_max)
-        codes = self._encode(header, indices, values)
-        size = code.sizes(codes)[0] if size_max else 0
-        if size > SHRINK_THRESHOLD * size_max:
-            codes = self._encode(header, indices, values * (SHRINK_TARGET * size_max / size))
-        entry = EntryRange(self.log, step, codes)
-        self.add(entry)
+        first = code.slice_of(step)[0]
+        last = first + count * code.length
+        progress = (self.local[first:last] - self.shared_parameters(first, last)).cpu().numpy()
+        places, values = _largest(progress.reshape(count, -1), code, code.kept(header.density))
+        values *= portion.release * portion.share / UNIT
+        self.excess = max(self.excess, float(np.abs(values).max()) / code.value_max)
+        limit = code.value_limit(header.density)
+        values = values.clip(-limit, limit)
+
+        codes = self._encode(header, places, values)
+        if size_max:
+            sizes = np.array(code.sizes(codes))
+            is_too_large = sizes > SHRINK_THRESHOLD * size_max
+            scales = np.where(is_too_large, SHRINK_TARGET * size_max / sizes, 1.0)
+            codes = self._encode(header, places, values * scales[:, None, None])
+
+        self.add(EntryRange(self.log, step, codes))
         changed, published = (
-            torch.from_numpy(array).to(self.device) for array in code.integers(entry.codes, step)
+            torch.from_numpy(array).to(self.device) for array in code.integers(codes, step)
         )
-        # What was not selected remains local progress.
-        self.local.index_add_(0, changed, published * (-UNIT / share))
-        return entry
+        # What was not released remains local progress.
+        self.local.index_add_(0, changed, published * (-UNIT / portion.share))
+        return codes
 
-    def _encode(self, header: UpdateHeader, indices: Tensor, values: Tensor) -> bytes:
-        """Quantize `values`, in units of 2^-24, and encode them with each block's `indices`."""
-        sizes = values.abs()
-        is_high = sizes > sizes.mean(1, keepdim=True)
-        low, high = (_level(sizes, chosen) for chosen in (~is_high, is_high))
-        arrays = (
-            array.cpu().numpy().astype(np.int64)
-            for array in (indices, low, torch.maximum(low, high), is_high, values < 0)
-        )
-        return self.code.entry(header, *arrays)
-
-    def _sensitivity(self, first: int, last: int, state: OptimizerState) -> Tensor | None:
-        """Estimate the loss's sensitivity to a range of parameters.
-
-        Returns None if the optimizer has no second moments for them.
-        """
-        result = []
-        offset = 0
-        moments = {key.data_ptr(): kept for key, kept in state.items() if isinstance(key, Tensor)}
-        for value in self.live.values():
-            if offset < last and offset + value.numel() > first:
-                kept = moments.get(value.data_ptr(), {})
-                moment = next((kept[name] for name in SECOND_MOMENTS if name in kept), None)
-                if moment is None or moment.shape != value.shape:
-                    return None
-                result.append(moment.reshape(-1)[max(0, first - offset) : last - offset])
-            offset += value.numel()
-        return torch.cat(result).float().sqrt_()
+    def _encode(self, header: UpdateHeader, places: Integers, values: Floats) -> bytes:
+        """Quantize `values`, in units of 2^-24. Both arrays are (entries, blocks, kept)."""
+        sizes = np.abs(values)
+        is_high = sizes > sizes.mean(-1, keepdims=True)
+        low = _level(sizes, ~is_high)
+        high = np.maximum(low, _level(sizes, is_high))
+        arrays = (places, low, high, is_high.astype(np.int64), (values < 0).astype(np.int64))
+        return b"".join(self.code.entry(header, *entry) for entry in zip(*arrays, strict=True))
 
 
-def published_share(authors: int) -> float:
-    """Return the fraction of its local progress that each author publishes."""
-    return 1.0 if authors == 1 else min(SHARE_MAX, max(AUTHORS_SHARE / authors, authors**-0.5 / 2))
+def _largest(progress: Floats, code: SparseCode, kept: int) -> tuple[Integers, Floats]:
+    """Return the ascending positions and the values of the `kept` largest changes in each block.
 
+    Non-negative floats sort like their bit patterns, so a magnitude and its position, in the lowest
+    12 bits, fit into one integer. Partitioning those is several times faster than `argpartition`.
 
-def _largest(scores: Tensor, code: SparseCode, kept: int) -> Integers:
-    """Return the ascending positions of the `kept` largest scores in each block.
+    Args:
+        progress: One row of float32 per slice.
+        code: The layout of entries.
+        kept: Number of values per block.
 
-    `scores` holds one non-negative float32 per parameter of a slice. Such floats sort like their
-    bit patterns, so a score and its position, in the lowest 12 bits, fit into one integer. The
-    largest scores lie in the groups with the largest maxima, and searching only those groups takes
-    a fifth of the time.
+    Returns:
+        Two arrays of shape (slices, blocks, kept).
     """
-    size = min(GROUP, code.block // kept)
-    groups = -(-code.block // size)
-    bits = np.full(code.blocks * code.block, -1, np.int32)  # Padding is never chosen.
-    np.bitwise_and(scores.cpu().numpy().view(np.int32), 0x7FFFFFFF - PLACE, out=bits[: code.length])
-    keys = np.full((code.blocks, size * groups), -1, np.int32)
-    np.bitwise_or(
-        bits.reshape(code.blocks, -1),
-        np.arange(code.block, dtype=np.int32),
-        out=keys[:, : code.block],
-    )
-    grouped = keys.reshape(code.blocks, size, groups)
-    best = (np.partition(grouped.max(1), -kept)[:, -kept:] & PLACE) % groups
-    candidates = np.take_along_axis(grouped, best[:, None, :], 2).reshape(code.blocks, -1)
-    return np.sort(np.partition(candidates, -kept)[:, -kept:] & PLACE).astype(np.int64)
+    shape = (len(progress), code.blocks, code.block)
+    keys = np.full((len(progress), code.blocks * code.block), -1, np.int32)  # Padding is negative.
+    np.bitwise_and(progress.view(np.int32), 0x7FFFFFFF - PLACE, out=keys[:, : code.length])
+    block_keys = keys.reshape(shape) | np.arange(code.block, dtype=np.int32)
+    places = np.sort(np.partition(block_keys, -kept)[..., -kept:] & PLACE).astype(np.int64)
+    indices = places + code.block * np.arange(code.blocks)[:, None]
+    values = np.take_along_axis(progress, indices.reshape(len(progress), -1), 1)
+    return places, values.reshape(places.shape)
 
 
-def _level(sizes: Tensor, chosen: Tensor) -> Tensor:
-    """Return the level nearest to each row's mean `chosen` size, or 0 if none is chosen."""
-    mean = (sizes * chosen).sum(1) / chosen.sum(1).clamp(min=1)
-    return (8 * mean.clamp(min=1.0).log2()).round()
+def _level(sizes: Floats, chosen: NDArray[np.bool_]) -> Integers:
+    """Return the level nearest to each block's mean `chosen` size, or 0 if none is chosen."""
+    mean = (sizes * chosen).sum(-1) / np.maximum(1, chosen.sum(-1))
+    levels: Integers = np.rint(8 * np.log2(np.maximum(1.0, mean))).astype(np.int64)
+    return levels

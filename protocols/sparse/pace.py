@@ -1,7 +1,8 @@
 """Choose the number of local steps per entry, which determines how many bytes training costs.
 
-Rounds are short while the model of a small swarm is young, and longer with many authors. Nodes need
-not agree on the number. `cycle_s` allows more steps per round; `local_steps` has no effect here.
+Short rounds learn best, so they get longer only for large models. A large swarm sends sparser
+updates instead. Nodes need not agree on the number. `cycle_s` allows more steps per round;
+`local_steps` has no effect here.
 """
 
 from __future__ import annotations
@@ -14,15 +15,23 @@ from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
-# Steps between two entries of a slice. Shorter rounds don't help. This value, `STEPS` and
-# `FIRST_STEPS` were measured in docs/figures/sparse-updates.md.
+# Steps between two entries of a slice. Measured in docs/decisions/the-outer-step.md.
 STEPS_MIN = 10
-STEPS = 30  # The maximum, up to 15 authors. Beyond that, it is two steps per author.
+STEPS = 30  # The maximum, unless even the sparsest updates exceed `VALUES_PER_PARAMETER_MAX`.
 # Rounds get longer if a node would receive more bytes per step. Not tuned.
-RECEIVED_MAX = 700
+RECEIVED_MAX = 8000
+# In `STEPS` steps, a node receives at most this many values per parameter, as from 16 authors at
+# a density of 8.
+VALUES_PER_PARAMETER_MAX = 2
 # Steps in an author's first round. Every second round adds a step, up to the usual number.
 FIRST_STEPS = 5
 AGE_AUTHORS_MIN = 3  # The smallest number whose median one attacker does not control.
+
+
+def swarm_density(code: SparseCode, authors: int) -> int:
+    """Return the density of a swarm of this size, if bandwidth is no concern."""
+    wanted = max(code.default_density, authors / VALUES_PER_PARAMETER_MAX)
+    return next((each for each in code.densities if each >= wanted), code.densities[-1])
 
 
 def steps_for_entries(
@@ -42,7 +51,7 @@ def steps_for_entries(
     """
     shortest, usual = _bounds(code, authors)
     scheduled = min(usual, shortest + first // (2 * code.slices))
-    per_round = max(scheduled, min(fitting, _max_steps(authors)))
+    per_round = max(scheduled, min(fitting, _max_steps(code, authors)))
     return -(-per_round * max(1, count) // code.slices)
 
 
@@ -82,10 +91,10 @@ def _bounds(code: SparseCode, authors: int) -> tuple[int, int]:
     Rounds grow with the total size of all authors' entries. With `byzantine_max`, even the first
     round is long: such swarms have many members, although a new member has not seen them yet.
     """
-    received = authors * code.update_bytes(code.default_density)
-    usual = min(_max_steps(authors), max(STEPS_MIN, received // RECEIVED_MAX))
+    received = authors * code.update_bytes(swarm_density(code, authors))
+    usual = min(_max_steps(code, authors), max(STEPS_MIN, received // RECEIVED_MAX))
     return usual if code.byzantine_max else min(usual, max(FIRST_STEPS, 2 * authors)), usual
 
 
-def _max_steps(authors: int) -> int:
-    return max(STEPS, 2 * authors)
+def _max_steps(code: SparseCode, authors: int) -> int:
+    return max(STEPS, STEPS * authors // (VALUES_PER_PARAMETER_MAX * code.densities[-1]))

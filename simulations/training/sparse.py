@@ -15,7 +15,7 @@ from torch.nn.functional import cross_entropy
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.code import UpdateHeader
-from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.model import Portion, SparseModel
 from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
@@ -65,13 +65,11 @@ class _AttackerRounds(SparseRounds):
     def check_outliers(self) -> None:
         pass
 
-    def publish_entry(
-        self, position: int, header: UpdateHeader, authors: int, size_max: int
-    ) -> bytes:
+    def publish(self, job: TrainLocally, header: UpdateHeader, portion: Portion) -> bytes:
         model = self.model
         progress = model.local - model.shared_parameters()
         model.local.copy_(model.shared_parameters() + self._distort(progress))
-        codes = super().publish_entry(position, header, authors, size_max)
+        codes = super().publish(job, header, portion)
         model.local.copy_(model.shared_parameters() + progress)
         return codes
 
@@ -121,6 +119,7 @@ class SparseLedgerModel(LedgerModel):
                 validator=TaskValidator(
                     task, self.sum, test, rng.spawn(1)[0], self._statistics_batches
                 ),
+                samples=lambda: len(samples),
                 steps_per_interval=steps_per_interval,
             )
         else:

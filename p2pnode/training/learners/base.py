@@ -33,6 +33,7 @@ class LearnerContext:
         encoding: The format of models in blobs.
         offered: The blob that holds the model at the start.
         local: Makes optimizer steps on the model.
+        count_samples: Returns the number of training samples, which is public.
         signals: What the learner may find out about local data.
         merge_rule: Combines models.
         repeated_merge_rule: Replaces `merge_rule` if no steps were made since the last merge.
@@ -46,6 +47,7 @@ class LearnerContext:
     encoding: Encoding
     offered: OfferedModel
     local: Steps
+    count_samples: Callable[[], int]
     signals: DataSignals
     merge_rule: MergeRule
     repeated_merge_rule: MergeRule

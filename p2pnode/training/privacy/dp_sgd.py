@@ -217,6 +217,10 @@ class DpSgdSteps(LocalSteps):
         squares = np.mean([schedule(int(age)) ** 2 for age in np.linspace(0, private.steps, 100)])
         return min(1.0, DRIFT / max(1e-12, float(moved) * math.sqrt(private.steps * squares)))
 
+    def advance(self, steps: int, age: int) -> None:
+        """Like `learn`. The inherited method would make steps without noise."""
+        self.learn(steps, age)
+
     def learn(self, steps: int, age: int) -> float:
         """Make `steps` steps, or as many as the budget has left, and return `last_loss`.
 

@@ -30,7 +30,7 @@ from p2pnode.training.privacy.budget import CHECKPOINT_KEY, Budget, open_budget
 from p2pnode.training.privacy.dp_sgd import DpSgdSteps, check_private
 from p2pnode.training.privacy.signals import DataSignals, RawSignals
 from p2pnode.training.rng_state import restore_rng_state
-from p2pnode.training.steps import HasOptimizerState, Steps
+from p2pnode.training.steps import Steps
 from p2pnode.training.watchdog import Heartbeat
 
 
@@ -137,9 +137,8 @@ class BlindSteps:
     def model(self) -> nn.Module:
         return self._private_steps.model
 
-    @property
-    def optimizer(self) -> HasOptimizerState:
-        return self._private_steps.optimizer
+    def advance(self, steps: int, age: int) -> None:
+        self._private_steps.advance(steps, age)
 
     def learn(self, steps: int, age: int) -> float:
         self._private_steps.learn(steps, age)

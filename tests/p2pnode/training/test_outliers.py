@@ -10,7 +10,9 @@ import numpy as np
 import pytest
 import torch
 
+from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.outer_step import OuterStep
 from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
 from p2pnode.protocols.sparse.pace import steps_for_entries
 from p2pnode.protocols.wire.entries import EntryRange
@@ -58,6 +60,7 @@ class Member:
         self.entries = 0
         self.sparse = SparseModel(task.model, log_id(PeerId(bytes([index]) * 32), 0))
         self.outliers = OutlierFilter(self.sparse, lambda values: self.compare(values))
+        self.outer_step = OuterStep(self.sparse)
         self.learns(task)
 
     def learns(self, task: Task) -> None:
@@ -93,8 +96,14 @@ class Member:
             return None if self.outliers.is_muted else self._published(authors)
 
     def _published(self, authors: int) -> EntryRange:
+        code = self.sparse.code
+        steps = steps_for_entries(code, authors, self.entries)
+        header = UpdateHeader(density=code.default_density, steps=steps)
+        portion = self.outer_step.choose(header, (), authors)
+        entry = self.sparse.publish(self.entries, 1, header, portion)
+        self.outer_step.begin_round()
         self.entries += 1
-        return self.sparse.publish(self.entries - 1, authors, self.local.optimizer.state)
+        return entry
 
     @property
     def accuracy(self) -> float:

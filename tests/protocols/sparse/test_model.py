@@ -10,11 +10,13 @@ import torch
 from torch import nn
 
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
-from p2pnode.protocols.sparse.model import UNIT, SparseModel, _largest, published_share
+from p2pnode.protocols.sparse.model import UNIT, Portion, SparseModel, _largest
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
 
 AUTHORS = [PeerId(bytes([letter]) * 32) for letter in b"abcd"]
+HEADER = UpdateHeader(density=8)
+HALF = Portion(share=0.5)
 
 
 def network() -> nn.Module:
@@ -32,7 +34,7 @@ def learned(author: PeerId, entries: int) -> list[EntryRange]:
     found = []
     for step in range(entries):
         sparse_model.local += 0.01 * torch.randn(sparse_model.local.shape, generator=random_numbers)
-        found.append(sparse_model.publish(step, 4))
+        found.append(sparse_model.publish(step, 1, HEADER, HALF))
     return found
 
 
@@ -64,7 +66,7 @@ def test_gpu_gives_the_same_bits() -> None:
         0.01 * torch.randn(there.local.shape, generator=torch.Generator().manual_seed(0)).cuda()
     )
     entries = [
-        there.publish(0, 4),
+        there.publish(0, 1, HEADER, HALF),
         *(entry for author in AUTHORS[1:] for entry in learned(author, 6)),
     ]
     here = SparseModel(network(), AUTHORS[3])
@@ -81,12 +83,12 @@ def test_publishing_moves_progress_into_the_shared_model() -> None:
     node = SparseModel(network(), AUTHORS[0])
     base = node.local.clone()
     node.local += torch.linspace(-1, 1, len(base)) / 100
-    entry = node.publish(0, 8)
+    entry = node.publish(0, 1, HEADER, Portion(release=0.5, share=0.25))
     places, values = (torch.from_numpy(each) for each in node.code.integers(entry.codes))
     moved = torch.zeros_like(base).index_add_(0, places, values * UNIT)
     assert torch.equal(node.shared_parameters(), base + moved)
-    assert values.abs().max() * UNIT == pytest.approx(0.01 * published_share(8), rel=0.1)
-    left = torch.zeros_like(base).index_add_(0, places, values * UNIT / published_share(8))
+    assert values.abs().max() * UNIT == pytest.approx(0.01 * 0.5 * 0.25, rel=0.1)
+    left = torch.zeros_like(base).index_add_(0, places, values * UNIT / 0.25)
     assert torch.allclose(
         node.local - node.shared_parameters(),
         torch.linspace(-1, 1, len(base)) / 100 - left,
@@ -113,18 +115,21 @@ def test_module_keeps_its_parameter_objects() -> None:
     assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), node.local)
 
 
-def test_ranks_changes_by_adams_second_moments() -> None:
-    node = SparseModel(network(), AUTHORS[0])
-    node.local += 0.01
-    felt = torch.zeros_like(node.local)
-    felt[1000:1030] = 1.0
-    moments = torch.split(felt, [value.numel() for value in node.live.values()])
-    pairs = zip(node.live.values(), moments, strict=True)
-    entry = node.publish(
-        0, 8, {value: {"exp_avg_sq": moment.view(value.shape)} for value, moment in pairs}
-    )
-    places, _ = node.code.integers(entry.codes)
-    assert {*range(1000, 1030)} <= {*places.tolist()}
+@pytest.mark.parametrize("first", [0, 5, 18])
+def test_publishing_many_slices_at_once_equals_publishing_them_in_turn(first: int) -> None:
+    """The range wraps around, and includes the last slice, which overlaps another."""
+    nodes = [SparseModel(nn.Linear(301, 1001), AUTHORS[0]) for _ in range(2)]
+    slices = nodes[0].code.slices
+    assert slices * nodes[0].code.length > nodes[0].code.parameters
+    progress = 0.01 * torch.randn(nodes[0].local.shape, generator=torch.Generator().manual_seed(0))
+    for node in nodes:
+        node.base.zero_()
+        node.local.copy_(progress)
+        node.counts[node.log] = first
+    at_once = nodes[0].publish(first, slices, HEADER, HALF)
+    in_turn = [nodes[1].publish(first + index, 1, HEADER, HALF) for index in range(slices)]
+    assert at_once.codes == b"".join(entry.codes for entry in in_turn)
+    assert torch.equal(nodes[0].local, nodes[1].local)
 
 
 def test_rejects_half_precision() -> None:
@@ -132,17 +137,6 @@ def test_rejects_half_precision() -> None:
         ValueError, match=r"'0.weight' is torch.bfloat16; sparse updates are of float32"
     ):
         SparseModel(network().to(torch.bfloat16), AUTHORS[0])
-
-
-def test_published_share_falls_with_more_authors() -> None:
-    assert [published_share(count) for count in (1, 2, 4, 8, 16, 64)] == [
-        1.0,
-        0.5,
-        0.5,
-        0.25,
-        0.125,
-        0.0625,
-    ]
 
 
 def test_sum_does_not_overflow() -> None:
@@ -177,8 +171,9 @@ def test_sum_does_not_overflow() -> None:
 def test_selects_the_largest_scores_of_each_block(parameters: int, density: int) -> None:
     code = SparseCode(parameters)
     # Clear the bits that will hold the positions.
-    scores = (torch.rand(code.length) * (torch.rand(code.length) > 0.5)).half().float()
-    places = torch.from_numpy(_largest(scores, code, code.kept(density)))
+    progress = (torch.randn(code.length) * (torch.rand(code.length) > 0.5)).half().float()
+    scores = progress.abs()
+    places = torch.from_numpy(_largest(progress.numpy()[None], code, code.kept(density))[0][0])
     for block, chosen in zip(scores.split(code.block), places, strict=True):
         assert (chosen.diff() > 0).all()
         assert torch.equal(

@@ -21,10 +21,11 @@ HUGE = SparseCode(231 * SLICE)
     [
         (SMALL, 1, 5, 10),
         (SMALL, 4, 8, 10),
-        (SMALL, 50, 26, 26),
+        (SMALL, 50, 10, 10),
         (DOUBTED, 1, 10, 10),
-        (MEDIUM, 8, 16, 30),
-        (MEDIUM, 50, 100, 100),
+        (MEDIUM, 8, 10, 10),
+        (MEDIUM, 100, 10, 10),
+        (MEDIUM, 10_000, 86, 86),
     ],
 )
 def test_small_swarms_start_with_short_rounds(
@@ -39,7 +40,7 @@ def test_small_swarms_start_with_short_rounds(
 
 
 def test_round_of_a_large_model_has_one_entry_per_slice() -> None:
-    assert [steps_for_entries(LARGE, 4, entry, 7) for entry in (0, 6, 7 * 50)] == [8, 8, 30]
+    assert [steps_for_entries(LARGE, 4, entry, 7) for entry in (0, 6, 7 * 50)] == [8, 8, 10]
     assert [steps_for_entries(HUGE, 4, 231 * 50, count) for count in (231, 100, 0)] == [
         30,
         13,

@@ -1,0 +1,210 @@
+"""Decide how much of its progress a member publishes, and how far that moves the shared model.
+
+At the end of a round a member *releases* a fraction of its unpublished progress. The shared model
+moves by that times the member's *share*, which is its weight times the *outer gain*. What is not
+released stays in the local model, and acts as outer momentum. The mean of N members is less noisy
+than one member, and the gain turns that into larger steps.
+
+Each member controls its own gain, from two cosines with the peers' updates of the last round:
+
+* **Agreement**, with its unpublished progress. It sets the *ceiling* of the gain, from 1 up to
+  min(N, 2 sqrt(N)). Members stop agreeing when the loss has stopped falling, when they overfit, or
+  when their data differ much. A gain would then amplify only noise and bias.
+* **Overshoot**, a negative cosine with its progress in this round: local training undoes what the
+  peers have just done. Like a congestion window, the gain then falls multiplicatively, and
+  otherwise rises slowly to its ceiling.
+
+A member's weight is its fraction of the swarm's samples. While members disagree, it is also divided
+by the member's speed, so that a fast member does not drown out a slow one.
+
+The constants were chosen in docs/decisions/the-outer-step.md.
+
+Sources: Douillard et al. 2023 (DiLoCo), arXiv 2311.08105; McMahan et al. 2017 (FedAvg); Wang et al.
+2020 (FedNova), arXiv 2007.07481; Chiu and Jain 1989.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import median
+
+import torch
+from torch import Tensor
+
+from p2pnode.protocols.sparse.code import UpdateHeader
+from p2pnode.protocols.sparse.model import Portion, SparseModel
+from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.limits import remember
+
+# The gain. Early in training all members learn the same, so a high gain would overshoot.
+INITIAL_GAIN = 2.0
+WARMUP_ROUNDS = 40  # From a gain of 1 to the ceiling.
+# The ceiling rises above this agreement, and falls below it. Transformers that still improved had
+# 0.05 to 0.2; overfitting and skewed labels gave 0 or less.
+AGREEMENT_MIN = 0.04
+CEILING_STEP = 0.06  # The largest change per round, as a fraction of the ceiling's log range.
+
+# The release. In a round, the swarm closes about this fraction of any gap; near 1 it oscillates.
+LOOP_GAIN = 0.7
+# Shorter rounds release less, so that the momentum spans a similar number of steps.
+FULL_ROUND_STEPS = 30
+SHORT_ROUND_EXPONENT = 1 / 3
+# A new member has not heard all authors yet. Its release starts here, and doubles with each update.
+INITIAL_RELEASE = 1 / 8
+
+# Once training has ended, the remainder is mostly noise, unless the members agree on it. All of it
+# is published from this agreement on.
+FULL_REMAINDER_AGREEMENT = 0.5
+AGREEMENT_DECAY = 0.7  # Per round. Not tuned.
+
+SHARE_MIN = 2.0**-10  # Smaller updates would be lost in the rounding of entries.
+SPEED_DECAY = 0.9  # Per round. Not tuned.
+SPEED_RATIO_MAX = 16.0  # Bounds the effect of a backlog, a pause or a false claim.
+PROBES_MAX = 1 << 16  # The cosines are estimated from at most this many parameters.
+PEERS_MAX = 4096
+
+
+@dataclass(slots=True)
+class _Peer:
+    """What a peer's headers state. The step counts are moving sums over the same rounds."""
+
+    samples: int = 0
+    steps: float = 0.0
+    own_steps: float = 0.0
+
+    @property
+    def relative_speed(self) -> float:
+        if not self.steps or not self.own_steps:
+            return 1.0
+        return min(SPEED_RATIO_MAX, max(1 / SPEED_RATIO_MAX, self.steps / self.own_steps))
+
+
+def gain_limit(members: float) -> float:
+    """Return the highest outer gain for an effective number of members."""
+    return min(members, 2 * math.sqrt(members))
+
+
+class OuterStep:
+    """Applies the rules in the module docstring for one member.
+
+    Attributes:
+        gain: The outer gain of the last update that was made with peers.
+        agreement: A moving average of the agreement, from -1 to 1.
+
+    Example:
+        Once per round, after training::
+
+            portion = outer_step.choose(header, peers, authors)
+            model.publish(first, count, header, portion)
+            outer_step.begin_round()
+    """
+
+    def __init__(self, model: SparseModel) -> None:
+        self._model = model
+        # An odd stride does not hit the same few columns of each matrix.
+        stride = (model.code.parameters // PROBES_MAX + 1) | 1
+        self._probes = torch.arange(0, model.code.parameters, stride, device=model.device)
+        self._peers: dict[PeerId, _Peer] = {}
+        self._ceiling_exponent = 1.0  # The ceiling is the gain's limit to this power.
+        self._release_max = INITIAL_RELEASE
+        self.gain = INITIAL_GAIN
+        self.agreement = 0.0
+        self.begin_round()
+
+    def begin_round(self) -> None:
+        """Take the model as the baseline of the next cosines. Also call this if it was replaced."""
+        self._last_shared = self._model.shared_at(self._probes)
+        self._last_progress = self._model.local[self._probes] - self._last_shared
+
+    def record_updates(self, author: PeerId, header: UpdateHeader, updates: float) -> None:
+        """Record that a number of a peer's updates have arrived, the last with this header."""
+        peer = self._peers.get(author, _Peer())
+        peer.samples = header.samples
+        peer.steps += header.steps * min(updates, SPEED_RATIO_MAX)
+        remember(self._peers, author, peer, PEERS_MAX)
+
+    def choose(self, header: UpdateHeader, peers: Sequence[PeerId], authors: int) -> Portion:
+        """Adjust the gain to the round that has just ended, and return what to publish.
+
+        Args:
+            header: The header of the update to be made. With 0 steps, training has ended.
+            peers: The other authors, as far as they are known.
+            authors: Number of authors, including this node.
+        """
+        known = [self._peers.get(peer, _Peer()) for peer in peers]
+        others = known + [_Peer()] * (authors - 1 - len(known))
+        weights = self._data_weights(header.samples, others)
+        if not header.steps:
+            return self._choose_remainder(weights[0])
+
+        self._count_steps(header.steps)
+        release_max = self._release_max
+        self._release_max = min(1.0, 2 * release_max)
+        if not others:
+            return Portion(release=release_max, share=1.0)
+
+        limit = gain_limit(1 / sum(weight**2 for weight in weights))
+        ceiling = self._control_gain(limit)
+        round_factor = min(1.0, header.steps / FULL_ROUND_STEPS) ** SHORT_ROUND_EXPONENT
+        # Dividing by the gain alone would release more after an overshoot, and so prolong it.
+        release = LOOP_GAIN * round_factor * math.sqrt(header.density / (ceiling * self.gain))
+        share = self.gain * self._own_weight(weights, others)
+        return Portion(release=min(release_max, release), share=min(1.0, max(SHARE_MIN, share)))
+
+    def _choose_remainder(self, weight: float) -> Portion:
+        """Publish without the gain. A member that has most of the data needs no agreement."""
+        trusted = min(1.0, max(weight**2, self.agreement / FULL_REMAINDER_AGREEMENT))
+        return Portion(release=1.0, share=max(SHARE_MIN, trusted * weight))
+
+    def _control_gain(self, limit: float) -> float:
+        """Update the gain from this round's cosines, and return its ceiling."""
+        shared = self._model.shared_at(self._probes)
+        progress = self._model.local[self._probes] - shared
+        peers_change = shared - self._last_shared
+        overshoot = 0.0
+        if peers_change.any():
+            agreement = _cosine(progress, peers_change)
+            overshoot = max(0.0, -_cosine(progress - self._last_progress, peers_change))
+            self.agreement += (1 - AGREEMENT_DECAY) * (agreement - self.agreement)
+            step = CEILING_STEP * min(1.0, max(-1.0, agreement / AGREEMENT_MIN - 1))
+            self._ceiling_exponent = min(1.0, max(0.0, self._ceiling_exponent + step))
+        ceiling = float(limit**self._ceiling_exponent)
+        gain = self.gain * math.exp(-overshoot) + (ceiling - 1) / WARMUP_ROUNDS
+        self.gain = min(ceiling, max(1.0, gain))
+        return ceiling
+
+    def _count_steps(self, steps: int) -> None:
+        for peer in self._peers.values():
+            peer.steps *= SPEED_DECAY
+            peer.own_steps = SPEED_DECAY * (peer.own_steps + steps)
+
+    def _data_weights(self, samples: int, others: Sequence[_Peer]) -> list[float]:
+        """Return each author's fraction of all samples, this node's first.
+
+        An unknown number counts as the median. With `byzantine_max`, no claim is believed.
+        """
+        counts = [samples, *(peer.samples for peer in others)]
+        if self._model.code.byzantine_max or not any(counts):
+            return [1 / len(counts)] * len(counts)
+        typical = median(filter(None, counts))
+        filled = [count or typical for count in counts]
+        total = sum(filled)
+        return [count / total for count in filled]
+
+    def _own_weight(self, data_weights: Sequence[float], others: Sequence[_Peer]) -> float:
+        """Return this node's weight after the correction for speed."""
+        disagreement = 0.0 if self._model.code.byzantine_max else 1 - self._ceiling_exponent
+        own, *theirs = data_weights
+        corrected = (
+            weight / peer.relative_speed**disagreement
+            for weight, peer in zip(theirs, others, strict=True)
+        )
+        return float(own / (own + sum(corrected)))
+
+
+def _cosine(first: Tensor, second: Tensor) -> float:
+    """Return the cosine of two vectors, or 0 if it is not defined."""
+    cosine = float(first @ second / (first.norm() * second.norm()))
+    return cosine if math.isfinite(cosine) else 0.0
