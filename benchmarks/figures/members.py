@@ -38,7 +38,7 @@ from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.sparse.code import BOUNDED_DENSITY, SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.pace import steps_for_entries
+from p2pnode.protocols.sparse.pace import steps_per_round
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import EntryRange, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, log_id, verify
@@ -176,7 +176,7 @@ def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -
     code = SparseCode(parameters)
     handle = Core.handle
     spent = [0.0]
-    steps = steps_for_entries(code, members, 1 << 20, code.slices)
+    steps = steps_per_round(code, members, 1 << 20)
 
     def timed(core: Core, *arguments: Any) -> Any:
         began = time.process_time()
@@ -185,7 +185,7 @@ def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -
         return effects
 
     def round_steps(job: TrainLocally) -> int:
-        return steps_for_entries(code, job.authors, job.first, job.count)
+        return steps_per_round(code, job.authors, job.first)
 
     settings = [*COMMON, f"nodes={nodes}"]
     with (

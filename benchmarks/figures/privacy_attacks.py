@@ -27,7 +27,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, nll_loss, one_hot
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from p2pnode.protocols.sparse.model import UNIT, published_share
+from p2pnode.protocols.sparse.model import UNIT
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.task import Task
 
@@ -71,7 +71,7 @@ def by_entries(run: Attack, tasks: list[Task]) -> Iterator[tuple[Tensor, Tensor]
         changes = torch.zeros(len(tasks), seen.code.parameters)
         for change, entry in zip(changes, entries, strict=True):
             places, values = map(torch.from_numpy, seen.code.integers(entry.codes, entry.first))
-            change.index_add_(0, places, values * (UNIT / published_share(len(tasks))))
+            change.index_add_(0, places, values * UNIT)
         yield seen.unfiltered_parameters(), changes
 
 

@@ -20,7 +20,7 @@ from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import Portion, SparseModel
 from p2pnode.protocols.sparse.outer_step import OuterStep
 from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
-from p2pnode.protocols.sparse.pace import steps_for_entries, swarm_age
+from p2pnode.protocols.sparse.pace import steps_per_round, swarm_age
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.tasks.running_statistics import remember
@@ -283,7 +283,7 @@ class SparseRounds(LedgerRounds):
             available = int(self._interval_s / self._step_s)
         code = self.model.code
         authors = max(1, job.authors - len(self.model.ignored))
-        return steps_for_entries(code, authors, job.first, code.slices, available)
+        return steps_per_round(code, authors, job.first, available)
 
     def _steps_left(self, job: TrainLocally) -> int:
         """A training loop also makes steps between two jobs, and those count."""

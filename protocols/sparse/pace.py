@@ -1,4 +1,4 @@
-"""Choose the number of local steps per entry, which determines how many bytes training costs.
+"""Choose the number of local steps per round, which determines how many bytes training costs.
 
 Short rounds learn best, so they get longer only for large models. A large swarm sends sparser
 updates instead. Nodes need not agree on the number. `cycle_s` allows more steps per round;
@@ -34,10 +34,8 @@ def swarm_density(code: SparseCode, authors: int) -> int:
     return next((each for each in code.densities if each >= wanted), code.densities[-1])
 
 
-def steps_for_entries(
-    code: SparseCode, authors: int, first: int, count: int = 1, fitting: int = 0
-) -> int:
-    """Return the number of local steps to take before producing entries.
+def steps_per_round(code: SparseCode, authors: int, first: int, fitting: int = 0) -> int:
+    """Return the number of local steps to take before producing an update.
 
     A young model changes everywhere at once, while an entry holds only part of that change. A small
     swarm therefore starts with short rounds.
@@ -46,13 +44,11 @@ def steps_for_entries(
         code: The layout of entries. A round has one entry per slice.
         authors: Number of authors, including this node.
         first: The step of the first entry.
-        count: The number of entries.
         fitting: How many steps fit in the time until the next round may start.
     """
     shortest, usual = _bounds(code, authors)
     scheduled = min(usual, shortest + first // (2 * code.slices))
-    per_round = max(scheduled, min(fitting, _max_steps(code, authors)))
-    return -(-per_round * max(1, count) // code.slices)
+    return max(scheduled, min(fitting, _max_steps(code, authors)))
 
 
 def steps_behind(code: SparseCode, authors: int, entries: int) -> int:

@@ -14,7 +14,7 @@ from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outer_step import OuterStep
 from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
-from p2pnode.protocols.sparse.pace import steps_for_entries
+from p2pnode.protocols.sparse.pace import steps_per_round
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.tasks.balanced import BalancedCrossEntropy
@@ -84,9 +84,7 @@ class Member:
     def round(self, members: int) -> EntryRange | None:
         """Train, decide, and make an update, if any is to be sent."""
         authors = members - len(self.sparse.ignored)
-        self.local.learn(
-            steps_for_entries(self.sparse.code, authors, self.entries), self.local.steps
-        )
+        self.local.learn(steps_per_round(self.sparse.code, authors, self.entries), self.local.steps)
         if self.is_attacker:
             learned = self.sparse.local - self.sparse.shared_parameters()
             self.sparse.local.sub_(2 * learned)
@@ -97,7 +95,7 @@ class Member:
 
     def _published(self, authors: int) -> EntryRange:
         code = self.sparse.code
-        steps = steps_for_entries(code, authors, self.entries)
+        steps = steps_per_round(code, authors, self.entries)
         header = UpdateHeader(density=code.default_density, steps=steps)
         portion = self.outer_step.choose(header, (), authors)
         entry = self.sparse.publish(self.entries, 1, header, portion)

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from p2pnode.errors import ErrorCode
-from p2pnode.protocols.sparse.pace import steps_for_entries
+from p2pnode.protocols.sparse.pace import steps_per_round
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
@@ -145,7 +145,7 @@ def test_restart_keeps_unpublished_progress_for_the_same_sum(
     else:
         again.learner.store.restore(save_sum(a, entries, 4), {})
     assert torch.equal(again.learner.model.local, a.learner.model.local)
-    assert again.local.steps == a.local.steps == 4 * steps_for_entries(a.learner.model.code, 1, 0)
+    assert again.local.steps == a.local.steps == steps_per_round(a.learner.model.code, 1, 0)
     assert made(again, 4, 1).codes
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from p2pnode.protocols.sparse.code import SLICE, SparseCode
-from p2pnode.protocols.sparse.pace import steps_behind, steps_for_entries, swarm_age
+from p2pnode.protocols.sparse.pace import steps_behind, steps_per_round, swarm_age, swarm_density
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import PeerId, log_id
 
 SMALL = SparseCode(20_000)
 DOUBTED = SparseCode(20_000, 3)
 MEDIUM = SparseCode(SLICE)
-LARGE = SparseCode(7 * SLICE)
+LARGE = SparseCode(24 * SLICE)
 HUGE = SparseCode(231 * SLICE)
 
 
@@ -25,31 +25,34 @@ HUGE = SparseCode(231 * SLICE)
         (DOUBTED, 1, 10, 10),
         (MEDIUM, 8, 10, 10),
         (MEDIUM, 100, 10, 10),
-        (MEDIUM, 10_000, 86, 86),
+        (MEDIUM, 10_000, 125, 125),
     ],
 )
 def test_small_swarms_start_with_short_rounds(
     code: SparseCode, authors: int, first: int, usual: int
 ) -> None:
-    taken = [steps_for_entries(code, authors, entry) for entry in range(60)]
+    taken = [steps_per_round(code, authors, number * code.slices) for number in range(60)]
     assert taken == sorted(taken)
     assert (taken[0], taken[-1]) == (first, usual)
-    assert [steps_behind(code, authors, entries) for entries in (0, 1, 10, 60)] == [
+    assert [steps_behind(code, authors, rounds * code.slices) for rounds in (0, 1, 10, 60)] == [
         sum(taken[:end]) for end in (0, 1, 10, 60)
     ]
 
 
-def test_round_of_a_large_model_has_one_entry_per_slice() -> None:
-    assert [steps_for_entries(LARGE, 4, entry, 7) for entry in (0, 6, 7 * 50)] == [8, 8, 10]
-    assert [steps_for_entries(HUGE, 4, 231 * 50, count) for count in (231, 100, 0)] == [
-        30,
-        13,
-        1,
-    ], "no step for each of 231 slices"
+def test_rounds_get_longer_with_the_size_of_the_model() -> None:
+    usual = [steps_per_round(code, 4, 50 * code.slices) for code in (MEDIUM, LARGE, HUGE)]
+    assert usual == [10, 19, 30]
+
+
+def test_large_swarms_get_sparser_instead_of_slower() -> None:
+    densities = [swarm_density(HUGE, authors) for authors in (2, 16, 17, 100, 512, 1024)]
+    assert densities == [8, 8, 16, 64, 256, 256]
+    steps = [steps_per_round(HUGE, authors, 0) for authors in (100, 512, 1024)]
+    assert steps == [30, 30, 60]
 
 
 def test_fast_node_fills_the_wait_with_more_steps() -> None:
-    assert [steps_for_entries(SMALL, 4, 0, 1, fitting) for fitting in (0, 20, 500)] == [8, 20, 30]
+    assert [steps_per_round(SMALL, 4, 0, fitting) for fitting in (0, 20, 500)] == [8, 20, 30]
 
 
 def test_swarm_age_is_the_median_over_authors() -> None:
