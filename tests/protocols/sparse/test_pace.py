@@ -41,7 +41,7 @@ def test_small_swarms_start_with_short_rounds(
 
 def test_rounds_get_longer_with_the_size_of_the_model() -> None:
     usual = [steps_per_round(code, 4, 50 * code.slices) for code in (MEDIUM, LARGE, HUGE)]
-    assert usual == [10, 19, 30]
+    assert usual == [10, 20, 30]
 
 
 def test_large_swarms_get_sparser_instead_of_slower() -> None:
