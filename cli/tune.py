@@ -148,7 +148,7 @@ def tune(
             session.catch_up()
         _run(session, screen, base_model=spec.model, steps=steps, stay=stay)
     finally:
-        swarm._leave(keep=True)  # Both adapters are saved, so there is no model to choose.
+        swarm.leave()
 
 
 def _check_packages() -> None:

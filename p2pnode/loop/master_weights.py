@@ -9,6 +9,7 @@ of another model, must not be mistaken for a copy.
 from __future__ import annotations
 
 import gc
+import weakref
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -159,6 +160,8 @@ def _tensors_by_path(optimizer: Optimizer, trained: list[nn.Parameter]) -> _Tens
     found: _TensorsByPath = defaultdict(list)
 
     def visit(value: object, path: str, depth: int) -> None:
+        if type(value) in weakref.ProxyTypes:  # `isinstance` fails on a dead one (Lightning).
+            return
         if isinstance(value, Tensor):
             if _is_dense_float(value):
                 found[path].append(value)

@@ -95,7 +95,7 @@ class SparseLoopLearner(LoopLearner):
             self._steps,
             compare=self._steps.compare,
             validator=validator,
-            samples=lambda: context.samples,
+            samples=lambda: budget.disclosure.sample_count(context.samples),
         )
         self._exchange_s = 0.0  # CPU time of the requests since the last round.
         self._job_s = 0.0  # `LoopModel.job_s` at that time.

@@ -153,7 +153,7 @@ class LoopTrainer:
         self.latest.finalize(self._context.schema, weights)
 
     def close(self) -> None:
-        """Close the connection, and stop observing the loop's optimizer."""
+        """Close the connection, and stop counting private steps."""
         self._connection.close()
         if self._budget is not None:
             self._budget.close()

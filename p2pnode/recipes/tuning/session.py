@@ -25,6 +25,7 @@ from trl import SFTConfig, SFTTrainer
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.learner import StartingPoint
 from p2pnode.loop.notices import notify
+from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.encoding.tensors import State
@@ -40,7 +41,15 @@ PROMPT_WORDS = 8  # A plain text is prompted with this many of its first words.
 
 
 class TuningSwarm(Swarm):
-    """A `Swarm` whose startup message refers to the command's flags, not to `join`'s arguments."""
+    """A `Swarm` whose messages refer to the command's flags, not to `join`'s arguments."""
+
+    def leave(self) -> None:
+        """Leave at once. `TuningSession` publishes the remainder, and saves both adapters."""
+        self._abort()
+
+    def _report_outcome(self, outcome: Outcome) -> Outcome:
+        self.outcome = outcome
+        return outcome
 
     def _report_starting_point(self, point: StartingPoint, initial: State, *, resume: bool) -> None:
         if self.steps:
