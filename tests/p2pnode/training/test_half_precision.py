@@ -96,15 +96,16 @@ def test_members_in_two_precisions_learn_one_model(tmp_path: Path) -> None:
 
 def test_restart_keeps_the_local_model_in_full_precision(tmp_path: Path) -> None:
     first = start(tmp_path / "a", HALF)
-    entry = publish(first, 0)
+    entries = (publish(first, 0), publish(start(tmp_path / "b", HALF), 0))
+    first.answer(Apply(entries[1:]))
     first.evaluate()  # The baseline catches up.
     first.checkpoint(tmp_path / "checkpoint", {})
     local = first.learner.model.local
     assert not torch.equal(local, local.bfloat16().float())
 
     again = start(tmp_path / "a", HALF, resume=tmp_path / "checkpoint")
-    again.answer(RestoreSum(None, ((entry.log, 1),)))
-    again.answer(Apply((entry,)))
+    again.answer(RestoreSum(None, tuple((entry.log, 1) for entry in entries)))
+    again.answer(Apply(entries))
     assert torch.equal(again.learner.model.local, local)
     torch.testing.assert_close(again.local.model.state_dict(), first.local.model.state_dict())
     assert again.baseline.steps == first.baseline.steps > 0
