@@ -48,13 +48,21 @@ OPTIONS: dict[str, tuple[type, str]] = {
     "delay": (float, "rounds of 30 steps until an update has reached a typical peer"),
     "spread": (float, "step times differ from their mean by up to this fraction"),
     "kbit": (float, "upload bandwidths in kbit/s; 0 means 100 Mbit/s"),
+    "unfiltered": (int, "1 switches the outlier filter off"),
 }
 # Each method's options besides the seed, with their defaults.
 DEFAULTS: dict[Method, dict[str, str]] = {
     Method.ALONE: {},
     Method.PARALLEL: {"members": "2,4"},
     Method.DILOCO: {"members": "4", "alpha": "0"},
-    Method.SIMULATED: {"members": "4", "alpha": "0", "delay": "0.2", "spread": "0", "kbit": "0"},
+    Method.SIMULATED: {
+        "members": "4",
+        "alpha": "0",
+        "delay": "0.2",
+        "spread": "0",
+        "kbit": "0",
+        "unfiltered": "0",
+    },
     Method.PROCESSES: {"members": "2", "alpha": "0"},
     Method.TIME_TO_ACCURACY: {"members": "10", "alpha": "0.3", "kbit": "0"},
 }

@@ -21,7 +21,7 @@ from benchmarks.scaling.workloads import WORKLOADS
 TUNING_SEED = 0  # Runs with this seed are left out.
 PLOTTED_WORKLOAD = "gpt"
 PLOTTED_DELAY = 0.2
-CONDITIONS = ("alpha", "delay", "spread", "kbit")
+CONDITIONS = ("alpha", "delay", "spread", "kbit", "unfiltered")
 LOSS_COLUMNS = ("loss", "accuracy, %", "speed-up", "MB received", "notes")
 TIME_COLUMNS = ("seconds to 75 %", "MB received")
 

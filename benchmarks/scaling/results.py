@@ -45,6 +45,7 @@ class Run:
         delay: Rounds of 30 steps until an update has reached a typical peer.
         spread: Each member's step time differs from the mean by up to this fraction.
         kbit: Each member's upload bandwidth in kbit/s, or 0 for the simulator's default.
+        unfiltered: 1 if the outlier filter is switched off.
     """
 
     workload: str
@@ -54,6 +55,7 @@ class Run:
     delay: float = 0.0
     spread: float = 0.0
     kbit: float = 0.0
+    unfiltered: int = 0
     members: int = 1
     seed: int
 

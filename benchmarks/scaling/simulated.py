@@ -69,6 +69,8 @@ def train(run: Run) -> Result:
     rounds = [member.rounds for member in members]
     for member in rounds:
         _finish_after(simulation, member, run.steps)
+        if run.unfiltered:
+            member.check_outliers = lambda: None  # type: ignore[method-assign]
     deadline = simulation.world.now + STUCK_FACTOR * run.steps * step_s + STUCK_S
     run_until = partial(_run_until, simulation, deadline)
 
@@ -76,7 +78,7 @@ def train(run: Run) -> Result:
     for steps in curve_steps(run):
         run_until(lambda steps=steps: mean(member.local.steps for member in rounds) >= steps)
         curve.append((steps, *workload.score(members[0].state())))
-    run_until(lambda: all(member.has_finished for member in rounds))
+    run_until(lambda: all(_is_done(member, run.steps) for member in rounds))
     simulation.swarm.pause()
     run_until(lambda: len({member.sum.digest for member in members}) == 1)
     _check_invariants(simulation)
@@ -169,6 +171,11 @@ def _finish_after(simulation: Simulation, rounds: SparseRounds, steps: int) -> N
     else:
         check = partial(_finish_after, simulation, rounds, steps)
         simulation.world.after(simulation.scenario.step_s, check)
+
+
+def _is_done(rounds: SparseRounds, steps: int) -> bool:
+    """A member that ignores all its peers never publishes its remainder."""
+    return rounds.has_finished or (rounds.outliers.is_muted and rounds.local.steps >= steps)
 
 
 def _run_until(simulation: Simulation, deadline: float, is_done: Callable[[], bool]) -> None:
