@@ -17,7 +17,7 @@ from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation
 
 NEVER_S = 1e6
-MARKS_S = (15, 30, 45, 60, 90)
+MARKS_S = (15, 30, 45, 60)
 
 
 def measure(*, kbit: float, members: int, latency_ms: float, seed: int) -> list[float]:
