@@ -333,6 +333,8 @@ class SparseRounds(LedgerRounds):
 
     def _make_update(self, job: TrainLocally) -> bytes:
         is_finishing = self._final_updates_left is not None
+        if is_finishing and self.outliers.is_muted:
+            self._final_updates_left = 0
         is_done = self.has_finished if is_finishing else self._is_idle
         with self.outliers.publishing():
             if not job.count or is_done or self.outliers.is_muted:

@@ -125,6 +125,12 @@ def moved_by(local: DpSgdSteps, steps: int = 1) -> torch.Tensor:
     return nn.utils.parameters_to_vector(local.model.parameters()).detach() - before
 
 
+def test_steps_in_a_part_of_a_round_are_private_too() -> None:
+    local = steps_of(make_task(), steps=3)
+    local.advance(5, 0)
+    assert local.steps == 3, "the budget ends them"
+
+
 def by_dp_accounting(*history: tuple[float, float, int], tight: bool = False) -> float:
     import dp_accounting as dp
 

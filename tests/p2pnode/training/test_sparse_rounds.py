@@ -1,0 +1,119 @@
+"""Members that run real rounds, in parts, end with a better model than one of them alone."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor, nn
+
+from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import author_of
+from p2pnode.simulations.training.sparse import SparseLedgerModel
+from p2pnode.tasks.samples import Samples
+from p2pnode.tasks.task import Task
+from p2pnode.training.sparse_rounds import FINAL_UPDATES, ROUND_PARTS
+from tests.support.core import log_of
+
+
+def table(rows: int, seed: int) -> tuple[Tensor, Tensor]:
+    """Return rows of 16 measurements and their classes, which follow one rule everywhere."""
+    rule = torch.randn(2, 16, 4, generator=torch.Generator().manual_seed(99))
+    inputs = torch.randn(rows, 16, generator=torch.Generator().manual_seed(seed))
+    return inputs, (inputs @ rule[0] + inputs.abs() @ (rule[1] - rule[1].mean(0)) / 2).argmax(1)
+
+
+def make_members(*sizes: int) -> list[SparseLedgerModel]:
+    members = []
+    for number, size in enumerate(sizes):
+        torch.manual_seed(0)
+        task = Task(
+            model=nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 4)),
+            train_data=table(size, number),
+            test_data=table(200, 50 + number),
+            optimizer=lambda parameters: torch.optim.Adam(parameters, 0.003),
+            batch_size=32,
+            loss=nn.functional.cross_entropy,
+        )
+        samples = Samples(task.train_data, torch.device("cpu"))
+        rng = np.random.default_rng(number)
+        members.append(SparseLedgerModel(task, log_of(number), samples, rng, 0, 0))
+    return members
+
+
+def run_job(member: SparseLedgerModel, members: Sequence[SparseLedgerModel]) -> TrainedLocally:
+    """Run one job, and deliver its entries."""
+    others = [other for other in members if other is not member]
+    first = member.sum.counts.get(member.sum.log, 0)
+    peers = tuple(author_of(other.sum.log) for other in others)
+    result = member.train(TrainLocally(first, 1, authors=len(members), peers=peers))
+    for other in others if result.codes else ():
+        other.rounds.apply([EntryRange(member.sum.log, first, result.codes)], ())
+    return result
+
+
+def loss_after(members: Sequence[SparseLedgerModel], steps: int) -> float:
+    while members[0].rounds.local.steps < steps:
+        for member in members:
+            run_job(member, members)
+    inputs, labels = table(5000, 100)
+    with members[0].sum.shown(), torch.no_grad():
+        return float(nn.functional.cross_entropy(members[0].sum.model(inputs), labels))
+
+
+@pytest.fixture(scope="module")
+def alone() -> float:
+    return loss_after(make_members(20_000), 500)
+
+
+def test_more_members_learn_faster(alone: float) -> None:
+    two = loss_after(make_members(20_000, 20_000), 500)
+    four = loss_after(make_members(*4 * [20_000]), 500)
+    assert two < 0.9 * alone
+    assert four < 0.9 * two
+
+
+def test_a_tiny_site_does_not_harm_a_large_one(alone: float) -> None:
+    assert loss_after(make_members(20_000, 60), 500) < 1.03 * alone
+
+
+def test_a_round_with_peers_runs_in_parts_and_ends_with_an_update() -> None:
+    members = make_members(1000, 1000)
+    loss_after(members, 200)
+    member = members[0]
+    while run_job(member, members).is_partial:
+        pass
+    before = member.rounds.local.steps
+    results = [run_job(member, members) for _ in range(ROUND_PARTS)]
+    assert [result.is_partial for result in results] == [True] * (ROUND_PARTS - 1) + [False]
+    assert not any(result.codes for result in results[:-1])
+    header = member.sum.code.header(results[-1].codes)
+    assert header.steps == results[-1].steps - before
+    assert header.samples == pytest.approx(1000, rel=0.07)
+
+
+def test_divergence_in_a_part_ends_the_round() -> None:
+    members = make_members(1000, 1000)
+    assert run_job(members[0], members).is_partial
+    members[0].sum.local[0] = torch.inf
+    result = run_job(members[0], members)
+    assert not result.is_partial
+    assert not result.codes
+    assert members[0].sum.is_finite
+
+
+def test_finishing_publishes_a_bounded_number_of_updates_without_steps() -> None:
+    first, second = members = make_members(1000, 1000)
+    loss_after(members, 50)
+    steps = first.rounds.local.steps
+    first.rounds.finish()
+    for _ in range(FINAL_UPDATES):
+        assert not second.rounds.finished_peers
+        assert run_job(first, members).codes
+    assert first.rounds.has_finished
+    assert second.rounds.finished_peers == {author_of(first.sum.log)}
+    assert not run_job(first, members).codes
+    assert first.rounds.local.steps == steps

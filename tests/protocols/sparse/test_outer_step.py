@@ -1,0 +1,114 @@
+"""The gain follows the members' agreement, and the weights follow their data and speed."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import pytest
+import torch
+from torch import nn
+
+from p2pnode.protocols.sparse.code import UpdateHeader
+from p2pnode.protocols.sparse.model import UNIT, Portion, SparseModel
+from p2pnode.protocols.sparse.outer_step import SHARE_MIN, WARMUP_ROUNDS, OuterStep
+from p2pnode.protocols.wire.identity import PeerId, log_id
+
+STEPS = 30
+
+
+class Member:
+    """One member, whose own progress and whose peers' updates follow a script."""
+
+    def __init__(self, peer_samples: Sequence[int], samples: int = 0, byzantine_max: int = 0):
+        self.model = SparseModel(nn.Linear(100, 100), log_id(PeerId(bytes(32)), 0), byzantine_max)
+        self.outer_step = OuterStep(self.model)
+        self.samples = samples
+        self.peers = {
+            PeerId((number + 1).to_bytes(32, "big")): count
+            for number, count in enumerate(peer_samples)
+        }
+        generator = torch.Generator().manual_seed(0)
+        self.direction = torch.randn(len(self.model.local), generator=generator) / 1000
+
+    def run(self, rounds: int, *, own: float = 1, theirs: float = 1, speed: float = 1) -> Portion:
+        """Move along one direction. The peers make `speed` updates per round."""
+        for _ in range(rounds):
+            self.model.sums.values += (theirs * self.direction / UNIT).int()
+            self.model.local += (own + theirs) * self.direction
+            for peer, samples in self.peers.items():
+                header = UpdateHeader(density=8, samples=samples, steps=STEPS)
+                self.outer_step.record_updates(peer, header, speed)
+            portion = self.choose(STEPS)
+            self.outer_step.begin_round()
+        return portion
+
+    def choose(self, steps: int) -> Portion:
+        header = UpdateHeader(density=8, samples=self.samples, steps=steps)
+        return self.outer_step.choose(header, [*self.peers], 1 + len(self.peers))
+
+
+def test_a_lone_member_starts_slowly_and_then_publishes_everything() -> None:
+    member = Member([])
+    portions = [member.run(1) for _ in range(5)]
+    assert [portion.release for portion in portions] == [1 / 8, 1 / 4, 1 / 2, 1, 1]
+    assert {portion.share for portion in portions} == {1}
+    assert member.choose(0) == Portion(release=1, share=1)
+
+
+@pytest.mark.parametrize(("members", "limit"), [(2, 2), (4, 4), (16, 8), (100, 20)])
+def test_gain_rises_to_its_limit_while_members_agree(members: int, limit: float) -> None:
+    member = Member([0] * (members - 1))
+    assert members * member.run(1).share < 2.5
+    portion = member.run(WARMUP_ROUNDS)
+    assert members * portion.share == pytest.approx(limit)
+    assert portion.release == pytest.approx(0.7 * math.sqrt(8) / limit)
+
+
+def test_gain_backs_off_when_training_undoes_the_peers_updates() -> None:
+    member = Member([0] * 15)
+    before = member.run(WARMUP_ROUNDS)
+    after = member.run(3, own=-1)
+    assert member.outer_step.gain == 1
+    assert after.share * after.release < before.share * before.release / 2
+    assert member.run(WARMUP_ROUNDS).share == pytest.approx(before.share)
+
+
+def test_disagreeing_members_average_their_progress() -> None:
+    assert Member([0] * 3).run(30, theirs=-1) == Portion(release=1, share=1 / 4)
+
+
+def test_rounds_without_news_do_not_count_as_disagreement() -> None:
+    assert Member([0] * 3).run(WARMUP_ROUNDS, theirs=0).share == pytest.approx(1)
+
+
+def test_members_are_weighted_by_their_samples() -> None:
+    assert Member([60], samples=20_000).run(50).share == pytest.approx(1, abs=0.01)
+    assert Member([20_000], samples=60).run(50).share == pytest.approx(0.003, abs=0.0002)
+    assert Member([10**10], samples=1).run(5).share == SHARE_MIN
+
+
+def test_an_unknown_number_of_samples_counts_as_typical() -> None:
+    equal = Member([0, 0, 0]).run(50)
+    assert Member([500, 0, 500]).run(50) == equal
+    assert Member([0, 0, 0], samples=500).run(50) == equal
+
+
+def test_claims_are_not_believed_with_a_byzantine_bound() -> None:
+    lying = Member([10**9, 1, 1], samples=100, byzantine_max=1).run(30, theirs=-1, speed=0.1)
+    assert lying.share == 1 / 4
+
+
+def test_speed_is_evened_out_only_while_members_disagree() -> None:
+    assert Member([0]).run(40, speed=1 / 4).share == pytest.approx(1)
+    assert Member([0]).run(40, theirs=-1, speed=1 / 4).share == pytest.approx(1 / 5)
+    assert Member([0]).run(40, theirs=-1, speed=4).share == pytest.approx(4 / 5)
+
+
+def test_the_remainder_is_published_without_gain_as_far_as_members_agree() -> None:
+    agreeing = Member([0] * 3)
+    agreeing.run(WARMUP_ROUNDS)
+    assert agreeing.choose(0) == Portion(release=1, share=1 / 4)
+    disagreeing = Member([0] * 3)
+    disagreeing.run(10, theirs=-1)
+    assert disagreeing.choose(0).share < 1 / 40
