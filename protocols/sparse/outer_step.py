@@ -52,7 +52,7 @@ LOOP_GAIN = 0.7
 FULL_ROUND_STEPS = 30
 SHORT_ROUND_EXPONENT = 1 / 3
 # A new member has not heard all authors yet. Its release starts here, and doubles with each update.
-INITIAL_RELEASE = 1 / 8
+INITIAL_RELEASE = 1 / 4
 
 # Once training has ended, the remainder is mostly noise, unless the members agree on it. All of it
 # is published from this agreement on.

@@ -126,7 +126,7 @@ def moved_by(local: DpSgdSteps, steps: int = 1) -> torch.Tensor:
 
 
 def test_steps_in_a_part_of_a_round_are_private_too() -> None:
-    local = steps_of(make_task(), steps=3)
+    local = steps_of(task_of(mlp()), steps=3)
     local.advance(5, 0)
     assert local.steps == 3, "the budget ends them"
 

@@ -51,7 +51,7 @@ class Member:
 def test_a_lone_member_starts_slowly_and_then_publishes_everything() -> None:
     member = Member([])
     portions = [member.run(1) for _ in range(5)]
-    assert [portion.release for portion in portions] == [1 / 8, 1 / 4, 1 / 2, 1, 1]
+    assert [portion.release for portion in portions] == [1 / 4, 1 / 2, 1, 1, 1]
     assert {portion.share for portion in portions} == {1}
     assert member.choose(0) == Portion(release=1, share=1)
 
