@@ -287,10 +287,10 @@ class SparseLoopLearner(LoopLearner):
                 self._start_finishing(self._final_weights)
             result = self._rounds.train(request, self._loop.interrupt)
             self._update_loop()
-        result = replace(result, spent=self._budget.spent())
-        if not result.is_partial:
-            self._context.events.count_round(is_alone=self.is_alone)
-        return result
+        if result.is_partial:
+            return result
+        self._context.events.count_round(is_alone=self.is_alone)
+        return replace(result, spent=self._budget.spent())
 
     def _recompute_statistics(self) -> None:
         if not self._loop.ended:  # The model is the user's again.
