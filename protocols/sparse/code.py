@@ -46,13 +46,12 @@ from p2pnode.protocols.spsa.codes import Integers, power_of_two
 SLICE = 1 << 14  # Parameters per entry, at most. An entry of any density then fits into a batch.
 BLOCK = 1 << 12  # Parameters that share a pair of quantization levels.
 DENSITIES = (4, 8, 16, 32, 64, 128, 256)  # One value in this many is sent.
-# The density where bandwidth is no concern. A density of 4 learns slightly faster, and is used
-# while an update takes at most 11 kB.
+# The density where bandwidth is no concern. Small models send more, because their signatures cost
+# as much as their values.
 DENSITY = 8
 DENSITY_SMALL = 4
-DENSE_PARAMETERS_MAX = 1 << 16
-# The largest value and the Byzantine bound were measured at these densities.
 SMALL = 10_000  # Models with fewer parameters are small.
+# The largest value and the Byzantine bound were measured at these densities.
 BOUNDED_DENSITY = 64
 BOUNDED_DENSITY_SMALL = 16
 # The worst update may have this many times the Euclidean norm that it has at the bounded density.
@@ -176,7 +175,7 @@ class SparseCode:
         is_small = parameters < SMALL
         self._bounded_density = BOUNDED_DENSITY_SMALL if is_small else BOUNDED_DENSITY
         self.densities: tuple[int, ...] = DENSITIES
-        self.default_density = DENSITY_SMALL if parameters <= DENSE_PARAMETERS_MAX else DENSITY
+        self.default_density = DENSITY_SMALL if is_small else DENSITY
         if byzantine_max:
             self.densities = (self._bounded_density,)
             self.default_density = self._bounded_density
