@@ -132,7 +132,6 @@ class TrainingSession:
             encoding=encoding,
             offered=startup.offer_model(weights, schema, encoding, blobs, resumed.blob),
             local=steps,
-            count_samples=lambda: len(self.data.train),
             signals=signals,
             merge_rule=merge_rule,
             repeated_merge_rule=self._policy.repeated_merge_rule(merge_rule),
@@ -214,6 +213,7 @@ class TrainingSession:
         """Answer `TrainLocally`."""
         if not self._policy.allows_round(job):
             return TrainedLocally(job.first, b"", math.nan, steps=self.local.steps)
+        self.learner.samples = self._policy.disclosure.sample_count(self.data.num_usable_samples)
         result: TrainedLocally = self.learner.answer(job)
         return self._add_local_details(result)
 

@@ -33,7 +33,6 @@ class LearnerContext:
         encoding: The format of models in blobs.
         offered: The blob that holds the model at the start.
         local: Makes optimizer steps on the model.
-        count_samples: Returns the number of training samples, which is public.
         signals: What the learner may find out about local data.
         merge_rule: Combines models.
         repeated_merge_rule: Replaces `merge_rule` if no steps were made since the last merge.
@@ -47,7 +46,6 @@ class LearnerContext:
     encoding: Encoding
     offered: OfferedModel
     local: Steps
-    count_samples: Callable[[], int]
     signals: DataSignals
     merge_rule: MergeRule
     repeated_merge_rule: MergeRule
@@ -66,6 +64,7 @@ class Learner(ABC):
         shares_float32: Whether half-precision tensors are shared and saved in float32.
         digest: Equal on all nodes that can learn together.
         code: Name of the format of ledger entries, or empty without a ledger.
+        samples: The number of training samples as peers may know it. The session keeps it current.
     """
 
     uses_gradients: ClassVar[bool] = True
@@ -75,6 +74,7 @@ class Learner(ABC):
 
     digest: bytes
     code: str = ""
+    samples: int = 0
 
     @abstractmethod
     def __init__(self, context: LearnerContext) -> None:

@@ -44,7 +44,7 @@ class SparseLearner(Learner):
             steps_for_model(context.local, self.model),
             compare=lambda parameters: compare(self._showing(parameters)),
             validator=context.signals.make_validator(self.model),
-            samples=context.count_samples,
+            samples=lambda: self.samples,
             interval_s=settings.cycle_s,
         )
         self.store = SumStore(

@@ -27,6 +27,7 @@ from p2pnode.training.local_data import LocalData
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.messages import AccountPrivacy, PrivacySpent, TrainerSettings, TrainLocally
 from p2pnode.training.privacy.budget import CHECKPOINT_KEY, Budget, open_budget
+from p2pnode.training.privacy.disclosure import Disclosure, FullDisclosure
 from p2pnode.training.privacy.dp_sgd import DpSgdSteps, check_private
 from p2pnode.training.privacy.signals import DataSignals, RawSignals
 from p2pnode.training.rng_state import restore_rng_state
@@ -36,6 +37,8 @@ from p2pnode.training.watchdog import Heartbeat
 
 class PrivacyPolicy(ABC):
     """Everything in which a private training process differs from an ordinary one."""
+
+    disclosure: Disclosure = FullDisclosure()
 
     @abstractmethod
     def make_signals(
@@ -151,6 +154,7 @@ class BlindSteps:
 class BudgetedPolicy(PrivacyPolicy):
     """The policy of a node that trains by DP-SGD within `budget`."""
 
+    disclosure = Disclosure()
     _steps: DpSgdSteps  # Set by `make_steps`.
 
     def __init__(self, budget: Budget) -> None:

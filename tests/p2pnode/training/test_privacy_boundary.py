@@ -16,8 +16,10 @@ import torch
 from torch import nn
 
 from p2pnode import Private, Shard, Task
+from p2pnode.config.privacy import coarse
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.jobs import PrivacySpent, Trained, TrainedLocally, TrainLocally
+from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.training.evaluator import ModelEvaluator
 from p2pnode.training.local_data import LocalData
@@ -106,13 +108,23 @@ def test_learner_reaches_data_and_losses_only_without_privacy(
     assert (result.loss == 0) == (private is not None)
 
 
+@pytest.mark.parametrize("private", [None, Private(8, 10)], ids=["open", "private"])
+def test_a_private_update_states_only_a_coarse_number_of_samples(
+    tmp_path: Path, private: Private | None
+) -> None:
+    session = make_session(tmp_path, "sparse", private)
+    result = session.train_locally(TrainLocally(0, 1))
+    stated = UpdateHeader.unpack(result.codes).samples
+    assert stated == pytest.approx(coarse(result.samples) if private else result.samples, rel=0.07)
+
+
 def test_owner_of_a_private_node_still_sees_the_training_loss(tmp_path: Path) -> None:
     assert make_session(tmp_path, "models", Private(8, 10)).train(2).loss > 0
 
 
 def test_blind_steps_expose_nothing_new() -> None:
     """Before extending this set, check that the addition does not depend on local data."""
-    assert public_names(BlindSteps) == {"steps", "model", "optimizer", "learn", "give_up_round"}
+    assert public_names(BlindSteps) == {"steps", "model", "advance", "learn", "give_up_round"}
 
 
 def test_every_raw_signal_has_a_data_free_default() -> None:
@@ -146,4 +158,5 @@ def test_disclosure_knows_every_field_of_a_round() -> None:
     filtered = {"loss", "samples", "trouble"}
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent", "ignored"}
     update |= {"probation"}  # A private node's validator uses no data.
+    update |= {"is_partial", "pause_s"}  # They follow from step counts and durations.
     assert names == filtered | update | {"seconds", "learning_s", "write_error"}
