@@ -229,6 +229,8 @@ class Ledger(LogTable):
         name = self.resolve(tag)
         if name is None:
             return self._members.is_open
+        if self.has_forgotten(name):
+            return False
         return self.count(name) < self.void_from(name) and self._may_wait(name)
 
     def next_early_step(self, name: LogId) -> int | None:
@@ -332,7 +334,7 @@ class Ledger(LogTable):
             return NO_CHANGE if known is None else self.add_proof(EquivocationProof(known, batch))
 
         codes = unpack_batch(batch, self._code, self._limits)
-        if batch.end > self.void_from(batch.log):
+        if batch.end > self.void_from(batch.log) or self.has_forgotten(batch.log):
             return NO_CHANGE
         if batch.first > count:
             if not self._early.has(batch):
@@ -477,6 +479,8 @@ class Ledger(LogTable):
         forgotten = prefixes.pop(FORGOTTEN_LOGS, PrefixHash(FORGOTTEN_LOGS, 0, b""))
         own_head = self._own_head()
         self._unpublished = b""
+        if not self.contains(forgotten):  # The checkpoint may lack what this node has forgotten.
+            self._recently_forgotten.clear()
         self._set_forgotten(forgotten.count, int.from_bytes(forgotten.chain, "big"))
 
         for name in sorted((self.logs.keys() | prefixes.keys()) - kept.keys()):

@@ -38,7 +38,7 @@ from p2pnode.protocols.wire.identity import (
     PeerId,
     author_of,
 )
-from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.limits import Limits, remember
 
 AUTHOR_BYTES = 13  # The part of a tag that identifies the author. The rest identifies the start.
 DIGEST_BYTES = 16
@@ -87,6 +87,7 @@ class LogTable:
         self.compactions = 0
         self._hash_sum = 0
         self._forgotten_entries = 0
+        self._recently_forgotten: dict[LogId, None] = {}
         self._forgotten_hash = 0
         self._arrivals = 0
         self._by_tag: dict[bytes, AuthorLog] = {}
@@ -222,12 +223,17 @@ class LogTable:
         forgotten = idle[: len(self.logs) - int(logs_low)]
         for log in forgotten:
             self._unlist(log)
+            remember(self._recently_forgotten, log.id, None, self._limits.ledger_logs_max)
             self.entries -= log.count
             self._hash_sum -= row_hash(log.row)
             self._set_forgotten(
                 self._forgotten_entries + log.count, self._forgotten_hash + row_hash(log.row)
             )
         return [log.id for log in forgotten]
+
+    def has_forgotten(self, name: LogId) -> bool:
+        """Return True if a log was forgotten recently. A peer may still send it from the start."""
+        return name in self._recently_forgotten and name not in self.logs
 
     def _set_idle_order(self, names: Iterable[LogId]) -> None:
         """Record that these logs have grown in this order, and after all others."""

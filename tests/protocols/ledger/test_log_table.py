@@ -99,6 +99,13 @@ def test_forgotten_logs_are_not_requested_from_a_peer_that_still_lists_them() ->
         assert found.ahead.total() == found.behind.total() == 0
 
 
+def test_a_recently_forgotten_log_is_not_added_again_if_a_peer_pushes_it() -> None:
+    ledger, _, forgotten = after_many_starts(50)
+    digest = ledger.digest
+    assert not ledger.add(batch(2, 0, 5, start=len(forgotten) - 1), 1e6).batches
+    assert ledger.digest == digest
+
+
 def test_checkpoint_with_forgotten_logs_replaces_their_entries() -> None:
     """The adopter must not keep those entries as if they came after the checkpoint."""
     ledger, twin, _ = after_many_starts(50)
