@@ -44,8 +44,8 @@ RELAX_AFTER_UPDATES = 4
 # A window grows only while it is full, so it underestimates a link that has had no queue for this
 # long. Not tuned.
 QUEUE_MEMORY_S = 30.0
-# Half a second at 64 kbit/s. A first update is still no sparser than `SINGLE_REQUEST_MAX`.
-FIRST_UPDATE_BYTES = 4000
+# One second at 8 kbit/s. Larger updates start at `SINGLE_REQUEST_MAX`.
+FIRST_UPDATE_BYTES = 1000
 
 
 class DensityControl:
@@ -68,8 +68,8 @@ class DensityControl:
         self._required = code.default_density
         self._recently_required: deque[int] = deque(maxlen=RELAX_AFTER_UPDATES)
         self._published_at = NEVER
-        small = (each for each in self._densities if code.update_bytes(each) <= FIRST_UPDATE_BYTES)
-        self._slow_start = min(SINGLE_REQUEST_MAX, next(small, SINGLE_REQUEST_MAX))
+        is_large = code.update_bytes(code.default_density) > FIRST_UPDATE_BYTES
+        self._slow_start = SINGLE_REQUEST_MAX if is_large else code.default_density
         self.density = code.default_density
         self.allowed_bytes_per_s = math.inf
 

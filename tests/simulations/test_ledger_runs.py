@@ -76,7 +76,7 @@ def test_scalars_swarm_learns_and_ends_bit_identical() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("mbit", "quiet_s"), [(0.064, 12.0), (0.008, 20.0)])
+@pytest.mark.parametrize(("mbit", "quiet_s"), [(0.064, 12.0), (0.008, 32.0)])
 def test_entry_rate_is_limited_by_bandwidth(mbit: float, quiet_s: float) -> None:
     """At full pace, the links would saturate and the final ledgers would differ."""
     thin = {
