@@ -134,7 +134,9 @@ def test_steady_swarm_adopts_nothing_despite_link_swaps_and_loss(mode: str, seed
     swarm.loss = 0.0
     swarm.converge()
     assert all(status.compactions for status in swarm.statuses(range(6)))
-    assert adoptions(swarm) == [0, 0, 0, 0, 0, 0, 1]
+    *steady, newcomer = adoptions(swarm)
+    assert steady == [0] * 6
+    assert newcomer in (1, 2), "it adopts again if its first entries are lost for several rounds"
     assert not swarm.reports(ReportKind.DIVERGED)
 
 
