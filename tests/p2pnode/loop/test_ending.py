@@ -32,6 +32,13 @@ FOREVER_S = 10 * COME_S  # A member that waits this long fails its test.
 JOBS = ("ddp", "fsdp")  # Members that consist of two processes.
 
 
+def network_with_unused_parameter() -> nn.Module:
+    """Training leaves `unused` at 0, so any other value has come from a peer."""
+    model = network()
+    model.register_parameter("unused", nn.Parameter(torch.zeros(1)))
+    return model
+
+
 class Member:
     """A training loop with a real node."""
 
@@ -43,7 +50,7 @@ class Member:
         labels: Tensor = LABELS,
         model: nn.Module | None = None,
     ) -> None:
-        self.model = model or network()
+        self.model = model or network_with_unused_parameter()
         self.labels = labels
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.05)
         self.swarm = p2pnode.join(
@@ -196,18 +203,16 @@ def test_leaves_a_peer_that_trains_on_after_delivering_the_remainder(
     pair: tuple[Member, Member], capsys: pytest.CaptureFixture[str]
 ) -> None:
     ours, peer = pair
-    with torch.no_grad():  # Progress that no round has seen, and that changes no prediction.
-        ours.model[2].bias += 0.25  # type: ignore[index]
-    level = float(peer.model[2].bias.detach().mean())  # type: ignore[index]
+    with torch.no_grad():  # Progress that no round has seen.
+        ours.model.get_parameter("unused").add_(0.25)
     outcome = ours.swarm.close(wait_s=0)
     assert outcome == Outcome(reason=OutcomeReason.NO_SIGN_OF_HARM, unfinished_peers=1)
     assert capsys.readouterr().err.count(str(outcome)) == 1
     assert ours.swarm.close() is outcome
 
-    def has_received_half() -> bool:
-        return float(peer.model[2].bias.detach().mean()) > level + 0.1  # type: ignore[index]
-
-    train_until((peer,), has_received_half, "the remainder")
+    # One of two members publishes between an eighth and a half, depending on their agreement.
+    received = peer.model.get_parameter("unused").detach()
+    train_until((peer,), lambda: received > 0.25 / 10, "the remainder")
     assert peer.swarm.close(wait_s=FOREVER_S).unfinished_peers == 0
 
 
