@@ -216,7 +216,7 @@ def _run(
 
     document["before"] = _evaluate(session, screen, "before")
     session.train(steps, report_progress)
-    session.publish()
+    swarm.finish()
     merges = swarm.status().merges
     session.save_shared()
     document["after"] = _evaluate(session, screen, "after")

@@ -92,8 +92,21 @@ def publish_remainder(learner: LoopLearner, directory: Path) -> None:
     """
     if isinstance(learner, SparseLoopLearner):
         departure = _Departure(learner, directory)
-        if departure.publish(None):
+        if departure.is_needed() and departure.publish(None):
             departure.deliver()
+
+
+def publish_final_model(learner: SparseLoopLearner, directory: Path, local: State) -> bool:
+    """Publish the remainder of a loop whose node stays, even if no peer has joined yet.
+
+    Returns:
+        False if the node could not publish it.
+    """
+    departure = _Departure(learner, directory)
+    if not departure.publish(local):
+        return False
+    departure.deliver()
+    return True
 
 
 def choose_model(
@@ -154,7 +167,8 @@ def _find_shared_model(
     departure = _Departure(learner, directory)
     weights = None
     unfinished = 0
-    if not learner.is_isolated and departure.publish(local):  # An isolated node publishes nothing.
+    # An isolated node publishes nothing.
+    if not learner.is_isolated and departure.is_needed() and departure.publish(local):
         early_weights = None if learner.is_alone else learner.shared_weights()
         early_counts = learner.entry_counts()
         unfinished = departure.wait_for_peers(wait_s)
@@ -188,13 +202,12 @@ class _Departure:
         self._learner = learner
         self._directory = directory
 
-    def publish(self, local: State | None) -> bool:
-        """Have the node publish the last updates.
+    def is_needed(self) -> bool:
+        """Return True if there is another member to receive the last updates."""
+        return not self._learner.is_alone or self._has_peers()
 
-        Return False if it can't, or nobody needs them.
-        """
-        if self._learner.is_alone and not self._has_peers():
-            return False
+    def publish(self, local: State | None) -> bool:
+        """Have the node publish the last updates. Return False if it can't."""
         self._learner.finish(local)
         entries = 0
         deadline = time.monotonic() + STALL_S_MAX

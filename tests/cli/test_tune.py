@@ -31,7 +31,7 @@ WORDS = ["<end>", "what", "is", "sky", "grass", "blue", "green"]
 QUICK = (
     "--json",
     "--learning-rate",
-    "0.02",
+    "0.005",  # At 0.02, AdamW alone gets stuck on the second text for 4 seeds of 10.
     "--steps",
     "40",
     "--set",

@@ -6,6 +6,7 @@ the local model after this member's last step.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -23,9 +24,11 @@ from transformers import (
 from trl import SFTConfig, SFTTrainer
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.ending import publish_final_model
 from p2pnode.loop.learner import StartingPoint
 from p2pnode.loop.notices import notify
 from p2pnode.loop.outcome import Outcome
+from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.encoding.tensors import State
@@ -33,7 +36,6 @@ from p2pnode.recipes.tuning.examples import Example
 
 SHARED_DIRECTORY = "shared"
 LOCAL_DIRECTORY = "local"
-FINAL_ROUNDS = 4  # Rounds after the last step. Each publishes a quarter of the values.
 POLL_INTERVAL_S = 1.0
 MAX_POLLS = 20
 MAX_ANSWER_TOKENS = 40
@@ -43,9 +45,23 @@ PROMPT_WORDS = 8  # A plain text is prompted with this many of its first words.
 class TuningSwarm(Swarm):
     """A `Swarm` whose messages refer to the command's flags, not to `join`'s arguments."""
 
+    def finish(self) -> None:
+        """End training and publish the remainder. Peers' updates still reach the shared model."""
+        if not publish_final_model(self._learner, self.directory, self._loop.end()):
+            notify("could not publish the last steps, so the shared adapter lacks them")
+
     def leave(self) -> None:
-        """Leave at once. `TuningSession` publishes the remainder, and saves both adapters."""
-        self._abort()
+        """Leave at once. The last checkpoint, which `p2pnode export` reads, is the shared model."""
+        self._alerts.stop()
+        local = self._loop.end()
+        self._shut_down(self._learner.merged_weights(max_age_s=math.inf) or local)
+
+    @property
+    def _learner(self) -> SparseLoopLearner:
+        assert self._trainer is not None, "tuning runs in a single process"
+        learner = self._trainer.learner
+        assert isinstance(learner, SparseLoopLearner), "tuning sets the mode"
+        return learner
 
     def _report_outcome(self, outcome: Outcome) -> Outcome:
         self.outcome = outcome
@@ -88,7 +104,7 @@ class TuningSession:
 
     def __init__(
         self,
-        swarm: Swarm,
+        swarm: TuningSwarm,
         tokenizer: Any,
         *,
         training: list[Example],
@@ -161,23 +177,6 @@ class TuningSession:
                 self.save_shared()
         elif not local.exists():
             self._model.save_pretrained(local)
-
-    def publish(self) -> None:
-        """Publish the remaining local progress, then stop publishing."""
-        last_count = None
-        rounds = -1  # The first poll only establishes `last_count`.
-        idle_polls = 0  # No new entry appears once everything is published.
-        while rounds < FINAL_ROUNDS and idle_polls < MAX_POLLS:
-            self.swarm.idle(POLL_INTERVAL_S / 2)
-            ledger = self.swarm.status().ledger
-            count = ledger.own_steps if ledger else 0
-            if count == last_count:
-                idle_polls += 1
-            else:
-                last_count = count
-                rounds += 1
-                idle_polls = 0
-        ask(self.swarm.directory, {"do": "pause"})
 
     def save_shared(self) -> None:
         """Save the shared adapter."""
