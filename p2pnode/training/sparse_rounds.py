@@ -236,7 +236,7 @@ class SparseRounds(LedgerRounds):
             self._resume(is_replayed=True)
 
     def _replace_sum(self, counts: Mapping[LogId, int], values: Tensor, keep: float) -> None:
-        self.model.replace_sum(counts, values, keep)
+        self.model.replace_sum(counts, values, self.outer_step.kept_fraction(keep))
         self.outer_step.begin_round()
         self.outliers.suspend(self.local.steps)
         self._idle_entries = 0

@@ -378,7 +378,8 @@ class Adopt(Request[Adopted]):
     Attributes:
         digest: The checkpoint's blob.
         keep: The fraction, from 0 to 1, of the difference between the previous and the new shared
-            model that becomes unpublished local progress. Existing progress is kept in any case.
+            model that is to flow back through local progress. Existing progress is kept in any
+            case.
         probation_rounds: If positive, the checkpoint is on probation: a later `TrainedLocally`
             reports `GOOD` as soon as the shared model has recovered, and gives a final verdict
             after this many rounds. A probation that is under way continues in any case, with its

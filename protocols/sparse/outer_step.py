@@ -118,6 +118,13 @@ class OuterStep:
         self._last_shared = self._model.shared_at(self._probes)
         self._last_progress = self._model.local[self._probes] - self._last_shared
 
+    def kept_fraction(self, keep: float) -> float:
+        """Return how much of an abandoned history to make local progress, to deliver `keep` of it.
+
+        The side that yields has up to half of the weight, and publishes with the gain.
+        """
+        return min(1.0, 2 * keep / self.gain)
+
     def record_updates(self, author: PeerId, header: UpdateHeader, updates: float) -> None:
         """Record that a number of a peer's updates have arrived, the last with this header."""
         peer = self._peers.get(author, _Peer())
