@@ -23,6 +23,7 @@ import p2pnode
 from p2pnode import Outcome, OutcomeReason
 from p2pnode.loop.outcome import compare_losses
 from p2pnode.protocols.encoding.tensors import whole
+from p2pnode.training.sparse_rounds import SparseRounds
 from tests.p2pnode.loop.test_scripts import end_well, invitation_of
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
 from tests.support.scripts import forked
@@ -30,6 +31,11 @@ from tests.support.waiting import COME_S, wait_for
 
 FOREVER_S = 10 * COME_S  # A member that waits this long fails its test.
 JOBS = ("ddp", "fsdp")  # Members that consist of two processes.
+
+
+def disable_outlier_filter(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These loops converge long before they end, and the filter may then ignore honest members."""
+    monkeypatch.setattr(SparseRounds, "check_outliers", lambda self: None)
 
 
 def network_with_unused_parameter() -> nn.Module:
@@ -97,8 +103,9 @@ def start_pair(directory: Path, stack: ExitStack, *, peer_labels: Tensor) -> tup
 
 
 @pytest.fixture
-def pair(tmp_path: Path) -> Iterator[tuple[Member, Member]]:
+def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Member, Member]]:
     """Two members that have both applied updates of the other."""
+    disable_outlier_filter(monkeypatch)
     with ExitStack() as stack:
         pair = start_pair(tmp_path, stack, peer_labels=LABELS)
         train_until(pair, lambda: all(each.swarm.status().merges > 2 for each in pair), "merges")
@@ -112,6 +119,7 @@ def finish_in_turn(
     number: int, count: int, kind: str, directory: Path, invitation: str | None
 ) -> None:
     """Train until the previous member has begun to leave, and a little longer. Then leave."""
+    disable_outlier_filter(pytest.MonkeyPatch())
     torch.manual_seed(number)
     is_job = kind in JOBS
     model = network()

@@ -146,6 +146,8 @@ def test_a_merge_that_is_rolled_back_names_the_peer(
         ) as bob,
         p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
     ):
+        # Only the first few rollbacks are reported, and they could all precede the name.
+        wait_for(lambda: "bob" in [member.name for member in us.status().members], "the name")
         stderr = ""
 
         def is_reported() -> bool:
@@ -156,7 +158,6 @@ def test_a_merge_that_is_rolled_back_names_the_peer(
                     0.001 + 1e3 * float((ours[0].weight - network()[0].weight).detach().abs().sum())
                 )  # type: ignore[index]
             stderr += capsys.readouterr().err
-            # The name arrives seconds after the first models.
             return "p2pnode: rolled back a merge with bob" in stderr
 
         wait_for(is_reported, "the line")
