@@ -11,8 +11,8 @@ members cannot keep each other sparse. Large swarms are sparser in any case, so 
 traffic per round stays bounded.
 
 Nothing is known about a link until it has carried updates, and one dense update of every author can
-fill a slow link for a long time. So a node's first update is small, and each further one is at most
-twice as dense, unless the links have already shown that they carry more (*slow start*).
+fill a slow link for a long time. So a node's first update is small, and the number of values
+doubles only when a queue would have shown, unless the links are known to carry more (*slow start*).
 
 If even the sparsest updates are too large, `pacer` withholds them.
 """
@@ -46,6 +46,10 @@ RELAX_AFTER_UPDATES = 4
 QUEUE_MEMORY_S = 30.0
 # One second at 8 kbit/s. Larger updates start at `SINGLE_REQUEST_MAX`.
 FIRST_UPDATE_BYTES = 1000
+# A queue shows only once the peers' updates have arrived and pings are late. Doubling with each
+# update filled links of 64 kbit/s for ten seconds.
+SLOW_START_ROUND_TRIPS = 20
+SLOW_START_INTERVAL_S_MAX = 4.0
 
 
 class DensityControl:
@@ -70,6 +74,7 @@ class DensityControl:
         self._published_at = NEVER
         is_large = code.update_bytes(code.default_density) > FIRST_UPDATE_BYTES
         self._slow_start = SINGLE_REQUEST_MAX if is_large else code.default_density
+        self._slow_start_sent_at = math.inf  # When the first update of this stage was sent.
         self.density = code.default_density
         self.allowed_bytes_per_s = math.inf
 
@@ -91,6 +96,7 @@ class DensityControl:
             round_s: The time between two of this node's updates, if none is withheld.
             now: The current time.
         """
+        self._advance_slow_start(now)
         authors = 1 + len(peers)
         queue_since = min(now - QUEUE_MEMORY_S, self._published_at)
         capacity = round_s * self.bytes_per_s(now, queue_since=queue_since)
@@ -107,7 +113,7 @@ class DensityControl:
         """Adjust this node's request, after it has produced an update."""
         self._published_at = now
         if self._peer_states:
-            self._slow_start //= 2
+            self._slow_start_sent_at = min(self._slow_start_sent_at, now)
         recent = self._recently_required
         recent.append(self._required)
         if len(recent) >= REQUEST_AFTER_UPDATES:
@@ -133,6 +139,14 @@ class DensityControl:
         """What the links have been shown to carry, or infinity if there are none."""
         states = self._peer_states.values()
         return sum(state.window.bytes_per_s for state in states) if states else math.inf
+
+    def _advance_slow_start(self, now: float) -> None:
+        states = self._peer_states.values()
+        round_trip_s = max((state.window.round_trip_s for state in states), default=0) or math.inf
+        interval_s = min(SLOW_START_INTERVAL_S_MAX, SLOW_START_ROUND_TRIPS * round_trip_s)
+        if now >= self._slow_start_sent_at + interval_s:
+            self._slow_start //= 2
+            self._slow_start_sent_at = math.inf
 
     def _densest_within(self, capacity: float, authors: int) -> int:
         fitting = (each for each in self._densities if self.round_bytes(authors, each) <= capacity)

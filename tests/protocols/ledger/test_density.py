@@ -73,6 +73,17 @@ def test_first_update_is_sparse_until_the_links_have_carried_it() -> None:
     assert not any(job.requested_density for job in swarm.effects(fx.TrainLocally))
 
 
+def test_slow_start_does_not_outrun_the_signs_of_a_queue() -> None:
+    swarm = ShapedSwarm.of(4, sparse=SparseCode(100_000), cycle_s=0.5)
+    swarm.latency_s = 0.1
+    swarm.slow_node = 3
+    swarm.download_bytes_per_s = 8000
+    swarm.run(3)
+    densities = [job.density for job in swarm.effects(fx.TrainLocally, 3) if job.count]
+    assert len(densities) > 3
+    assert min(densities) == SINGLE_REQUEST_MAX
+
+
 def test_swarm_keeps_one_members_limit_and_recovers_when_it_is_lifted() -> None:
     limit = 15_000
     swarm = started(4)
