@@ -64,5 +64,5 @@ with p2pnode.join(
                 f"{swarm.report['accuracy']:.3f}",
                 flush=True,
             )
-    swarm.close(evaluate=held_out_loss)  # Optional: take the merged model only if it is no worse.
+    swarm.close(evaluate=held_out_loss)  # Optional: keep the local model if it is clearly better.
 print(f"at the end {accuracy():.3f}", flush=True)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from pathlib import Path
 
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.loop.notices import notify
 from p2pnode.monitoring.alert_rules import no_peers_alert
-from p2pnode.monitoring.alerts import AlertTracker, Severity
+from p2pnode.monitoring.alerts import AlertCode, AlertTracker, Severity
 from p2pnode.monitoring.client import fetch_status
 from p2pnode.monitoring.status import NodeStatus
 
@@ -22,9 +23,13 @@ class AlertReporter:
     Args:
         directory: The node's data directory.
         is_invited: Whether the loop joined by invitation, and therefore expects a peer.
+
+    Attributes:
+        has_peer_finished: Returns True if another member has published its last update.
     """
 
     def __init__(self, directory: Path, *, is_invited: bool) -> None:
+        self.has_peer_finished: Callable[[], bool] = lambda: False
         self._is_invited = is_invited
         self._is_peer_overdue = False
         self._directory = directory
@@ -81,5 +86,7 @@ class AlertReporter:
             alerts.append(no_peers_alert(self._directory))
         raised, _ = self._tracker.update(alerts)
         for alert in raised:
-            if alert.severity is not Severity.INFO:
+            if alert.code is AlertCode.NO_PEERS and self.has_peer_finished():
+                notify("a peer has finished training, and no other is connected; continuing alone")
+            elif alert.severity is not Severity.INFO:
                 notify(f"{alert.severity}: {alert}")

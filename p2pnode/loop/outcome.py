@@ -96,10 +96,13 @@ class Outcome:
         if self.local_loss is not None:
             line += f" (held-out loss: merged {self.merged_loss:.4g}, local {self.local_loss:.4g})"
         elif self.reason in GUESSES:
-            line += " (the models were not compared on held-out data)"
+            line += " (close(evaluate=...) would compare the models on held-out data)"
         if self.unfinished_peers:
             subject = "peer was" if self.unfinished_peers == 1 else "peers were"
-            line += f"; {self.unfinished_peers} {subject} still training"
+            line += (
+                f"; {self.unfinished_peers} {subject} still training and will end with other "
+                "weights (raise wait_s to finish together)"
+            )
         return f"left the swarm; {line}"
 
 

@@ -22,6 +22,7 @@ from torch.nn.functional import cross_entropy
 import p2pnode
 from p2pnode import Outcome, OutcomeReason
 from p2pnode.loop.outcome import compare_losses
+from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.protocols.encoding.tensors import whole
 from p2pnode.training.sparse_rounds import SparseRounds
 from tests.p2pnode.loop.test_scripts import end_well, invitation_of
@@ -222,6 +223,25 @@ def test_leaves_a_peer_that_trains_on_after_delivering_the_remainder(
     received = peer.model.get_parameter("unused").detach()
     train_until((peer,), lambda: received > 0.25 / 10, "the remainder")
     assert peer.swarm.close(wait_s=FOREVER_S).unfinished_peers == 0
+
+
+@pytest.mark.long
+def test_a_peer_that_has_finished_is_no_reason_for_a_warning(
+    pair: tuple[Member, Member], capsys: pytest.CaptureFixture[str]
+) -> None:
+    ours, peer = pair
+    ours.swarm.close(wait_s=0)
+    alerts = peer.swarm._alerts
+    train_until((peer,), alerts.has_peer_finished, "the last update")
+    stderr: list[str] = []
+
+    def is_reported() -> bool:
+        alerts.on_alone()  # Instead of waiting for the node's grace period.
+        stderr.append(capsys.readouterr().err)
+        return "continuing alone" in "".join(stderr)
+
+    train_until((peer,), is_reported, "the line")
+    assert f"[{AlertCode.NO_PEERS}]" not in stderr[-1]
 
 
 @pytest.mark.long
