@@ -250,7 +250,7 @@ class SparseModel(EntrySum):
                 torch.from_numpy(array).to(self.device)
                 for array in self.code.integers(span.codes, span.first)
             )
-            changes = values * (sign * UNIT)
+            changes = values.float() * (sign * UNIT)  # The default dtype is the user's to change.
             if sign > 0:
                 self.on_update(span, indices, changes)
             self.sums.reserve(len(span.codes) // self.width * self.code.value_max)
@@ -316,7 +316,7 @@ class SparseModel(EntrySum):
             torch.from_numpy(array).to(self.device) for array in code.integers(codes, step)
         )
         # What was not released remains local progress.
-        self.local.index_add_(0, changed, published * (-UNIT / portion.share))
+        self.local.index_add_(0, changed, published.float() * (-UNIT / portion.share))
         return codes
 
     def _encode(self, header: UpdateHeader, places: Integers, values: Floats) -> bytes:
