@@ -225,7 +225,12 @@ class SparseLoopLearner(LoopLearner):
             outputs = self._steps.outputs(
                 [model.base, flatten(model, local), flatten(model, merged)]
             )
-        return 0.0 if outputs is None else output_regression(*outputs)
+        if outputs is None:
+            return 0.0
+        # Outputs that are masked with infinities say nothing about the weights.
+        is_usable = outputs[0].isfinite() & outputs[1].isfinite()
+        regression = output_regression(*(output.where(is_usable, 0.0) for output in outputs))
+        return math.inf if math.isnan(regression) else regression
 
     # Startup
 

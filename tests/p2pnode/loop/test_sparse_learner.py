@@ -14,6 +14,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.sparse.code import SLICE
+from p2pnode.protocols.sparse.outliers import SEVERE_REGRESSION
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.training.messages import (
     Apply,
@@ -223,3 +224,42 @@ def test_updates_below_the_last_bit_of_a_half_precision_loop_add_up(
         assert float(reader.shared[0, :4].min()) > 1 + 1.5 * last_bit
         assert reader.model.weight.dtype == dtype
         assert torch.allclose(reader.model.weight.float(), reader.shared, rtol=0, atol=last_bit)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64], ids=str)
+def test_updates_do_not_depend_on_torchs_default_dtype(
+    two: tuple[Loop, Loop], dtype: torch.dtype
+) -> None:
+    """With `precision="bf16-true"`, Lightning sets it for all threads in each forward pass."""
+    first, second = two
+    with ExitStack() as stack:
+        stack.callback(torch.set_default_dtype, torch.get_default_dtype())
+        torch.set_default_dtype(dtype)
+        entries = EntryRange(first.log, 0, first.publish(0))
+        second.ask(Apply((entries,)))
+    assert first.shared.any()
+    assert torch.equal(first.shared, second.shared)
+
+
+class Logarithm(torch.nn.Linear):
+    """Its first output is masked, and its second is NaN for negative weights."""
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return super().forward(inputs).log() + torch.tensor([-torch.inf, 0.0])
+
+
+@pytest.mark.parametrize(("merged", "is_severe"), [(2.1, False), (1.0, True), (-1.0, True)])
+def test_masked_or_undefined_outputs_do_not_hide_a_regression(
+    merged: float, is_severe: bool, tmp_path: Path
+) -> None:
+    model = Logarithm(4, 1, bias=False)
+    torch.nn.init.ones_(model.weight)
+    with ExitStack() as stack:
+        member = Loop(1, 1.0, tmp_path, stack, model=model).restore()
+        for _ in range(2):
+            model(torch.ones(3, 4))
+            member.loop.step(1.0)
+        ones = member.loop.end()["weight"]
+        learner: Any = member.trainer.learner
+        regression = learner.regression({"weight": 2 * ones}, {"weight": merged * ones})
+    assert (regression > SEVERE_REGRESSION) == is_severe
