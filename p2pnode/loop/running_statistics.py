@@ -11,13 +11,12 @@ does not wait for other ranks.
 
 from __future__ import annotations
 
-import random
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
@@ -26,11 +25,15 @@ from torch.overrides import TorchFunctionMode
 
 from p2pnode.errors import first_line
 from p2pnode.loop.notices import notify
+from p2pnode.loop.random_state import keeping_random_state
 from p2pnode.loop.recent_inputs import RecentInputs, RecordedCall, unwrapped
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.tasks.samples import map_tensors
 
+# A trained layer counts as frozen after this many steps in evaluation mode. Fewer may be due to an
+# evaluation, or to the turns of a GAN. Not tuned.
+FROZEN_STEPS = 8
 # The argument by which each function is told to use the statistics of its input.
 _USES_INPUT_STATISTICS: dict[Callable[..., Any], str] = {
     functional.batch_norm: "training",
@@ -93,11 +96,15 @@ class RunningStatistics:
         self._needs_all_ranks = bool(self._layers) and _needs_all_ranks(model)
         self.inputs = RecentInputs(model, [] if self._needs_all_ranks else self._layers)
         self._trained = {layer for layer in self._layers if layer.training}
+        self._steps = 0
+        self._trained_at: dict[nn.Module, int] = {}  # The last step in training mode.
         self._has_notified = False
 
     def after_step(self) -> None:
         """Note which layers the loop trains. The others are frozen, and keep their statistics."""
         self._trained = {layer for layer in self._layers if layer.training}
+        self._steps += 1
+        self._trained_at |= dict.fromkeys(self._trained, self._steps)
         self.inputs.after_step()
 
     def live(self) -> State:
@@ -115,7 +122,7 @@ class RunningStatistics:
         Statistics that cannot be measured are left out, which the user is told once.
         """
         self.inputs.remove_hooks()
-        calls = self.inputs.calls
+        calls = self._calls_to_replay()
         if any(map(_is_scripted_batch_norm, self._model.modules())):
             self._notify("it is scripted")
         covered = {layer for call in calls for layer in call.module.modules()}
@@ -146,6 +153,17 @@ class RunningStatistics:
         pairs = zip(_layers_with_statistics(twin), self._layers, strict=False)
         layers = [layer for layer, original in pairs if original in self._trained]
         return BatchStatistics(layers) if layers else nullcontext()
+
+    def _calls_to_replay(self) -> list[RecordedCall]:
+        """Return the recorded calls, without the layers that the loop has frozen since."""
+        frozen = {
+            layer for layer, step in self._trained_at.items() if self._steps - step >= FROZEN_STEPS
+        }
+        calls = (
+            replace(call, training=tuple(layer for layer in call.training if layer not in frozen))
+            for call in self.inputs.calls
+        )
+        return [call for call in calls if call.training]
 
     def _notify(self, reason: str) -> None:
         if not self._has_notified:
@@ -205,24 +223,14 @@ def _replay(call: RecordedCall) -> dict[int, list[Tensor]]:
 def _isolated(model: nn.Module) -> Iterator[None]:
     """Run `model` uncompiled in evaluation mode, then restore its flags and the random state."""
     flags = [(module, module.training) for module in model.modules()]
-    device = next(model.parameters()).device
-    accelerators = [] if device.type == "cpu" else [device]
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()
     try:
         for module, _ in flags:
             module.training = False  # Not `eval()`, in which some layers rewrite their weights.
-        with (
-            torch.random.fork_rng(accelerators, device_type=device.type),
-            torch.no_grad(),
-            _uncompiled(),
-        ):
+        with keeping_random_state(model), torch.no_grad(), _uncompiled():
             yield
     finally:
         for module, was_training in flags:
             module.training = was_training
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
 
 
 def _uncompiled() -> AbstractContextManager[object]:

@@ -100,6 +100,30 @@ def test_only_the_statistics_of_trained_layers_change(capsys: pytest.CaptureFixt
     assert num_notices(capsys) == 0
 
 
+@pytest.mark.parametrize("frozen", ["last", ""], ids=["one layer", "all layers"])
+def test_layers_that_are_frozen_during_training_keep_their_statistics(
+    frozen: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    net = Net()
+    loop = looped(net, lambda: net(INPUTS))
+    net.get_submodule(frozen).eval()
+    for _ in range(10):
+        net(INPUTS)
+        loop.step(1.0)
+    own = net.last.running_var.clone()
+    hand_over(loop)
+    assert torch.equal(net.last.running_var, own)
+    assert fits(net) == bool(frozen)
+    assert num_notices(capsys) == 0
+
+
+def test_an_evaluation_before_each_step_does_not_freeze_the_statistics() -> None:
+    net = Net()
+    loop = looped(net, lambda: (net.train()(INPUTS), net.eval()), steps=10)
+    hand_over(loop)
+    assert fits(net)
+
+
 def test_evaluations_broken_batches_and_reused_buffers_do_not_count() -> None:
     net = Net()
     buffer = torch.empty_like(INPUTS)
