@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from p2pnode.loop.ending import WAIT_S
+from p2pnode.loop.ending import WAIT_S, check_wait
 from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
 from p2pnode.protocols.encoding.tensors import parameters_of
@@ -41,6 +41,7 @@ class LoopCallback:
         resume: bool = True,
         wait_s: float = WAIT_S,
     ) -> None:
+        check_wait(wait_s)  # Not only after training.
         self._wait_s = wait_s
         self._samples = samples
         self._resume = resume

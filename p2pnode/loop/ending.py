@@ -15,15 +15,17 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from numbers import Real
 from pathlib import Path
 
 import torch
 
-from p2pnode.errors import ControlError, NotRunning
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.loop.learner import LoopLearner
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
 from p2pnode.loop.outcome import GUESSES, Outcome, OutcomeReason, compare_losses
+from p2pnode.loop.random_state import keeping_random_state
 from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.loop.sparse_steps import is_finite
@@ -55,6 +57,16 @@ class Candidate:
 
     outcome: Outcome
     weights: State | None = None
+
+
+def check_wait(wait_s: object) -> None:
+    """Raise `ConfigError` unless `wait_s` is a time to wait for peers."""
+    if not isinstance(wait_s, Real) or math.isnan(wait_s):
+        raise ConfigError(
+            f"wait_s must be a number of seconds, got {wait_s!r}; pass math.inf for no limit",
+            code=ErrorCode.INVALID_VALUE,
+            subject="wait_s",
+        )
 
 
 def find_candidate(
@@ -127,23 +139,25 @@ def choose_model(
     outcome = _broadcast(loop.ranks, candidate.outcome if candidate else None)
     if evaluate is None or outcome.reason not in GUESSES:
         return outcome
-    local_loss = _held_out_loss(evaluate, loop.device)
+    local_loss = _held_out_loss(evaluate, loop.model)
     with holding(candidate.weights if candidate else None):
-        merged_loss = _held_out_loss(evaluate, loop.device)
+        merged_loss = _held_out_loss(evaluate, loop.model)
     if local_loss is not None and merged_loss is not None:
         reason = compare_losses(local=local_loss, merged=merged_loss)
         if reason is not None:
             outcome = replace(
                 outcome, reason=reason, local_loss=local_loss, merged_loss=merged_loss
             )
+    elif local_loss is not None and math.isfinite(local_loss):
+        outcome = replace(outcome, reason=OutcomeReason.MERGED_FAILED)
     return _broadcast(loop.ranks, outcome)
 
 
-def _held_out_loss(evaluate: Evaluate, device: torch.device) -> float | None:
+def _held_out_loss(evaluate: Evaluate, model: torch.nn.Module) -> float | None:
     """Return None after an error: the script has yet to save its model, and other ranks wait."""
     try:
         # Both models get the same random batches.
-        with torch.random.fork_rng([device] if device.type == "cuda" else []):
+        with keeping_random_state(model):
             loss = evaluate()
         return float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
     except Exception as error:

@@ -27,6 +27,7 @@ class OutcomeReason(Enum):
     OUTPUTS_DIFFER = auto()
     OUT_OF_DATE = auto()
     MERGED_NOT_FINITE = auto()
+    MERGED_FAILED = auto()
     LAYERS_CHANGED = auto()
     INTERRUPTED = auto()
     KEPT = auto()
@@ -48,6 +49,7 @@ _LOCAL_EXPLANATIONS = {
     OutcomeReason.OUTPUTS_DIFFER: "the merged model's outputs for local data are very different",
     OutcomeReason.OUT_OF_DATE: "the merged model lacks this loop's latest steps",
     OutcomeReason.MERGED_NOT_FINITE: "the merged weights are not finite",
+    OutcomeReason.MERGED_FAILED: "the evaluation failed only with the merged weights",
     OutcomeReason.LAYERS_CHANGED: "its layers have changed since join()",
     OutcomeReason.INTERRUPTED: "an exception or the end of the script came before close() was done",
     OutcomeReason.KEPT: "keep=True was passed",

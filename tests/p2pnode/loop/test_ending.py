@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import math
 import os
+import random
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
@@ -21,12 +23,16 @@ from torch.nn.functional import cross_entropy
 
 import p2pnode
 from p2pnode import Outcome, OutcomeReason
+from p2pnode.errors import ErrorCode
+from p2pnode.loop.ending import Candidate, choose_model
+from p2pnode.loop.model import LoopModel
 from p2pnode.loop.outcome import compare_losses
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.protocols.encoding.tensors import whole
 from p2pnode.training.sparse_rounds import SparseRounds
 from tests.p2pnode.loop.test_scripts import end_well, invitation_of
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
+from tests.support.errors import raises
 from tests.support.scripts import forked
 from tests.support.waiting import COME_S, wait_for
 
@@ -261,6 +267,31 @@ def test_keeps_the_local_model_if_its_held_out_loss_is_lower(pair: tuple[Member,
 
 
 @pytest.mark.long
+def test_an_evaluation_that_uses_merged_still_sees_both_models(pair: tuple[Member, Member]) -> None:
+    ours, _ = pair
+    ours.train()
+    local = ours.weights
+
+    def evaluate() -> Tensor:
+        with ours.swarm.merged():
+            return 1 + (ours.weights != local).any()
+
+    outcome = ours.swarm.close(evaluate=evaluate, wait_s=0)
+    assert outcome.reason is OutcomeReason.LOCAL_IS_BETTER
+    assert torch.equal(ours.weights, local)
+
+
+@pytest.mark.long
+def test_close_rejects_an_invalid_wait_and_stays_in_the_swarm(tmp_path: Path) -> None:
+    invalid: list[Any] = [None, "10", math.nan]
+    with Member(tmp_path).swarm as swarm:
+        for wait_s in invalid:
+            with raises(ErrorCode.INVALID_VALUE, "wait_s"):
+                swarm.close(wait_s=wait_s)
+        assert swarm.close(wait_s=math.inf).reason is OutcomeReason.ALONE
+
+
+@pytest.mark.long
 def test_ctrl_c_leaves_the_model_as_it_is_and_a_diverged_loop_gets_the_merged_model(
     pair: tuple[Member, Member],
 ) -> None:
@@ -304,6 +335,28 @@ def test_an_isolated_loop_reports_that_it_has_the_local_model(tmp_path: Path) ->
     assert outcome.reason is OutcomeReason.ISOLATED
     assert not outcome.is_merged
     assert torch.equal(member.weights, local)
+
+
+# The choice of a model, without a node
+
+
+def choose(evaluate: Callable[[], float]) -> Outcome:
+    loop = LoopModel(nn.Linear(1, 1), frozenset({"weight", "bias"}))
+    candidate = Candidate(Outcome(reason=OutcomeReason.NO_SIGN_OF_HARM), loop.copy())
+    return choose_model(loop, candidate, evaluate=evaluate, holding=nullcontext)
+
+
+def test_both_models_are_evaluated_on_the_same_random_batches() -> None:
+    outcome = choose(lambda: random.random() + np.random.rand() + float(torch.rand(())))
+    assert outcome.local_loss is not None
+    assert outcome.local_loss == outcome.merged_loss
+
+
+def test_keeps_the_local_model_if_only_the_merged_model_fails_its_evaluation() -> None:
+    losses = iter([2.0, 1000.0])
+    outcome = choose(lambda: math.exp(next(losses)))  # A perplexity that overflows.
+    assert outcome.reason is OutcomeReason.MERGED_FAILED
+    assert not outcome.is_merged
 
 
 @pytest.mark.parametrize(
