@@ -8,6 +8,7 @@ In a distributed job, rank 0 runs the node.
 from __future__ import annotations
 
 import math
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -26,6 +27,8 @@ AVERAGING_CALLBACKS = tuple(
     for name in ("StochasticWeightAveraging", "WeightAveraging")
     if hasattr(callbacks, name)
 )
+# Preferred to other names, such as `kl_loss`, which may be only a part of the loss.
+TOTAL_LOSS = re.compile(r"(val[a-z]*[_/])?loss(/dataloader_idx_0)?")
 
 
 class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
@@ -129,7 +132,8 @@ def _validation_loss(trainer: Trainer) -> float:
         trainer.fit_loop.epoch_loop.val_loop.run()
         metrics = dict(trainer.callback_metrics)
     names = [name for name in metrics if "loss" in name]
-    return float(metrics[min(names, key=len)]) if names else math.nan
+    totals = [name for name in names if TOTAL_LOSS.fullmatch(name)]
+    return float(metrics[min(totals or names, key=len)]) if names else math.nan
 
 
 @contextmanager

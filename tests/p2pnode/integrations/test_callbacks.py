@@ -161,6 +161,7 @@ def test_lightning_compares_both_models_unnoticed_on_the_validation_data(tmp_pat
             return nn.functional.cross_entropy(self.layer(batch[0]), batch[1])
 
         def validation_step(self, batch: Any, index: int) -> None:
+            self.log("kl_loss", 0.0)  # Only a part of the loss, although its name is shorter.
             self.log("val_loss", self.training_step(batch, index))
 
         def configure_optimizers(self) -> torch.optim.Optimizer:
