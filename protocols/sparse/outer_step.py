@@ -57,6 +57,7 @@ INITIAL_RELEASE = 1 / 4
 # Once training has ended, the remainder is mostly noise, unless the members agree on it. All of it
 # is published from this agreement on.
 FULL_REMAINDER_AGREEMENT = 0.5
+INITIAL_AGREEMENT = 1.0  # After a few rounds, the remainder still holds most of what was learned.
 AGREEMENT_DECAY = 0.7  # Per round. Not tuned.
 
 SHARE_MIN = 2.0**-10  # Smaller updates would be lost in the rounding of entries.
@@ -110,7 +111,7 @@ class OuterStep:
         self._ceiling_exponent = 1.0  # The ceiling is the gain's limit to this power.
         self._release_max = INITIAL_RELEASE
         self.gain = INITIAL_GAIN
-        self.agreement = 0.0
+        self.agreement = INITIAL_AGREEMENT
         self.begin_round()
 
     def begin_round(self) -> None:
