@@ -4,8 +4,8 @@ The loop has ended before any of this starts, so peers' updates no longer reach 
 model therefore stays available for a comparison, and rank 0 can wait without collective calls.
 
 Members that have all finished, and whose ledgers agree, have the same shared model bit for bit. If
-a peer trains on, the candidate is the shared model from before the wait: afterward it drifts toward
-that peer's data.
+a peer trains on, the shared model drifts toward that peer's data. The candidate is then the shared
+model from before the wait, unless held-out data favors the later one.
 """
 
 from __future__ import annotations
@@ -42,6 +42,9 @@ WAIT_S = 10.0
 DELIVERY_S_MAX = 10.0  # Further time for the last updates to cross a slow link. Not tuned.
 STALL_S_MAX = 30.0  # For the next update, which takes seconds if the model is large. Not tuned.
 POLL_INTERVAL_S = 0.05
+# The regression that a late peer may add before it finishes. A peer with other classes, which made
+# the model worse, added 0.07. Slower peers with similar data added 0.02 to 0.04.
+DRIFT_MAX = 0.05
 
 Evaluate = Callable[[], float | torch.Tensor]
 
@@ -53,10 +56,12 @@ class Candidate:
     Attributes:
         outcome: What to do if the models cannot be compared on held-out data.
         weights: None if there is no merged model, and on every rank but 0.
+        later_weights: If `weights` are from before the wait for peers, the shared model after it.
     """
 
     outcome: Outcome
     weights: State | None = None
+    later_weights: State | None = None
 
 
 def check_wait(wait_s: object) -> None:
@@ -92,7 +97,7 @@ def find_candidate(
         return Candidate(replace(candidate.outcome, reason=OutcomeReason.MERGED_NOT_FINITE))
     if not is_finite(local):
         outcome = replace(candidate.outcome, reason=OutcomeReason.LOCAL_NOT_FINITE)
-        return Candidate(outcome, candidate.weights)
+        return replace(candidate, outcome=outcome)
     return candidate
 
 
@@ -127,7 +132,7 @@ def choose_model(
     *,
     evaluate: Evaluate | None,
     holding: Callable[[State | None], AbstractContextManager[object]],
-) -> Outcome:
+) -> tuple[Outcome, State | None]:
     """Decide between the local model and the candidate. All ranks get the decision of rank 0.
 
     Args:
@@ -135,13 +140,24 @@ def choose_model(
         candidate: None on every rank but 0.
         evaluate: Returns the held-out loss of the loop's model.
         holding: Returns a context in which the model holds the given weights.
+
+    Returns:
+        The decision, and on rank 0 the merged weights that it refers to.
     """
     outcome = _broadcast(loop.ranks, candidate.outcome if candidate else None)
+    weights = candidate.weights if candidate else None
     if evaluate is None or outcome.reason not in GUESSES:
-        return outcome
+        return outcome, weights
     local_loss = _held_out_loss(evaluate, loop.model)
-    with holding(candidate.weights if candidate else None):
+    with holding(weights):
         merged_loss = _held_out_loss(evaluate, loop.model)
+    later_weights = candidate.later_weights if candidate else None
+    has_later = int(later_weights is not None)
+    if loop.ranks.broadcast_int(has_later) if loop.ranks else has_later:
+        with holding(later_weights):
+            later_loss = _held_out_loss(evaluate, loop.model)
+        if later_loss is not None and merged_loss is not None and later_loss < merged_loss:
+            weights, merged_loss = later_weights, later_loss
     if local_loss is not None and merged_loss is not None:
         reason = compare_losses(local=local_loss, merged=merged_loss)
         if reason is not None:
@@ -150,7 +166,7 @@ def choose_model(
             )
     elif local_loss is not None and math.isfinite(local_loss):
         outcome = replace(outcome, reason=OutcomeReason.MERGED_FAILED)
-    return _broadcast(loop.ranks, outcome)
+    return _broadcast(loop.ranks, outcome), weights
 
 
 def _held_out_loss(evaluate: Evaluate, model: torch.nn.Module) -> float | None:
@@ -180,6 +196,7 @@ def _find_shared_model(
 ) -> Candidate:
     departure = _Departure(learner, directory)
     weights = None
+    later_weights = None
     unfinished = 0
     # An isolated node publishes nothing.
     if not learner.is_isolated and departure.is_needed() and departure.publish(local):
@@ -190,8 +207,11 @@ def _find_shared_model(
         contributors = {
             author_of(log) for log, _ in learner.entry_counts().items() - early_counts.items()
         }
-        if unfinished and contributors - learner.finished_peers:
-            weights = early_weights
+        if contributors and early_weights is not None:
+            latest = learner.shared_weights()
+            trains_on = unfinished and contributors - learner.finished_peers
+            if trains_on or _has_drifted(learner, local, before=early_weights, after=latest):
+                weights, later_weights = early_weights, latest
     if learner.is_alone:
         return Candidate(Outcome(reason=OutcomeReason.ALONE, unfinished_peers=unfinished))
     if learner.is_isolated:
@@ -206,7 +226,20 @@ def _find_shared_model(
         reason = OutcomeReason.OUTPUTS_DIFFER
     else:
         reason = OutcomeReason.NO_SIGN_OF_HARM
-    return Candidate(Outcome(reason=reason, unfinished_peers=unfinished), weights)
+    return Candidate(Outcome(reason=reason, unfinished_peers=unfinished), weights, later_weights)
+
+
+def _has_drifted(learner: SparseLoopLearner, local: State, *, before: State, after: State) -> bool:
+    """Return True, and tell the user, if late peers have moved the shared model far from
+    `local`.
+    """
+    if learner.regression(local, after) <= learner.regression(local, before) + DRIFT_MAX:
+        return False
+    notify(
+        "peers changed the model much after this loop had ended, so members' weights may differ; "
+        "their changes are taken only if close(evaluate=...) finds them better"
+    )
+    return True
 
 
 class _Departure:

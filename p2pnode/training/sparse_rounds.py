@@ -37,6 +37,10 @@ EXCESS_ROUND = 8
 # tuned.
 MAX_IDLE_PASSES = 2
 FINAL_UPDATES = 4  # At the default density, they carry nine tenths of the remainder's energy.
+# A peer that has finished keeps its weight until this node has trained for this fraction longer,
+# because the two may be finishing together. Not tuned.
+LATE_FRACTION = 0.15
+LATE_STEPS_MAX = 2000
 # Peers' updates are applied between the parts of a round. A whole round of delay costs a third of
 # the speed-up. A part is long enough to be worth a job. Not tuned.
 ROUND_PARTS = 5
@@ -79,7 +83,8 @@ class SparseRounds(LedgerRounds):
 
     Attributes:
         saved_state: The result of `state_dict` in a previous process, if there was one.
-        finished_peers: The authors whose latest update was their last.
+        finished_peers: The authors whose latest update was their last, each with the local step
+            until which it keeps its weight.
     """
 
     model: SparseModel
@@ -113,7 +118,7 @@ class SparseRounds(LedgerRounds):
         # The saved local model and the ledger's entry counts, while the ledger is being replayed.
         self._resuming: tuple[Tensor, Mapping[LogId, int]] | None = None
         self._final_updates_left: int | None = None
-        self.finished_peers: set[PeerId] = set()
+        self.finished_peers: dict[PeerId, int] = {}
 
     @property
     def has_finished(self) -> bool:
@@ -139,9 +144,11 @@ class SparseRounds(LedgerRounds):
             is_backlog = self._round_end_step is None  # It says nothing about the author's speed.
             self.outer_step.record_updates(author, header, 0 if is_backlog else updates)
             if header.is_last:
-                self.finished_peers.add(author)
+                steps = 0 if is_backlog else self.local.steps
+                late_steps = min(LATE_STEPS_MAX, int(LATE_FRACTION * steps))
+                self.finished_peers[author] = steps + late_steps
             else:
-                self.finished_peers.discard(author)
+                self.finished_peers.pop(author, None)
 
     def steps_for(self, job: TrainLocally) -> int:
         """Return the number of local steps that `train` would make now."""
@@ -335,7 +342,7 @@ class SparseRounds(LedgerRounds):
         is_finishing = self._final_updates_left is not None
         if is_finishing and self.outliers.is_muted:
             self._final_updates_left = 0
-        is_done = self.has_finished if is_finishing else self._is_idle
+        is_done = self.has_finished if is_finishing else (self._is_idle or self._is_late(job))
         with self.outliers.publishing():
             if not job.count or is_done or self.outliers.is_muted:
                 return b""
@@ -347,15 +354,32 @@ class SparseRounds(LedgerRounds):
                 requested_density=job.requested_density,
             )
             # A peer that has finished adds nothing more, except to the mean of the remainders.
-            absent = self.model.ignored.keys() | (set() if is_finishing else self.finished_peers)
-            peers = [peer for peer in job.peers if peer not in absent]
-            authors = 1 + len(peers) if job.peers else job.authors - len(self.model.ignored)
+            peers = self._training_peers(job)
+            if is_finishing:
+                peers = sorted({*job.peers, *self._just_finished} - self.model.ignored.keys())
+            is_counted = bool(peers or job.peers)
+            authors = 1 + len(peers) if is_counted else job.authors - len(self.model.ignored)
             codes = self.publish(job, header, self.outer_step.choose(header, peers, authors))
         self.outer_step.begin_round()
         self._update_step = self.local.steps
         if self._final_updates_left:
             self._final_updates_left -= 1
         return codes
+
+    def _training_peers(self, job: TrainLocally) -> list[PeerId]:
+        absent = self.model.ignored.keys() | self.finished_peers.keys()
+        return [peer for peer in job.peers if peer not in absent]
+
+    @property
+    def _just_finished(self) -> list[PeerId]:
+        return [peer for peer, until in self.finished_peers.items() if self.local.steps < until]
+
+    def _is_late(self, job: TrainLocally) -> bool:
+        """Return True if most peers have just finished. This node then saves up its progress.
+
+        Otherwise a few more updates would pull the shared model to this node's data.
+        """
+        return len(self._just_finished) > len(self._training_peers(job))
 
     @property
     def _is_idle(self) -> bool:

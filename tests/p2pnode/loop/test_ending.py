@@ -8,6 +8,7 @@ import os
 import random
 import signal
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
@@ -251,6 +252,37 @@ def test_a_peer_that_has_finished_is_no_reason_for_a_warning(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("is_evaluated", [False, True])
+def test_takes_the_large_changes_of_a_late_peer_only_if_they_prove_better(
+    pair: tuple[Member, Member], is_evaluated: bool
+) -> None:
+    ours, peer = pair
+
+    def loss_on_peer_data() -> float:
+        with torch.no_grad():
+            return float(cross_entropy(ours.model(INPUTS), peer.labels))
+
+    def has_learned() -> bool:
+        with peer.swarm.merged():
+            return peer.loss() < 0.3
+
+    with ThreadPoolExecutor(1) as beside:
+        evaluate = loss_on_peer_data if is_evaluated else None
+        closing = beside.submit(ours.swarm.close, evaluate=evaluate, wait_s=FOREVER_S)
+        try:
+            train_until((peer,), peer.swarm._alerts.has_peer_finished, "the last update")
+            peer.labels = 1 - LABELS
+            entries = peer.ledger.own_steps
+            train_until((peer,), lambda: peer.ledger.own_steps > entries + 5, "more updates")
+            train_until((peer,), has_learned, "the opposite labels")
+        finally:
+            peer.swarm.close()
+        assert closing.result().is_merged
+    assert torch.equal(ours.weights, peer.weights) == is_evaluated
+    assert (ours.loss() < loss_on_peer_data()) != is_evaluated
+
+
+@pytest.mark.long
 def test_keeps_the_local_model_if_its_held_out_loss_is_lower(pair: tuple[Member, Member]) -> None:
     ours, peer = pair
     ours.train()
@@ -343,7 +375,8 @@ def test_an_isolated_loop_reports_that_it_has_the_local_model(tmp_path: Path) ->
 def choose(evaluate: Callable[[], float]) -> Outcome:
     loop = LoopModel(nn.Linear(1, 1), frozenset({"weight", "bias"}))
     candidate = Candidate(Outcome(reason=OutcomeReason.NO_SIGN_OF_HARM), loop.copy())
-    return choose_model(loop, candidate, evaluate=evaluate, holding=nullcontext)
+    outcome, _ = choose_model(loop, candidate, evaluate=evaluate, holding=nullcontext)
+    return outcome
 
 
 def test_both_models_are_evaluated_on_the_same_random_batches() -> None:

@@ -114,6 +114,34 @@ def test_finishing_publishes_a_bounded_number_of_updates_without_steps() -> None
         assert not second.rounds.finished_peers
         assert run_job(first, members).codes
     assert first.rounds.has_finished
-    assert second.rounds.finished_peers == {author_of(first.sum.log)}
+    assert second.rounds.finished_peers.keys() == {author_of(first.sum.log)}
     assert not run_job(first, members).codes
     assert first.rounds.local.steps == steps
+
+
+def finish(member: SparseLedgerModel, members: Sequence[SparseLedgerModel]) -> None:
+    member.rounds.finish()
+    while not member.rounds.has_finished:
+        run_job(member, members)
+
+
+def test_a_member_that_is_slightly_late_does_not_take_over_the_shared_model() -> None:
+    first, second = members = make_members(1000, 1000)
+    loss_after(members, 400)
+    finish(first, members)
+    digest = second.sum.digest
+    while second.rounds.local.steps < 440:
+        run_job(second, members)
+    assert second.sum.digest == digest
+    while second.rounds.local.steps < 500:  # It is not about to finish after all.
+        run_job(second, members)
+    assert second.sum.digest != digest
+
+
+def test_a_very_short_run_ends_no_worse_than_alone() -> None:
+    members = make_members(20_000, 20_000)
+    loss_after(members, 20)
+    steps = members[0].rounds.local.steps
+    for member in members:
+        finish(member, members)
+    assert loss_after(members, steps) <= loss_after(make_members(20_000), steps)
