@@ -204,7 +204,7 @@ class Config:
         "invitation. A new swarm gets a mode that uses all keys that are set: sparse if "
         "possible, and models if it is open, or if encoding, merge or trainer is set. `renew` "
         f"changes from sparse to modest beyond {SPARSE_AUTHORS_MAX} members, where "
-        "that takes fewer bytes.",
+        "sparse rounds must get longer.",
         choices=(AUTO, *LEARNING_MODES),
     )
     trainers: int = _key(

@@ -12,9 +12,10 @@ from p2pnode.protocols.modes import LEARNING_MODES
 
 AUTO = "auto"
 DEFAULT_MODE = "sparse"  # If the model supports it.
-# With more authors, `modest` needs fewer bytes for the same accuracy (extrapolated from
-# docs/figures/members.md).
-SPARSE_AUTHORS_MAX = 130
+# With more authors, updates cannot get any sparser, so rounds get longer. Up to 100 authors,
+# `modest` needed more bytes and more time (docs/figures/members.md); larger swarms are not
+# measured.
+SPARSE_AUTHORS_MAX = 512
 
 
 class SwarmMode(NamedTuple):

@@ -251,7 +251,7 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.SWARM_OUTGROWN,
             Severity.INFO,
-            "with this many members, `modest` mode would use less bandwidth",
+            "with this many members, `modest` mode may use less bandwidth",
             remedy="`p2pnode renew NEW_DIR` switches to it if `mode` is auto",
         )
 

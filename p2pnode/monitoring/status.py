@@ -328,7 +328,7 @@ class LedgerProgress:
             peer.
         evaluated: True if the current model has been evaluated.
         lacks_byzantine_bound: True if the swarm is large and any author could spoil the model.
-        outgrown: True if the swarm is so large that `modest` mode would use less bandwidth.
+        outgrown: True if the swarm is so large that `modest` mode may use less bandwidth.
     """
 
     authors: int = 0
