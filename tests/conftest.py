@@ -35,6 +35,9 @@ sys.dont_write_bytecode = False
 # The models are tiny, and torch's threads spin while they wait for each other.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+# This only ends a test that hangs. Some long tests exceeded 300 s on a third of a core.
+LONG_TIMEOUT_S = 900
+
 # These files run first, the slowest one first. Each file stays on one worker (`--dist loadfile`),
 # so a slow file that starts last leaves the other workers idle.
 SLOW_FILES = (
@@ -128,7 +131,10 @@ def _rotated_test_files(worker: dict[str, Any]) -> list[str]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Move `SLOW_FILES` to the front. The order within a file is kept."""
+    """Give long tests more time, and move `SLOW_FILES` to the front, each in its own order."""
+    for item in items:
+        if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
     ranks = {HERE / f"{name}.py": rank for rank, name in enumerate(SLOW_FILES)}
     items.sort(key=lambda item: (ranks.get(item.path, len(ranks)), str(item.path)))
 
