@@ -17,7 +17,7 @@ from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.processes import P2PNODE, environment
-from tests.support.waiting import wait_for
+from tests.support.waiting import COME_S, wait_for
 
 pytestmark = [
     pytest.mark.timeout(900),  # Two members take 215 s on two busy cores.
@@ -92,6 +92,7 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
                     "staying for members" in stderr_path.read_text() or first.poll() is not None
                 ),
                 "the end of the first's steps",
+                timeout_s=3 * COME_S,  # It imports transformers and loads a model first.
             )
             (line,) = (
                 line

@@ -20,9 +20,9 @@ async def until(true: Callable[[], Any], what: str = "what this test waits for")
         await asyncio.sleep(0.02)
 
 
-def wait_for(true: Callable[[], Any], what: str) -> None:
+def wait_for(true: Callable[[], Any], what: str, *, timeout_s: float = COME_S) -> None:
     """Poll ten times per second, outside an event loop."""
-    end = time.monotonic() + COME_S
+    end = time.monotonic() + timeout_s
     while not true():
-        assert time.monotonic() < end, f"{what} has not come within {COME_S:.0f} s"
+        assert time.monotonic() < end, f"{what} has not come within {timeout_s:.0f} s"
         time.sleep(0.1)
