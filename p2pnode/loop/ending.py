@@ -230,9 +230,7 @@ def _find_shared_model(
 
 
 def _has_drifted(learner: SparseLoopLearner, local: State, *, before: State, after: State) -> bool:
-    """Return True, and tell the user, if late peers have moved the shared model far from
-    `local`.
-    """
+    """Return True, and tell the user, if late peers have moved the model far from `local`."""
     if learner.regression(local, after) <= learner.regression(local, before) + DRIFT_MAX:
         return False
     notify(
