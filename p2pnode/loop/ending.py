@@ -152,8 +152,10 @@ def choose_model(
     with holding(weights):
         merged_loss = _held_out_loss(evaluate, loop.model)
     later_weights = candidate.later_weights if candidate else None
-    has_later = int(later_weights is not None)
-    if loop.ranks.broadcast_int(has_later) if loop.ranks else has_later:
+    has_later = later_weights is not None
+    if loop.ranks is not None:
+        has_later = bool(loop.ranks.broadcast_int(int(has_later)))
+    if has_later:
         with holding(later_weights):
             later_loss = _held_out_loss(evaluate, loop.model)
         if later_loss is not None and merged_loss is not None and later_loss < merged_loss:
