@@ -30,7 +30,6 @@ import torch
 from p2pnode.config.privacy import Private
 from p2pnode.protocols.api.jobs import TrainLocally
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.loading import make
@@ -98,7 +97,7 @@ class Swarm:
             for at, own in enumerate(trainers)
         ]
         self.learners = [
-            SparseRounds(own, local, interval_s=PACE_S, compare=lambda _: ModelComparison(0.0))
+            SparseRounds(own, local, interval_s=PACE_S, evidence=None)
             for own, local in zip(self.sums, trainers, strict=True)
         ]
 
@@ -146,7 +145,7 @@ def measure(run: Run) -> dict[str, float]:
         swarm = Swarm(trainers)
         for _ in swarm.rounds(run.steps):
             pass
-    return {"accuracy": swarm.accuracy(), "ignoring": sum(bool(own.ignored) for own in swarm.sums)}
+    return {"accuracy": swarm.accuracy(), "ignoring": sum(bool(own.excluded) for own in swarm.sums)}
 
 
 def main(default: Run, measure: Callable[[Any], dict[str, float]], results: Path) -> None:

@@ -70,7 +70,7 @@ def train(run: Run) -> Result:
     for member in rounds:
         _finish_after(simulation, member, run.steps)
         if run.unfiltered:
-            member.check_outliers = lambda: None  # type: ignore[method-assign]
+            member.check_outliers = lambda loss: None  # type: ignore[method-assign]
     deadline = simulation.world.now + STUCK_FACTOR * run.steps * step_s + STUCK_S
     run_until = partial(_run_until, simulation, deadline)
 
@@ -84,7 +84,7 @@ def train(run: Run) -> Result:
     _check_invariants(simulation)
 
     # Members have equal sums now, but those that ignore a peer have models of their own.
-    ignoring = [member for member in members if member.sum.ignored]
+    ignoring = [member for member in members if member.ignored_members]
     scores = [workload.score(member.state()) for member in (members if ignoring else members[:1])]
     score = Score(*map(mean, zip(*scores, strict=True)))
     updates = sum(members[0].sum.counts.values()) / members[0].sum.code.slices
@@ -175,7 +175,7 @@ def _finish_after(simulation: Simulation, rounds: SparseRounds, steps: int) -> N
 
 def _is_done(rounds: SparseRounds, steps: int) -> bool:
     """A member that ignores all its peers never publishes its remainder."""
-    return rounds.has_finished or (rounds.outliers.is_muted and rounds.local.steps >= steps)
+    return rounds.has_finished or (rounds.outliers.is_isolated and rounds.local.steps >= steps)
 
 
 def _run_until(simulation: Simulation, deadline: float, is_done: Callable[[], bool]) -> None:

@@ -33,7 +33,6 @@ from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.serialization import from_json
 from p2pnode.monitoring.status import FinishProgress
 from p2pnode.protocols.encoding.tensors import State
-from p2pnode.protocols.sparse.outliers import SEVERE_REGRESSION
 from p2pnode.protocols.wire.identity import author_of, peer_text
 
 # The default wait for peers. Copies of one script end seconds apart, and nobody can tell such a
@@ -224,8 +223,8 @@ def _find_shared_model(
         reason = OutcomeReason.ON_PROBATION
     elif not learner.has_published_everything:
         reason = OutcomeReason.OUT_OF_DATE
-    elif learner.regression(local, weights) > SEVERE_REGRESSION:
-        reason = OutcomeReason.OUTPUTS_DIFFER
+    elif learner.has_warning:
+        reason = OutcomeReason.WORSE_ON_LOCAL_DATA
     else:
         reason = OutcomeReason.NO_SIGN_OF_HARM
     return Candidate(Outcome(reason=reason, unfinished_peers=unfinished), weights, later_weights)

@@ -326,6 +326,27 @@ class LoopModel:
         finally:
             restore()
 
+    @contextmanager
+    def holding(self, state: State) -> Iterator[None]:
+        """Temporarily load weights, with running statistics of their own.
+
+        The model's buffers and the training mode of each layer are restored too.
+        """
+        # Through `.data`, as in `_add`.
+        live = {name: value.data for name, value in self._live().items()}
+        restore = remember([*live.values(), *(value.data for value in self.model.buffers())])
+        modes = [(layer, layer.training) for layer in self.model.modules()]
+        try:
+            for name, value in state.items():
+                live[name].copy_(value)
+            if self.can_measure_statistics:
+                self.recompute_local_statistics()
+            yield
+        finally:
+            restore()
+            for layer, was_training in modes:
+                layer.training = was_training
+
     def copy_forward(self, *, batch_statistics: bool = False) -> Callable[[Model], object] | None:
         """Return a function that computes the outputs of given weights for the captured inputs.
 
@@ -390,8 +411,8 @@ class LoopModel:
         """Forget the recent losses, after the weights have changed."""
         self._losses.clear()
 
-    def mean_loss(self) -> float:
-        """Return the mean of the recent losses, or NaN if the loop reports none.
+    def mean_loss(self, last: int = LOSS_WINDOW) -> float:
+        """Return the mean of the `last` losses, or NaN if the loop reports none.
 
         Non-finite losses are left out unless there are no others, because loops skip such batches
         (CTC, float16).
@@ -401,6 +422,7 @@ class LoopModel:
             for loss in self._losses
         ]
         self._losses = deque(losses, maxlen=LOSS_WINDOW)  # Reading a tensor again is costly.
+        losses = losses[-last:]
         finite = [loss for loss in losses if math.isfinite(loss)]
         if finite:
             return sum(finite) / len(finite)

@@ -24,7 +24,7 @@ class OutcomeReason(Enum):
     ALONE = auto()
     ISOLATED = auto()
     ON_PROBATION = auto()
-    OUTPUTS_DIFFER = auto()
+    WORSE_ON_LOCAL_DATA = auto()
     OUT_OF_DATE = auto()
     MERGED_NOT_FINITE = auto()
     MERGED_FAILED = auto()
@@ -46,7 +46,7 @@ _LOCAL_EXPLANATIONS = {
     OutcomeReason.ALONE: "no other member has contributed",
     OutcomeReason.ISOLATED: "the other members' updates undo what this loop learns",
     OutcomeReason.ON_PROBATION: "the merged model stems from a checkpoint that is worse here",
-    OutcomeReason.OUTPUTS_DIFFER: "the merged model's outputs for local data are very different",
+    OutcomeReason.WORSE_ON_LOCAL_DATA: "the shared model has been worse on local data",
     OutcomeReason.OUT_OF_DATE: "the merged model lacks this loop's latest steps",
     OutcomeReason.MERGED_NOT_FINITE: "the merged weights are not finite",
     OutcomeReason.MERGED_FAILED: "the evaluation failed only with the merged weights",
@@ -60,7 +60,7 @@ GUESSES = frozenset(
         OutcomeReason.NO_SIGN_OF_HARM,
         OutcomeReason.ISOLATED,
         OutcomeReason.ON_PROBATION,
-        OutcomeReason.OUTPUTS_DIFFER,
+        OutcomeReason.WORSE_ON_LOCAL_DATA,
         OutcomeReason.OUT_OF_DATE,
     }
 )

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.evidence import LoopEvidence
 from p2pnode.loop.learner import (
     LoopContext,
     LoopLearner,
@@ -93,7 +94,9 @@ class SparseLoopLearner(LoopLearner):
         self._rounds = SparseRounds(
             self._model,
             self._steps,
-            compare=self._steps.compare,
+            evidence=budget.disclosure.signal(
+                LoopEvidence(self._model, self._steps, samples=context.samples)
+            ),
             validator=validator,
             samples=lambda: budget.disclosure.sample_count(context.samples),
         )
@@ -202,6 +205,11 @@ class SparseLoopLearner(LoopLearner):
         """True if this node ignores all other members."""
         with self._lock:
             return self._rounds.outliers.is_isolated
+
+    @property
+    def has_warning(self) -> bool:
+        """True if there is evidence that the shared model is worse than the local model."""
+        return self._rounds.outliers.warning is not None
 
     @property
     def is_on_probation(self) -> bool:

@@ -23,12 +23,14 @@ from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.training.privacy.loop_budget import LoopBudget
 
 # Converts squared distances between outputs into the regression that losses would show: 0.75 by
 # outputs corresponds to 0.5 by losses (measured).
 OUTPUT_REGRESSION_SCALE = 2 / 3
+# A language model's outputs can be far larger than the model.
+OUTPUT_ROWS_MAX = 256
+OUTPUT_VALUES_MAX = 1 << 18
 
 T = TypeVar("T")
 
@@ -46,6 +48,7 @@ class LoopSteps:
         budget: Decides whether a copy may be published, and what may depend on local data.
 
     Attributes:
+        loop: The loop's model.
         buffers: The loop's buffers at the latest copy.
         loss: The loop's recent mean loss at the latest copy, or NaN if it has reported none since
             the sum was last replaced. A loss that is not finite counts as infinite.
@@ -63,7 +66,7 @@ class LoopSteps:
         self.buffers = loop.copy_buffers()
         self.loss = math.nan
         self.model = model.model
-        self._loop = loop
+        self.loop = loop
         self._sparse = model
         self._mean_loss = mean_loss
         self._lock = lock
@@ -83,15 +86,15 @@ class LoopSteps:
     @property
     def steps(self) -> int:
         """The loop's step count. It stops when the privacy budget allows no further copy."""
-        return self._copied_step if self._is_budget_spent else self._loop.steps
+        return self._copied_step if self._is_budget_spent else self.loop.steps
 
     @steps.setter
     def steps(self, steps: int) -> None:
-        self._loop.steps = steps
+        self.loop.steps = steps
 
     def is_stale(self, max_age_s: float) -> bool:
         """Return True if the latest copy is more than two rounds behind and `max_age_s` old."""
-        is_behind = self._loop.steps - self._copied_step > 2 * self._round_steps
+        is_behind = self.loop.steps - self._copied_step > 2 * self._round_steps
         return is_behind and time.monotonic() - self._copied_at >= max_age_s
 
     def advance(self, steps: int, age: int) -> None:
@@ -107,7 +110,7 @@ class LoopSteps:
             The mean loss, or 0 if the loop reports no finite loss. Divergence is detected in the
             weights.
         """
-        loop = self._loop
+        loop = self.loop
 
         def copy_model() -> tuple[State, State, int, float] | None:
             if loop.ended:
@@ -115,7 +118,10 @@ class LoopSteps:
             if loop.has_losses:
                 recent_loss = loop.mean_loss()
                 self.loss = recent_loss if math.isfinite(recent_loss) else math.inf
-            return loop.copy(), loop.copy_buffers(), loop.steps, self._mean_loss()
+            recent_loss = self._mean_loss()
+            if loop.has_losses:
+                recent_loss = loop.mean_loss(last=max(1, loop.steps - self._copied_step))
+            return loop.copy(), loop.copy_buffers(), loop.steps, recent_loss
 
         if (copy := self._after_steps(steps, copy_model)) is not None:
             weights, self.buffers, total_steps, loss = copy
@@ -150,22 +156,29 @@ class LoopSteps:
         self.loss = math.nan
         self._must_clear_losses = True
 
-    def compare(self, shared: Tensor) -> ModelComparison:
-        """Compare `shared` with the local model by their outputs; the loss function is unknown."""
-        outputs = self.outputs([self._sparse.base, self._sparse.local, shared])
-        return ModelComparison(0.0 if outputs is None else output_regression(*outputs))
+    def run_in_loop(self, job: Callable[[], T]) -> T | None:
+        """Run `job` in the loop's thread after its current step. Return None if the loop has ended.
+
+        Raises:
+            RuntimeError: The job failed.
+        """
+        with self._unlocked():
+            return self.loop.between_steps(lambda: None if self.loop.ended else job())
 
     def outputs(self, vectors: Sequence[Tensor]) -> list[Tensor] | None:
-        """Return the flat outputs of flat parameter vectors, or None if there are no inputs."""
-        if self._copy_forward is None or not self._loop.has_inputs:
+        """Return a sample of the outputs of flat parameter vectors, or None without inputs.
+
+        Each has the shape (rows, units), and at most `OUTPUT_VALUES_MAX` values.
+        """
+        if self._copy_forward is None or not self.loop.has_inputs:
             return None
         states = [unflatten(self._sparse, vector) for vector in vectors]
         try:
             with self._unlocked():
-                forward = self._loop.between_steps(self._copy_forward)
+                forward = self.loop.between_steps(self._copy_forward)
                 if forward is None:
                     return None
-                return [_flatten_outputs(forward(state)) for state in states]
+                return [_sample_outputs(forward(state)) for state in states]
         except Exception:  # A copy of a user's model may not work by itself.
             log.debug("could not compute the outputs of a copy of the model", exc_info=True)
             return None
@@ -176,7 +189,7 @@ class LoopSteps:
         Raises:
             RuntimeError: The loop could not apply the change.
         """
-        loop = self._loop
+        loop = self.loop
         if loop.ended:
             return
         local = self._rounded_local_model()
@@ -207,7 +220,7 @@ class LoopSteps:
 
     def _after_steps(self, steps: int, job: Callable[[], T]) -> T:
         """Bring the loop's model up to date, and run `job` after `steps` more steps."""
-        loop = self._loop
+        loop = self.loop
         at_step = loop.steps + steps
         self.synchronize()
         with self._unlocked():
@@ -218,7 +231,7 @@ class LoopSteps:
 
     def _rounded_local_model(self) -> Tensor:
         """Return a flat copy of the local model, rounded to the loop's precision."""
-        dtypes = self._loop.half_dtypes
+        dtypes = self.loop.half_dtypes
         parts = [
             value.to(dtypes.get(name)).float().reshape(-1)
             for name, value in self._sparse.live.items()
@@ -260,12 +273,14 @@ def unflatten(model: SparseModel, vector: Tensor) -> State:
     return state
 
 
-def _flatten_outputs(outputs: object) -> Tensor:
-    """Return a model's main output as a vector: the logits if they are named, or else the first."""
+def _sample_outputs(outputs: object) -> Tensor:
+    """Return a part of a model's main output: the logits if they are named, or else the first."""
     if isinstance(outputs, Mapping):
         outputs = outputs.get("logits", next(iter(outputs.values())))
     while isinstance(outputs, tuple | list):
         outputs = outputs[0]
     if not isinstance(outputs, Tensor):
         raise TypeError(f"expected a tensor as the model's output, got {type(outputs).__name__}")
-    return outputs.detach().float().flatten()
+    rows = outputs.detach().reshape(-1, outputs.shape[-1] if outputs.dim() > 1 else 1)
+    rows = rows[:: -(-len(rows) // OUTPUT_ROWS_MAX)]
+    return rows[:, :: -(-rows.numel() // OUTPUT_VALUES_MAX)].to(torch.float32, copy=True)

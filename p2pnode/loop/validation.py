@@ -13,8 +13,9 @@ from torch import Tensor
 
 from p2pnode.loop.learner import LossTracker
 from p2pnode.loop.sparse_steps import LoopSteps, output_regression
+from p2pnode.protocols.sparse.evidence import progress_lost
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.training.validation import Assessment, SumValidator, has_progress, progress_lost
+from p2pnode.training.validation import Assessment, SumValidator, has_progress
 
 # Outputs are absurd above this multiple of those of this node's models, or of 1. Training makes
 # logits about 10 to 100 in size. Not tuned.

@@ -286,8 +286,8 @@ def _ignored(ignored: Ignored | None, core: CoreStatus) -> IgnoredMembers | None
             NamedPeer(id=peer_text(peer), name=member_name(core, peer)) for peer in ignored.members
         ),
         alone=ignored.is_isolated,
-        local_accuracy=_rounded(ignored.local_accuracy),
-        shared_accuracy=_rounded(ignored.shared_accuracy),
+        local_accuracy=_rounded(ignored.figures.own),
+        shared_accuracy=_rounded(ignored.figures.shared),
     )
 
 

@@ -21,7 +21,6 @@ from torch import Tensor
 from p2pnode.protocols.api.jobs import Verdict
 from p2pnode.protocols.encoding.tensors import blocks
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outliers import MILD_REGRESSION, SEVERE_REGRESSION
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId
@@ -31,6 +30,10 @@ from p2pnode.training.validation import SumValidator
 # it helps on local data, or this node's own parameters have moved nearly as far. Not tuned.
 ABSURD_CHANGE = 16.0
 ABSURD_CHANGE_FACTOR = 4.0
+# Fractions of a node's progress that a checkpoint loses. More than the first puts it on probation,
+# and it must lose no more than the second when that ends.
+MILD_REGRESSION = 0.1
+SEVERE_REGRESSION = 0.5
 # Rounds between two evaluations during a probation. Each costs about as much as one step.
 PROBATION_CHECK_ROUNDS = 4
 

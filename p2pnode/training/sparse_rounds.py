@@ -17,9 +17,10 @@ from torch import Tensor
 
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.sparse.code import UpdateHeader
+from p2pnode.protocols.sparse.evidence import Evidence
 from p2pnode.protocols.sparse.model import Portion, SparseModel
 from p2pnode.protocols.sparse.outer_step import OuterStep
-from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
+from p2pnode.protocols.sparse.outliers import OutlierFilter
 from p2pnode.protocols.sparse.pace import steps_per_round, swarm_age
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
@@ -46,6 +47,7 @@ LATE_STEPS_MAX = 2000
 ROUND_PARTS = 5
 PART_STEPS_MIN = 2
 PART_S_MIN = 0.02
+UNTRAINED_AGE_MAX = 10  # After this many steps, the loss is still near that of the initial weights.
 NOT_NORMALIZED = (
     "parameters change by more than sparse updates carry, so peers receive the changes late: "
     "normalize inputs and targets, lower the learning rate, or set mode to models"
@@ -75,7 +77,7 @@ class SparseRounds(LedgerRounds):
     Args:
         model: The local model and the sum of all entries.
         local: Makes optimizer steps on the same model.
-        compare: Evaluates a flat parameter vector for the outlier filter.
+        evidence: Evaluates models for the outlier filter. With None, it uses no local data.
         validator: Evaluates peers' checkpoints. By default, no data is used.
         samples: Returns the number of local training samples, or 0 if it is unknown.
         interval_s: Time between rounds. It is filled with steps, at their measured speed.
@@ -94,7 +96,7 @@ class SparseRounds(LedgerRounds):
         model: SparseModel,
         local: Steps,
         *,
-        compare: Callable[[Tensor], ModelComparison],
+        evidence: Evidence | None,
         validator: SumValidator | None = None,
         samples: Callable[[], int] = lambda: 0,
         interval_s: float = 0.0,
@@ -102,10 +104,11 @@ class SparseRounds(LedgerRounds):
     ) -> None:
         super().__init__(model, validator or SumValidator())
         self.local = local
-        self.outliers = OutlierFilter(model, compare)
+        self.outliers = OutlierFilter(model, evidence, self._weight_of)
         self.saved_state: Mapping[str, Any] | None = None
         self.outer_step = OuterStep(model)
         self._samples = samples
+        self._peer_weights: dict[PeerId, float] = {}
         self._round: _Round | None = None
         # The step counts at the end of the last round and at the last update, once there is one.
         self._round_end_step: int | None = None
@@ -128,11 +131,16 @@ class SparseRounds(LedgerRounds):
     def finish(self) -> None:
         """Make no further steps, and publish the remainder in the next few rounds."""
         self._final_updates_left = FINAL_UPDATES
+        self.outliers.finish()
 
     def apply(
         self, add: Sequence[EntryRange], retract: Sequence[EntryRange], forget: Sequence[LogId] = ()
     ) -> None:
         """See `LedgerRounds`. This also reads the headers of the added entries."""
+        jumps = self.model.jumps
+        self.screen(add)
+        if self.model.jumps != jumps:
+            self.outer_step.restart()
         super().apply(add, retract, forget)
         code = self.model.code
         for entries in add:
@@ -185,7 +193,7 @@ class SparseRounds(LedgerRounds):
         if self.is_on_probation:
             self.outliers.suspend(self.local.steps)
         elif math.isfinite(loss):
-            self._filter_outliers()
+            self.check_outliers(loss)
         codes = self._make_update(job) if math.isfinite(loss) else b""
 
         seconds = current.seconds + time.perf_counter() - started
@@ -198,12 +206,20 @@ class SparseRounds(LedgerRounds):
             steps=self.local.steps,
             trouble=NOT_NORMALIZED if self._changes_too_fast(job) else "",
             ignored=self.outliers.ignored,
+            warning=self.outliers.warning,
             probation=self._advance_probation(),
         )
 
-    def check_outliers(self) -> None:
-        """Update the set of ignored members. Simulated attackers override this."""
-        self.outliers.check(self.local.steps)
+    def screen(self, entries: Sequence[EntryRange]) -> None:
+        """Hold back large changes. Simulated attackers override this."""
+        self.outliers.screen(entries)
+
+    def check_outliers(self, loss: float) -> None:
+        """Update the set of ignored members, after a round with this mean loss."""
+        jumps = self.model.jumps
+        self.outliers.check(self.local.steps, loss)
+        if self.model.jumps != jumps:
+            self.outer_step.restart()
 
     def publish(self, job: TrainLocally, header: UpdateHeader, portion: Portion) -> bytes:
         """Make the entries and return their bytes. Simulated attackers override this."""
@@ -231,11 +247,11 @@ class SparseRounds(LedgerRounds):
         """See `LedgerRounds`. A node that ignores members has never followed the adopted sum."""
         self._probation = None
         self._resuming = None
+        self.outliers.prepare_for_new_sum(self.local.steps)
         self.model.replace_sum(counts, values)
         self.model.materialize()
         self.local.give_up_round()
         self.outer_step.begin_round()
-        self.outliers.suspend(self.local.steps)
 
     def _after_apply(self) -> None:
         """Each entry has moved the local model as it was added."""
@@ -243,9 +259,9 @@ class SparseRounds(LedgerRounds):
             self._resume(is_replayed=True)
 
     def _replace_sum(self, counts: Mapping[LogId, int], values: Tensor, keep: float) -> None:
+        self.outliers.prepare_for_new_sum(self.local.steps)
         self.model.replace_sum(counts, values, self.outer_step.kept_fraction(keep))
         self.outer_step.begin_round()
-        self.outliers.suspend(self.local.steps)
         self._idle_entries = 0
         self._has_adopted = True
 
@@ -276,11 +292,13 @@ class SparseRounds(LedgerRounds):
     # Steps
 
     def _begin_round(self, job: TrainLocally) -> _Round:
+        age = swarm_age(self.model.code, self.model.counts, self.local.steps, job.authors)
         if self._round_end_step is None:
             self._round_end_step = self.local.steps
             self._update_step = self.local.steps
             self.outer_step.begin_round()
-        age = swarm_age(self.model.code, self.model.counts, self.local.steps, job.authors)
+            self.outliers.begin_training(self.local.steps, is_untrained=age <= UNTRAINED_AGE_MAX)
+        self._peer_weights = self.outer_step.weights(self._samples(), job.peers)
         self._round = _Round(age, remember(self.local.model.buffers()))
         return self._round
 
@@ -289,7 +307,7 @@ class SparseRounds(LedgerRounds):
         if available is None:
             available = int(self._interval_s / self._step_s)
         code = self.model.code
-        authors = max(1, job.authors - len(self.model.ignored))
+        authors = max(1, job.authors - len(self.model.excluded))
         return steps_per_round(code, authors, job.first, available)
 
     def _steps_left(self, job: TrainLocally) -> int:
@@ -315,6 +333,7 @@ class SparseRounds(LedgerRounds):
             loss=math.nan,
             steps=self.local.steps,
             ignored=self.outliers.ignored,
+            warning=self.outliers.warning,
             is_partial=True,
         )
 
@@ -332,34 +351,31 @@ class SparseRounds(LedgerRounds):
 
     # Updates
 
-    def _filter_outliers(self) -> None:
-        ignored = set(self.model.ignored)
-        self.check_outliers()
-        if ignored - self.model.ignored.keys():  # Their updates so far have arrived all at once.
-            self.outer_step.begin_round()
+    def _weight_of(self, author: PeerId) -> float:
+        """A small site counts as an average one, and an unknown author as the only one."""
+        return max(self._peer_weights.get(author, 1.0), 1 / (1 + len(self._peer_weights)))
 
     def _make_update(self, job: TrainLocally) -> bytes:
         is_finishing = self._final_updates_left is not None
         if is_finishing and self.outliers.is_muted:
             self._final_updates_left = 0
         is_done = self.has_finished if is_finishing else (self._is_idle or self._is_late(job))
-        with self.outliers.publishing():
-            if not job.count or is_done or self.outliers.is_muted:
-                return b""
-            header = UpdateHeader(
-                density=job.density or self.model.code.default_density,
-                samples=self._samples(),
-                steps=0 if is_finishing else max(0, self.local.steps - self._update_step),
-                is_last=self._final_updates_left == 1,
-                requested_density=job.requested_density,
-            )
-            # A peer that has finished adds nothing more, except to the mean of the remainders.
-            peers = self._training_peers(job)
-            if is_finishing:
-                peers = sorted({*job.peers, *self._just_finished} - self.model.ignored.keys())
-            is_counted = bool(peers or job.peers)
-            authors = 1 + len(peers) if is_counted else job.authors - len(self.model.ignored)
-            codes = self.publish(job, header, self.outer_step.choose(header, peers, authors))
+        if not job.count or is_done or self.outliers.is_muted:
+            return b""
+        header = UpdateHeader(
+            density=job.density or self.model.code.default_density,
+            samples=self._samples(),
+            steps=0 if is_finishing else max(0, self.local.steps - self._update_step),
+            is_last=self._final_updates_left == 1,
+            requested_density=job.requested_density,
+        )
+        # A peer that has finished adds nothing more, except to the mean of the remainders.
+        peers = self._training_peers(job)
+        if is_finishing:
+            peers = sorted({*job.peers, *self._just_finished} - self.model.excluded)
+        is_counted = bool(peers or job.peers)
+        authors = 1 + len(peers) if is_counted else job.authors - len(self.model.excluded)
+        codes = self.publish(job, header, self.outer_step.choose(header, peers, authors))
         self.outer_step.begin_round()
         self._update_step = self.local.steps
         if self._final_updates_left:
@@ -367,7 +383,7 @@ class SparseRounds(LedgerRounds):
         return codes
 
     def _training_peers(self, job: TrainLocally) -> list[PeerId]:
-        absent = self.model.ignored.keys() | self.finished_peers.keys()
+        absent = self.model.excluded | self.finished_peers.keys()
         return [peer for peer in job.peers if peer not in absent]
 
     @property
@@ -387,7 +403,7 @@ class SparseRounds(LedgerRounds):
         return self._idle_entries > MAX_IDLE_PASSES * code.slices * code.default_density
 
     def _changes_too_fast(self, job: TrainLocally) -> bool:
-        if self.saved_state is not None or self._has_adopted or self.outliers.ignored is not None:
+        if self.saved_state is not None or self._has_adopted or self.model.jumps:
             return False  # A node that has trained apart has a backlog to publish.
         is_checked_round = job.first == EXCESS_ROUND * self.model.code.slices
         return is_checked_round and self.model.excess > EXCESS_MAX

@@ -11,14 +11,16 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pnode.protocols.api.jobs import Figures, Measure
+from p2pnode.protocols.sparse.evidence import Comparison, Evidence, progress_lost
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import (
@@ -32,9 +34,9 @@ from p2pnode.tasks.evaluation import (
 from p2pnode.tasks.running_statistics import measure_statistics, remember, tracked_statistics
 from p2pnode.tasks.samples import Batch, Samples, call_model
 from p2pnode.tasks.task import Task
+from p2pnode.training.output_offset import OutputMean, shifting_output
 
-NUM_SAMPLES = 100  # With 25, honest members sometimes looked like outliers.
-MIN_PROGRESS = 0.1  # As a fraction of the untrained loss. Less progress counts as this much.
+NUM_SAMPLES = 256  # Two standard errors of an accuracy of 80% are then five points.
 UNTRAINED_PROGRESS = 0.01  # A model with less progress has none to lose.
 # A loss is absurd above this multiple of the untrained loss. Honest models that were trained on
 # other classes reach about 10.
@@ -54,18 +56,6 @@ def per_sample_losses(loss: Any, outputs: Any, targets: Any) -> Tensor:
     return losses
 
 
-def progress_lost(untrained_loss: float, own_loss: float, other_loss: float) -> float:
-    """Return the fraction of a model's drop in loss that another model lacks.
-
-    If the first model is worse than the untrained model, the untrained loss is the baseline.
-    """
-    progress = untrained_loss - own_loss
-    lost = other_loss - min(own_loss, untrained_loss)
-    if not math.isfinite(lost):
-        return 0.0
-    return lost / max(progress, MIN_PROGRESS * abs(untrained_loss), 1e-9)
-
-
 def has_progress(untrained_loss: float, loss: float) -> bool:
     """Return True if both losses are known, and `loss` is noticeably lower."""
     return untrained_loss - loss > UNTRAINED_PROGRESS * abs(untrained_loss)
@@ -77,6 +67,7 @@ class Scores(NamedTuple):
     evaluation_loss: float
     training_loss: float
     accuracy: float  # NaN if the task's metric is not an accuracy.
+    losses: tuple[float, ...] = ()  # The evaluation loss of each sample, or else of each batch.
 
 
 class ValidationSet:
@@ -112,15 +103,33 @@ class ValidationSet:
         self._untrained_loss = self.untrained.evaluation_loss
         self._max_loss = self._untrained_loss + abs(self._untrained_loss)
 
-    def compare(self, other_model: AbstractContextManager[None]) -> ModelComparison:
-        """Compare the current model with the one that `other_model` temporarily swaps in."""
-        local = self._score(self._max_loss)
-        with other_model:
-            shared = self._score(self._max_loss)
-        regression = self._regression_by_loss(local, shared)
-        if self._is_as_accurate(shared.accuracy, local.accuracy):
-            regression = min(regression, 0.0)  # A model that is right as often loses nothing.
-        return ModelComparison(regression, local.accuracy, shared.accuracy)
+    def compare(
+        self, own_model: AbstractContextManager[None], shared_model: AbstractContextManager[None]
+    ) -> Comparison:
+        """Compare the models that two contexts temporarily swap in."""
+        with own_model, OutputMean(self._model) as own_output:
+            own = self.score_untrusted()
+        with shared_model:
+            with OutputMean(self._model) as shared_output:
+                shared = self.score_untrusted()
+            candidates = [shared]
+            if shared.evaluation_loss > own.evaluation_loss:
+                with shifting_output(shared_output, to=own_output):
+                    candidates.append(self.score_untrusted())
+        adjusted = min(candidates, key=lambda scores: scores.evaluation_loss)
+        shared_accuracy = max(scores.accuracy for scores in candidates)
+        figures = Figures(Measure.ACCURACY, own.accuracy, shared.accuracy)
+        if math.isnan(own.accuracy):
+            figures = Figures(Measure.VALIDATION_LOSS, own.evaluation_loss, shared.evaluation_loss)
+        return Comparison(
+            figures=figures,
+            untrained_loss=self._untrained_loss,
+            own_loss=own.evaluation_loss,
+            shared_loss=shared.evaluation_loss,
+            adjusted_loss=adjusted.evaluation_loss,
+            standard_error=_paired_standard_error(own.losses, adjusted.losses),
+            is_as_accurate=self._is_as_accurate(shared_accuracy, own.accuracy),
+        )
 
     def score_untrusted(self, *, capped: bool = True) -> Scores:
         """Score weights that came from a peer. If the task fails on them, they score worst.
@@ -172,17 +181,21 @@ class ValidationSet:
         if not self._batches:
             return Scores(math.nan, math.nan, math.nan)
         scores = []
+        all_losses: list[float] = []
         with evaluating(self._model), autocast(self._task, model_device(self._model)):
             for inputs, targets, size in self._batches:
                 outputs = call_model(self._model, inputs)
-                evaluation_loss = self._capped_loss(outputs, targets, size, max_loss)
+                losses = self._capped_losses(outputs, targets, size, max_loss)
+                all_losses += losses
+                evaluation_loss = fmean(losses)
                 training_loss = evaluation_loss
                 if isinstance(self._task.loss, BalancedCrossEntropy):
                     with torch.enable_grad():  # This switches the class weights on.
-                        training_loss = self._capped_loss(outputs, targets, size, max_loss)
+                        training_loss = fmean(self._capped_losses(outputs, targets, size, max_loss))
                 scores.append((evaluation_loss, training_loss, self._accuracy(outputs, targets)))
         means = np.average(scores, axis=0, weights=[batch.size for batch in self._batches])
-        return Scores(*map(float, means))
+        evaluation_loss, training_loss, accuracy = map(float, means)
+        return Scores(evaluation_loss, training_loss, accuracy, tuple(all_losses))
 
     def _accuracy(self, outputs: Any, targets: Any) -> float:
         if self._metric.percent and not self._metric.lower_is_better:
@@ -190,17 +203,49 @@ class ValidationSet:
                 return float(self._metric.function(outputs, targets))
         return math.nan
 
-    def _capped_loss(self, outputs: Any, targets: Any, size: int, max_loss: float) -> float:
-        """Return the mean loss, capped for each sample if possible and else for the whole batch."""
+    def _capped_losses(self, outputs: Any, targets: Any, size: int, max_loss: float) -> list[float]:
+        """Return the capped loss of each sample if possible, or else that of the whole batch."""
         loss = self._task.loss
         are_tensors = isinstance(outputs, Tensor) and isinstance(targets, Tensor)
         is_batched = are_tensors and outputs.dim() > 0 and len(outputs) == len(targets) == size
         if is_batched and is_stateless(loss):
             with suppress(Exception):  # Not every loss can be vectorized.
                 losses = per_sample_losses(loss, outputs, targets)
-                return float(losses.nan_to_num(math.inf).clamp(max=max_loss).mean())
+                return losses.nan_to_num(math.inf).clamp(max=max_loss).flatten().tolist()
         value = float(loss(outputs, targets))
-        return value if value <= max_loss else max_loss  # This also caps NaN.
+        return [value if value <= max_loss else max_loss]  # This also caps NaN.
+
+
+def _paired_standard_error(first: Sequence[float], second: Sequence[float]) -> float:
+    """Return the standard error of the mean difference, or 0 if it cannot be estimated."""
+    if len(first) != len(second) or len(first) < 2:
+        return 0.0
+    differences = np.subtract(first, second)
+    return float(differences.std(ddof=1)) / math.sqrt(len(differences))
+
+
+class TaskEvidence(Evidence):
+    """Compares models on a task's validation data.
+
+    Args:
+        validation: The data.
+        showing: Returns a context in which the task's model holds a flat parameter vector.
+    """
+
+    def __init__(
+        self,
+        validation: ValidationSet,
+        showing: Callable[[Tensor], AbstractContextManager[None]],
+    ) -> None:
+        self._validation = validation
+        self._showing = showing
+
+    @property
+    def can_compare(self) -> bool:
+        return math.isfinite(self._validation.untrained.evaluation_loss)
+
+    def compare(self, own: Tensor, shared: Tensor) -> Comparison | None:
+        return self._validation.compare(self._showing(own), self._showing(shared))
 
 
 @dataclass(frozen=True, slots=True)

@@ -202,21 +202,37 @@ class Merge(Request[Merged]):
 # Ledger mode: the model is a sum of entries
 
 
+class Measure(Enum):
+    """What two `Figures` are."""
+
+    ACCURACY = "accuracy"  # On validation data, from 0 to 1.
+    VALIDATION_LOSS = "validation_loss"
+    TRAINING_LOSS = "training_loss"  # Without the peers in question, and with them.
+    UPDATE_SIZE = "update_size"  # The usual size, which is 1, and that of the peers in question.
+
+
+@dataclass(frozen=True, slots=True)
+class Figures:
+    """The two measurements that show harm: of a node's own model, and of the shared model."""
+
+    measure: Measure
+    own: float
+    shared: float
+
+
 @dataclass(frozen=True, slots=True)
 class Ignored:
-    """Members whose updates a node ignores, because they undo what it learns.
+    """Members whose updates a node ignores, because they harm its model.
 
     Attributes:
         members: The ignored members, sorted.
-        is_isolated: True if all other members are ignored, so that the node trains alone.
-        local_accuracy: Accuracy of the local model on local data when they were ignored, or NaN.
-        shared_accuracy: Accuracy of the shared model on the same data, or NaN.
+        is_isolated: True if this node is the outlier: it trains alone and publishes nothing.
+        figures: The evidence when a member was last ignored.
     """
 
     members: tuple[PeerId, ...]
     is_isolated: bool
-    local_accuracy: float = math.nan
-    shared_accuracy: float = math.nan
+    figures: Figures
 
 
 class Verdict(Enum):
@@ -231,14 +247,16 @@ class Verdict(Enum):
 class TrainedLocally:
     """The result of `TrainLocally`: new ledger entries, which are already in the sum.
 
-    There are fewer than requested after an interrupt or a non-finite gradient, and none while all
-    other members are ignored. See `Trained` for `samples`, `trouble` and `spent`.
+    There are fewer than requested after an interrupt or a non-finite gradient, and none while the
+    node trains alone. See `Trained` for `samples`, `trouble` and `spent`.
 
     Attributes:
         first: Position of the first entry in this node's log.
         codes: The entries, which all have the same size.
         loss: The mean training loss, or NaN if there are no entries.
         steps: All local optimizer steps so far, if the mode uses an optimizer.
+        warning: Evidence that the shared model is worse here than this node's own model, if that is
+            no reason to ignore anybody.
         probation: `GOOD` or `BAD` in the round that ends a checkpoint's probation; see `Adopt`.
         is_partial: True if only a part of the round's steps were made, so that peers' updates can
             be applied in between. There are no entries, and the next `TrainLocally` continues.
@@ -254,6 +272,7 @@ class TrainedLocally:
     samples: int = 0
     trouble: str = ""
     ignored: Ignored | None = None
+    warning: Figures | None = None
     spent: PrivacySpent | None = None
     probation: Verdict | None = None
     is_partial: bool = False

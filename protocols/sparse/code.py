@@ -327,6 +327,17 @@ class SparseCode:
             sizes += (lows * magnitudes[:, :, 0] + highs * magnitudes[:, :, 1]).sum(1).tolist()
         return sizes
 
+    def norms(self, codes: bytes) -> NDArray[np.float64]:
+        """Return the Euclidean norm of each entry."""
+        squares = [np.empty(0)]
+        for rows in self.rows(codes):
+            words = rows[:, :, 1:]
+            highs = np.count_nonzero(words & HIGH, axis=2)
+            lows = words.shape[2] - highs
+            levels = np.square(_magnitudes(rows), dtype=np.float64)
+            squares.append((lows * levels[:, :, 0] + highs * levels[:, :, 1]).sum(1))
+        return np.sqrt(np.concatenate(squares))
+
     def _padded(self, header: bytes, rows: Words) -> bytes:
         """Return entries in their form in memory, given one row per block."""
         bodies = rows.reshape(len(rows) // self.blocks, -1)

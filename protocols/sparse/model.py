@@ -17,6 +17,7 @@ Sources: ALGORITHM.md; Sarfi et al. 2025 (SparseLoCo), arXiv 2508.15706.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
@@ -49,6 +50,7 @@ KEPT_ENTRIES_MAX = 16
 # The margin allows for rounding to a level, which can add 9%.
 SHRINK_THRESHOLD = 0.99
 SHRINK_TARGET = 0.9
+PROBES_MAX = 1 << 16  # Norms and cosines are estimated from at most this many parameters.
 ENTRIES_AT_ONCE = 16  # Encoded together. Their temporary arrays take a few megabytes.
 
 Floats = NDArray[np.floating[Any]]
@@ -65,6 +67,21 @@ class Portion:
 
     release: float = 1.0
     share: float = 1.0
+
+
+@dataclass(slots=True, eq=False)
+class Exclusion:
+    """Members whose later updates are kept out of the local model. The sum still holds them.
+
+    Attributes:
+        members: For each member, how many entries of its logs had been applied before.
+        total: The sum of their later entries, as a flat vector.
+        is_shown: True if those still count for `shared_parameters`.
+    """
+
+    members: dict[PeerId, dict[LogId, int]]
+    total: Tensor
+    is_shown: bool = False
 
 
 class SparseModel(EntrySum):
@@ -103,9 +120,11 @@ class SparseModel(EntrySum):
         self.sums = Sums(self.code.parameters, self.device)
         self.local = torch.cat([value.reshape(-1) for value in self.live.values()])
         self.base = self.local.clone()
-        # Ignored members, and how many entries of their logs still count here.
-        self.ignored: dict[PeerId, dict[LogId, int]] = {}
-        self.ignored_sum: Tensor | None = None  # Sum of their remaining entries.
+        # An odd stride does not hit the same few columns of each matrix.
+        stride = (parameters // PROBES_MAX + 1) | 1
+        self.probes = torch.arange(0, parameters, stride, device=self.device)
+        self.exclusions: list[Exclusion] = []
+        self.jumps = 0  # Counts the changes of the local model by `include` and `jump_to`.
         self.on_update: Callable[[EntryRange, Tensor, Tensor], None] = (
             lambda entries, indices, changes: None
         )
@@ -129,10 +148,20 @@ class SparseModel(EntrySum):
         """Hash of the sum (16 bytes)."""
         return sha256(b"p2pnode/1 sparse" + self.sums.digest()).digest()[:STATE_BYTES]
 
-    def shared_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
-        """Return a range of the flat shared model, without the updates of ignored members."""
+    def shared_parameters(self) -> Tensor:
+        """Return the flat shared model, without the updates of ignored members."""
+        result = self.unfiltered_parameters()
+        for exclusion in self.exclusions:
+            if not exclusion.is_shown:
+                result.sub_(exclusion.total)
+        return result
+
+    def applied_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
+        """Return a range of the flat model with just those updates that the local model has."""
         result = self.unfiltered_parameters(first, last)
-        return result if self.ignored_sum is None else result.sub_(self.ignored_sum[first:last])
+        for exclusion in self.exclusions:
+            result.sub_(exclusion.total[first:last])
+        return result
 
     def unfiltered_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
         """Return a range of the flat shared model with all updates. It is the same on all nodes."""
@@ -142,42 +171,85 @@ class SparseModel(EntrySum):
         """Return the flat model that an integer sum stands for."""
         return values.to(self.device, torch.float32).mul_(UNIT).add_(self.base)
 
-    def shared_at(self, indices: Tensor) -> Tensor:
-        """Return the values of `shared_parameters` at these indices."""
-        shared = self.base[indices] + self.sums.values[indices].to(torch.float32).mul_(UNIT)
-        return shared if self.ignored_sum is None else shared.sub_(self.ignored_sum[indices])
+    def applied_at(self, indices: Tensor) -> Tensor:
+        """Return the values of `applied_parameters` at these indices."""
+        result = self.base[indices] + self.sums.values[indices].to(torch.float32).mul_(UNIT)
+        for exclusion in self.exclusions:
+            result.sub_(exclusion.total[indices])
+        return result
 
     def local_progress(self, indices: Tensor) -> Tensor:
-        """Return the local model minus the shared model at these indices."""
-        return self.local[indices] - self.shared_at(indices)
+        """Return the part of the local model that is not published yet, at these indices."""
+        return self.local[indices] - self.applied_at(indices)
 
-    def ignore(self, members: Iterable[PeerId]) -> None:
-        """Keep further updates of `members` out of the local model and of `shared_parameters`.
+    def estimate_distances(self) -> tuple[float, float]:
+        """Return the norms of the local progress, and of all change since the initial weights."""
+        local = self.local[self.probes]
+        scale = math.sqrt(len(self.local) / len(self.probes))
+        progress = (local - self.applied_at(self.probes)).norm()
+        learned = (local - self.base[self.probes]).norm()
+        return scale * float(progress), scale * float(learned)
 
-        The sum still holds them.
+    def norm_of(self, spans: Sequence[EntryRange]) -> float:
+        """Return the Euclidean norm of the sum of some entries, without adding them."""
+        total = torch.zeros_like(self.local)
+        for span in spans:
+            indices, values = self._decode(span)
+            total.index_add_(0, indices, values.float())
+            self.beat()
+        return UNIT * float(total.norm())
+
+    @property
+    def excluded(self) -> set[PeerId]:
+        """The members of all exclusions."""
+        return {member for exclusion in self.exclusions for member in exclusion.members}
+
+    def exclude(self, members: Iterable[PeerId], *, is_shown: bool = False) -> Exclusion:
+        """Keep further updates of `members`, who are in no exclusion yet, out of the local
+        model.
         """
-        logs = {
-            member: {log: count for log, count in self.counts.items() if author_of(log) == member}
-            for member in members
-        }
-        self.ignored |= logs
-        self.ignored_sum = (
-            torch.zeros_like(self.local) if self.ignored_sum is None else self.ignored_sum
+        exclusion = Exclusion({}, torch.zeros_like(self.local), is_shown)
+        self.extend_exclusion(exclusion, members)
+        self.exclusions.append(exclusion)
+        return exclusion
+
+    def extend_exclusion(self, exclusion: Exclusion, members: Iterable[PeerId]) -> None:
+        """Add members to an exclusion, from their next entries on."""
+        for member in members:
+            exclusion.members[member] = {
+                log: count for log, count in self.counts.items() if author_of(log) == member
+            }
+
+    def merge_exclusions(self, exclusion: Exclusion, *, into: Exclusion) -> None:
+        """Move the members and updates of one exclusion to another."""
+        into.members |= exclusion.members
+        into.total.add_(exclusion.total)
+        self.exclusions.remove(exclusion)
+
+    def count_excluded(self, exclusion: Exclusion) -> int:
+        """Return the number of entries that an exclusion holds."""
+        return sum(
+            max(0, count - applied.get(log, 0))
+            for log, count in self.counts.items()
+            if (applied := exclusion.members.get(author_of(log))) is not None
         )
 
-    def clear_ignored(self) -> None:
-        """Apply the updates of all ignored members, and keep the local progress."""
-        if self.ignored_sum is not None:
-            self.local.add_(self.ignored_sum)
-        self.ignored = {}
-        self.ignored_sum = None
+    def include(self, exclusion: Exclusion) -> None:
+        """End an exclusion: apply its updates, and keep the local progress."""
+        self.local.add_(exclusion.total)
+        self.exclusions.remove(exclusion)
+        self.jumps += 1
+
+    def jump_to(self, parameters: Tensor) -> None:
+        """Replace the local model. The difference becomes local progress."""
+        if parameters is not self.local:
+            self.local.copy_(parameters)
+            self.jumps += 1
 
     def isolate(self) -> None:
-        """Make `shared_parameters` equal the local model.
-
-        Use this while all members are ignored.
-        """
-        self.ignored_sum = self.unfiltered_parameters().sub_(self.local)
+        """Make `shared_parameters` equal the local model. There must be exactly one exclusion."""
+        [exclusion] = self.exclusions
+        exclusion.total = self.unfiltered_parameters().sub_(self.local)
 
     @property
     def is_finite(self) -> bool:
@@ -187,7 +259,7 @@ class SparseModel(EntrySum):
     def materialize(self) -> None:
         """Reset the local model to the shared model, discarding local progress."""
         for first in range(0, len(self.local), SLICE):
-            self.local[first : first + SLICE] = self.shared_parameters(first, first + SLICE)
+            self.local[first : first + SLICE] = self.applied_parameters(first, first + SLICE)
 
     @contextmanager
     def shown(self, values: Tensor | None = None) -> Iterator[None]:
@@ -196,6 +268,9 @@ class SparseModel(EntrySum):
         Inside the context, `values` holds the local model.
         """
         other = self.shared_parameters() if values is None else values
+        if other is self.local:
+            yield
+            return
         self._swap(other)
         try:
             yield
@@ -223,8 +298,8 @@ class SparseModel(EntrySum):
     ) -> None:
         """Replace the sum, and preserve local progress.
 
-        If members are ignored, the whole local model is preserved instead, because their updates
-        cannot be taken out of the new sum.
+        With an exclusion, the whole local model is preserved instead, because its updates cannot
+        be taken out of the new sum. There must be at most one.
 
         Args:
             counts: The entry counts of the new sum.
@@ -232,9 +307,10 @@ class SparseModel(EntrySum):
             keep: This fraction of the previous shared model minus the new shared model is added to
                 the local progress.
         """
-        if self.ignored:
+        if self.exclusions:
+            [exclusion] = self.exclusions
             self.load_sum(counts, values)
-            self.ignore([*self.ignored])
+            self.extend_exclusion(exclusion, [*exclusion.members])
             self.isolate()
             return
         previous = self.shared_parameters()
@@ -246,26 +322,25 @@ class SparseModel(EntrySum):
 
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         for span in spans:
-            indices, values = (
-                torch.from_numpy(array).to(self.device)
-                for array in self.code.integers(span.codes, span.first)
-            )
+            indices, values = self._decode(span)
             changes = values.float() * (sign * UNIT)  # The default dtype is the user's to change.
             if sign > 0:
                 self.on_update(span, indices, changes)
             self.sums.reserve(len(span.codes) // self.width * self.code.value_max)
             self.sums.values.index_add_(0, indices, (values * sign).to(self.sums.values.dtype))
-            unignored = self.code.count_values(span.codes[: self._num_unignored(span) * self.width])
-            self.local.index_add_(0, indices[:unignored], changes[:unignored])
-            if self.ignored_sum is not None:
-                self.ignored_sum.index_add_(0, indices[unignored:], changes[unignored:])
+            applied = len(indices)
+            for exclusion in self.exclusions:
+                if (counts := exclusion.members.get(author_of(span.log))) is not None:
+                    entries = max(0, counts.get(span.log, 0) - span.first)
+                    applied = self.code.count_values(span.codes[: entries * self.width])
+                    exclusion.total.index_add_(0, indices[applied:], changes[applied:])
+            self.local.index_add_(0, indices[:applied], changes[:applied])
             self.beat()
 
-    def _num_unignored(self, span: EntryRange) -> int:
-        """Return how many leading entries of a range apply to the local model."""
-        entries = len(span.codes) // self.width
-        logs = self.ignored.get(author_of(span.log))
-        return entries if logs is None else min(entries, max(0, logs.get(span.log, 0) - span.first))
+    def _decode(self, span: EntryRange) -> tuple[Tensor, Tensor]:
+        """Return the indices and the integer changes of a range of entries."""
+        indices, values = self.code.integers(span.codes, span.first)
+        return torch.from_numpy(indices).to(self.device), torch.from_numpy(values).to(self.device)
 
     def publish(
         self, first: int, count: int, header: UpdateHeader, portion: Portion, size_max: int = 0
@@ -297,7 +372,7 @@ class SparseModel(EntrySum):
         code = self.code
         first = code.slice_of(step)[0]
         last = first + count * code.length
-        progress = (self.local[first:last] - self.shared_parameters(first, last)).cpu().numpy()
+        progress = (self.local[first:last] - self.applied_parameters(first, last)).cpu().numpy()
         places, values = _largest(progress.reshape(count, -1), code, code.kept(header.density))
         values *= portion.release * portion.share / UNIT
         self.excess = max(self.excess, float(np.abs(values).max()) / code.value_max)
@@ -311,10 +386,9 @@ class SparseModel(EntrySum):
             scales = np.where(is_too_large, SHRINK_TARGET * size_max / sizes, 1.0)
             codes = self._encode(header, places, values * scales[:, None, None])
 
-        self.add(EntryRange(self.log, step, codes))
-        changed, published = (
-            torch.from_numpy(array).to(self.device) for array in code.integers(codes, step)
-        )
+        entries = EntryRange(self.log, step, codes)
+        self.add(entries)
+        changed, published = self._decode(entries)
         # What was not released remains local progress.
         self.local.index_add_(0, changed, published.float() * (-UNIT / portion.share))
         return codes

@@ -30,7 +30,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 
-import torch
 from torch import Tensor
 
 from p2pnode.protocols.sparse.code import UpdateHeader
@@ -63,7 +62,6 @@ AGREEMENT_DECAY = 0.7  # Per round. Not tuned.
 SHARE_MIN = 2.0**-10  # Smaller updates would be lost in the rounding of entries.
 SPEED_DECAY = 0.9  # Per round. Not tuned.
 SPEED_RATIO_MAX = 16.0  # Bounds the effect of a backlog, a pause or a false claim.
-PROBES_MAX = 1 << 16  # The cosines are estimated from at most this many parameters.
 PEERS_MAX = 4096
 
 
@@ -104,9 +102,7 @@ class OuterStep:
 
     def __init__(self, model: SparseModel) -> None:
         self._model = model
-        # An odd stride does not hit the same few columns of each matrix.
-        stride = (model.code.parameters // PROBES_MAX + 1) | 1
-        self._probes = torch.arange(0, model.code.parameters, stride, device=model.device)
+        self._probes = model.probes
         self._peers: dict[PeerId, _Peer] = {}
         self._ceiling_exponent = 1.0  # The ceiling is the gain's limit to this power.
         self._release_max = INITIAL_RELEASE
@@ -116,8 +112,14 @@ class OuterStep:
 
     def begin_round(self) -> None:
         """Take the model as the baseline of the next cosines. Also call this if it was replaced."""
-        self._last_shared = self._model.shared_at(self._probes)
+        self._last_shared = self._model.applied_at(self._probes)
         self._last_progress = self._model.local[self._probes] - self._last_shared
+
+    def restart(self) -> None:
+        """Publish cautiously again, because the local model has jumped or has trained apart."""
+        self._release_max = INITIAL_RELEASE
+        self.gain = min(self.gain, INITIAL_GAIN)
+        self.begin_round()
 
     def kept_fraction(self, keep: float) -> float:
         """Return how much of an abandoned history to make local progress, to deliver `keep` of it.
@@ -132,6 +134,11 @@ class OuterStep:
         peer.samples = header.samples
         peer.steps += header.steps * min(updates, SPEED_RATIO_MAX)
         remember(self._peers, author, peer, PEERS_MAX)
+
+    def weights(self, samples: int, peers: Sequence[PeerId]) -> dict[PeerId, float]:
+        """Return each peer's fraction of all samples, given this node's number of samples."""
+        known = [self._peers.get(peer, _Peer()) for peer in peers]
+        return dict(zip(peers, self._data_weights(samples, known)[1:], strict=True))
 
     def choose(self, header: UpdateHeader, peers: Sequence[PeerId], authors: int) -> Portion:
         """Adjust the gain to the round that has just ended, and return what to publish.
@@ -168,7 +175,7 @@ class OuterStep:
 
     def _control_gain(self, limit: float) -> float:
         """Update the gain from this round's cosines, and return its ceiling."""
-        shared = self._model.shared_at(self._probes)
+        shared = self._model.applied_at(self._probes)
         progress = self._model.local[self._probes] - shared
         peers_change = shared - self._last_shared
         overshoot = 0.0

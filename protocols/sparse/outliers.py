@@ -1,306 +1,417 @@
-"""Ignore members whose updates undo what this node has learned.
+"""Ignore members whose updates do measured harm.
 
-The usual cause is a member with wrong labels; a malicious member looks the same. Each node
-decides for itself and sends no messages about it. The ledger still holds every update, so it
-stays identical on all nodes; only this node's own view of the model leaves some out.
+The usual cause is a member with wrong labels or a wrong learning rate; a malicious member looks the
+same. Each node decides for itself. The ledger still holds every update, so it stays identical on
+all nodes; only this node's own view of the model leaves some out.
 
-Two signals are used:
+Updates that come under suspicion are first *held back*, and are applied later if the suspicion is
+not confirmed. A member is then ignored for one of two reasons:
 
-* **Similarity**: for each member, a moving cosine similarity between its updates and this
-  node's unpublished progress.
-* **Regression**: the fraction of this node's progress that the shared model loses, measured on
-  local data. 0 means that nothing is lost, and 1 means that everything is.
+1. **Conflict.** A trial shows that the node does better without it; see `conflict`.
+2. **Size.** Its updates stay above the limit of `size_limit`, and no check shows that they are
+   harmless. The limit is lower for updates that are nearly the opposite of everyone else's.
 
-After a warm-up, a member is ignored if any of these holds:
+When it starts to ignore a member, the node returns to its best recent model. If it is in conflict
+with all of its peers, it is the outlier itself. It is then *isolated*: it trains alone and stops
+publishing. A node with validation data retries ignored members, with exponential backoff.
 
-1. Its similarity is clearly negative, while the median member's is positive.
-2. Its similarity is strongly negative, and the regression is above 10%.
-3. Its similarity is near zero or lower, and the regression stays above 50%. If that describes
-   most members, this node is the outlier and ignores all of them.
-
-A node that ignores everyone is *isolated*: it trains alone and stops publishing. Ignored members
-are retried with exponential backoff. An isolated node publishes for a short time before each
-retry, because two nodes that ignore each other could otherwise never reconcile.
-
-The thresholds are explained in docs/decisions/members-who-work-against-a-node-are-ignored.md.
+The thresholds are explained in docs/decisions/members-are-ignored-only-for-measured-harm.md.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from statistics import median
+from enum import Enum, auto
 from typing import Any
 
 from torch import Tensor
 
-from p2pnode.protocols.api.jobs import Ignored
-from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.api.jobs import Figures, Ignored, Measure
+from p2pnode.protocols.sparse.conflict import Conflict, ConflictDetector
+from p2pnode.protocols.sparse.evidence import Comparison, Evidence
+from p2pnode.protocols.sparse.model import Exclusion, SparseModel
+from p2pnode.protocols.sparse.similarity import Similarities
+from p2pnode.protocols.sparse.size_limit import SIZE_FACTOR, SizeLimit
 from p2pnode.protocols.wire.entries import EntryRange
-from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
+from p2pnode.protocols.wire.identity import PeerId, author_of
+
+# Held updates that cost less than this fraction of the progress on validation data are harmless.
+HARMLESS = 0.02
+# The size at which opposite updates are held back, relative to the median of the other peers.
+OPPOSITE_SIZE = 1.5
+OPPOSITE_HARM_MIN = 0.005  # They are not much larger than others, so they get the benefit of doubt.
+OPPOSITE_CHECKS = 3
 
 # Schedule, in local optimizer steps.
-WARMUP_STEPS = 50  # Before this, even honest members can cause a severe regression.
-MIN_CHECK_INTERVAL = 25
-CHECK_INTERVAL_DIVISOR = 10  # Later checks are a tenth of the total step count apart.
-GRACE_STEPS = 50  # Time for the model to adjust after the set of members changes.
+HOLD_STEPS = 30  # Before held updates are checked. By then, a young model has progress to lose.
+REVIEW_STEPS = 500  # For this long, large updates are still released if the limit catches up.
 ADOPTION_GRACE_STEPS = 500  # Time for two models to blend after an adoption. Not tuned.
 INITIAL_RETRY_DELAY = 500
 MAX_RETRY_DELAY = 8000
 
-# Regression. Honest members caused up to 0.17 on very skewed data (Dirichlet alpha 0.1).
-MILD_REGRESSION = 0.1
-SEVERE_REGRESSION = 0.5
-MIN_FAILED_CHECKS = 2  # A single failed check may be noise.
-MAX_FAILED_CHECKS = 4  # After more than this many in a row, ignore everyone.
-
-# Similarity. Honest members averaged 0.3 and never fell below -0.3. A member that negates its
-# updates scored about -0.6.
-SIMILARITY_DECAY = 0.8  # Not tuned.
-MIN_UPDATES = 3  # Rules 1 and 2 wait for this many updates from a member.
-OPPOSED_SIMILARITY = -0.45
-UNHELPFUL_SIMILARITY = 0.05
-MIN_MEDIAN_SIMILARITY = 0.15
-DISSENT_FACTOR = 0.6
+CASES_MAX = 4  # Each takes as much memory as the model.
 
 
-@dataclass(frozen=True, slots=True)
-class ModelComparison:
-    """How the shared model performs on local data, relative to the local model.
+class _Reason(Enum):
+    CONFLICT = auto()
+    LARGE_UPDATE = auto()
+    LARGE_BACKLOG = auto()
+    OPPOSITE = auto()
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class _Case:
+    """Members whose updates are kept out of the model for one reason.
 
     Attributes:
-        regression: Fraction of the local model's progress that the shared model loses. Above 1,
-            the shared model is worse than an untrained one.
-        local_accuracy: Accuracy of the local model, or NaN if the task has none.
-        shared_accuracy: Accuracy of the shared model, or NaN if the task has none.
+        exclusion: Holds their updates.
+        next_step: The step of the next check.
+        figures: The evidence for ignoring them, or None while they are only held back.
+        review_until: Until this step, the case ends as soon as the updates are within the limit.
+            It has exactly one member during that time.
     """
 
-    regression: float
-    local_accuracy: float = math.nan
-    shared_accuracy: float = math.nan
-
-
-@dataclass(slots=True)
-class _Similarity:
-    """Exponential moving cosine similarity between a member's updates and local progress."""
-
-    dot_product: float = 0.0
-    norm_product: float = 0.0
-    num_updates: int = 0
-
-    def add(self, progress: Tensor, update: Tensor) -> None:
-        norms = float(progress.norm() * update.norm())
-        self.dot_product = SIMILARITY_DECAY * self.dot_product + float(progress @ update)
-        self.norm_product = SIMILARITY_DECAY * self.norm_product + norms
-        self.num_updates += 1
-
-    @property
-    def cosine(self) -> float:
-        return self.dot_product / max(self.norm_product, 1e-30)
-
-
-def _find_dissenters(cosines: Mapping[PeerId, float]) -> set[PeerId]:
-    """Apply rule 1: find members that disagree with this node while the majority agrees."""
-    if len(cosines) < 2:
-        return set()
-    typical = median(cosines.values())
-    if typical <= MIN_MEDIAN_SIMILARITY:
-        return set()
-    return {member for member, cosine in cosines.items() if cosine < -DISSENT_FACTOR * typical}
+    exclusion: Exclusion
+    reason: _Reason
+    next_step: int = 0
+    figures: Figures | None = None
+    review_until: int = 0
+    checks: int = 0
+    retry_delay: int = INITIAL_RETRY_DELAY
 
 
 class OutlierFilter:
-    """Decides which members' updates a `SparseModel` ignores.
+    """Decides which members' updates a `SparseModel` leaves out.
 
     Args:
-        model: The model to protect. The filter installs itself as its `on_update` callback.
-        compare: Evaluates a flat parameter vector against the local model, on local data.
+        model: The model to protect.
+        evidence: Evaluates models on local data. None, as for a private node, also rules out the
+            use of the training loss, so that only the size limit remains.
+        weight_of: Returns the fraction of the swarm's change that is due to an author.
 
     Example:
-        Once per round, after training and before publishing::
+        Once per round::
 
-            outliers.check(steps)
-            with outliers.publishing():
-                if not outliers.is_muted:
-                    model.publish(...)
+            outliers.screen(entries)
+            model.add(*entries)
+            loss = train()
+            outliers.check(steps, loss)
+            if not outliers.is_muted:
+                model.publish(...)
     """
 
-    def __init__(self, model: SparseModel, compare: Callable[[Tensor], ModelComparison]) -> None:
+    def __init__(
+        self, model: SparseModel, evidence: Evidence | None, weight_of: Callable[[PeerId], float]
+    ) -> None:
         self._model = model
-        self._compare = compare
-        self._similarities: dict[PeerId, _Similarity] = {}
-        self._entries_seen: dict[LogId, int] = {}
+        self._uses_losses = evidence is not None
+        self._evidence = evidence or Evidence()
+        self._sizes = SizeLimit(model, weight_of)
+        self._similarities = Similarities(model)
+        self._conflicts = ConflictDetector(model, self._evidence, self._similarities)
+        self._cases: list[_Case] = []
+        self._is_isolated = False  # Then there is exactly one case.
+        self._is_screening = False
         self._steps = 0
-        self._first_check_step = WARMUP_STEPS
-        self._next_check_step = WARMUP_STEPS
-        self._failed_checks = 0
-        self._retry_delay = INITIAL_RETRY_DELAY
-        self._retry_step = 0
-        self._evidence = ModelComparison(0.0)  # The comparison when a member was last ignored.
-        model.on_update = self._record_update
+        self._heard_at_step = 0  # When a peer's entries last arrived.
 
     @property
     def is_isolated(self) -> bool:
-        """True if this node ignores every member that has sent an update."""
-        ignored = self._model.ignored
-        return bool(ignored) and self._similarities.keys() <= ignored.keys()
+        """True if this node is the outlier, and ignores all other members."""
+        return self._is_isolated
 
     @property
     def is_muted(self) -> bool:
-        """True if this node must not publish, because it is isolated and no retry is due."""
-        return self.is_isolated and self._steps < self._retry_step
+        """True if this node must not publish, because it is isolated or in a trial without
+        peers.
+        """
+        return self._is_isolated or self._conflicts.is_alone
 
     @property
     def ignored(self) -> Ignored | None:
-        """The ignored members and the evidence against them, or None if there are none."""
-        if not self._model.ignored:
+        """The ignored members and the latest evidence against them, or None if there are none."""
+        members: list[PeerId] = []
+        figures = None
+        for case in self._cases:
+            if case.figures is not None:
+                members += case.exclusion.members
+                figures = case.figures
+        if figures is None:
             return None
-        return Ignored(
-            members=tuple(sorted(self._model.ignored)),
-            is_isolated=self.is_isolated,
-            local_accuracy=self._evidence.local_accuracy,
-            shared_accuracy=self._evidence.shared_accuracy,
-        )
+        return Ignored(tuple(sorted(members)), self._is_isolated, figures)
 
-    def check(self, steps: int) -> None:
-        """Update the set of ignored members. This may evaluate the model on local data.
+    @property
+    def warning(self) -> Figures | None:
+        """Evidence that the shared model is worse here, which is no reason to ignore anybody."""
+        return self._conflicts.warning
+
+    def begin_training(self, steps: int, *, is_untrained: bool) -> None:
+        """Start to limit the size of updates. Earlier ones are the swarm's history.
 
         Args:
             steps: Total number of local optimizer steps so far.
+            is_untrained: Whether the first round's loss will be about that of the initial weights.
         """
         self._steps = steps
-        if steps < self._first_check_step:
+        self._heard_at_step = steps
+        self._is_screening = True
+        self._conflicts.is_untrained = is_untrained
+
+    def screen(self, entries: Sequence[EntryRange]) -> None:
+        """Hold back the authors of large changes. Call this before the entries are added."""
+        by_author: dict[PeerId, list[EntryRange]] = defaultdict(list)
+        for span in entries:
+            if span.codes and author_of(span.log) != author_of(self._model.log):
+                by_author[author_of(span.log)].append(span)
+        if not by_author:
             return
-        if outliers := self._find_outliers():
-            self._model.ignore(outliers)
-            self._failed_checks = 0
-            self._next_check_step = steps + GRACE_STEPS
-            self._retry_step = steps + self._retry_delay
-        elif self._model.ignored and steps >= self._retry_step + GRACE_STEPS:
-            self._retry_ignored_members()
+        self._heard_at_step = self._steps
+        self._sizes.measure_own_change()
+        for author, spans in by_author.items():
+            self._sizes.record(author, spans)
+        for author, spans in by_author.items():
+            if any(author in case.exclusion.members for case in self._cases):
+                continue
+            if self._is_isolated:
+                self._model.extend_exclusion(self._cases[0].exclusion, [author])
+            elif self._is_screening and (reason := self._find_reason(author, spans)):
+                self._hold_back(author, reason)
+
+    def check(self, steps: int, loss: float) -> None:
+        """Take the decisions that are due after a round. This may evaluate and change the model.
+
+        Args:
+            steps: Total number of local optimizer steps so far.
+            loss: The round's mean training loss.
+        """
+        new_steps = steps - self._steps
+        self._steps = steps
+        self._follow_local_model()
+        if new_steps <= 0:
+            return
+        self._sizes.end_round()
+        for case in list(self._cases):
+            self._review(case)
+        if self._uses_losses and not self._is_isolated:
+            conflict = self._conflicts.add_round(loss, steps=new_steps, total_steps=steps)
+            if conflict is not None:
+                self._confirm(conflict)
+
+    def finish(self) -> None:
+        """Release or ignore all members that are held back, because no further steps follow."""
+        self._conflicts.cancel()
+        for case in list(self._cases):
+            if case.figures is None:
+                case.next_step = self._steps
+                case.checks = OPPOSITE_CHECKS
+                self._review(case)
 
     def suspend(self, steps: int) -> None:
-        """Leave the set of ignored members as it is for a while, because the sum was replaced.
+        """Start no trial for a while, because the sum stems from a peer's checkpoint.
 
-        A model from elsewhere loses local progress through no member's fault. If some members are
-        ignored, the node has not followed the new sum, so they are retried right afterward.
+        A model from elsewhere loses local progress through no member's fault.
 
         Args:
             steps: Total number of local optimizer steps so far.
         """
         self._steps = steps
-        self._first_check_step = steps + ADOPTION_GRACE_STEPS
-        self._failed_checks = 0
-        if not self.is_isolated or self._retry_step < self._first_check_step:
-            self._retry_step = self._first_check_step
+        self._conflicts.reset(until_step=steps + ADOPTION_GRACE_STEPS)
+        self._follow_local_model()
 
-    @contextmanager
-    def publishing(self) -> Iterator[None]:
-        """Context in which to call `SparseModel.publish`.
-
-        An isolated node publishes its whole difference from the unfiltered shared model. Its
-        local model is restored on exit. For any other node this does nothing.
-        """
-        if not self.is_isolated:
-            yield
-            return
-        local_parameters = self._model.local.clone()
-        self._model.ignored_sum = None
-        try:
-            yield
-        finally:
-            self._model.local.copy_(local_parameters)
-            self._model.isolate()
+    def prepare_for_new_sum(self, steps: int) -> None:
+        """Like `suspend`, and leave at most one exclusion, as `SparseModel.replace_sum` needs."""
+        self.suspend(steps)
+        self.finish()
+        self._merge_cases(self._cases)
 
     def state_dict(self) -> Mapping[str, Any]:
         """Return JSON-serializable state for a checkpoint."""
-        accuracies = (self._evidence.local_accuracy, self._evidence.shared_accuracy)
+        ignored = self.ignored
+        if ignored is None:
+            return {}
+        figures = ignored.figures
         return {
-            "ignored": [member.hex() for member in self._model.ignored],
-            "wait": self._retry_delay,
-            "found": [None if math.isnan(value) else value for value in accuracies],
+            "ignored": [member.hex() for member in ignored.members],
+            "is_isolated": ignored.is_isolated,
+            "figures": [figures.measure.value, str(figures.own), str(figures.shared)],
         }
 
     def load_state_dict(self, state: Mapping[str, Any], local_parameters: Tensor) -> None:
-        """Restore from a checkpoint. Does nothing if no members were ignored at the time.
+        """Go on ignoring the members of a checkpoint, if it has any, and continue from its model.
+
+        The usual reason for a restart is a corrected mistake, so they are retried after the first
+        round. Members that were ignored only for the training loss are simply accepted again.
 
         Args:
             state: A value returned by `state_dict`.
             local_parameters: The flat local model from the same checkpoint.
         """
-        members = [PeerId(bytes.fromhex(member)) for member in state.get("ignored", ())]
-        if not members:
+        if "figures" not in state:
             return
-        local, shared = (math.nan if value is None else float(value) for value in state["found"])
-        self._evidence = ModelComparison(0.0, local, shared)
-        self._retry_delay = int(state["wait"])
-        self._similarities = {member: _Similarity() for member in members}
-        self._model.local.copy_(local_parameters)
-        self._model.ignore(members)
+        measure, own, shared = state["figures"]
+        figures = Figures(Measure(measure), own=float(own), shared=float(shared))
+        if figures.measure is Measure.TRAINING_LOSS:
+            return
+        members = [PeerId(bytes.fromhex(member)) for member in state["ignored"]]
+        self._model.jump_to(local_parameters)
+        exclusion = self._model.exclude(members)
         self._model.isolate()
+        self._cases = [_Case(exclusion=exclusion, reason=_Reason.CONFLICT, figures=figures)]
+        self._is_isolated = bool(state["is_isolated"])
 
-    def _record_update(self, entries: EntryRange, indices: Tensor, values: Tensor) -> None:
-        member = author_of(entries.log)
-        end = entries.first + len(entries.codes) // self._model.width
-        # Entries are replayed when the sum is rebuilt; count each only once.
-        if member == author_of(self._model.log) or end <= self._entries_seen.get(entries.log, 0):
+    # Opening a case
+
+    def _find_reason(self, author: PeerId, spans: Sequence[EntryRange]) -> _Reason | None:
+        if self._sizes.is_backlog(spans):
+            return _Reason.LARGE_BACKLOG if self._sizes.is_large_backlog(author, spans) else None
+        if self._sizes.is_large(author):
+            return _Reason.LARGE_UPDATE
+        if self._similarities.is_opposite(author) and self._sizes.outweighs(author, OPPOSITE_SIZE):
+            return _Reason.OPPOSITE
+        return None
+
+    def _hold_back(self, author: PeerId, reason: _Reason) -> None:
+        self._make_room()
+        if len(self._cases) >= CASES_MAX:
+            return  # If so many updates are large, this node's own are probably small.
+        self._conflicts.cancel()
+        case = _Case(
+            exclusion=self._model.exclude([author]),
+            reason=reason,
+            next_step=self._steps + HOLD_STEPS,
+            review_until=0 if reason is _Reason.OPPOSITE else self._steps + REVIEW_STEPS,
+        )
+        self._cases.append(case)
+
+    def _confirm(self, conflict: Conflict) -> None:
+        self._make_room()
+        conflict.exclusion.is_shown = False
+        case = _Case(exclusion=conflict.exclusion, reason=_Reason.CONFLICT)
+        self._cases.append(case)
+        self._ignore(case, conflict.figures)
+        if conflict.is_with_all:
+            self._merge_cases(self._cases)
+            self._is_isolated = True
+            self._follow_local_model()
+
+    def _make_room(self) -> None:
+        if len(self._cases) >= CASES_MAX:
+            self._merge_cases([case for case in self._cases if case.figures is not None])
+
+    def _merge_cases(self, cases: Sequence[_Case]) -> None:
+        """Merge cases into the last of them, which must have been decided."""
+        if not cases:
             return
-        self._entries_seen[entries.log] = end
-        similarity = self._similarities.setdefault(member, _Similarity())
-        similarity.add(self._model.local_progress(indices), values)
+        *others, last = cases
+        last.review_until = 0
+        for case in others:
+            self._model.merge_exclusions(case.exclusion, into=last.exclusion)
+            self._cases.remove(case)
 
-    def _cosines(self, min_updates: int = 0) -> dict[PeerId, float]:
-        """Return the similarity of each member that is not ignored yet."""
-        return {
-            member: similarity.cosine
-            for member, similarity in self._similarities.items()
-            if member not in self._model.ignored and similarity.num_updates >= min_updates
-        }
+    # Deciding a case
 
-    def _find_outliers(self) -> set[PeerId]:
-        """Apply the three rules in the module docstring."""
-        cosines = self._cosines(MIN_UPDATES)
-        outliers = _find_dissenters(cosines)
-        opposed = {member for member, cosine in cosines.items() if cosine < OPPOSED_SIMILARITY}
-        is_due = self._steps >= self._next_check_step
-        if not (outliers or opposed or (is_due and self._cosines())):
-            return set()
-
-        comparison = self._compare(self._model.shared_parameters())
-        if is_due:
-            self._record_scheduled_check(comparison.regression)
-        if is_due and self._failed_checks >= MIN_FAILED_CHECKS:
-            outliers |= self._find_unhelpful()
-        elif comparison.regression > MILD_REGRESSION:
-            outliers |= opposed
-        if outliers:
-            self._evidence = comparison
-        return outliers
-
-    def _record_scheduled_check(self, regression: float) -> None:
-        if regression > 1:
-            self._failed_checks += 2  # Worse than an untrained model: that is not noise.
-        elif regression > SEVERE_REGRESSION:
-            self._failed_checks += 1
+    def _review(self, case: _Case) -> None:
+        """Release the members of a case, or start to ignore them, if either is due."""
+        if self._steps < case.review_until and self._excess(case) <= 1:
+            self._release(case)
+        elif self._steps < case.next_step:
+            return
+        elif case.figures is not None:
+            self._retry(case)
+        elif case.reason is _Reason.OPPOSITE:
+            self._check_opposite(case)
+        elif self._is_harmless(case):
+            self._accept_size(case, self._excess(case))
         else:
-            self._failed_checks = 0
-        interval = max(MIN_CHECK_INTERVAL, self._steps // CHECK_INTERVAL_DIVISOR)
-        self._next_check_step = self._steps + interval
+            self._ignore(case, self._size_figures(case))
 
-    def _find_unhelpful(self) -> set[PeerId]:
-        """Apply rule 3: choose whom to ignore after a severe regression has persisted."""
-        cosines = self._cosines()
-        unhelpful = {member for member, cosine in cosines.items() if cosine < UNHELPFUL_SIMILARITY}
-        if 2 * len(unhelpful) > len(cosines) or self._failed_checks > MAX_FAILED_CHECKS:
-            return set(cosines)  # This node is the outlier.
-        return unhelpful
+    def _check_opposite(self, case: _Case) -> None:
+        case.checks += 1
+        case.next_step = self._steps + HOLD_STEPS
+        comparison = self._compare(case)
+        local = self._model.local
+        if comparison is None:
+            if self._evidence.differ_by_offset(local, local + case.exclusion.total):
+                self._accept_size(case, OPPOSITE_SIZE)
+            else:
+                self._ignore(case, self._size_figures(case))
+        elif (
+            comparison.certain_loss_of_progress > OPPOSITE_HARM_MIN
+            and not comparison.is_due_to_offset
+        ):
+            losses = Figures(Measure.VALIDATION_LOSS, comparison.own_loss, comparison.shared_loss)
+            self._ignore(case, losses)
+        elif case.checks >= OPPOSITE_CHECKS:
+            self._accept_size(case, OPPOSITE_SIZE)
 
-    def _retry_ignored_members(self) -> None:
-        """Accept all members again if the unfiltered shared model has become good enough."""
-        self._retry_delay = min(2 * self._retry_delay, MAX_RETRY_DELAY)
-        self._retry_step = self._steps + self._retry_delay
-        if self._compare(self._model.unfiltered_parameters()).regression <= SEVERE_REGRESSION:
-            self._model.clear_ignored()
-            self._similarities = {}
+    def _retry(self, case: _Case) -> None:
+        case.retry_delay = min(2 * case.retry_delay, MAX_RETRY_DELAY)
+        case.next_step = self._steps + case.retry_delay
+        if self._is_harmless(case):
+            self._release(case)
+        elif self._must_break_silence(case):
+            local_parameters = self._model.local.clone()
+            self._release(case)
+            self._model.jump_to(local_parameters)
+
+    def _must_break_silence(self, case: _Case) -> bool:
+        """Two members that are both isolated could never reconcile, so one of them starts again."""
+        members = case.exclusion.members
+        is_first_of_two = len(members) == 1 and author_of(self._model.log) < min(members)
+        is_silent = self._steps - self._heard_at_step > INITIAL_RETRY_DELAY // 2
+        return self._is_isolated and is_first_of_two and is_silent
+
+    def _ignore(self, case: _Case, figures: Figures) -> None:
+        """Record the evidence, and undo the recent damage."""
+        case.figures = figures
+        case.next_step = self._steps + case.retry_delay
+        self._model.jump_to(self._conflicts.best_model())
+        self._conflicts.reset()
+
+    def _accept_size(self, case: _Case, factor: float) -> None:
+        for member in case.exclusion.members:
+            self._sizes.raise_limit(member, factor)
+        self._release(case)
+
+    def _release(self, case: _Case) -> None:
+        self._model.include(case.exclusion)
+        self._cases.remove(case)
+        self._is_isolated = False
+
+    def _follow_local_model(self) -> None:
+        """An isolated node has no other model than its own."""
+        if self._is_isolated:
+            self._model.isolate()
+
+    # Measurements
+
+    def _compare(self, case: _Case) -> Comparison | None:
+        """Compare the local model with what it would be with the held updates."""
+        if not self._evidence.can_compare:
+            return None
+        local = self._model.local
+        return self._evidence.compare(local, local + case.exclusion.total)
+
+    def _is_harmless(self, case: _Case) -> bool:
+        comparison = self._compare(case)
+        return comparison is not None and comparison.estimated_loss_of_progress < HARMLESS
+
+    def _excess(self, case: _Case) -> float:
+        """Return the size of one member's held updates, as a multiple of the limit."""
+        [author] = case.exclusion.members
+        self._sizes.measure_own_change()
+        return self._sizes.excess(
+            author,
+            norm=float(case.exclusion.total.norm()),
+            entries=self._model.count_excluded(case.exclusion),
+            is_backlog=case.reason is _Reason.LARGE_BACKLOG,
+        )
+
+    def _size_figures(self, case: _Case) -> Figures:
+        [author] = case.exclusion.members
+        size = self._sizes.relative_size(author)
+        if case.reason is not _Reason.OPPOSITE:
+            size = SIZE_FACTOR * self._excess(case)
+        return Figures(Measure.UPDATE_SIZE, own=1.0, shared=size)

@@ -16,7 +16,6 @@ from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import Portion, SparseModel
-from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.simulations.training.data import Pairs
@@ -39,7 +38,7 @@ from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.personal import personalize
 from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.steps import Steps
-from p2pnode.training.validation import TaskValidator, ValidationSet
+from p2pnode.training.validation import TaskEvidence, TaskValidator, ValidationSet
 from p2pnode.training.watchdog import Heartbeat
 
 
@@ -57,12 +56,12 @@ class _AttackerRounds(SparseRounds):
         super().__init__(
             model,
             local,
-            compare=lambda parameters: ModelComparison(0.0),
+            evidence=None,
             steps_per_interval=steps_per_interval,
         )
         self._distort = distort
 
-    def check_outliers(self) -> None:
+    def screen(self, entries: Sequence[EntryRange]) -> None:
         pass
 
     def publish(self, job: TrainLocally, header: UpdateHeader, portion: Portion) -> bytes:
@@ -115,7 +114,7 @@ class SparseLedgerModel(LedgerModel):
             self.rounds = SparseRounds(
                 self.sum,
                 steps,
-                compare=lambda parameters: validation.compare(self._showing(parameters)),
+                evidence=TaskEvidence(validation, self._showing),
                 validator=TaskValidator(
                     task, self.sum, test, rng.spawn(1)[0], self._statistics_batches
                 ),
@@ -127,11 +126,17 @@ class SparseLedgerModel(LedgerModel):
                 self.sum, steps, distort=distort, steps_per_interval=steps_per_interval
             )
 
+    @property
+    def ignored_members(self) -> frozenset[PeerId]:
+        """The members whose updates this node ignores."""
+        ignored = self.rounds.outliers.ignored
+        return frozenset(ignored.members if ignored else ())
+
     def train(self, effect: TrainLocally) -> TrainedLocally:
         result = self.rounds.train(effect, threading.Event())
-        for member in self.sum.ignored:
+        for member in self.ignored_members:
             self._first_ignored_step.setdefault(member, result.steps)
-        if self._first_muted_step is None and self.rounds.outliers.is_muted:
+        if self._first_muted_step is None and self.rounds.outliers.is_isolated:
             self._first_muted_step = result.steps
         return dataclasses.replace(result, seconds=0.0)
 
@@ -210,7 +215,7 @@ class SparseLedgerModel(LedgerModel):
         detections = [
             step for member, step in self._first_ignored_step.items() if member in outlier_ids
         ]
-        honest_ignored = len(self.sum.ignored.keys() - outlier_ids)
+        honest_ignored = len(self.ignored_members - outlier_ids)
         first_detection = min(detections, default=None)
         return MemberResult(
             index, False, alone, shared, personalized, honest_ignored, first_detection

@@ -38,11 +38,10 @@ class SparseLearner(Learner):
         self.digest = compatibility_digest(
             context.schema, self.code.encode(), self.model.live, context.offered.tree.digest
         )
-        compare = context.signals.make_comparator()
         self._rounds = SparseRounds(
             self.model,
             steps_for_model(context.local, self.model),
-            compare=lambda parameters: compare(self._showing(parameters)),
+            evidence=context.signals.make_evidence(self._showing),
             validator=context.signals.make_validator(self.model),
             samples=lambda: self.samples,
             interval_s=settings.cycle_s,

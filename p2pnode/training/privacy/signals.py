@@ -11,12 +11,14 @@ import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 
+from torch import Tensor
+
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import Schema, state_of
 from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.merger import adapt_rule, without_alignment
+from p2pnode.protocols.sparse.evidence import Evidence
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import (
@@ -31,13 +33,13 @@ from p2pnode.tasks.samples import Batch
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.rng_state import RandomStream, make_rng
-from p2pnode.training.validation import SumValidator, TaskValidator, ValidationSet
+from p2pnode.training.validation import SumValidator, TaskEvidence, TaskValidator, ValidationSet
 
 # A merge takes two forward passes over these batches, which is the time of about 3 steps.
 MAX_VALIDATION_BATCHES = 4
 
-# Compares the current model with the one that a context manager temporarily puts in its place.
-Comparator = Callable[[AbstractContextManager[None]], ModelComparison]
+# Returns a context in which the task's model holds a flat parameter vector.
+Showing = Callable[[Tensor], AbstractContextManager[None]]
 
 
 class DataSignals:
@@ -68,9 +70,9 @@ class DataSignals:
         """Return `rule`, matching hidden units only if that preserves the model's outputs."""
         return without_alignment(rule)
 
-    def make_comparator(self) -> Comparator:
-        """Return the comparison for the outlier filter. The model must still be untrained."""
-        return lambda other_model: ModelComparison(0.0)
+    def make_evidence(self, showing: Showing) -> Evidence | None:
+        """Return the evidence for the outlier filter. The model must still be untrained."""
+        return None
 
     def make_validator(self, model: SpsaModel | SparseModel) -> SumValidator:
         """Return the evaluation of peers' ledger checkpoints."""
@@ -127,9 +129,9 @@ class RawSignals(DataSignals):
         shared = state_of(self._model, {spec.name for spec in schema.tensors})
         return adapt_rule(rule, schema, shared, outputs)
 
-    def make_comparator(self) -> Comparator:
+    def make_evidence(self, showing: Showing) -> Evidence | None:
         rng = make_rng(self._settings, RandomStream.OUTLIER_VALIDATION)
-        return ValidationSet(self._task, self._model, self._data.test, rng).compare
+        return TaskEvidence(ValidationSet(self._task, self._model, self._data.test, rng), showing)
 
     def make_validator(self, model: SpsaModel | SparseModel) -> SumValidator:
         rng = make_rng(self._settings, RandomStream.CHECKPOINT_VALIDATION)

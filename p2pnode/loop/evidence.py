@@ -1,0 +1,129 @@
+"""What a training loop can find out about the shared model, with or without `evaluate`."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+
+from torch import Tensor
+from torch.nn.functional import kl_div, mse_loss
+
+from p2pnode.loop.notices import notify
+from p2pnode.loop.random_state import keeping_random_state
+from p2pnode.loop.sparse_steps import LoopSteps, unflatten
+from p2pnode.protocols.api.jobs import Figures, Measure
+from p2pnode.protocols.sparse.evidence import Comparison, Evidence
+from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.training.output_offset import OutputMean, shifting_output
+
+EVALUATION_SHARE_MAX = 0.1  # Of the loop's time, for routine checks.
+# Two models differ by an offset if a constant explains this fraction of the difference between
+# their outputs. Other class frequencies gave 0.75 or more, and conflicts at most 0.2.
+OFFSET_SHARE_MIN = 0.4
+MEMORIZED_SAMPLES_MAX = 500  # A trial makes about five passes over this many. Not tuned.
+
+Evaluate = Callable[[], float | Tensor]
+
+
+class LoopEvidence(Evidence):
+    """The `Evidence` of a training loop without a privacy budget.
+
+    Args:
+        model: The model that holds the sum.
+        steps: Gives access to the loop.
+        evaluate: Returns the held-out loss of the loop's model. After an error it is not used
+            again.
+        samples: Number of local training samples, or 0 if it is unknown.
+        time_share_max: The fraction of the time that routine checks may take.
+    """
+
+    def __init__(
+        self,
+        model: SparseModel,
+        steps: LoopSteps,
+        evaluate: Evaluate | None = None,
+        *,
+        samples: int = 0,
+        time_share_max: float = EVALUATION_SHARE_MAX,
+    ) -> None:
+        self._model = model
+        self._steps = steps
+        self._evaluate = evaluate
+        self._samples = samples
+        self._time_share_max = time_share_max
+        self._affordable_at = -math.inf
+        self._untrained_loss: float | None = None
+
+    @property
+    def can_compare(self) -> bool:
+        return self._evaluate is not None
+
+    @property
+    def is_affordable(self) -> bool:
+        return time.monotonic() >= self._affordable_at
+
+    @property
+    def can_memorize(self) -> bool:
+        return 0 < self._samples < MEMORIZED_SAMPLES_MAX
+
+    def compare(self, own: Tensor, shared: Tensor) -> Comparison | None:
+        evaluate = self._evaluate
+        if evaluate is None:
+            return None
+        try:
+            return self._steps.run_in_loop(lambda: self._compare(evaluate, own, shared))
+        except RuntimeError as error:
+            self._evaluate = None
+            cause = error.__cause__ or error
+            notify(
+                f"evaluate() failed ({type(cause).__name__}: {cause}); "
+                "only the reported losses are used from now on"
+            )
+            return None
+
+    def differ_by_offset(self, first: Tensor, second: Tensor) -> bool:
+        outputs = self._steps.outputs([first, second])
+        if outputs is None:
+            return False
+        before, after = (output.nan_to_num(0.0, 0.0, 0.0) for output in outputs)
+        shifted = before + (after - before).mean(0)
+        distance = _divergence if after.shape[1] > 1 else mse_loss
+        return bool(distance(shifted, after) < (1 - OFFSET_SHARE_MIN) * distance(before, after))
+
+    def _compare(self, evaluate: Evaluate, own: Tensor, shared: Tensor) -> Comparison:
+        """Runs in the loop's thread."""
+        started = time.monotonic()
+        module = self._steps.loop.model
+
+        def loss_of(parameters: Tensor, context: AbstractContextManager[object]) -> float:
+            state = unflatten(self._model, parameters)
+            # All models get the same random batches.
+            with self._steps.loop.holding(state), keeping_random_state(module), context:
+                loss = evaluate()
+            return float(loss.detach() if isinstance(loss, Tensor) else loss)
+
+        if self._untrained_loss is None:
+            self._untrained_loss = loss_of(self._model.base, nullcontext())
+        own_output = OutputMean(module)
+        shared_output = OutputMean(module)
+        own_loss = loss_of(own, own_output)
+        shared_loss = loss_of(shared, shared_output)
+        adjusted_loss = shared_loss
+        if shared_loss > own_loss:
+            shifted_loss = loss_of(shared, shifting_output(shared_output, to=own_output))
+            adjusted_loss = min(shared_loss, shifted_loss)
+        self._affordable_at = started + (time.monotonic() - started) / self._time_share_max
+        return Comparison(
+            figures=Figures(Measure.VALIDATION_LOSS, own_loss, shared_loss),
+            untrained_loss=self._untrained_loss,
+            own_loss=own_loss,
+            shared_loss=shared_loss,
+            adjusted_loss=adjusted_loss,
+        )
+
+
+def _divergence(logits: Tensor, target: Tensor) -> Tensor:
+    """Return the Kullback-Leibler divergence between the predictions of two sets of logits."""
+    return kl_div(logits.log_softmax(1), target.log_softmax(1), reduction="sum", log_target=True)

@@ -1,0 +1,286 @@
+"""Find out by experiment whether some peers' updates undo what this node learns.
+
+Once the training loss has stalled, a node may run a *trial*: for two periods, it holds back the
+updates of the peers that point away from its own. If that is all of them, it also stops publishing.
+Nothing is lost if the trial finds no conflict, because the updates are then applied after all.
+
+**With validation data**, a trial starts only if the shared model seems to be worse than the own
+model. There is a conflict if the training loss falls faster in the trial, and the shared model is
+then significantly worse.
+
+**Without it**, a trial starts only if the training loss is still high. If the loss falls faster,
+and not just because the model adapts to the local class frequencies, the user is warned. There is a
+conflict if the loss also *relapses* when the updates are back. A lower learning rate, for example,
+lowers it for good.
+
+The thresholds are explained in docs/decisions/members-are-ignored-only-for-measured-harm.md.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from p2pnode.protocols.api.jobs import Figures, Measure
+from p2pnode.protocols.sparse.evidence import Baseline, Comparison, Evidence, LossHistory, Period
+from p2pnode.protocols.sparse.model import Exclusion, SparseModel
+from p2pnode.protocols.sparse.similarity import Similarities, find_suspects
+from p2pnode.protocols.wire.identity import PeerId
+
+# Harm on validation data, as a fraction of the own model's progress.
+SUSPICIOUS_HARM = 0.05
+HARM_MIN = 0.08
+WARNING_CHECKS = 4  # The user is warned after this many failed checks in a row.
+
+# Differences of the training loss, as fractions of the untrained loss.
+STALLED_TREND = 0.04
+GAIN_MIN = 0.02
+RELAPSE_MIN = 0.02
+SETBACK_MIN = 0.04  # An earlier model counts as better if its loss was this much lower.
+# Below these losses, a trial is not worth its steps.
+LOSS_MIN = 0.06
+UNVALIDATED_LOSS_MIN = 0.25
+# Stands in for the untrained loss of a node that started from a trained model. Cross-entropy and
+# the squared error of normalized targets start near it or higher.
+USUAL_UNTRAINED_LOSS = 1.5
+RELAPSE_SHARE_MIN = 1 / 3  # Of what the trial has gained.
+
+# Peers with a lower cosine are suspects. A false trial costs more without validation data.
+SUSPECT_COSINE = 0.1
+UNVALIDATED_SUSPECT_COSINE = -0.1
+
+TRIAL_PERIODS = 2
+TRIAL_BACKOFF = 2  # After a trial without a result, the step count must grow by this factor.
+BEST_MODEL_PERIODS = 8  # An older model is replaced, even by a worse one.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Conflict:
+    """The result of a trial that has found harm.
+
+    Attributes:
+        exclusion: Holds back the peers in question. The caller takes it over.
+        figures: The evidence.
+        is_with_all: True if these are all peers that are publishing.
+    """
+
+    exclusion: Exclusion
+    figures: Figures
+    is_with_all: bool
+
+
+@dataclass(slots=True, kw_only=True)
+class _Trial:
+    """A running trial. `start` is the local model at its start, if there is no validation data."""
+
+    exclusion: Exclusion
+    is_with_all: bool
+    baseline: Baseline
+    start: Tensor | None
+    periods: int = 0
+
+
+@dataclass(slots=True, kw_only=True)
+class _Followup:
+    """The time after a trial that has lowered the training loss from `before` to `without`."""
+
+    suspects: list[PeerId]
+    is_with_all: bool
+    before: Period
+    without: Period
+    periods: int = 0
+
+
+@dataclass(slots=True)
+class _BestModel:
+    parameters: Tensor
+    loss: float
+    periods: int = 0
+
+
+def _seems_worse(comparison: Comparison) -> bool:
+    is_worse = comparison.estimated_loss_of_progress > SUSPICIOUS_HARM
+    return is_worse and not comparison.is_due_to_offset
+
+
+class ConflictDetector:
+    """Applies the rules in the module docstring.
+
+    Attributes:
+        warning: Evidence that the shared model is worse than the own model, which is too weak or
+            too ambiguous for a `Conflict`.
+        is_untrained: Whether the first loss that is added stands for the untrained model.
+    """
+
+    def __init__(self, model: SparseModel, evidence: Evidence, similarities: Similarities) -> None:
+        self.warning: Figures | None = None
+        self.is_untrained = False
+        self._model = model
+        self._evidence = evidence
+        self._similarities = similarities
+        self._history = LossHistory()
+        self._trial: _Trial | None = None
+        self._followup: _Followup | None = None
+        self._best: _BestModel | None = None
+        self._untrained_loss: float | None = None
+        self._steps = 0
+        self._first_trial_step = 0
+        self._failed_checks = 0
+
+    @property
+    def is_alone(self) -> bool:
+        """True during a trial without any peer."""
+        return self._trial is not None and self._trial.is_with_all
+
+    def add_round(self, loss: float, *, steps: int, total_steps: int) -> Conflict | None:
+        """Record the mean training loss of a round with this many steps.
+
+        This may evaluate models.
+        """
+        self._steps = total_steps
+        if self._untrained_loss is None and self.is_untrained:
+            self._untrained_loss = loss
+        period = self._history.add(loss, steps=steps, total_steps=total_steps)
+        if period is None:
+            return None
+        cosines = self._similarities.take_recent()
+        self._keep_if_best(period)
+        if self._trial is not None:
+            return self._continue_trial(self._trial, period)
+        if self._followup is not None:
+            return self._follow_up(self._followup, period)
+        if (baseline := self._history.baseline) is not None:
+            self._consider_trial(baseline, cosines)
+        return None
+
+    def best_model(self) -> Tensor:
+        """Return the local model, or a recent one whose training loss was clearly lower."""
+        best = self._best
+        latest = self._history.latest
+        if best is None or latest is None:
+            return self._model.local
+        has_setback = latest.loss - best.loss > SETBACK_MIN * self._loss_scale(latest.loss)
+        return best.parameters.to(self._model.device) if has_setback else self._model.local
+
+    def cancel(self) -> None:
+        """End a trial without a result, and apply the updates that it has held back."""
+        self._followup = None
+        if self._trial is not None:
+            self._model.include(self._trial.exclusion)
+            self._trial = None
+            self._history = LossHistory()
+            self._first_trial_step = TRIAL_BACKOFF * self._steps
+
+    def reset(self, *, until_step: int = 0) -> None:
+        """Forget all that is known about the model, and start no trial before `until_step`."""
+        self.cancel()
+        self.warning = None
+        self._history = LossHistory()
+        self._best = None
+        self._failed_checks = 0
+        self._first_trial_step = max(self._first_trial_step, until_step)
+
+    def _keep_if_best(self, period: Period) -> None:
+        best = self._best
+        if not self._similarities.has_peers:
+            return  # A node without peers needs no copy of its model.
+        if best is None or period.loss < best.loss or best.periods >= BEST_MODEL_PERIODS:
+            self._best = _BestModel(self._model.local.to("cpu", copy=True), period.loss)
+        else:
+            best.periods += 1
+
+    def _consider_trial(self, baseline: Baseline, cosines: dict[PeerId, float]) -> None:
+        can_compare = self._evidence.can_compare
+        cosine_max = SUSPECT_COSINE if can_compare else UNVALIDATED_SUSPECT_COSINE
+        suspects = find_suspects(cosines, cosine_max)
+        scale = self._loss_scale(baseline.period.loss)
+        loss_min = scale * (LOSS_MIN if can_compare else UNVALIDATED_LOSS_MIN)
+        has_room = not 0 <= baseline.period.loss <= loss_min  # A negative loss has no known floor.
+        has_stalled = baseline.trend < STALLED_TREND * scale
+        is_due = self._steps >= self._first_trial_step
+        is_worthwhile = bool(suspects) and has_room and has_stalled and is_due
+
+        if can_compare:
+            is_needed = (suspects and is_due) or self.warning is not None
+            comparison = self._check() if is_needed and self._evidence.is_affordable else None
+            is_worthwhile &= comparison is not None and _seems_worse(comparison)
+        if is_worthwhile:
+            self._trial = _Trial(
+                exclusion=self._model.exclude(suspects, is_shown=True),
+                is_with_all=len(suspects) == len(cosines),
+                baseline=baseline,
+                start=None if can_compare else self._model.local.to("cpu", copy=True),
+            )
+
+    def _check(self) -> Comparison | None:
+        """Compare the shared model with the best own model, and update `warning`."""
+        comparison = self._evidence.compare(self.best_model(), self._model.shared_parameters())
+        if comparison is None or comparison.harm < HARM_MIN:
+            self._failed_checks = 0
+            self.warning = None
+        else:
+            self._failed_checks += 1
+            if self._failed_checks >= WARNING_CHECKS:
+                self.warning = comparison.figures
+        return comparison
+
+    def _continue_trial(self, trial: _Trial, period: Period) -> Conflict | None:
+        trial.periods += 1
+        before = trial.baseline.period
+        has_gained = trial.baseline.gain(period) > GAIN_MIN * self._loss_scale(before.loss)
+        if has_gained and trial.start is None:
+            comparison = self._check()
+            if comparison is not None and comparison.harm >= HARM_MIN:
+                self._trial = None
+                return Conflict(
+                    exclusion=trial.exclusion,
+                    figures=comparison.figures,
+                    is_with_all=trial.is_with_all,
+                )
+        if trial.periods < TRIAL_PERIODS:
+            return None
+
+        needs_followup = (
+            has_gained
+            and trial.start is not None
+            and not self._evidence.differ_by_offset(trial.start, self._model.local)
+        )
+        self.cancel()
+        if needs_followup:
+            self.warning = Figures(Measure.TRAINING_LOSS, own=period.loss, shared=before.loss)
+            self._followup = _Followup(
+                suspects=list(trial.exclusion.members),
+                is_with_all=trial.is_with_all,
+                before=before,
+                without=period,
+            )
+        return None
+
+    def _follow_up(self, followup: _Followup, period: Period) -> Conflict | None:
+        followup.periods += 1
+        # The held updates have arrived all at once, which raises the loss for a while.
+        if followup.periods < TRIAL_PERIODS and period.exceeds(followup.before) <= 0:
+            return None
+        self._followup = None
+        without = followup.without
+        if period.loss <= without.loss:
+            self.warning = None
+        relapse_min = max(
+            RELAPSE_MIN * self._loss_scale(followup.before.loss),
+            RELAPSE_SHARE_MIN * (followup.before.loss - without.loss),
+        )
+        if period.exceeds(without) < relapse_min or self._evidence.can_memorize:
+            return None
+        return Conflict(
+            exclusion=self._model.exclude(followup.suspects),
+            figures=Figures(Measure.TRAINING_LOSS, own=without.loss, shared=period.loss),
+            is_with_all=followup.is_with_all,
+        )
+
+    def _loss_scale(self, loss: float) -> float:
+        """Return the untrained loss, or a substitute for it."""
+        if self._untrained_loss is None or not math.isfinite(self._untrained_loss):
+            return max(USUAL_UNTRAINED_LOSS, 2 * abs(loss))
+        return max(abs(self._untrained_loss), abs(loss))

@@ -1,0 +1,208 @@
+"""The measurements by which a node decides that peers harm it.
+
+Both are lower confidence bounds, so a small sample needs a larger difference:
+
+* **Harm**: the fraction of the own model's progress that the shared model lacks on validation data.
+  It is zero if the shared model is about as accurate, or only expects other class frequencies.
+* **Gain**: how much further the training loss falls without some peers than it would with them.
+
+Neither is enough on its own. Harm also arises if the shared model lags behind on a slow link, or
+has more to learn than this node's data. Gain also arises if a node overfits when it is left alone.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass
+from itertools import pairwise
+from statistics import median
+
+from torch import Tensor
+
+from p2pnode.protocols.api.jobs import Figures
+
+STANDARD_ERRORS = 2.0  # A difference counts only beyond this many.
+MIN_PROGRESS = 0.1  # As a fraction of the untrained loss. Less progress counts as this much.
+# The adjustment of a `Comparison` leaves a fifth or less of a difference that stems from other
+# class frequencies, and nearly all of one that stems from wrong labels or inputs.
+OFFSET_REMAINDER_MAX = 1 / 3
+
+# A period lasts an eighth of the steps so far, within these limits.
+PERIOD_DIVISOR = 8
+PERIOD_STEPS_MIN = 40
+PERIOD_STEPS_MAX = 400
+PERIOD_ROUNDS_MIN = 2
+NOISE_ROUNDS = 12  # The noise of a round's loss is estimated from this many rounds.
+_MEDIAN_DIFFERENCE = 0.954  # Of two independent standard normal variables, in magnitude.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """The losses of a node's own model and of a shared model, on the same validation data.
+
+    Attributes:
+        figures: What the user is shown.
+        untrained_loss: The loss of the initial weights.
+        own_loss: The loss of the own model.
+        shared_loss: The loss of the shared model.
+        adjusted_loss: The same after its mean output was moved to that of the own model, if that is
+            lower. Other class frequencies are then no disadvantage.
+        standard_error: Of `adjusted_loss - own_loss`, or 0 if it is unknown.
+        is_as_accurate: True if the shared model is not significantly less accurate.
+    """
+
+    figures: Figures
+    untrained_loss: float
+    own_loss: float
+    shared_loss: float
+    adjusted_loss: float
+    standard_error: float = 0.0
+    is_as_accurate: bool = False
+
+    @property
+    def estimated_loss_of_progress(self) -> float:
+        """The fraction of the own model's progress that the adjusted shared model lacks."""
+        return self._lacks(0.0)
+
+    @property
+    def certain_loss_of_progress(self) -> float:
+        """A lower confidence bound on `estimated_loss_of_progress`."""
+        return self._lacks(STANDARD_ERRORS * self.standard_error)
+
+    @property
+    def is_due_to_offset(self) -> bool:
+        """True if the adjustment removes most of the difference."""
+        remainder = self.adjusted_loss - self.own_loss
+        return remainder < OFFSET_REMAINDER_MAX * (self.shared_loss - self.own_loss)
+
+    @property
+    def harm(self) -> float:
+        """See the module docstring."""
+        is_excused = self.is_as_accurate or self.is_due_to_offset
+        return 0.0 if is_excused else self.certain_loss_of_progress
+
+    def _lacks(self, margin: float) -> float:
+        if not math.isfinite(self.own_loss) or not math.isfinite(self.untrained_loss):
+            return 0.0
+        if not math.isfinite(self.adjusted_loss):
+            return math.inf
+        return progress_lost(self.untrained_loss, self.own_loss, self.adjusted_loss - margin)
+
+
+def progress_lost(untrained_loss: float, own_loss: float, other_loss: float) -> float:
+    """Return the fraction of a model's drop in loss that another model lacks.
+
+    If the first model is worse than the untrained model, the untrained loss is the baseline.
+    """
+    progress = untrained_loss - own_loss
+    lost = other_loss - min(own_loss, untrained_loss)
+    if not math.isfinite(lost):
+        return 0.0
+    return lost / max(progress, MIN_PROGRESS * abs(untrained_loss), 1e-9)
+
+
+class Evidence:
+    """What a node can find out about models, beyond its training loss. This base class has nothing.
+
+    Models are flat parameter vectors. The methods leave them and the local model unchanged.
+    """
+
+    @property
+    def can_compare(self) -> bool:
+        """True if the node has validation data."""
+        return False
+
+    @property
+    def is_affordable(self) -> bool:
+        """False while comparisons have taken so much time that a routine check should wait."""
+        return True
+
+    @property
+    def can_memorize(self) -> bool:
+        """True if there are so few training samples that their loss says little about others."""
+        return False
+
+    def compare(self, own: Tensor, shared: Tensor) -> Comparison | None:
+        """Evaluate two models on the validation data, or return None if that fails."""
+        return None
+
+    def differ_by_offset(self, first: Tensor, second: Tensor) -> bool:
+        """Return True if two models differ mainly in the class frequencies that they expect.
+
+        This is asked only without validation data, and can only speak in favor of the peers.
+        """
+        return False
+
+
+@dataclass(frozen=True, slots=True)
+class Period:
+    """The mean training loss of some consecutive rounds, and its standard error."""
+
+    loss: float
+    standard_error: float
+
+    def exceeds(self, other: Period) -> float:
+        """Return a lower confidence bound on how much higher this loss is than the other."""
+        error = math.hypot(self.standard_error, other.standard_error)
+        return self.loss - other.loss - STANDARD_ERRORS * error
+
+
+@dataclass(frozen=True, slots=True)
+class Baseline:
+    """The training loss before a trial.
+
+    Attributes:
+        period: The last period with all peers.
+        trend: How far the loss had fallen in that period. It would have kept falling anyway.
+    """
+
+    period: Period
+    trend: float
+
+    def gain(self, later: Period) -> float:
+        """See the module docstring. The unit is that of the loss."""
+        return self.period.exceeds(later) - self.trend
+
+
+class LossHistory:
+    """Groups the training losses of rounds into periods."""
+
+    def __init__(self) -> None:
+        self._periods: deque[Period] = deque(maxlen=2)
+        self._recent_losses: deque[float] = deque(maxlen=NOISE_ROUNDS)
+        self._loss_sum = 0.0  # Over the steps of the current period.
+        self._steps = 0
+        self._rounds = 0
+
+    @property
+    def latest(self) -> Period | None:
+        """The last complete period."""
+        return self._periods[-1] if self._periods else None
+
+    @property
+    def baseline(self) -> Baseline | None:
+        """The last period and its trend, or None before there are two periods."""
+        if len(self._periods) < 2:
+            return None
+        earlier, last = self._periods
+        return Baseline(last, max(0.0, earlier.loss - last.loss))
+
+    def add(self, loss: float, *, steps: int, total_steps: int) -> Period | None:
+        """Record a round's mean loss, and return the period that it completes, if any."""
+        self._recent_losses.append(loss)
+        self._loss_sum += loss * steps
+        self._steps += steps
+        self._rounds += 1
+        length = min(PERIOD_STEPS_MAX, max(PERIOD_STEPS_MIN, total_steps // PERIOD_DIVISOR))
+        if self._steps < length or self._rounds < PERIOD_ROUNDS_MIN:
+            return None
+        # Differences between neighbors are hardly affected by a trend.
+        differences = [abs(second - first) for first, second in pairwise(self._recent_losses)]
+        deviation = median(differences) / _MEDIAN_DIFFERENCE
+        period = Period(self._loss_sum / self._steps, deviation / math.sqrt(self._rounds))
+        self._periods.append(period)
+        self._loss_sum = 0.0
+        self._steps = 0
+        self._rounds = 0
+        return period

@@ -1,0 +1,92 @@
+"""Find the peers whose updates point away from what this node learns.
+
+That is no evidence of harm: near an optimum, honest updates must cancel. It only tells which peers
+a trial should leave out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from statistics import median
+
+from torch import Tensor
+
+from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import PeerId, author_of
+from p2pnode.protocols.wire.limits import remember
+
+DECAY = 0.8  # Per update. Not tuned.
+# Negated updates had -0.5 to -0.98. Members with other classes or labels stayed above -0.4, unless
+# most of the others were opposed too.
+OPPOSITE_COSINE = -0.6
+MAJORITY_COSINE_MIN = 0.3
+DISSENT_MIN = 0.25  # A peer stands out if its cosine is this far below the median. Not tuned.
+PEERS_MAX = 4096
+
+
+def find_suspects(cosines: Mapping[PeerId, float], cosine_max: float) -> list[PeerId]:
+    """Return the minority that stands out, or else all peers if most are below `cosine_max`."""
+    if not cosines:
+        return []
+    typical = median(cosines.values())
+    if typical >= cosine_max:
+        return [peer for peer, cosine in cosines.items() if cosine < cosine_max]
+    dissenters = [peer for peer, cosine in cosines.items() if cosine < typical - DISSENT_MIN]
+    return dissenters if dissenters and len(cosines) > 2 else list(cosines)
+
+
+@dataclass(slots=True)
+class _Similarity:
+    """Moving sums for the cosine between a peer's updates and the local progress."""
+
+    dot_product: float = 0.0
+    norm_product: float = 0.0
+
+    @property
+    def cosine(self) -> float:
+        return self.dot_product / max(self.norm_product, 1e-30)
+
+
+class Similarities:
+    """Observes the updates that are added to `model`, as its `on_update` callback."""
+
+    def __init__(self, model: SparseModel) -> None:
+        self._model = model
+        self._similarities: dict[PeerId, _Similarity] = {}
+        self._recent: set[PeerId] = set()
+        model.on_update = self._record
+
+    @property
+    def has_peers(self) -> bool:
+        """True if any peer's update has been added."""
+        return bool(self._similarities)
+
+    def is_opposite(self, peer: PeerId) -> bool:
+        """Return True if a peer's updates point nearly against this node's, unlike most others."""
+        if self._similarities.get(peer, _Similarity()).cosine >= OPPOSITE_COSINE:
+            return False
+        others = [each.cosine for other, each in self._similarities.items() if other != peer]
+        return bool(others) and median(others) > MAJORITY_COSINE_MIN
+
+    def take_recent(self) -> dict[PeerId, float]:
+        """Return the cosine of each peer whose updates were applied since the last call."""
+        recent = sorted((self._recent & self._similarities.keys()) - self._model.excluded)
+        self._recent = set()
+        return {peer: self._similarities[peer].cosine for peer in recent}
+
+    def _record(self, entries: EntryRange, indices: Tensor, values: Tensor) -> None:
+        peer = author_of(entries.log)
+        if peer == author_of(self._model.log):
+            return
+        similarity = self._similarities.get(peer, _Similarity())
+        progress = self._model.local_progress(indices)
+        updates = len(entries.codes) / (self._model.width * self._model.code.slices)
+        decay = DECAY**updates
+        similarity.dot_product = decay * similarity.dot_product + float(progress @ values)
+        norms = float(progress.norm() * values.norm())
+        similarity.norm_product = decay * similarity.norm_product + norms
+        remember(self._similarities, peer, similarity, PEERS_MAX)
+        if len(self._recent) < PEERS_MAX:
+            self._recent.add(peer)

@@ -1,0 +1,131 @@
+"""Measure how large a peer's updates are, relative to those of the others and of this node.
+
+An update's *size* is its Euclidean norm, divided by its author's weight in the swarm. Members with
+similar optimizers then have similar sizes, which are about the norm of this node's unpublished
+progress. A learning rate that is 100 times too high gives 12 to 35 times that.
+
+Several updates that arrive together may add up to the limit times the square root of their number,
+as the steps of a random walk do. The backlog of an honest member stays below that, but many copies
+of one update do not.
+
+Source: Sun et al. 2019, arXiv 1911.07963 (norm bounding).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from statistics import median_low
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnode.protocols.sparse.model import UNIT, SparseModel
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.limits import remember
+
+SIZE_FACTOR = 6.0  # The limit, relative to the usual size.
+# An update is never large if it moves the model by less than this fraction of all training so far.
+# This covers nodes whose own learning rate is warming up, or has decayed.
+LEARNED_FRACTION = 0.1
+BACKLOG_UPDATES = 3  # This many at once may have been made apart, with the whole weight.
+OWN_SIZE_DECAY = 0.9  # Per round. Not tuned.
+PEERS_MAX = 512
+
+
+class SizeLimit:
+    """Applies the rules in the module docstring.
+
+    Args:
+        model: Provides this node's own change.
+        weight_of: Returns the fraction of the swarm's change that is due to an author.
+    """
+
+    def __init__(self, model: SparseModel, weight_of: Callable[[PeerId], float]) -> None:
+        self._model = model
+        self._weight_of = weight_of
+        # For each author, the squared norm of its latest entry for each slice.
+        self._squares: dict[PeerId, NDArray[np.float32]] = {}
+        self._factors: dict[PeerId, float] = {}
+        self._own_size = 0.0
+        self._learned = 0.0
+
+    def measure_own_change(self) -> None:
+        """Update the reference. This node's size is the recent maximum of its progress."""
+        progress, self._learned = self._model.estimate_distances()
+        if math.isfinite(progress):
+            self._own_size = max(self._own_size, progress)
+
+    def end_round(self) -> None:
+        """Update the reference before this node publishes."""
+        self._own_size *= OWN_SIZE_DECAY
+        self.measure_own_change()
+
+    def record(self, author: PeerId, spans: Sequence[EntryRange]) -> None:
+        """Record an author's new entries."""
+        code = self._model.code
+        squares = self._squares.get(author)
+        if squares is None:
+            squares = np.zeros(code.slices, np.float32)
+        for span in spans:
+            norms = UNIT * code.norms(span.codes)
+            squares[(span.first % code.slices + np.arange(len(norms))) % code.slices] = norms**2
+        remember(self._squares, author, squares, PEERS_MAX)
+
+    def is_backlog(self, spans: Sequence[EntryRange]) -> bool:
+        """Return True if an author's entries amount to several updates."""
+        return self._count_updates(spans) >= BACKLOG_UPDATES
+
+    def is_large(self, author: PeerId) -> bool:
+        """Return True if an author's latest update exceeds the limit."""
+        norm = self._norm(author)
+        if not self._own_size or norm <= LEARNED_FRACTION * self._learned:
+            return False
+        return norm > self._limit(author, is_backlog=False)
+
+    def is_large_backlog(self, author: PeerId, spans: Sequence[EntryRange]) -> bool:
+        """Return True if the sum of several updates exceeds the limit."""
+        if not self._own_size:
+            return False
+        limit = max(LEARNED_FRACTION * self._learned, self._limit(author, is_backlog=True))
+        return self._model.norm_of(spans) > limit * math.sqrt(self._count_updates(spans))
+
+    def excess(self, author: PeerId, *, norm: float, entries: int, is_backlog: bool) -> float:
+        """Return the norm of the sum of some entries of an author, as a multiple of the limit."""
+        updates = max(1.0, entries / self._model.code.slices)
+        limit = self._limit(author, is_backlog=is_backlog) * math.sqrt(updates)
+        return norm / limit if limit else 0.0
+
+    def relative_size(self, author: PeerId) -> float:
+        """Return the size of an author's latest update, relative to the other peers' median."""
+        others = self._other_sizes(author)
+        usual = median_low(others) if others else 0.0
+        return self._norm(author) / self._weight_of(author) / usual if usual else 0.0
+
+    def outweighs(self, author: PeerId, factor: float) -> bool:
+        """Return True if `relative_size` exceeds `factor`, times what `raise_limit` has granted."""
+        return self.relative_size(author) > factor * self._factors.get(author, 1.0)
+
+    def raise_limit(self, author: PeerId, factor: float) -> None:
+        """Multiply the limit of an author whose large updates have proved harmless."""
+        remember(self._factors, author, factor * self._factors.get(author, 1.0), PEERS_MAX)
+
+    def _count_updates(self, spans: Sequence[EntryRange]) -> float:
+        code = self._model.code
+        return sum(len(span.codes) for span in spans) / (code.entry_bytes * code.slices)
+
+    def _norm(self, author: PeerId) -> float:
+        """Return the norm of an author's latest update."""
+        squares = self._squares.get(author)
+        return 0.0 if squares is None else math.sqrt(squares.sum())
+
+    def _other_sizes(self, author: PeerId) -> list[float]:
+        others = (other for other in self._squares if other != author)
+        return [self._norm(other) / self._weight_of(other) for other in others]
+
+    def _limit(self, author: PeerId, *, is_backlog: bool) -> float:
+        """Return the largest norm of one update. A minority of other authors cannot raise it."""
+        usual = max(self._own_size, median_low([self._own_size, *self._other_sizes(author)]))
+        weight = 1.0 if is_backlog else self._weight_of(author)
+        return SIZE_FACTOR * self._factors.get(author, 1.0) * usual * weight
