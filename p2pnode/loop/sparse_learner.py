@@ -27,8 +27,7 @@ from p2pnode.loop.sparse_steps import LoopSteps, flatten, is_finite, output_regr
 from p2pnode.loop.validation import LoopValidator
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
-from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, log_id
+from p2pnode.protocols.wire.identity import LogId, PeerId, log_id
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile
@@ -180,8 +179,7 @@ class SparseLoopLearner(LoopLearner):
     @property
     def is_alone(self) -> bool:
         """True if this node has published all entries so far."""
-        authors = {author_of(log) for log in list(self._model.counts) if log != FORGOTTEN_LOGS}
-        return authors <= {author_of(self._model.log)}
+        return self._steps.is_alone
 
     # The end of the loop. Its thread calls these after `LoopModel.end`.
 

@@ -19,10 +19,13 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
+from p2pnode.loop.jumps import JumpDetector
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
+from p2pnode.protocols.wire.identity import author_of
 from p2pnode.training.privacy.loop_budget import LoopBudget
 
 # Converts squared distances between outputs into the regression that losses would show: 0.75 by
@@ -31,6 +34,17 @@ OUTPUT_REGRESSION_SCALE = 2 / 3
 # A language model's outputs can be far larger than the model.
 OUTPUT_ROWS_MAX = 256
 OUTPUT_VALUES_MAX = 1 << 18
+
+JUMP_DISCARDED = (
+    "your weights changed far more than training explains, as when a checkpoint is loaded or "
+    "layers are initialized after join(); that would undo the other members' work, so this round "
+    "was discarded and the swarm's model restored (to start from a checkpoint, load it before you "
+    "join a new swarm; a higher learning rate costs only this round)"
+)
+FINAL_JUMP_NOT_PUBLISHED = (
+    "your final weights changed far more than training explains, as when a checkpoint is loaded "
+    "before close(); that would undo the other members' work, so the change was not published"
+)
 
 T = TypeVar("T")
 
@@ -75,6 +89,7 @@ class LoopSteps:
             partial(loop.copy_forward, batch_statistics=True)
         )
         self._synchronized = model.local.clone()  # The local model as the loop last had it.
+        self._jumps = JumpDetector(model.base)
         self._round_loss = 0.0
         self._copied_step = loop.steps
         self._is_budget_spent = False
@@ -91,6 +106,12 @@ class LoopSteps:
     @steps.setter
     def steps(self, steps: int) -> None:
         self.loop.steps = steps
+
+    @property
+    def is_alone(self) -> bool:
+        """True if this node has published all entries so far. Any thread may ask."""
+        authors = {author_of(log) for log in list(self._sparse.counts) if log != FORGOTTEN_LOGS}
+        return authors <= {author_of(self._sparse.log)}
 
     def is_stale(self, max_age_s: float) -> bool:
         """Return True if the latest copy is more than two rounds behind and `max_age_s` old."""
@@ -125,12 +146,13 @@ class LoopSteps:
 
         if (copy := self._after_steps(steps, copy_model)) is not None:
             weights, self.buffers, total_steps, loss = copy
-            self._round_loss = loss if math.isfinite(loss) else 0.0
-            self.store_copy(weights, total_steps)
+            is_stored = self.store_copy(weights, total_steps)
+            if is_stored or not self._round_loss:  # The loss after a jump is not the peers' fault.
+                self._round_loss = loss if math.isfinite(loss) else 0.0
         return self._round_loss
 
     def store_copy(self, weights: State, total_steps: int) -> bool:
-        """Take over the loop's progress, unless the privacy budget forbids it.
+        """Take over the loop's progress, unless it is a jump or the privacy budget forbids it.
 
         Returns:
             True if the progress was taken over.
@@ -141,9 +163,15 @@ class LoopSteps:
         self._round_steps = total_steps - self._copied_step
         self._copied_step = total_steps
         self._copied_at = time.monotonic()
+        copied = flatten(self._sparse, weights)
+        if self._is_jump(copied) and not self.is_alone:
+            notify(FINAL_JUMP_NOT_PUBLISHED if self.loop.ended else JUMP_DISCARDED)
+            self.give_up_round()
+            self.forget_losses()
+            return False
         # The loop lacks what half precision has rounded away, and entries from after its end.
         residual = self._sparse.local - self._synchronized
-        self._synchronized = flatten(self._sparse, weights)
+        self._synchronized = copied
         torch.add(self._synchronized, residual, out=self._sparse.local)
         return True
 
@@ -152,7 +180,7 @@ class LoopSteps:
         self._must_replace = True
 
     def forget_losses(self) -> None:
-        """Disregard the losses that the loop has reported so far, because the sum was replaced."""
+        """Disregard the losses that the loop has reported so far: its model is being replaced."""
         self.loss = math.nan
         self._must_clear_losses = True
 
@@ -217,6 +245,15 @@ class LoopSteps:
     def mark_synchronized(self) -> None:
         """Record that the loop holds the current local model."""
         self._synchronized = self._rounded_local_model()
+
+    def _is_jump(self, copied: Tensor) -> bool:
+        return self._jumps.check(
+            self._synchronized,
+            copied,
+            steps=self._round_steps,
+            swarm_updates=sum(self._sparse.counts.values()) // self._sparse.code.slices,
+            is_final=self.loop.ended,
+        )
 
     def _after_steps(self, steps: int, job: Callable[[], T]) -> T:
         """Bring the loop's model up to date, and run `job` after `steps` more steps."""
