@@ -331,8 +331,8 @@ class Config:
     )
     share_status: bool = _key(
         True,
-        "Exchange this node's name, age, test metric and links with all members, for `p2pnode "
-        "status --swarm`.",
+        "Exchange this node's name, age, test metric, links and whom it ignores with all members, "
+        "for `p2pnode status --swarm` and their alerts.",
     )
     private: Private | None = _key(
         None,

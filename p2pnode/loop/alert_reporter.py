@@ -16,6 +16,13 @@ from p2pnode.monitoring.status import NodeStatus
 POLL_INTERVAL_S = 2.0
 STATUS_TIMEOUT_S = 5.0
 
+# These come and go with a figure near its threshold, or at a peer's will, so they are shown once.
+_SHOWN_ONCE = frozenset(
+    {AlertCode.SHARED_MODEL_WORSE, AlertCode.IGNORED_BY_MEMBERS, AlertCode.MEMBERS_ISOLATED}
+)
+# These explain the model that the loop ends with, so the last poll still shows them.
+_ABOUT_HARM = _SHOWN_ONCE | {AlertCode.MEMBERS_IGNORED, AlertCode.NODE_ISOLATED}
+
 
 class AlertReporter:
     """Polls the node in a background thread, and prints each warning, error and adoption once.
@@ -34,6 +41,7 @@ class AlertReporter:
         self._is_peer_overdue = False
         self._directory = directory
         self._tracker = AlertTracker()
+        self._silenced: set[AlertCode] = set()
         self._last_event = 0  # The number of the last `CheckpointEvent` that was shown.
         self._wakeup = threading.Event()
         self._stopped = False
@@ -51,7 +59,7 @@ class AlertReporter:
         self._wakeup.set()
 
     def stop(self) -> None:
-        """Stop reporting, after a last poll for adoptions."""
+        """Stop reporting, after a last poll for adoptions and for alerts about harm."""
         self._stopped = True
         self._wakeup.set()
         if self._thread.is_alive():
@@ -69,8 +77,7 @@ class AlertReporter:
                 is_last_poll = self._stopped
                 continue  # `NodeProcess` reports a node that has exited.
             self._show_events(status)
-            if not self._stopped:
-                self._show_alerts(status)
+            self._show_alerts(status)
 
     def _show_events(self, status: NodeStatus) -> None:
         for event in status.ledger.events if status.ledger else ():
@@ -86,6 +93,10 @@ class AlertReporter:
             alerts.append(no_peers_alert(self._directory))
         raised, _ = self._tracker.update(alerts)
         for alert in raised:
+            if alert.code in self._silenced or (self._stopped and alert.code not in _ABOUT_HARM):
+                continue
+            if alert.code in _SHOWN_ONCE:
+                self._silenced.add(alert.code)
             if alert.code is AlertCode.NO_PEERS and self.has_peer_finished():
                 notify("a peer has finished training, and no other is connected; continuing alone")
             elif alert.severity is not Severity.INFO:

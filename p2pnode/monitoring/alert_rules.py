@@ -7,14 +7,17 @@ here and a row to docs/alerts.md. The component that detects the condition only 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from p2pnode.config.config import command
 from p2pnode.errors import redact
 from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
+from p2pnode.monitoring.harm_text import describe_figures, likely_causes, list_names
 from p2pnode.monitoring.status import (
     DataCapState,
+    HarmClaim,
+    HarmFigures,
     IgnoredMembers,
     NodeStatus,
     PrivacyState,
@@ -22,6 +25,7 @@ from p2pnode.monitoring.status import (
     TrainerState,
 )
 from p2pnode.network.status import AccessState, NatMapping, ReachabilityState, UpnpState
+from p2pnode.protocols.api.jobs import Measure
 
 # How long a node may have no peers before that is reported. A node that is joining a swarm knows a
 # member's address, so it should connect sooner. Not tuned.
@@ -45,6 +49,7 @@ def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
     if status.peer_id is None:  # The node has not started yet.
         return ()
     rules = (
+        _harm_alerts,
         _member_alerts,
         _training_alerts,
         _privacy_alerts,
@@ -171,15 +176,115 @@ def _limit_alerts(status: NodeStatus) -> Iterator[Alert]:
         )
 
 
+def _harm_alerts(status: NodeStatus) -> Iterator[Alert]:
+    """Figures are never part of a subject, so new figures alone don't repeat an alert."""
+    directory = Path(status.data_dir)
+    ignored = status.ignored
+    if ignored is not None and ignored.is_isolated:
+        yield _isolated_alert(ignored)
+    elif ignored is not None:
+        yield _members_ignored_alert(ignored, directory)
+    if status.shared_model_worse is not None:
+        yield _shared_model_worse_alert(status.shared_model_worse, status)
+    if status.ignored_by:
+        yield _ignored_by_alert(status.ignored_by)
+    if status.isolated_members:
+        yield _members_isolated_alert(status.isolated_members)
+
+
+def _members_ignored_alert(ignored: IgnoredMembers, directory: Path) -> Alert:
+    members = ignored.members
+    names = list_names([member.name for member in members])
+    figures = describe_figures(ignored.figures, data="your data")
+    ban = command(f"peers ban {members[0].id if len(members) == 1 else 'PEER_ID'}", directory)
+    return _alert(
+        AlertCode.MEMBERS_IGNORED,
+        Severity.WARNING,
+        f"this node ignores the updates of {names}, because they harm its model ({figures}); "
+        f"likely causes: {likely_causes(ignored.figures)}",
+        remedy=f"compare your data and settings with theirs, or remove an attacker with {ban}; "
+        f"{_describe_retry(ignored.figures)}",
+        subject=",".join(member.id for member in members),
+    )
+
+
+def _isolated_alert(ignored: IgnoredMembers) -> Alert:
+    names = list_names([member.name for member in ignored.members])
+    figures = describe_figures(ignored.figures, data="your data")
+    role = "this node is the odd one out"
+    if len(ignored.members) == 1:
+        role = f"either this node or {names} is the odd one out"
+    return _alert(
+        AlertCode.NODE_ISOLATED,
+        Severity.WARNING,
+        f"{role}: the updates of {names} harm this node's model ({figures}), so it trains alone, "
+        f"sends no updates and exports its own model; "
+        f"likely causes: {likely_causes(ignored.figures)}",
+        remedy=f"{_COMPARE_DATA}; {_describe_retry(ignored.figures)}",
+    )
+
+
+def _describe_retry(figures: HarmFigures) -> str:
+    if figures.measure is Measure.TRAINING_LOSS:
+        return "without join(evaluate=...), this node tries again only when it is restarted"
+    if figures.measure is Measure.UPDATE_SIZE:
+        return "a node with validation data tries again automatically"
+    return "this node tries again automatically"
+
+
+def _shared_model_worse_alert(figures: HarmFigures, status: NodeStatus) -> Alert:
+    if not status.is_custom_loop:
+        export = command("export --for-me OUT.safetensors", Path(status.data_dir))
+        remedy = f"{export} gives a model that is fitted to your data"
+    elif figures.measure is Measure.TRAINING_LOSS:
+        remedy = "the training loss is weak evidence; pass evaluate= to join() for better evidence"
+    else:
+        remedy = "for a model that is fitted to your data, fine-tune it after close()"
+    return _alert(
+        AlertCode.SHARED_MODEL_WORSE,
+        Severity.WARNING,
+        f"the shared model is worse here than this node's own model "
+        f"({describe_figures(figures, data='your data')}); this is common if members' data "
+        f"differ, so the node keeps collaborating",
+        remedy=remedy,
+    )
+
+
+def _ignored_by_alert(claims: Sequence[HarmClaim]) -> Alert:
+    names = list_names([claim.name for claim in claims])
+    verb = "reports that it ignores" if len(claims) == 1 else "report that they ignore"
+    figures, causes = _quote_first(claims)
+    return _alert(
+        AlertCode.IGNORED_BY_MEMBERS,
+        Severity.WARNING,
+        f"{names} {verb} this node's updates ({figures}); likely causes: {causes}",
+        remedy="compare your data and settings with theirs; this node can't verify the report, "
+        "and continues as before",
+    )
+
+
+def _members_isolated_alert(claims: Sequence[HarmClaim]) -> Alert:
+    names = list_names([claim.name for claim in claims])
+    report = "reports that it trains alone, because the shared model is worse on its data"
+    if len(claims) > 1:
+        report = "report that they train alone, because the shared model is worse on their data"
+    figures, causes = _quote_first(claims)
+    return _alert(
+        AlertCode.MEMBERS_ISOLATED,
+        Severity.WARNING,
+        f"{names} {report} ({figures}); likely causes: {causes}",
+        remedy=f"{_COMPARE_DATA}; this node can't verify the report, and continues as before",
+    )
+
+
+def _quote_first(claims: Sequence[HarmClaim]) -> tuple[str, str]:
+    """Return the figures and the likely causes of the first claim that has figures."""
+    claim = min(claims, key=lambda claim: claim.figures is None)
+    figures = describe_figures(claim.figures, data="its data")
+    return f"from {claim.name}, {figures}", likely_causes(claim.figures)
+
+
 def _member_alerts(status: NodeStatus) -> Iterator[Alert]:
-    if status.ignored is not None:
-        yield _alert(
-            AlertCode.MEMBERS_IGNORED,
-            Severity.WARNING,
-            _describe_ignored(status.ignored),
-            remedy=f"{_COMPARE_DATA}; ignored members are retried automatically",
-            subject=",".join(member.id for member in status.ignored.members),
-        )
     for peer in status.harmful:
         ban = command(f"peers ban {peer}", Path(status.data_dir))
         yield _alert(
@@ -197,20 +302,6 @@ def _member_alerts(status: NodeStatus) -> Iterator[Alert]:
             remedy="update the peers that the node's log names",
             subject=reason,
         )
-
-
-def _describe_ignored(ignored: IgnoredMembers) -> str:
-    *others, last = (member.name for member in ignored.members)
-    names = f"{', '.join(others)} and {last}" if others else last
-    message = f"updates from {names} undo what this node has learned, so it ignores them"
-    if ignored.alone:
-        message += ", trains alone and sends nothing"
-    if ignored.local_accuracy is not None and ignored.shared_accuracy is not None:
-        message += (
-            f" (accuracy on your data: shared model {100 * ignored.shared_accuracy:.0f} %, "
-            f"local model {100 * ignored.local_accuracy:.0f} %)"
-        )
-    return message
 
 
 def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:

@@ -36,6 +36,10 @@ class AlertCode(StrEnum):
 
     # Other members
     MEMBERS_IGNORED = "members-ignored"
+    NODE_ISOLATED = "node-isolated"
+    SHARED_MODEL_WORSE = "shared-model-worse"
+    IGNORED_BY_MEMBERS = "ignored-by-members"
+    MEMBERS_ISOLATED = "members-isolated"
     HARMFUL_PEER = "harmful-peer"
     PEER_FAULTS = "peer-faults"
     PUBLISHING_HELD_BACK = "publishing-held-back"

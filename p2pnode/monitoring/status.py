@@ -13,6 +13,7 @@ from enum import StrEnum
 
 from p2pnode.monitoring.alerts import Alert
 from p2pnode.network.status import AccessState, DiscoveryStatus, NatStatus
+from p2pnode.protocols.api.jobs import Measure
 
 SHORT_ID_LENGTH = 8  # The last characters of a peer id, which are also a node's default name.
 
@@ -239,17 +240,40 @@ class NamedPeer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class IgnoredMembers:
-    """The members that the outlier filter excludes, and the accuracies that led to it.
+class HarmFigures:
+    """The two measurements that show harm. A figure is None if it was not finite.
 
     Attributes:
-        alone: True if every member is ignored, so that this node trains alone.
+        own: Of the measuring node's own model. For `update_size`, the usual size, which is 1.
+        shared: Of the shared model. For `update_size`, the size of the updates in question.
+    """
+
+    measure: Measure
+    own: float | None
+    shared: float | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IgnoredMembers:
+    """The members that the outlier filter excludes.
+
+    Attributes:
+        figures: The evidence when a member was last ignored.
+        is_isolated: True if this node is the outlier: it trains alone and publishes nothing.
     """
 
     members: tuple[NamedPeer, ...]
-    alone: bool = False
-    local_accuracy: float | None = None
-    shared_accuracy: float | None = None
+    figures: HarmFigures
+    is_isolated: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HarmClaim:
+    """A member that reports harm. Nothing verifies this. `figures` is None if they are invalid."""
+
+    id: str
+    name: str
+    figures: HarmFigures | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -406,6 +430,7 @@ class NodeStatus:
 
     # Training
     mode: str | None = None
+    is_custom_loop: bool = False
     byzantine_max: int = 0
     device: str | None = None
     parameters: int | None = None
@@ -450,6 +475,9 @@ class NodeStatus:
     banned: tuple[BannedPeer, ...] = ()
     members: tuple[MemberStatus, ...] = ()  # This node first.
     ignored: IgnoredMembers | None = None
+    shared_model_worse: HarmFigures | None = None  # Evidence that is too weak to ignore anybody.
+    ignored_by: tuple[HarmClaim, ...] = ()  # Members that report that they ignore this node.
+    isolated_members: tuple[HarmClaim, ...] = ()  # Members that report that they train alone.
     harmful: tuple[str, ...] = ()  # Peers whose models repeatedly cause refused merges.
     faults: Mapping[str, int] = field(default_factory=dict)  # Protocol violations, by reason.
     identity_in_use_s: float | None = None  # Since a peer saw another node with this identity.

@@ -24,6 +24,8 @@ from p2pnode.monitoring.status import (
     BannedPeer,
     Conflict,
     DownloadStatus,
+    HarmClaim,
+    HarmFigures,
     IgnoredMembers,
     LedgerProgress,
     LinkStatus,
@@ -49,11 +51,18 @@ from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.privacy_summary import describe_privacy_spent
 from p2pnode.node.reports import collect_report
-from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Ignored, compact_history, count_steps
+from p2pnode.protocols.api.jobs import (
+    NOISE_UNIT,
+    RATE_UNIT,
+    Figures,
+    Ignored,
+    compact_history,
+    count_steps,
+)
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.presence.mode import LINKS_MAX, Member, PresenceStatus
+from p2pnode.protocols.presence.mode import LINKS_MAX, Claim, Member, PresenceStatus
 from p2pnode.protocols.presence.privacy_budgets import PrivacyBudgetStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.storage.directory import BUDGET_TRANSFER_FILE
@@ -94,6 +103,7 @@ def collect_status(
     status = _with_training(status, parts, driver, core, now)
     status = _with_ledger(status, parts, driver, core, now)
     status = _with_membership(status, parts, driver, core, now)
+    status = _with_harm(status, parts, core)
     status = _with_network(status, parts, driver, core, now)
     status = _with_storage(status, parts, driver)
     return replace(status, alerts=derive_alerts(status))
@@ -110,6 +120,7 @@ def _with_training(
     return replace(
         status,
         mode=parts.config.mode,
+        is_custom_loop=parts.config.task == CUSTOM_LOOP,
         byzantine_max=parts.config.byzantine_max,
         device=parts.ready.device,
         parameters=parts.ready.parameters,
@@ -238,7 +249,6 @@ def _with_membership(
             for ban, *_ in access.roster.banned.values()
         ),
         members=_members(parts, core, age=age, now=now),
-        ignored=_ignored(parts.jobs.ledger_jobs.last_round.ignored, core),
         faults=dict(core.faults),
         identity_in_use_s=driver.identity_in_use_s(now),
     )
@@ -278,6 +288,33 @@ def _members(
     )
 
 
+def _with_harm(status: NodeStatus, parts: Components, core: CoreStatus) -> NodeStatus:
+    last_round = parts.jobs.ledger_jobs.last_round
+    warning = last_round.warning
+    presence = core.of(PresenceStatus) or PresenceStatus(members=())
+    return replace(
+        status,
+        ignored=_ignored(last_round.ignored, core),
+        shared_model_worse=None if warning is None else _harm_figures(warning),
+        ignored_by=tuple(_harm_claim(claim, core) for claim in presence.ignored_by),
+        isolated_members=tuple(_harm_claim(claim, core) for claim in presence.isolated),
+    )
+
+
+def _harm_claim(claim: Claim, core: CoreStatus) -> HarmClaim:
+    return HarmClaim(
+        id=peer_text(claim.peer),
+        name=member_name(core, claim.peer),
+        figures=None if claim.figures is None else _harm_figures(claim.figures),
+    )
+
+
+def _harm_figures(figures: Figures) -> HarmFigures:
+    return HarmFigures(
+        measure=figures.measure, own=_rounded(figures.own), shared=_rounded(figures.shared)
+    )
+
+
 def _ignored(ignored: Ignored | None, core: CoreStatus) -> IgnoredMembers | None:
     if ignored is None:
         return None
@@ -285,9 +322,8 @@ def _ignored(ignored: Ignored | None, core: CoreStatus) -> IgnoredMembers | None
         members=tuple(
             NamedPeer(id=peer_text(peer), name=member_name(core, peer)) for peer in ignored.members
         ),
-        alone=ignored.is_isolated,
-        local_accuracy=_rounded(ignored.figures.own),
-        shared_accuracy=_rounded(ignored.figures.shared),
+        figures=_harm_figures(ignored.figures),
+        is_isolated=ignored.is_isolated,
     )
 
 

@@ -7,8 +7,12 @@ only because modes receive peers and messages; a node without it neither sends n
 A record is kept only if a member signed it for this swarm. Once the table is full, only members
 that are connected to this node are added.
 
-Version vectors and `Presence.links` identify a member by a *tag*, the first bytes of its key. An
-attacker who finds a key with the same tag can hide that member from the status, but nothing more.
+A record may hold a `HarmReport`: its author ignores some members, or trains alone. A record with a
+new report is sent to all active peers at once. Reports are shown to the user and never acted on.
+
+Version vectors and records identify a member by a *tag*, the first bytes of its key. An attacker
+who finds a key with the same tag can hide that member from the status, or have it shown a report
+that concerns the attacker, but nothing more.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 from p2pnode.protocols.api.events import Event, ModelEvaluated
+from p2pnode.protocols.api.jobs import Figures, Ignored, Measure, TrainedLocally
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
@@ -39,17 +44,37 @@ from p2pnode.protocols.wire.signatures import check_record, sign_record
 NAME_BYTES_MAX = 32
 METRIC_BYTES_MAX = 24
 VERSION_BYTES_MAX = 16
+MEASURE_BYTES_MAX = 16
 LINKS_MAX = 8
+IGNORED_MAX = 8  # Further members are not notified by this node.
 TAG_BYTES = 4
 NUMBER_MAX = (1 << 32) - 1
 LIFETIME_S_MAX = 86_400
-RECORDS_PER_ANSWER = 24  # At most 7 KB.
+RECORDS_PER_ANSWER = 24  # At most 8 KB.
 UNANSWERED_MAX = 8  # A peer that ignores this many exchanges in a row does not run this mode.
 
 # Ages of a record, in exchange intervals.
 REFRESH_CHANGED = 5
 REFRESH_UNCHANGED = 15
 EXPIRY = 45
+
+
+@dataclass(frozen=True, slots=True)
+class HarmReport:
+    """Whose updates a member ignores, and the `Figures` that decided it.
+
+    Attributes:
+        is_isolated: True if it ignores all members and trains alone.
+        ignored: Otherwise, the concatenated tags of the ignored members.
+        measure: The value of a `Measure`.
+        own: A 32-bit float, like `shared`. Both may be infinite or NaN.
+    """
+
+    is_isolated: bool
+    ignored: Annotated[bytes, Cap(IGNORED_MAX * TAG_BYTES)]
+    measure: Annotated[str, Cap(MEASURE_BYTES_MAX)]
+    own: Annotated[bytes, Cap(4)]
+    shared: Annotated[bytes, Cap(4)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +87,7 @@ class Presence:
         age: Optimizer steps that the member's model has seen.
         value: Its latest value of `metric`, as a 32-bit float. Empty if unknown.
         links: The concatenated tags of its active peers.
+        harm: One report if it ignores any member, or else none.
     """
 
     author: PeerId
@@ -73,6 +99,7 @@ class Presence:
     value: Annotated[bytes, Cap(4)]
     version: Annotated[str, Cap(VERSION_BYTES_MAX)]
     links: Annotated[bytes, Cap(LINKS_MAX * TAG_BYTES)]
+    harm: Annotated[tuple[HarmReport, ...], Cap(1)] = ()
 
 
 _DECODER = RecordDecoder(Presence)
@@ -105,10 +132,25 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
+class Claim:
+    """A member's unverified report of harm. `figures` is None if they are invalid."""
+
+    peer: PeerId
+    figures: Figures | None
+
+
+@dataclass(frozen=True, slots=True)
 class PresenceStatus:
-    """Records of all other members that haven't expired."""
+    """Records of all other members that haven't expired.
+
+    Attributes:
+        ignored_by: The members that report that they ignore this node, but not all others.
+        isolated: The members that report that they train alone.
+    """
 
     members: tuple[Member, ...]
+    ignored_by: tuple[Claim, ...] = ()
+    isolated: tuple[Claim, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +170,7 @@ class PresenceMode(LearningMode):
     """Publishes this node's presence, and collects that of the other members."""
 
     messages: frozenset[type] = frozenset({RecordVersionVector, Records})
-    events: frozenset[type] = frozenset({ModelEvaluated})
+    events: frozenset[type] = frozenset({ModelEvaluated, TrainedLocally})
 
     def __init__(self, settings: PresenceSettings, context: ModeContext) -> None:
         self._context = context
@@ -137,6 +179,7 @@ class PresenceMode(LearningMode):
         self._records: dict[PeerId, _Record] = {}  # Other members only.
         self._peers = defaultdict[PeerId, _PeerState](_PeerState)
         self._evaluation = ModelEvaluated(0, None)
+        self._harm: tuple[HarmReport, ...] = ()
         self._exchange = RecordExchange(RecordKind.PRESENCE, TAG_BYTES, self._records_for)
         self._number = 0  # Of our latest record.
         self._local = self._new_record(context.now)
@@ -158,9 +201,10 @@ class PresenceMode(LearningMode):
             name=truncate_text(self._settings.name, NAME_BYTES_MAX),
             age=max(self._context.model.age, evaluation.age),
             metric=truncate_text(self._settings.metric, METRIC_BYTES_MAX),
-            value=b"" if evaluation.value is None else _FLOAT.pack(evaluation.value),
+            value=b"" if evaluation.value is None else _pack_float(evaluation.value),
             version=truncate_text(self._settings.version, VERSION_BYTES_MAX),
             links=b"".join(_tag(peer) for peer in neighbors),
+            harm=self._harm,
         )
 
     def _new_record(self, now: float) -> _Record:
@@ -203,10 +247,13 @@ class PresenceMode(LearningMode):
             if turn.now - record.since >= record.presence.lasts_s:
                 del self._records[author]
         self._next_exchange_at = turn.now + self._exchange_s
-        if peers := [
-            peer for peer in self._context.active if self._peers[peer].unanswered < UNANSWERED_MAX
-        ]:
+        if peers := self._responsive_peers:
             self._start_exchange(self._context.randomness.choice(peers), turn)
+
+    @property
+    def _responsive_peers(self) -> list[PeerId]:
+        active = self._context.active
+        return [peer for peer in active if self._peers[peer].unanswered < UNANSWERED_MAX]
 
     def _start_exchange(self, peer: PeerId, turn: Turn) -> None:
         self._refresh(turn.now)
@@ -236,9 +283,26 @@ class PresenceMode(LearningMode):
     # Events and messages
 
     def on_event(self, event: Event, turn: Turn) -> None:
-        """Store the latest evaluation for our next record."""
-        assert isinstance(event, ModelEvaluated)
-        self._evaluation = event
+        """Store the latest evaluation for our next record, or report whom we ignore."""
+        if isinstance(event, ModelEvaluated):
+            self._evaluation = event
+            return
+        assert isinstance(event, TrainedLocally)
+        if math.isfinite(event.loss):  # A round that was skipped knows nothing about peers.
+            self._report_harm(event.ignored, turn)
+
+    def _report_harm(self, ignored: Ignored | None, turn: Turn) -> None:
+        """Send a new record at once, because a short script may end before the next exchange.
+
+        New figures alone wait for the next record.
+        """
+        previous = self._harm
+        self._harm = () if ignored is None else (_to_report(ignored),)
+        if _without_figures(self._harm) == _without_figures(previous):
+            return
+        self._local = self._new_record(turn.now)
+        for peer in self._responsive_peers:
+            self._exchange.send(peer, [VersionedRecord(self._local.signed)], turn)
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         state = self._peers[link.peer]
@@ -248,7 +312,7 @@ class PresenceMode(LearningMode):
             case RecordVersionVector(RecordKind.PRESENCE, versions) if (
                 turn.now - state.answered_at >= self._limits.presence_s_min / 2
             ):
-                state.answered_at = turn.now  # Limited, because an answer can take 7 KB.
+                state.answered_at = turn.now  # Limited, because an answer can take 8 KB.
                 self._refresh(turn.now)
                 self._exchange.answer(link.peer, versions, turn, limit=RECORDS_PER_ANSWER)
             case Records(RecordKind.PRESENCE, records, wanted):
@@ -303,16 +367,63 @@ class PresenceMode(LearningMode):
             _tag(peer): peer
             for peer in (self._context.identity.peer, *self._context.active, *self._records)
         }
-        return PresenceStatus(
-            tuple(
-                _to_member(record.presence, record.since, peers)
-                for _, record in sorted(self._records.items())
-            )
-        )
+        own_tag = _tag(self._context.identity.peer)
+        members = []
+        ignored_by = []
+        isolated = []
+        for author, record in sorted(self._records.items()):
+            members.append(_to_member(record.presence, record.since, peers))
+            for report in record.presence.harm:
+                if report.is_isolated:
+                    isolated.append(Claim(author, _to_figures(report)))
+                elif own_tag in _split_tags(report.ignored):
+                    ignored_by.append(Claim(author, _to_figures(report)))
+        return PresenceStatus(tuple(members), tuple(ignored_by), tuple(isolated))
 
 
 def _tag(peer: PeerId) -> bytes:
     return peer[:TAG_BYTES]
+
+
+def _split_tags(tags: bytes) -> list[bytes]:
+    return [tags[offset : offset + TAG_BYTES] for offset in range(0, len(tags), TAG_BYTES)]
+
+
+def _pack_float(value: float) -> bytes:
+    try:
+        return _FLOAT.pack(value)
+    except OverflowError:
+        return _FLOAT.pack(math.copysign(math.inf, value))
+
+
+def _to_report(ignored: Ignored) -> HarmReport:
+    members = () if ignored.is_isolated else ignored.members[:IGNORED_MAX]
+    return HarmReport(
+        is_isolated=ignored.is_isolated,
+        ignored=b"".join(_tag(member) for member in members),
+        measure=ignored.figures.measure.value,
+        own=_pack_float(ignored.figures.own),
+        shared=_pack_float(ignored.figures.shared),
+    )
+
+
+def _without_figures(reports: tuple[HarmReport, ...]) -> list[tuple[bool, bytes]]:
+    return [(report.is_isolated, report.ignored) for report in reports]
+
+
+def _to_figures(report: HarmReport) -> Figures | None:
+    """Return None for figures that no node can have measured."""
+    try:
+        measure = Measure(report.measure)
+        [own] = _FLOAT.unpack(report.own)
+        [shared] = _FLOAT.unpack(report.shared)
+    except (ValueError, struct.error):
+        return None
+    if measure is Measure.ACCURACY and any(value < 0 or value > 1 for value in (own, shared)):
+        return None
+    if measure is Measure.UPDATE_SIZE and (own != 1 or shared < 0):
+        return None
+    return Figures(measure, own=own, shared=shared)
 
 
 def _unpack_value(data: bytes) -> float | None:
@@ -323,8 +434,7 @@ def _unpack_value(data: bytes) -> float | None:
 
 
 def _to_member(presence: Presence, since: float, peers_by_tag: dict[bytes, PeerId]) -> Member:
-    links = presence.links
-    tags = [links[offset : offset + TAG_BYTES] for offset in range(0, len(links), TAG_BYTES)]
+    tags = _split_tags(presence.links)
     return Member(
         peer=presence.author,
         name=presence.name,

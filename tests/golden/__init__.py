@@ -35,7 +35,7 @@ from p2pnode.protocols.modest.messages import (
     sign_round,
 )
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
-from p2pnode.protocols.presence.mode import NUMBER_MAX, Presence
+from p2pnode.protocols.presence.mode import NUMBER_MAX, HarmReport, Presence
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX
@@ -234,9 +234,20 @@ def _presence() -> dict[str, Message]:
         b"\x3f\x6b\x85\x1f",
         "0.1.0",
         bytes(range(20)),
+        (HarmReport(False, b"abcd", "accuracy", b"\x3f\x6b\x85\x1f", b"\x3e\x00\x00\x00"),),
     )
+    longest_report = HarmReport(True, bytes(32), "m" * 16, bytes(4), bytes(4))
     most = Presence(
-        PEER, NUMBER_MAX, 86_400, "ä" * 16, UINT_MAX, "m" * 24, bytes(4), "v" * 16, bytes(32)
+        PEER,
+        NUMBER_MAX,
+        86_400,
+        "ä" * 16,
+        UINT_MAX,
+        "m" * 24,
+        bytes(4),
+        "v" * 16,
+        bytes(32),
+        (longest_report,),
     )
     least = Presence(PEER, 1, 0, "", 0, "", b"", "", b"")
     kind = RecordKind.PRESENCE

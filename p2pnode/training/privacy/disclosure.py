@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from p2pnode.config.privacy import coarse
-from p2pnode.protocols.api.jobs import PrivacySpent, Trained, TrainedLocally
+from p2pnode.protocols.api.jobs import Ignored, Measure, PrivacySpent, Trained, TrainedLocally
 
 T = TypeVar("T")
 Round = TypeVar("Round", Trained, TrainedLocally)
@@ -34,8 +34,8 @@ class Disclosure:
         # NaN means that there is no update, which peers notice anyway.
         loss = 0.0 if math.isfinite(result.loss) else math.nan
         if isinstance(result, TrainedLocally):
-            # A verdict rests on validation data, so a private trainer never has one.
-            result = replace(result, probation=None)
+            # A verdict and a warning rest on local data, so a private trainer never has them.
+            result = replace(result, probation=None, warning=None, ignored=_covered_ignored(result))
         return replace(result, loss=loss, samples=self.sample_count(result.samples), trouble="")
 
 
@@ -50,6 +50,18 @@ class FullDisclosure(Disclosure):
 
     def round(self, result: Round) -> Round:
         return result
+
+
+def _covered_ignored(result: TrainedLocally) -> Ignored | None:
+    """Return the ignored members if the privacy budget covers the evidence against them.
+
+    The size of an update is relative to this node's own progress. That is a function of its noisy
+    steps, but a custom loop may go on making steps after the budget is spent.
+    """
+    ignored = result.ignored
+    if ignored is None or result.spent is None or result.spent.is_over:
+        return None
+    return ignored if ignored.figures.measure is Measure.UPDATE_SIZE else None
 
 
 def disclosure_for(spent: PrivacySpent | None) -> Disclosure:

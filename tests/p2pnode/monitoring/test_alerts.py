@@ -34,6 +34,9 @@ from tests.support.waiting import wait_for
 CAP = {"used": 9, "limit": 10, "until": "midnight"}
 PRIVACY = {"text": "epsilon 3", "epsilon": 3, "epsilon_max": 3, "delta": 1e-5}
 REFUSAL = {"peer_id": "bob", "kind": "handshake", "reason": "another swarm", "seconds_ago": 1}
+BOB: dict[str, Any] = {"id": "b", "name": "bob"}
+FIGURES = {"measure": "accuracy", "own": 0.9, "shared": 0.12}
+IGNORED: dict[str, Any] = {"members": [BOB], "figures": FIGURES}
 
 # For each code: the fields that raise it, and a value that its message must contain.
 TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
@@ -55,16 +58,11 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         {"active": {"hours": "8-18", "idle": True, "until": "08:00"}},
         "08:00",
     ),
-    AlertCode.MEMBERS_IGNORED: (
-        {
-            "ignored": {
-                "members": [{"id": "b", "name": "bob"}],
-                "local_accuracy": 0.9,
-                "shared_accuracy": 0.12,
-            }
-        },
-        "12 %",
-    ),
+    AlertCode.MEMBERS_IGNORED: ({"ignored": IGNORED}, "12 %"),
+    AlertCode.NODE_ISOLATED: ({"ignored": IGNORED | {"is_isolated": True}}, "12 %"),
+    AlertCode.SHARED_MODEL_WORSE: ({"shared_model_worse": FIGURES}, "12 %"),
+    AlertCode.IGNORED_BY_MEMBERS: ({"ignored_by": [BOB | {"figures": FIGURES}]}, "12 %"),
+    AlertCode.MEMBERS_ISOLATED: ({"isolated_members": [BOB | {"figures": FIGURES}]}, "12 %"),
     AlertCode.HARMFUL_PEER: ({"harmful": ["eve"]}, "eve"),
     AlertCode.PEER_FAULTS: ({"faults": {"forged offer": 2}}, "forged offer"),
     AlertCode.PUBLISHING_HELD_BACK: ({"ledger": {"held_back": "slow links"}}, "slow links"),

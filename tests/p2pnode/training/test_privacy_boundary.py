@@ -155,8 +155,8 @@ def test_protocols_get_no_loss_or_exact_count_from_a_private_round(result: Any) 
 def test_disclosure_knows_every_field_of_a_round() -> None:
     """Before extending this set, filter the new field in `Disclosure.round` if it needs that."""
     names = {field.name for kind in (Trained, TrainedLocally) for field in fields(kind)}
-    filtered = {"loss", "samples", "trouble"}
-    update = {"digest", "size", "leaves", "first", "codes", "steps", "spent", "ignored"}
+    filtered = {"loss", "samples", "trouble", "ignored", "warning"}
+    update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}
     update |= {"probation"}  # A private node's validator uses no data.
     update |= {"is_partial", "pause_s"}  # They follow from step counts and durations.
     assert names == filtered | update | {"seconds", "learning_s", "write_error"}
