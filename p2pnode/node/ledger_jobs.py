@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 
 from p2pnode.errors import DiskError
 from p2pnode.protocols.api.events import Event, LedgerEvent
@@ -140,7 +141,10 @@ class LedgerJobs:
         return describe_failed_rounds(self.last_round.trouble)
 
     def _record_whole_round(self, job: TrainLocally, result: TrainedLocally) -> None:
+        previous = self.last_round
         self.last_round = result
+        if not math.isfinite(result.loss):  # A round that was skipped knows nothing about peers.
+            self.last_round = replace(result, ignored=previous.ignored, warning=previous.warning)
         # A round may also be empty because the node ignores all others or has no work.
         is_silent = not job.count or math.isfinite(result.loss)
         self._failed_rounds = 0 if result.codes or is_silent else self._failed_rounds + 1

@@ -20,16 +20,19 @@ from p2pnode.monitoring.alerts import AlertCode, AlertLog, AlertTracker, Severit
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
 from p2pnode.monitoring.doctor.finding import Level
 from p2pnode.monitoring.doctor.running import check_running
+from p2pnode.monitoring.harm_text import DATA_CAUSES, LARGE_SIZE, NAMES_MAX
 from p2pnode.monitoring.history import NEWEST
 from p2pnode.monitoring.serialization import from_json, to_json
 from p2pnode.monitoring.status import LedgerProgress, NodeStatus
 from p2pnode.node.report_log import CheckpointEvents
 from p2pnode.protocols.api.effects import Report, ReportKind
+from p2pnode.protocols.api.jobs import Measure
 from p2pnode.protocols.ledger.status import HoldReason
+from p2pnode.protocols.sparse.size_limit import SIZE_FACTOR
 from tests.support.commands import command
 from tests.support.doctor import assert_finding, named
 from tests.support.processes import ROOT
-from tests.support.waiting import wait_for
+from tests.support.waiting import COME_S, wait_for
 
 CAP = {"used": 9, "limit": 10, "until": "midnight"}
 PRIVACY = {"text": "epsilon 3", "epsilon": 3, "epsilon_max": 3, "delta": 1e-5}
@@ -164,6 +167,107 @@ def test_each_reason_for_holding_back_is_a_new_alert() -> None:
     for reason in HoldReason:
         raised, _ = tracker.update(status_with(ledger={"held_back": reason.value}).alerts)
         assert [alert.subject for alert in raised] == [reason.value]
+
+
+def harm_status(figures: dict[str, Any], *, is_isolated: bool = False) -> NodeStatus:
+    """Return a status with four alerts about harm, all with these figures."""
+    return status_with(
+        ignored=IGNORED | {"figures": figures, "is_isolated": is_isolated},
+        shared_model_worse=figures,
+        ignored_by=[BOB | {"figures": figures}],
+        isolated_members=[BOB | {"figures": figures}],
+    )
+
+
+@pytest.mark.parametrize("is_isolated", [False, True])
+@pytest.mark.parametrize(
+    ("measure", "own", "shared", "shown"),
+    [
+        (Measure.ACCURACY, 0.9, 0.12, ("90 %", "12 %")),
+        (Measure.VALIDATION_LOSS, 0.25, 3.5, ("0.25", "3.5")),
+        (Measure.VALIDATION_LOSS, 0.25, None, ("0.25", "not finite")),
+        (Measure.TRAINING_LOSS, 0.25, 3.5, ("0.25", "3.5")),
+        (Measure.UPDATE_SIZE, 1.0, 24.0, ("1×", "24×")),
+    ],
+)
+def test_alerts_about_harm_quote_both_figures(
+    measure: Measure, own: float, shared: float | None, shown: tuple[str, str], is_isolated: bool
+) -> None:
+    figures = {"measure": measure.value, "own": own, "shared": shared}
+    alerts = harm_status(figures, is_isolated=is_isolated).alerts
+    assert len(alerts) == 4
+    for alert in alerts:
+        assert all(figure in alert.message for figure in shown), alert
+        is_about_data = measure is not Measure.UPDATE_SIZE
+        accuses = alert.code is not AlertCode.SHARED_MODEL_WORSE
+        assert (DATA_CAUSES in alert.message) == (is_about_data and accuses), alert
+
+
+def test_alerts_call_updates_large_from_the_size_limit_on() -> None:
+    assert LARGE_SIZE == SIZE_FACTOR
+
+
+@pytest.mark.parametrize("is_custom_loop", [False, True])
+def test_export_for_me_is_suggested_only_where_it_works(is_custom_loop: bool) -> None:
+    [alert] = status_with(shared_model_worse=FIGURES, is_custom_loop=is_custom_loop).alerts
+    assert ("--for-me" in alert.remedy) != is_custom_loop
+
+
+@pytest.mark.parametrize("field", ["ignored_by", "isolated_members"])
+def test_claims_of_many_members_are_one_alert(field: str) -> None:
+    claims: list[dict[str, Any]] = [{"id": f"{n}", "name": f"<{n}>"} for n in range(19)]
+    tracker = AlertTracker()
+    raised, _ = tracker.update(status_with(**{field: claims[:1]}).alerts)
+    assert len(raised) == 1
+    claims[1]["figures"] = FIGURES
+    [alert] = status_with(**{field: claims}).alerts
+    assert tracker.update([alert]) == ([], [])
+    assert sum(claim["name"] in alert.message for claim in claims) == NAMES_MAX
+    assert "12 %" in alert.message
+
+
+def codes_on_stderr(
+    statuses: list[NodeStatus], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> list[str]:
+    """Let a loop's reporter poll each status. The last is what it finds when it is stopped."""
+    reporter = alert_reporter.AlertReporter(Path("unused"), is_invited=False)
+    *earlier, last = statuses
+    current = [status_with()]
+    polls: list[None] = []
+
+    def fetch_status(directory: Path, timeout_s: float) -> NodeStatus:
+        status = current[0]
+        polls.append(None)
+        return status
+
+    monkeypatch.setattr(alert_reporter, "fetch_status", fetch_status)
+    monkeypatch.setattr(alert_reporter, "POLL_INTERVAL_S", 86_400.0)
+    monkeypatch.setattr(alert_reporter, "STATUS_TIMEOUT_S", COME_S)
+    reporter.start()
+    for status in earlier:
+        current[0] = status
+        polls.clear()
+        reporter.on_alone()
+        wait_for(lambda: polls, "a poll")
+    current[0] = last
+    reporter.stop()
+    return re.findall(r"(?m)\[([a-z-]+)\]$", capsys.readouterr().err)
+
+
+def test_a_loop_does_not_repeat_alerts_about_harm(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = harm_status(FIGURES)
+    other_figures = harm_status(FIGURES | {"shared": 0.3})
+    statuses = [first, other_figures, status_with(ignored=IGNORED), first, first]
+    assert codes_on_stderr(statuses, capsys, monkeypatch) == [alert.code for alert in first.alerts]
+
+
+def test_a_loop_shows_only_alerts_about_harm_when_it_ends(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    status = status_with(isolated_members=[BOB], peers=0, uptime_s=100.0)
+    assert codes_on_stderr([status], capsys, monkeypatch) == [AlertCode.MEMBERS_ISOLATED]
 
 
 def test_logs_an_alert_when_it_appears_escalates_and_clears(

@@ -18,8 +18,17 @@ from torch import nn
 from p2pnode import Private, Shard, Task
 from p2pnode.config.privacy import coarse
 from p2pnode.errors import ErrorCode
-from p2pnode.protocols.api.jobs import PrivacySpent, Trained, TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import (
+    Figures,
+    Ignored,
+    Measure,
+    PrivacySpent,
+    Trained,
+    TrainedLocally,
+    TrainLocally,
+)
 from p2pnode.protocols.sparse.code import UpdateHeader
+from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.training.evaluator import ModelEvaluator
 from p2pnode.training.local_data import LocalData
@@ -150,6 +159,20 @@ def test_protocols_get_no_loss_or_exact_count_from_a_private_round(result: Any) 
     result = replace(result, samples=1437, trouble="sample 7 is damaged")
     assert disclosure_for(SPENT).round(result) == replace(result, loss=0, samples=1024, trouble="")
     assert disclosure_for(None).round(result) == result
+
+
+@pytest.mark.parametrize("is_over", [False, True])
+@pytest.mark.parametrize("measure", Measure)
+def test_private_node_reports_only_update_sizes_within_its_budget(
+    measure: Measure, is_over: bool
+) -> None:
+    figures = Figures(measure, own=1.0, shared=9.0)
+    ignored = Ignored((PeerId(bytes(32)),), is_isolated=False, figures=figures)
+    spent = replace(SPENT, is_over=is_over)
+    result = TrainedLocally(0, b"", 0.7, ignored=ignored, warning=figures, spent=spent)
+    disclosed = disclosure_for(spent).round(result)
+    is_covered = measure is Measure.UPDATE_SIZE and not is_over
+    assert (disclosed.ignored, disclosed.warning) == (ignored if is_covered else None, None)
 
 
 def test_disclosure_knows_every_field_of_a_round() -> None:

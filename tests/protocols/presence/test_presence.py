@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import struct
 from dataclasses import replace
 from typing import Any
@@ -10,15 +11,21 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.jobs import Figures, Ignored, Measure
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.presence.mode import (
+    IGNORED_MAX,
     LINKS_MAX,
     NAME_BYTES_MAX,
+    TAG_BYTES,
+    Claim,
+    HarmReport,
     Member,
     Presence,
     PresenceSettings,
     PresenceStatus,
 )
+from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import (
     RECORDS_MAX,
@@ -246,3 +253,98 @@ def test_members_know_each_other_again_after_a_partition() -> None:
         seen = known_members(node.core, world.now)  # type: ignore[arg-type]
         assert set(seen) == names - {f"node {number}"}
         assert all(other.age > 0 for other in seen.values())
+
+
+# Reports of harm
+
+FIGURES = Figures(Measure.ACCURACY, own=0.875, shared=0.125)
+REPORT = HarmReport(
+    is_isolated=False,
+    ignored=identity(0).peer[:TAG_BYTES],
+    measure="accuracy",
+    own=struct.pack(">f", 0.875),
+    shared=struct.pack(">f", 0.125),
+)
+
+
+def round_that_ignores(
+    *numbers: int, is_isolated: bool = False, figures: Figures = FIGURES
+) -> ev.TrainedLocally:
+    members = tuple(identity(number).peer for number in numbers)
+    ignored = Ignored(members, is_isolated, figures) if members else None
+    return ev.TrainedLocally(0, b"", loss=1.0, ignored=ignored)
+
+
+def claims(core: Core, now: float) -> tuple[tuple[Claim, ...], tuple[Claim, ...]]:
+    status = core.status(now).of(PresenceStatus)
+    assert status is not None
+    return status.ignored_by, status.isolated
+
+
+def test_each_change_of_a_report_reaches_connected_peers_at_once() -> None:
+    swarm = swarm_of(3)
+    swarm.run(20)
+    claim = Claim(identity(0).peer, FIGURES)
+    nothing = ((), ())
+    skipped_round = ev.TrainedLocally(0, b"", loss=math.nan)
+    for event, expected in (
+        (round_that_ignores(1), [((claim,), ()), nothing]),
+        (skipped_round, [((claim,), ()), nothing]),
+        (round_that_ignores(1, 2, is_isolated=True), [((), (claim,))] * 2),
+        (round_that_ignores(), [nothing] * 2),
+    ):
+        swarm.at(swarm.now, 0, event)
+        swarm.run(LAPTOP.presence_s_min / 10)
+        assert [claims(swarm.cores[number], swarm.now) for number in (1, 2)] == expected
+
+
+def test_new_figures_alone_send_nothing() -> None:
+    bench = bench_with(1)
+    bench.do(round_that_ignores(1))
+    assert bench.said(1)
+    bench.do(round_that_ignores(1, figures=replace(FIGURES, shared=0.25)))
+    assert not bench.said(1)
+
+
+def test_report_of_many_members_and_a_huge_loss_is_valid() -> None:
+    swarm = swarm_of(2)
+    swarm.run(20)
+    figures = Figures(Measure.VALIDATION_LOSS, own=-2.0, shared=1e300)
+    swarm.at(swarm.now, 0, round_that_ignores(*range(1, 3 * IGNORED_MAX), figures=figures))
+    swarm.run(1)
+    claim = Claim(identity(0).peer, replace(figures, shared=math.inf))
+    assert claims(swarm.cores[1], swarm.now) == ((claim,), ())
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"measure": "see evil.org"},
+        {"own": b"abc"},
+        {"shared": b""},
+        {"shared": struct.pack(">f", 1e30)},
+        {"measure": "update_size"},
+    ],
+)
+def test_impossible_figures_are_dropped_from_a_claim(fields: dict[str, Any]) -> None:
+    bench = bench_with(1)
+    bench.say(1, news(record(1, harm=(replace(REPORT, **fields),))))
+    assert claims(bench.core, bench.now) == ((Claim(identity(1).peer, None),), ())
+
+
+@pytest.mark.parametrize(
+    "harm", [(REPORT, REPORT), (replace(REPORT, ignored=REPORT.ignored * (IGNORED_MAX + 1)),)]
+)
+def test_oversized_report_is_penalized(harm: tuple[HarmReport, ...]) -> None:
+    bench = bench_with(1)
+    bench.say(1, news(record(1, harm=harm)))
+    assert bench.score(1) == PENALTY_MALFORMED
+    assert claims(bench.core, bench.now) == ((), ())
+
+
+def test_claim_has_no_effect_and_ends_with_a_ban() -> None:
+    bench = bench_with(1, roster=roster_of(1, 5))
+    assert bench.say(1, news(record(5, harm=(REPORT,)))) == []
+    assert claims(bench.core, bench.now) == ((Claim(identity(5).peer, FIGURES),), ())
+    bench.do(ev.BanPeers((identity(5).peer,), b""))
+    assert claims(bench.core, bench.now) == ((), ())
