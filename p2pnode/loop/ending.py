@@ -21,7 +21,7 @@ from pathlib import Path
 import torch
 
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
-from p2pnode.loop.learner import LoopLearner
+from p2pnode.loop.learner import Evaluate, LoopLearner
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
 from p2pnode.loop.outcome import GUESSES, Outcome, OutcomeReason, compare_losses
@@ -44,8 +44,6 @@ POLL_INTERVAL_S = 0.05
 # The regression that a late peer may add before it finishes. A peer with other classes, which made
 # the model worse, added 0.07. Slower peers with similar data added 0.02 to 0.04.
 DRIFT_MAX = 0.05
-
-Evaluate = Callable[[], float | torch.Tensor]
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,7 +258,9 @@ class _Departure:
         while (progress := self._poll()) is not None:
             if progress.is_published:
                 return True
-            if progress.own_entries > entries:
+            # Members that are still held back are checked first. That may take any time.
+            has_evaluated = self._learner.run_waiting_evaluation()
+            if has_evaluated or progress.own_entries > entries:
                 entries = progress.own_entries
                 deadline = time.monotonic() + STALL_S_MAX
             if progress.is_paused or time.monotonic() >= deadline:
@@ -288,6 +288,7 @@ class _Departure:
                 if wait_s and not unfinished:
                     notify("the last updates are still in transit, so members' weights may differ")
                 return unfinished
+            self._learner.run_waiting_evaluation()
             time.sleep(POLL_INTERVAL_S)
 
     def deliver(self) -> None:
@@ -297,6 +298,7 @@ class _Departure:
             if time.monotonic() >= deadline:
                 notify("some peers lack this loop's last updates; they get them at its next start")
                 return
+            self._learner.run_waiting_evaluation()
             time.sleep(POLL_INTERVAL_S)
 
     def _has_peers(self) -> bool:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
 from torch import Tensor
 from torch.nn.functional import kl_div, mse_loss
 
+from p2pnode.loop.learner import Evaluate
 from p2pnode.loop.notices import notify
 from p2pnode.loop.random_state import keeping_random_state
 from p2pnode.loop.sparse_steps import LoopSteps, unflatten
@@ -23,8 +23,6 @@ EVALUATION_SHARE_MAX = 0.1  # Of the loop's time, for routine checks.
 # their outputs. Other class frequencies gave 0.75 or more, and conflicts at most 0.2.
 OFFSET_SHARE_MIN = 0.4
 MEMORIZED_SAMPLES_MAX = 500  # A trial makes about five passes over this many. Not tuned.
-
-Evaluate = Callable[[], float | Tensor]
 
 
 class LoopEvidence(Evidence):
@@ -73,13 +71,13 @@ class LoopEvidence(Evidence):
         if evaluate is None:
             return None
         try:
-            return self._steps.run_in_loop(lambda: self._compare(evaluate, own, shared))
+            return self._steps.run_evaluation(lambda: self._compare(evaluate, own, shared))
         except RuntimeError as error:
             self._evaluate = None
             cause = error.__cause__ or error
             notify(
                 f"evaluate() failed ({type(cause).__name__}: {cause}); "
-                "only the reported losses are used from now on"
+                "until close(), only the reported losses are used"
             )
             return None
 

@@ -1,6 +1,8 @@
-"""Capture a few inputs of a training loop's model, so that models can be compared by their outputs.
+"""Capture a few inputs of a training loop's model, whose data loader and loss are unknown.
 
-The loop's data loader and loss function are unknown, so this is the only data available.
+Outputs for these inputs are computed only on rare occasions: to assess a peer's checkpoint
+(`validation.py`), to measure the drift that late peers cause (`ending.py`), and to excuse peers
+whose class frequencies differ (`evidence.py`). They never count as evidence against a member.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from torch.utils.hooks import RemovableHandle
 from p2pnode.tasks.samples import map_tensors
 
 MAX_ATTEMPTS = 10
-NUM_SAMPLES = 32  # With 8, honest members were sometimes taken for outliers (measured).
+NUM_SAMPLES = 32  # With 8, distances between outputs were too noisy (measured).
 
 
 class InputCapture:

@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from torch import Tensor
+
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.model import LoopModel
 from p2pnode.protocols.encoding import encoding_named, settled, tensors
@@ -28,6 +30,8 @@ from p2pnode.training.messages import CheckpointResult, Ready, Request, Start
 from p2pnode.training.privacy.loop_budget import LoopBudget
 
 MAX_ROUNDS_ALONE = 10  # The user is warned after this many rounds without an update from a peer.
+
+Evaluate = Callable[[], float | Tensor]  # Returns the held-out loss of the loop's model.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -148,6 +152,7 @@ class LoopContext:
     Attributes:
         samples: Number of local training samples, or 0 if it is unknown.
         resume: Whether to continue from the model in the data directory.
+        evaluate: The user's function, if it may be called during training.
         beat: Signals to the node that long work is still making progress.
     """
 
@@ -155,6 +160,7 @@ class LoopContext:
     schema: Schema
     samples: int
     resume: bool
+    evaluate: Evaluate | None
     latest: LatestCopy
     events: LoopEvents
     beat: Callable[[], None]
@@ -203,12 +209,12 @@ class LoopLearner(ABC):
 
     @abstractmethod
     def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
-        """Return the model's tensors and this mode's JSON state for a checkpoint."""
+        """Return the tensors and this mode's JSON state for a checkpoint; see `model_tensors`."""
 
     def write_checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
         """Save the latest copy of the model, which is at most one round old."""
         started = time.perf_counter()
-        model, state = self._prepare_checkpoint()
+        saved, state = self._prepare_checkpoint()
         state |= self._budget.checkpoint()
         steps = self._latest.steps
         metadata = {
@@ -217,8 +223,7 @@ class LoopLearner(ABC):
             "schema": self._schema.digest.hex(),
             "partial": "yes",
         }
-        prefixed = {f"model.{name}": value for name, value in model.items()}
-        digest, size = write_checkpoint(path, prefixed, state, metadata, self._context.beat)
+        digest, size = write_checkpoint(path, saved, state, metadata, self._context.beat)
         return CheckpointResult(digest, size, steps, time.perf_counter() - started)
 
     def _make_ready(self, offered: OfferedModel, schema_digest: bytes, code: str = "") -> Ready:
@@ -258,6 +263,11 @@ class LoopLearner(ABC):
             code=ErrorCode.CHECKPOINT_MISMATCH,
             subject="data_dir",
         )
+
+
+def model_tensors(model: State) -> State:
+    """Return a model's tensors under the names that they have in a checkpoint."""
+    return {f"model.{name}": value for name, value in model.items()}
 
 
 def last_save_time(start: Start) -> float | None:

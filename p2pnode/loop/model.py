@@ -77,7 +77,8 @@ class LoopModel:
     Attributes:
         steps: Number of optimizer steps so far.
         ended: True once the loop has left the swarm.
-        job_s: The CPU time that jobs have taken from the loop's thread.
+        is_evaluating: True while a job of `run_evaluation` is running.
+        job_s: The CPU time that jobs, except for evaluations, have taken from the loop's thread.
         interrupt: While this is set, a waiting job runs at the next step, even if it is not due.
         half_dtypes: The dtype of each half-precision parameter. These are exchanged in float32,
             because updates can be smaller than their last bit, and peers may use any precision.
@@ -90,11 +91,13 @@ class LoopModel:
         self.device = next(iter(model.parameters())).device
         self.steps = 0
         self.ended = False
+        self.is_evaluating = False
         self.job_s = 0.0
         self.interrupt = threading.Event()
         self.half_dtypes = _half_dtypes(self._live())
         self._losses: deque[Tensor | float] = deque(maxlen=LOSS_WINDOW)
-        self._lock = threading.Lock()  # Guards `_job` and `_job_step`.
+        self._lock = threading.Lock()  # Guards `_job`, `_job_step` and `_is_closing`.
+        self._is_closing = False
         self._job: tuple[Callable[[], Any], Future[Any]] | None = None
         self._job_step = math.inf
         self._pending_change: tuple[_Change, State | None] = (_Change.NONE, None)
@@ -193,6 +196,24 @@ class LoopModel:
         self._run_job()
         return self._gathered
 
+    @contextmanager
+    def closing(self) -> Iterator[None]:
+        """Accept evaluations even after `end`. Call `run_waiting_evaluation` to run them."""
+        self._is_closing = True
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._is_closing = False
+            self._run_job()  # An evaluation that is still waiting returns None.
+
+    def run_waiting_evaluation(self) -> bool:
+        """Run the job that is waiting after `end`, and return True if there was one."""
+        is_waiting = self._job is not None
+        if is_waiting:
+            self._run_job()
+        return is_waiting
+
     def free_inputs(self) -> None:
         """Free the inputs of `recompute_statistics`, once the final weights are loaded."""
         self._statistics.inputs.clear()
@@ -264,6 +285,25 @@ class LoopModel:
             self._run_job()
         return result.result()
 
+    def run_evaluation(self, job: Callable[[], T]) -> T | None:
+        """Run `job`, which calls the user's code, in the loop's thread and in no other.
+
+        Returns:
+            The job's result, or None if the loop has ended and is not in `closing`.
+
+        Raises:
+            RuntimeError: The job failed or was interrupted.
+        """
+        value = self.between_steps(lambda: None if self.ended else self._evaluate(job))
+        if value is not None:
+            return value
+        result: Future[T | None] = Future()
+        with self._lock:
+            if not self._is_closing:
+                return None
+            self._job = (lambda: self._evaluate(job) if self._is_closing else None, result)
+        return result.result()
+
     def commit(self) -> None:
         """Make the last change final, and free the backup."""
         if self.ranks is None:
@@ -330,22 +370,35 @@ class LoopModel:
     def holding(self, state: State) -> Iterator[None]:
         """Temporarily load weights, with running statistics of their own.
 
-        The model's buffers and the training mode of each layer are restored too.
+        The model's buffers and gradients, and the training mode of each layer, are restored too.
+        Forward passes in this context are not recorded as training inputs.
         """
+        self._capture.close()  # The next step installs these hooks again.
+        self._statistics.inputs.remove_hooks()
         # Through `.data`, as in `_add`.
         live = {name: value.data for name, value in self._live().items()}
         restore = remember([*live.values(), *(value.data for value in self.model.buffers())])
         modes = [(layer, layer.training) for layer in self.model.modules()]
+        gradients = [(parameter, parameter.grad) for parameter in self.model.parameters()]
         try:
+            for parameter, _ in gradients:
+                parameter.grad = None
             for name, value in state.items():
                 live[name].copy_(value)
+            torch.clear_autocast_cache()  # It may hold copies of the previous weights.
             if self.can_measure_statistics:
                 self.recompute_local_statistics()
-            yield
+            with torch.set_grad_enabled(torch.is_grad_enabled()):
+                yield
         finally:
-            restore()
+            # First, and through `train`, in which some layers undo a change of their weights.
             for layer, was_training in modes:
-                layer.training = was_training
+                if layer.training != was_training:
+                    layer.train(was_training)
+            restore()
+            torch.clear_autocast_cache()
+            for parameter, gradient in gradients:
+                parameter.grad = gradient
 
     def copy_forward(self, *, batch_statistics: bool = False) -> Callable[[Model], object] | None:
         """Return a function that computes the outputs of given weights for the captured inputs.
@@ -447,14 +500,25 @@ class LoopModel:
         job, result = waiting
         started = time.thread_time()
         try:
-            result.set_result(job())
+            value = job()
+            self.job_s += time.thread_time() - started
+            result.set_result(value)
         except BaseException as error:
             failure = RuntimeError(f"the loop was interrupted ({error!r})")
             failure.__cause__ = error
             result.set_exception(failure)
             if not isinstance(error, Exception):
                 raise  # Ctrl-C is meant for the loop.
-        self.job_s += time.thread_time() - started
+
+    def _evaluate(self, job: Callable[[], T]) -> T:
+        started = time.thread_time()
+        self.is_evaluating = True
+        try:
+            value = job()
+        finally:
+            self.is_evaluating = False
+        self.job_s -= time.thread_time() - started  # `_run_job` adds the whole job.
+        return value
 
     def _run_job_on_all_ranks(self, ranks: Ranks, *, is_due: bool) -> None:
         """Run the job on rank 0, then apply the change that it requested on all ranks."""

@@ -25,6 +25,7 @@ from p2pnode.loop.learner import (
     LoopLearner,
     StartingPoint,
     last_save_time,
+    model_tensors,
     unsupported_mode,
 )
 from p2pnode.protocols.encoding import tensors, with_encoding
@@ -111,7 +112,7 @@ class ModelsLoopLearner(LoopLearner):
         return self._latest.weights | self._latest.buffers | (self.merged_weights() or {})
 
     def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
-        return self._latest.weights | self._latest.buffers, {}
+        return model_tensors(self._latest.weights | self._latest.buffers), {}
 
     # Requests
 

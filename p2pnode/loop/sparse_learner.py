@@ -20,6 +20,7 @@ from p2pnode.loop.learner import (
     LoopLearner,
     StartingPoint,
     last_save_time,
+    model_tensors,
     unsupported_mode,
 )
 from p2pnode.loop.notices import notify
@@ -53,6 +54,9 @@ from p2pnode.training.sum_store import SumStore
 # The fraction of a loop's time that exchanging updates may take. Work in the background thread
 # counts in full, because for a small model most of it holds the GIL.
 EXCHANGE_SHARE_MAX = 0.1
+# In a checkpoint, the flat shared model without the ignored members. The checkpoint's own model
+# may be one that the user has loaded or chosen, which must not affect a private loop's updates.
+FILTERED_MODEL = "outliers.model"
 
 
 class SparseLoopLearner(LoopLearner):
@@ -94,7 +98,7 @@ class SparseLoopLearner(LoopLearner):
             self._model,
             self._steps,
             evidence=budget.disclosure.signal(
-                LoopEvidence(self._model, self._steps, samples=context.samples)
+                LoopEvidence(self._model, self._steps, context.evaluate, samples=context.samples)
             ),
             validator=validator,
             samples=lambda: budget.disclosure.sample_count(context.samples),
@@ -139,6 +143,7 @@ class SparseLoopLearner(LoopLearner):
                 self._context.events.queue_merge(kept=True)
         elif isinstance(request, Fingerprint):  # The node requests it after the last entry.
             with self._lock:
+                self._restore_outliers()
                 self._steps.mark_synchronized()
             self.starting_point = self._find_starting_point()
         return result
@@ -169,12 +174,17 @@ class SparseLoopLearner(LoopLearner):
     def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
         self._latest.steps = self._loop.steps
         untrained_loss = self._losses.first
-        state = {
+        state: dict[str, Any] = {
             "sum": self._digest.hex(),
             "merged": not self.is_alone or self._rounds.is_on_probation,
             "untrained_loss": untrained_loss if math.isfinite(untrained_loss) else None,
         }
-        return self.exported_tensors(), state
+        saved = model_tensors(self.exported_tensors())
+        with self._lock:
+            if outliers := self._rounds.outliers.state_dict():
+                state["outliers"] = outliers
+                saved[FILTERED_MODEL] = self._model.shared_parameters()
+        return saved, state
 
     @property
     def is_alone(self) -> bool:
@@ -186,6 +196,10 @@ class SparseLoopLearner(LoopLearner):
     def finish(self, weights: State | None) -> None:
         """Make the next rounds publish what remains, including the final `weights` if finite."""
         self._final_weights = weights if weights and is_finite(weights) else State()
+
+    def run_waiting_evaluation(self) -> bool:
+        """See `LoopModel.run_waiting_evaluation`."""
+        return self._loop.run_waiting_evaluation()
 
     @property
     def has_published_everything(self) -> bool:
@@ -263,13 +277,25 @@ class SparseLoopLearner(LoopLearner):
                 subject="mode",
             ) from None
 
+    @property
+    def _is_other_run(self) -> bool:
+        """True if the checkpoint started from other initial weights."""
+        checkpoint = self._checkpoint
+        return checkpoint is not None and checkpoint.state.get("sum") != self._digest.hex()
+
+    def _restore_outliers(self) -> None:
+        """Go on ignoring the same members. The replayed sum includes their updates."""
+        checkpoint = self._checkpoint
+        if checkpoint is not None and "outliers" in checkpoint.state and not self._is_other_run:
+            parameters = checkpoint.tensor(FILTERED_MODEL)
+            self._rounds.outliers.load_state_dict(checkpoint.state["outliers"], parameters)
+
     def _find_starting_point(self) -> StartingPoint:
         """Continue from the shared model, or from the last local model if no peer has
         contributed.
         """
         checkpoint = self._checkpoint
-        # A checkpoint that started from other initial weights belongs to another run.
-        is_other_run = checkpoint is not None and checkpoint.state.get("sum") != self._digest.hex()
+        is_other_run = self._is_other_run
         weights: State | None = None
         buffers: State = {}
         # Once peers have contributed, `resume=False` is ignored: an older model would undo their

@@ -184,23 +184,20 @@ class LoopSteps:
         self.loss = math.nan
         self._must_clear_losses = True
 
-    def run_in_loop(self, job: Callable[[], T]) -> T | None:
-        """Run `job` in the loop's thread after its current step. Return None if the loop has ended.
-
-        Raises:
-            RuntimeError: The job failed.
-        """
+    def run_evaluation(self, job: Callable[[], T]) -> T | None:
+        """See `LoopModel.run_evaluation`."""
         with self._unlocked():
-            return self.loop.between_steps(lambda: None if self.loop.ended else job())
+            return self.loop.run_evaluation(job)
 
     def outputs(self, vectors: Sequence[Tensor]) -> list[Tensor] | None:
         """Return a sample of the outputs of flat parameter vectors, or None without inputs.
 
-        Each has the shape (rows, units), and at most `OUTPUT_VALUES_MAX` values.
+        Each has the shape (rows, units), and about `OUTPUT_VALUES_MAX` values at most. The full
+        outputs of one vector are freed before those of the next are computed.
         """
         if self._copy_forward is None or not self.loop.has_inputs:
             return None
-        states = [unflatten(self._sparse, vector) for vector in vectors]
+        states = (unflatten(self._sparse, vector) for vector in vectors)
         try:
             with self._unlocked():
                 forward = self.loop.between_steps(self._copy_forward)
@@ -318,6 +315,10 @@ def _sample_outputs(outputs: object) -> Tensor:
         outputs = outputs[0]
     if not isinstance(outputs, Tensor):
         raise TypeError(f"expected a tensor as the model's output, got {type(outputs).__name__}")
-    rows = outputs.detach().reshape(-1, outputs.shape[-1] if outputs.dim() > 1 else 1)
-    rows = rows[:: -(-len(rows) // OUTPUT_ROWS_MAX)]
-    return rows[:, :: -(-rows.numel() // OUTPUT_VALUES_MAX)].to(torch.float32, copy=True)
+    values = outputs.detach() if outputs.dim() > 1 else outputs.detach().reshape(-1, 1)
+    # By index, because `reshape` would copy all outputs unless they are contiguous.
+    row_shape = values.shape[:-1]
+    row_stride = math.ceil(row_shape.numel() / OUTPUT_ROWS_MAX)
+    rows = torch.arange(0, row_shape.numel(), row_stride, device=values.device)
+    unit_stride = math.ceil(len(rows) * values.shape[-1] / OUTPUT_VALUES_MAX)
+    return values[..., ::unit_stride][torch.unravel_index(rows, row_shape)].float()

@@ -17,6 +17,7 @@ from typing import Any
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
 from p2pnode.loop.learner import (
+    Evaluate,
     LatestCopy,
     LoopContext,
     LoopEvents,
@@ -60,6 +61,7 @@ class LoopTrainer:
         samples: Number of local training samples, or 0 if it is unknown.
         counter: The step counter of a private loop.
         resume: Whether to continue from the model in the data directory.
+        evaluate: Returns the held-out loss of the loop's model. It is called in the loop's thread.
 
     Attributes:
         events: Callbacks for merges and for a lack of peers.
@@ -79,6 +81,7 @@ class LoopTrainer:
         samples: int = 0,
         counter: StepCounter | None = None,
         resume: bool = True,
+        evaluate: Evaluate | None = None,
     ) -> None:
         self.events = LoopEvents()
         self.latest = LatestCopy(loop, initial)
@@ -91,6 +94,7 @@ class LoopTrainer:
             schema=schema,
             samples=samples,
             resume=resume,
+            evaluate=evaluate,
             latest=self.latest,
             events=self.events,
             beat=connection.heartbeat.beat,

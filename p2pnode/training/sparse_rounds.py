@@ -142,6 +142,8 @@ class SparseRounds(LedgerRounds):
         if self.model.jumps != jumps:
             self.outer_step.restart()
         super().apply(add, retract, forget)
+        if self._final_updates_left is not None:
+            self.outliers.finish()  # No further round would review a member that is held back.
         code = self.model.code
         for entries in add:
             author = author_of(entries.log)
@@ -192,7 +194,7 @@ class SparseRounds(LedgerRounds):
         self._idle_entries = 0 if new_steps else self._idle_entries + job.count
         if self.is_on_probation:
             self.outliers.suspend(self.local.steps)
-        elif math.isfinite(loss):
+        elif math.isfinite(loss) and self._final_updates_left is None:  # A trial needs steps.
             self.check_outliers(loss)
         codes = self._make_update(job) if math.isfinite(loss) else b""
 

@@ -5,14 +5,19 @@ from __future__ import annotations
 import socket
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
+import pytest
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
 
+from p2pnode.loop.jumps import JumpDetector
+from p2pnode.loop.learner import Evaluate
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.loop.trainer import LoopTrainer
@@ -27,12 +32,23 @@ from p2pnode.training.messages import (
     Request,
     RestoreSum,
     Start,
+    TrainedLocally,
     TrainerSettings,
     TrainLocally,
 )
 from p2pnode.training.service import Connection
+from p2pnode.training.sparse_rounds import SparseRounds
 
 WEIGHTS = 400
+
+T = TypeVar("T")
+
+
+def disable_outlier_filter(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that set weights or pull them apart, and expect every update to be applied."""
+    monkeypatch.setattr(SparseRounds, "screen", lambda self, entries: None)
+    monkeypatch.setattr(SparseRounds, "check_outliers", lambda self, loss: None)
+    monkeypatch.setattr(JumpDetector, "check", lambda *args, **kwargs: False)
 
 
 class Loop:
@@ -54,6 +70,7 @@ class Loop:
         resume: bool = True,
         saved: Path | None = None,
         model: nn.Module | None = None,
+        evaluate: Evaluate | None = None,
     ) -> None:
         self.log = log_id(PeerId(bytes([author]) * 32), 0)
         self._target = target
@@ -72,6 +89,7 @@ class Loop:
             schema=schema,
             initial=self.loop.copy(),
             resume=resume,
+            evaluate=evaluate,
         )
         settings = TrainerSettings(
             "custom-loop", mode="sparse", swarm=bytes(16), author=author_of(self.log), resume=saved
@@ -124,6 +142,107 @@ class Loop:
         return entry_code(self.ready.code).entry_bytes
 
     @property
-    def shared(self) -> torch.Tensor:
-        assert isinstance(self.trainer._learner, SparseLoopLearner)
-        return self.trainer._learner.shared_weights()["weight"]
+    def learner(self) -> SparseLoopLearner:
+        assert isinstance(self.trainer.learner, SparseLoopLearner)
+        return self.trainer.learner
+
+    @property
+    def shared(self) -> Tensor:
+        return self.learner.shared_weights()["weight"]
+
+
+class InlineLoop(Loop):
+    """Steps only when a job waits for it, in the caller's thread, so that all runs are the same."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.loop.between_steps = self._between_steps  # type: ignore[method-assign]
+
+    def ask(self, request: Request[Any]) -> Any:
+        return self.trainer.answer(request)
+
+    def _between_steps(self, job: Callable[[], T], at_step: float = 0) -> T:
+        while self.loop.steps < at_step and not self.loop.ended:
+            self.step()
+        return job()
+
+
+class TableLoop(InlineLoop):
+    """Learns four classes of 16 features with Adam.
+
+    Args:
+        rate: Returns the learning rate of a step.
+        shift: Is added to the labels.
+        evaluates: Whether the trainer gets `held_out_loss`.
+
+    Attributes:
+        entries: All entries that it has published.
+        evaluations: The thread of each call of `held_out_loss`.
+    """
+
+    def __init__(
+        self,
+        author: int,
+        directory: Path,
+        stack: ExitStack,
+        *,
+        rate: Callable[[int], float] = lambda step: 0.003,
+        shift: int = 0,
+        evaluates: bool = False,
+        saved: Path | None = None,
+    ) -> None:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, 4))
+        model.register_parameter("unused", nn.Parameter(torch.zeros(200)))
+        evaluate = self.held_out_loss if evaluates else None
+        super().__init__(author, 0.0, directory, stack, model=model, saved=saved, evaluate=evaluate)
+        self.entries: list[EntryRange] = []
+        self.evaluations: list[threading.Thread] = []
+        self._rate = rate
+        self._generator = torch.Generator().manual_seed(author)
+        self._inputs = torch.randn(2500, 16, generator=self._generator)
+        self._labels = (self._inputs[:, :4].argmax(1) + shift) % 4
+        self._optimizer = torch.optim.Adam(model.parameters())
+
+    def step(self) -> None:
+        batch = torch.randint(500, len(self._labels), (32,), generator=self._generator)
+        loss = cross_entropy(self.model(self._inputs[batch]), self._labels[batch])
+        self._optimizer.param_groups[0]["lr"] = self._rate(self.loop.steps)
+        self._optimizer.zero_grad()
+        loss.backward()  # type: ignore[no-untyped-call]
+        self._optimizer.step()
+        self.loop.step(loss)
+
+    def round(self, *receivers: TableLoop) -> TrainedLocally:
+        """Complete a round, and pass its entry on."""
+        result: TrainedLocally = self.ask(TrainLocally(len(self.entries), 1, authors=2))
+        if result.codes:
+            self.entries.append(EntryRange(self.log, len(self.entries), result.codes))
+            for receiver in receivers:
+                receiver.ask(Apply((self.entries[-1],)))
+        return result
+
+    def train_with(self, peer: TableLoop, *, rounds: int) -> None:
+        for _ in range(rounds):
+            self.round(peer)
+            peer.round(self)
+
+    def finish(self, *receivers: TableLoop) -> None:
+        """End the loop, and publish its remainder."""
+        self.learner.finish(self.loop.end())
+        while self.round(*receivers).codes:
+            pass
+
+    @torch.no_grad()
+    def held_out_loss(self) -> Tensor:
+        self.evaluations.append(threading.current_thread())
+        return cross_entropy(self.model(self._inputs[:500]), self._labels[:500])
+
+    @torch.no_grad()
+    def accuracy(self, weights: tensors.State | None = None) -> float:
+        """Return the held-out accuracy of `weights`, or of the loop's model."""
+        outputs = torch.func.functional_call(self.model, weights or {}, (self._inputs[:500],))
+        return float((outputs.argmax(1) == self._labels[:500]).float().mean())
+
+    def shared_accuracy(self) -> float:
+        return self.accuracy(self.learner.shared_weights())

@@ -7,6 +7,7 @@ import math
 import os
 import random
 import signal
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
@@ -30,20 +31,16 @@ from p2pnode.loop.model import LoopModel
 from p2pnode.loop.outcome import compare_losses
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.protocols.encoding.tensors import whole
-from p2pnode.training.sparse_rounds import SparseRounds
+from p2pnode.protocols.wire.identity import author_of
 from tests.p2pnode.loop.test_scripts import end_well, invitation_of
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
 from tests.support.errors import raises
 from tests.support.scripts import forked
+from tests.support.sparse_loop import TableLoop, disable_outlier_filter
 from tests.support.waiting import COME_S, wait_for
 
 FOREVER_S = 10 * COME_S  # A member that waits this long fails its test.
 JOBS = ("ddp", "fsdp")  # Members that consist of two processes.
-
-
-def disable_outlier_filter(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These loops converge long before they end, and the filter may then ignore honest members."""
-    monkeypatch.setattr(SparseRounds, "check_outliers", lambda self: None)
 
 
 def network_with_unused_parameter() -> nn.Module:
@@ -367,6 +364,72 @@ def test_an_isolated_loop_reports_that_it_has_the_local_model(tmp_path: Path) ->
     assert outcome.reason is OutcomeReason.ISOLATED
     assert not outcome.is_merged
     assert torch.equal(member.weights, local)
+
+
+# The last rounds, without a node
+
+
+@pytest.mark.parametrize("has_begun", [True, False], ids=["during", "just before"])
+def test_a_loop_that_ends_at_a_trial_publishes_its_remainder(
+    has_begun: bool, tmp_path: Path
+) -> None:
+    with ExitStack() as stack:
+
+        def start(name: str) -> tuple[TableLoop, TableLoop]:
+            ours = TableLoop(1, tmp_path / name, stack).restore()
+            return ours, TableLoop(2, tmp_path / name, stack, shift=1).restore()
+
+        ours, peer = start("first")
+        while (result := ours.round(peer)).codes:
+            peer.round(ours)
+            assert len(ours.entries) < 200, "expected a trial"
+        assert result.ignored is None
+        if not has_begun:
+            rounds = len(ours.entries)
+            ours, peer = start("second")
+            ours.train_with(peer, rounds=rounds)
+            while ours.loop.steps < result.steps:
+                ours.step()
+        ours.finish(peer)
+        assert ours.learner.has_published_everything
+        assert peer.learner.finished_peers == {author_of(ours.log)}
+        torch.testing.assert_close(ours.learner.shared_weights(), peer.learner.unfiltered_weights())
+
+
+@pytest.mark.parametrize("is_late", [False, True], ids=["before the end", "after the end"])
+@pytest.mark.parametrize("is_closing", [True, False], ids=["close", "abort"])
+def test_close_evaluates_a_member_that_is_held_back(
+    is_closing: bool, is_late: bool, tmp_path: Path
+) -> None:
+    with ExitStack() as stack:
+        ours = TableLoop(1, tmp_path, stack, evaluates=True).restore()
+        peer = TableLoop(2, tmp_path, stack).restore()
+        for _ in range(5):
+            ours.round()
+        peer.model.unused.data += 10  # A large update that does no harm.
+        if not is_late:
+            peer.round(ours)
+            assert not ours.learner.shared_weights()["unused"].any()
+
+        def serve_node() -> None:
+            ours.learner.finish(weights)
+            ours.round()
+            if is_late:
+                peer.round(ours)
+
+        with ThreadPoolExecutor(1) as beside, ours.loop.closing() if is_closing else nullcontext():
+            weights = ours.loop.end()
+            served = beside.submit(serve_node)
+
+            def is_served() -> bool:
+                ours.learner.run_waiting_evaluation()
+                return served.done()
+
+            wait_for(is_served, "the last rounds")
+        served.result()
+        assert bool(ours.learner.shared_weights()["unused"].any()) == is_closing
+        assert set(ours.evaluations) == ({threading.current_thread()} if is_closing else set())
+        assert torch.equal(ours.model.unused, weights["unused"])
 
 
 # The choice of a model, without a node

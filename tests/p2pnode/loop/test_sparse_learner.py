@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,8 +15,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.sparse.code import SLICE
-from p2pnode.protocols.sparse.outliers import SEVERE_REGRESSION
 from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.training.ledger_rounds import SEVERE_REGRESSION
 from p2pnode.training.messages import (
     Apply,
     Fingerprint,
@@ -24,7 +25,7 @@ from p2pnode.training.messages import (
     WriteCheckpoint,
 )
 from tests.support.errors import raises
-from tests.support.sparse_loop import WEIGHTS, Loop
+from tests.support.sparse_loop import WEIGHTS, Loop, TableLoop, disable_outlier_filter
 
 
 @pytest.fixture
@@ -34,7 +35,10 @@ def two(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
         yield Loop(1, 2.0, tmp_path, stack).restore(), Loop(2, 3.0, tmp_path, stack).restore()
 
 
-def test_two_loops_publish_what_they_learn_and_share_one_model(two: tuple[Loop, Loop]) -> None:
+def test_two_loops_publish_what_they_learn_and_share_one_model(
+    two: tuple[Loop, Loop], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disable_outlier_filter(monkeypatch)
     first, second = two
     assert first.ready.schema_digest == second.ready.schema_digest
     for step in range(40):
@@ -204,9 +208,10 @@ def test_rejects_a_float64_model(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 def test_updates_below_the_last_bit_of_a_half_precision_loop_add_up(
-    dtype: torch.dtype, tmp_path: Path
+    dtype: torch.dtype, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The author trains in float32. The reader learns nothing, and must not undo any update."""
+    disable_outlier_filter(monkeypatch)
     last_bit = torch.finfo(dtype).eps
     with ExitStack() as stack:
         author = Loop(1, 1.0, tmp_path, stack, initial=1.0).restore()
@@ -260,6 +265,68 @@ def test_masked_or_undefined_outputs_do_not_hide_a_regression(
             model(torch.ones(3, 4))
             member.loop.step(1.0)
         ones = member.loop.end()["weight"]
-        learner: Any = member.trainer.learner
-        regression = learner.regression({"weight": 2 * ones}, {"weight": merged * ones})
+        regression = member.learner.regression({"weight": 2 * ones}, {"weight": merged * ones})
     assert (regression > SEVERE_REGRESSION) == is_severe
+
+
+def test_a_healthy_swarm_makes_no_forward_pass_beside_the_loop(tmp_path: Path) -> None:
+    calls = []
+    with ExitStack() as stack:
+        ours = TableLoop(1, tmp_path, stack).restore()
+        peer = TableLoop(2, tmp_path, stack).restore()
+        # A copy of the model would call this hook too.
+        ours.model.register_forward_hook(lambda *_: calls.append(None))
+        ours.train_with(peer, rounds=30)
+        assert len(calls) == ours.loop.steps > 0
+
+
+@pytest.mark.parametrize("is_transposed", [False, True])
+def test_a_comparison_of_outputs_keeps_one_set_of_logits_at_a_time(
+    is_transposed: bool, tmp_path: Path
+) -> None:
+    storages: list[weakref.ref[torch.UntypedStorage]] = []
+    alive = []
+
+    def watch(model: torch.nn.Module, inputs: object, logits: torch.Tensor) -> torch.Tensor:
+        storages.append(weakref.ref(logits.untyped_storage()))
+        alive.append(sum(storage() is not None for storage in storages))
+        return logits.transpose(0, 1) if is_transposed else logits
+
+    model = torch.nn.Embedding(2, 2000)
+    model.register_forward_hook(watch)
+    tokens = torch.zeros(8, 500, dtype=torch.long)
+    with ExitStack() as stack:
+        member = Loop(1, 1.0, tmp_path, stack, model=model).restore()
+        for _ in range(2):
+            model(tokens)
+            member.loop.step(1.0)
+        weights = member.loop.end()["weight"]
+        with Elements() as computed:
+            regression = member.learner.regression({"weight": weights + 1}, {"weight": weights})
+    assert regression > SEVERE_REGRESSION
+    assert alive == [1] * 5
+    assert computed.count < 4 * tokens.numel() * 2000, "three passes, and no copy of their logits"
+
+
+@pytest.mark.parametrize("loads_other_weights", [False, True])
+def test_restart_keeps_an_ignored_member_out_of_the_model(
+    loads_other_weights: bool, tmp_path: Path
+) -> None:
+    checkpoint = tmp_path / "checkpoint"
+    with ExitStack() as stack:
+        ours = TableLoop(1, tmp_path, stack).restore()
+        culprit = TableLoop(2, tmp_path, stack, rate=lambda step: 0.3, shift=1).restore()
+        ours.train_with(culprit, rounds=20)
+        ignored = ours.round().ignored
+        assert ignored is not None
+        if loads_other_weights:
+            ours.trainer.finish(culprit.loop.copy())
+        ours.ask(WriteCheckpoint(checkpoint, {}))
+
+        again = TableLoop(1, tmp_path, stack, saved=checkpoint)
+        again.restore(*ours.entries, *culprit.entries)
+        again.entries = ours.entries
+        assert again.accuracy(again.learner.unfiltered_weights()) < 0.5
+        assert again.accuracy() == ours.shared_accuracy() > 0.8
+        assert again.round().ignored == ignored
+        assert again.shared_accuracy() > 0.8

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.protocols.sparse.model import UNIT
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
@@ -30,12 +29,12 @@ from p2pnode.training.messages import (
 )
 from p2pnode.training.sum_file import write_sum
 from tests.support.meetings import DIGITS_PARAMETERS, dead_units
-from tests.support.sparse_loop import Loop
+from tests.support.sparse_loop import InlineLoop
 
 FORGED = Digest(b"f" * 32)
 
 
-class DigitsLoop(Loop):
+class DigitsLoop(InlineLoop):
     """Learns the classes 0 to 4 if its number is 1, and else the classes 5 to 9."""
 
     def __init__(
@@ -54,8 +53,6 @@ class DigitsLoop(Loop):
         self._optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
 
     def step(self) -> None:
-        if self.loop.ended:
-            return
         batch = torch.randint(len(self.labels), (32,))
         loss = cross_entropy(self.model(self.inputs[batch]), self.labels[batch])
         self._optimizer.zero_grad()
@@ -96,11 +93,6 @@ class DigitsLoop(Loop):
         self.forge(dead_units())
         assert self.ask(Inspect(FORGED)).verdict is Verdict.SUSPECT
         assert self.ask(Adopt(FORGED, probation_rounds=probation_rounds)) == Adopted()
-
-    @property
-    def learner(self) -> SparseLoopLearner:
-        assert isinstance(self.trainer._learner, SparseLoopLearner)
-        return self.trainer._learner
 
 
 MakeLoop = Callable[..., DigitsLoop]

@@ -1,0 +1,165 @@
+"""`join(evaluate=...)`: the user's function runs inside `step`, and leaves no trace in the loop."""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+
+import p2pnode
+from p2pnode.errors import ConfigError
+from p2pnode.loop.model import LoopModel
+from p2pnode.protocols.api.jobs import Measure
+from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network, trained
+from tests.support.sparse_loop import TableLoop
+from tests.support.waiting import wait_for
+
+
+def test_a_loop_ignores_a_member_for_its_held_out_loss(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        ours = TableLoop(1, tmp_path, stack, evaluates=True).restore()
+        culprit = TableLoop(2, tmp_path, stack, shift=1).restore()
+        while (ignored := ours.round(culprit).ignored) is None:
+            culprit.round(ours)
+            assert ours.loop.steps < 2000
+        assert ignored.figures.measure is Measure.VALIDATION_LOSS
+        assert ignored.figures.own < ignored.figures.shared
+
+
+def test_an_evaluation_leaves_the_training_unchanged(tmp_path: Path) -> None:
+    """The peer's large updates are checked, and it is ignored with or without `evaluate`."""
+
+    class CarelessLoop(TableLoop):
+        def held_out_loss(self) -> Tensor:
+            self.model.eval()
+            self.model.zero_grad(set_to_none=False)
+            self.model(torch.randn(4, 16) * random.random() * np.random.rand()).sum().backward()
+            torch.set_grad_enabled(False)
+            return super().held_out_loss()
+
+    def train(*, evaluates: bool) -> tuple[Any, ...]:
+        random.seed(0)
+        np.random.seed(0)
+        directory = tmp_path / str(evaluates)
+        with ExitStack() as stack, torch.enable_grad():
+            ours = CarelessLoop(1, directory, stack, evaluates=evaluates).restore()
+            culprit = TableLoop(2, directory, stack, rate=lambda step: 0.3, shift=1).restore()
+            while ours.round().ignored is None:
+                culprit.round(ours)
+                assert ours.loop.steps < 1000
+            assert bool(ours.evaluations) == evaluates
+            assert torch.is_grad_enabled()
+            assert all(layer.training for layer in ours.model.modules())
+        draws = [random.random(), np.random.rand(), torch.rand(())]
+        return ours.loop.copy(), ours.model[0].weight.grad, draws
+
+    torch.testing.assert_close(train(evaluates=True), train(evaluates=False), rtol=0, atol=0)
+
+
+def test_an_evaluation_that_fails_is_reported_once(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    class FailingLoop(TableLoop):
+        def held_out_loss(self) -> Tensor:
+            raise RuntimeError("out of memory")
+
+    with ExitStack() as stack:
+        ours = FailingLoop(1, tmp_path, stack, evaluates=True).restore()
+        ours.train_with(TableLoop(2, tmp_path, stack, shift=1).restore(), rounds=40)
+    assert capsys.readouterr().err.count("out of memory") == 1
+
+
+def test_inputs_of_an_evaluation_are_not_taken_for_training_inputs() -> None:
+    model = nn.Sequential(nn.BatchNorm1d(2))
+    loop = LoopModel(model, frozenset({"0.weight", "0.bias"}))
+    loop.step(1.0)
+    with loop.holding(loop.copy()):
+        model(torch.randn(8, 2) + 5)
+    assert not loop.has_inputs
+    assert not loop.can_measure_statistics
+    assert not model.get_buffer("0.running_mean").any()
+    loop.step(1.0)
+    model(torch.randn(8, 2))
+    assert loop.has_inputs
+    assert loop.can_measure_statistics
+
+
+def test_an_evaluation_does_not_count_as_time_for_the_exchange() -> None:
+    loop = LoopModel(nn.Linear(1, 1), frozenset({"weight", "bias"}))
+    work_s = 0.3
+
+    def work() -> bool:
+        started = time.thread_time()
+        while time.thread_time() - started < work_s:
+            pass
+        return True
+
+    def run(submit: Callable[[Callable[[], bool]], object]) -> None:
+        with ThreadPoolExecutor(1) as beside:
+            result = beside.submit(submit, work)
+
+            def is_done() -> bool:
+                loop.step(1.0)
+                return result.done()
+
+            wait_for(is_done, "the job")
+
+    run(loop.run_evaluation)
+    assert 0 <= loop.job_s < work_s
+    run(loop.between_steps)
+    assert loop.job_s >= work_s
+
+
+@pytest.mark.long
+def test_evaluate_may_use_the_swarm_and_is_the_default_of_close(tmp_path: Path) -> None:
+    model = network()
+    peer_model = network()
+    peer_optimizer = torch.optim.SGD(peer_model.parameters(), 0.05)
+    calls = []
+    refused = []
+
+    def evaluate() -> Tensor:
+        given = nn.utils.parameters_to_vector(model.parameters())
+        with swarm.merged() as metrics:
+            is_same = torch.equal(nn.utils.parameters_to_vector(model.parameters()), given)
+            metrics["loss"] = 1.0
+        if not refused:
+            with pytest.raises(ConfigError) as error:
+                swarm.close()
+            refused.append(error.value.subject)
+        calls.append((threading.current_thread(), is_same, swarm.status().mode))
+        return cross_entropy(model(INPUTS), LABELS)
+
+    def is_evaluated() -> bool:
+        trained(model, swarm, 20)
+        for _ in range(20):
+            loss = cross_entropy(peer_model(INPUTS), 1 - LABELS)
+            loss.backward()  # type: ignore[no-untyped-call]
+            peer_optimizer.step()
+            peer_optimizer.zero_grad()
+            peer.step()  # Without losses, the peer never stops publishing.
+        return bool(calls)
+
+    with p2pnode.join(model, data_dir=tmp_path / "a", config=ALONE, evaluate=evaluate) as swarm:
+        invitation = swarm.invite()
+        with p2pnode.join(
+            peer_model, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
+        ) as peer:
+            wait_for(is_evaluated, "a check of the peer with the opposite labels")
+            assert not swarm.report
+            peer.close(keep=True)
+    assert set(calls) == {(threading.current_thread(), True, "sparse")}
+    assert refused == ["evaluate"]
+    assert swarm.outcome is not None
+    assert swarm.outcome.local_loss is not None
