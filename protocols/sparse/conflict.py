@@ -6,7 +6,8 @@ Nothing is lost if the trial finds no conflict, because the updates are then app
 
 **With validation data**, a trial starts only if the shared model seems to be worse than the own
 model. There is a conflict if the training loss falls faster in the trial, and the shared model is
-then significantly worse.
+then significantly worse. No trial is needed if the shared model stays far worse and is not catching
+up: on an easy task, each round repairs the local model, so its loss shows nothing.
 
 **Without it**, a trial starts only if the training loss is still high. If the loss falls faster,
 and not just because the model adapts to the local class frequencies, the user is warned. There is a
@@ -19,6 +20,7 @@ The thresholds are explained in docs/decisions/members-are-ignored-only-for-meas
 from __future__ import annotations
 
 import math
+from collections import deque
 from dataclasses import dataclass
 
 from torch import Tensor
@@ -32,7 +34,9 @@ from p2pnode.protocols.wire.identity import PeerId
 # Harm on validation data, as a fraction of the own model's progress.
 SUSPICIOUS_HARM = 0.05
 HARM_MIN = 0.08
-WARNING_CHECKS = 4  # The user is warned after this many failed checks in a row.
+SEVERE_HARM = 0.2
+PERSISTENT_CHECKS = 4  # Harm is persistent after this many failed checks in a row.
+CATCH_UP_SHARE = 1 / 3  # The shared model is catching up if it has closed this much of its gap.
 
 # Differences of the training loss, as fractions of the untrained loss.
 STALLED_TREND = 0.04
@@ -121,13 +125,15 @@ class ConflictDetector:
         self._evidence = evidence
         self._similarities = similarities
         self._history = LossHistory()
+        self._latest: Period | None = None
         self._trial: _Trial | None = None
         self._followup: _Followup | None = None
         self._best: _BestModel | None = None
         self._untrained_loss: float | None = None
         self._steps = 0
+        self._first_check_step = 0
         self._first_trial_step = 0
-        self._failed_checks = 0
+        self._failed_checks: deque[Comparison] = deque(maxlen=PERSISTENT_CHECKS)
 
     @property
     def is_alone(self) -> bool:
@@ -145,20 +151,19 @@ class ConflictDetector:
         period = self._history.add(loss, steps=steps, total_steps=total_steps)
         if period is None:
             return None
+        self._latest = period
         cosines = self._similarities.take_recent()
         self._keep_if_best(period)
         if self._trial is not None:
             return self._continue_trial(self._trial, period)
         if self._followup is not None:
             return self._follow_up(self._followup, period)
-        if (baseline := self._history.baseline) is not None:
-            self._consider_trial(baseline, cosines)
-        return None
+        return self._look_for_conflict(cosines)
 
     def best_model(self) -> Tensor:
         """Return the local model, or a recent one whose training loss was clearly lower."""
         best = self._best
-        latest = self._history.latest
+        latest = self._latest
         if best is None or latest is None:
             return self._model.local
         has_setback = latest.loss - best.loss > SETBACK_MIN * self._loss_scale(latest.loss)
@@ -174,13 +179,13 @@ class ConflictDetector:
             self._first_trial_step = TRIAL_BACKOFF * self._steps
 
     def reset(self, *, until_step: int = 0) -> None:
-        """Forget all that is known about the model, and start no trial before `until_step`."""
+        """Forget all that is known about the model, and suspect nobody before `until_step`."""
         self.cancel()
         self.warning = None
         self._history = LossHistory()
         self._best = None
-        self._failed_checks = 0
-        self._first_trial_step = max(self._first_trial_step, until_step)
+        self._failed_checks.clear()
+        self._first_check_step = max(self._first_check_step, until_step)
 
     def _keep_if_best(self, period: Period) -> None:
         best = self._best
@@ -191,38 +196,59 @@ class ConflictDetector:
         else:
             best.periods += 1
 
-    def _consider_trial(self, baseline: Baseline, cosines: dict[PeerId, float]) -> None:
+    def _look_for_conflict(self, cosines: dict[PeerId, float]) -> Conflict | None:
         can_compare = self._evidence.can_compare
-        cosine_max = SUSPECT_COSINE if can_compare else UNVALIDATED_SUSPECT_COSINE
-        suspects = find_suspects(cosines, cosine_max)
-        scale = self._loss_scale(baseline.period.loss)
-        loss_min = scale * (LOSS_MIN if can_compare else UNVALIDATED_LOSS_MIN)
-        has_room = not 0 <= baseline.period.loss <= loss_min  # A negative loss has no known floor.
-        has_stalled = baseline.trend < STALLED_TREND * scale
-        is_due = self._steps >= self._first_trial_step
-        is_worthwhile = bool(suspects) and has_room and has_stalled and is_due
-
+        suspects = find_suspects(
+            cosines, SUSPECT_COSINE if can_compare else UNVALIDATED_SUSPECT_COSINE
+        )
+        is_with_all = len(suspects) == len(cosines)
+        is_suspicious = bool(suspects) and self._steps >= self._first_check_step
         if can_compare:
-            is_needed = (suspects and is_due) or self.warning is not None
+            is_needed = is_suspicious or bool(self._failed_checks)
             comparison = self._check() if is_needed and self._evidence.is_affordable else None
-            is_worthwhile &= comparison is not None and _seems_worse(comparison)
-        if is_worthwhile:
+            if comparison is None or not is_suspicious or not _seems_worse(comparison):
+                return None
+            if self._is_harm_severe_and_lasting():
+                exclusion = self._model.exclude(suspects)
+                return Conflict(
+                    exclusion=exclusion, figures=comparison.figures, is_with_all=is_with_all
+                )
+
+        baseline = self._history.baseline
+        if is_suspicious and baseline is not None and self._is_trial_worthwhile(baseline):
             self._trial = _Trial(
                 exclusion=self._model.exclude(suspects, is_shown=True),
-                is_with_all=len(suspects) == len(cosines),
+                is_with_all=is_with_all,
                 baseline=baseline,
                 start=None if can_compare else self._model.local.to("cpu", copy=True),
             )
+        return None
+
+    def _is_harm_severe_and_lasting(self) -> bool:
+        checks = self._failed_checks
+        if len(checks) < PERSISTENT_CHECKS or any(check.harm < SEVERE_HARM for check in checks):
+            return False
+        first, *_, last = checks
+        improvement = first.adjusted_loss - last.adjusted_loss
+        return not improvement > CATCH_UP_SHARE * (first.adjusted_loss - first.own_loss)
+
+    def _is_trial_worthwhile(self, baseline: Baseline) -> bool:
+        loss = baseline.period.loss
+        scale = self._loss_scale(loss)
+        loss_min = scale * (LOSS_MIN if self._evidence.can_compare else UNVALIDATED_LOSS_MIN)
+        has_room = not 0 <= loss <= loss_min  # A negative loss has no known floor.
+        has_stalled = baseline.trend < STALLED_TREND * scale
+        return has_room and has_stalled and self._steps >= self._first_trial_step
 
     def _check(self) -> Comparison | None:
         """Compare the shared model with the best own model, and update `warning`."""
         comparison = self._evidence.compare(self.best_model(), self._model.shared_parameters())
         if comparison is None or comparison.harm < HARM_MIN:
-            self._failed_checks = 0
+            self._failed_checks.clear()
             self.warning = None
         else:
-            self._failed_checks += 1
-            if self._failed_checks >= WARNING_CHECKS:
+            self._failed_checks.append(comparison)
+            if len(self._failed_checks) == PERSISTENT_CHECKS:
                 self.warning = comparison.figures
         return comparison
 

@@ -27,6 +27,7 @@ MIN_PROGRESS = 0.1  # As a fraction of the untrained loss. Less progress counts 
 # The adjustment of a `Comparison` leaves a fifth or less of a difference that stems from other
 # class frequencies, and nearly all of one that stems from wrong labels or inputs.
 OFFSET_REMAINDER_MAX = 1 / 3
+CLEAR_DIFFERENCE = 0.04  # As a fraction of the progress. Not tuned.
 
 # A period lasts an eighth of the steps so far, within these limits.
 PERIOD_DIVISOR = 8
@@ -66,21 +67,26 @@ class Comparison:
         return self._lacks(0.0)
 
     @property
-    def certain_loss_of_progress(self) -> float:
-        """A lower confidence bound on `estimated_loss_of_progress`."""
-        return self._lacks(STANDARD_ERRORS * self.standard_error)
-
-    @property
     def is_due_to_offset(self) -> bool:
         """True if the adjustment removes most of the difference."""
         remainder = self.adjusted_loss - self.own_loss
         return remainder < OFFSET_REMAINDER_MAX * (self.shared_loss - self.own_loss)
 
     @property
+    def is_clearly_due_to_offset(self) -> bool:
+        """Like `is_due_to_offset`, for a difference that is too large for that to be chance."""
+        lost = progress_lost(self.untrained_loss, self.own_loss, self.shared_loss)
+        return lost > CLEAR_DIFFERENCE and self.is_due_to_offset
+
+    @property
     def harm(self) -> float:
         """See the module docstring."""
-        is_excused = self.is_as_accurate or self.is_due_to_offset
-        return 0.0 if is_excused else self.certain_loss_of_progress
+        return 0.0 if self.is_as_accurate else self.harm_by_loss
+
+    @property
+    def harm_by_loss(self) -> float:
+        """Like `harm`, but whatever the accuracy. The loss shows much smaller changes."""
+        return 0.0 if self.is_due_to_offset else self._lacks(STANDARD_ERRORS * self.standard_error)
 
     def _lacks(self, margin: float) -> float:
         if not math.isfinite(self.own_loss) or not math.isfinite(self.untrained_loss):
@@ -174,11 +180,6 @@ class LossHistory:
         self._loss_sum = 0.0  # Over the steps of the current period.
         self._steps = 0
         self._rounds = 0
-
-    @property
-    def latest(self) -> Period | None:
-        """The last complete period."""
-        return self._periods[-1] if self._periods else None
 
     @property
     def baseline(self) -> Baseline | None:

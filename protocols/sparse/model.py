@@ -75,13 +75,19 @@ class Exclusion:
 
     Attributes:
         members: For each member, how many entries of its logs had been applied before.
-        total: The sum of their later entries, as a flat vector.
+        total: The sum of their later entries, as a flat int64 vector. Floats would let a huge sum
+            drown the other members' updates in rounding errors.
         is_shown: True if those still count for `shared_parameters`.
     """
 
     members: dict[PeerId, dict[LogId, int]]
     total: Tensor
     is_shown: bool = False
+
+    @property
+    def change(self) -> Tensor:
+        """What their later entries would add to the parameters."""
+        return self.total.to(torch.float32).mul_(UNIT)
 
 
 class SparseModel(EntrySum):
@@ -150,22 +156,22 @@ class SparseModel(EntrySum):
 
     def shared_parameters(self) -> Tensor:
         """Return the flat shared model, without the updates of ignored members."""
-        result = self.unfiltered_parameters()
-        for exclusion in self.exclusions:
-            if not exclusion.is_shown:
-                result.sub_(exclusion.total)
-        return result
+        hidden = [exclusion for exclusion in self.exclusions if not exclusion.is_shown]
+        return self._parameters(slice(None), hidden)
 
     def applied_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
         """Return a range of the flat model with just those updates that the local model has."""
-        result = self.unfiltered_parameters(first, last)
-        for exclusion in self.exclusions:
-            result.sub_(exclusion.total[first:last])
-        return result
+        return self._parameters(slice(first, last), self.exclusions)
 
     def unfiltered_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
         """Return a range of the flat shared model with all updates. It is the same on all nodes."""
-        return self.sums.values[first:last].to(torch.float32).mul_(UNIT).add_(self.base[first:last])
+        return self._parameters(slice(first, last), ())
+
+    def _parameters(self, where: slice | Tensor, without: Sequence[Exclusion]) -> Tensor:
+        values = self.sums.values[where]
+        for exclusion in without:
+            values = values - exclusion.total[where]
+        return values.to(torch.float32).mul_(UNIT).add_(self.base[where])
 
     def parameters_of(self, values: Tensor) -> Tensor:
         """Return the flat model that an integer sum stands for."""
@@ -173,10 +179,7 @@ class SparseModel(EntrySum):
 
     def applied_at(self, indices: Tensor) -> Tensor:
         """Return the values of `applied_parameters` at these indices."""
-        result = self.base[indices] + self.sums.values[indices].to(torch.float32).mul_(UNIT)
-        for exclusion in self.exclusions:
-            result.sub_(exclusion.total[indices])
-        return result
+        return self._parameters(indices, self.exclusions)
 
     def local_progress(self, indices: Tensor) -> Tensor:
         """Return the part of the local model that is not published yet, at these indices."""
@@ -208,7 +211,7 @@ class SparseModel(EntrySum):
         """Keep further updates of `members`, who are in no exclusion yet, out of the local
         model.
         """
-        exclusion = Exclusion({}, torch.zeros_like(self.local), is_shown)
+        exclusion = Exclusion({}, torch.zeros_like(self.local, dtype=torch.int64), is_shown)
         self.extend_exclusion(exclusion, members)
         self.exclusions.append(exclusion)
         return exclusion
@@ -236,7 +239,7 @@ class SparseModel(EntrySum):
 
     def include(self, exclusion: Exclusion) -> None:
         """End an exclusion: apply its updates, and keep the local progress."""
-        self.local.add_(exclusion.total)
+        self.local.add_(exclusion.change)
         self.exclusions.remove(exclusion)
         self.jumps += 1
 
@@ -249,7 +252,8 @@ class SparseModel(EntrySum):
     def isolate(self) -> None:
         """Make `shared_parameters` equal the local model. There must be exactly one exclusion."""
         [exclusion] = self.exclusions
-        exclusion.total = self.unfiltered_parameters().sub_(self.local)
+        own_sum = (self.local - self.base).div_(UNIT).round_().clamp_(-SUM_MAX, SUM_MAX)
+        exclusion.total = own_sum.to(torch.int64).neg_().add_(self.sums.values)
 
     @property
     def is_finite(self) -> bool:
@@ -333,7 +337,7 @@ class SparseModel(EntrySum):
                 if (counts := exclusion.members.get(author_of(span.log))) is not None:
                     entries = max(0, counts.get(span.log, 0) - span.first)
                     applied = self.code.count_values(span.codes[: entries * self.width])
-                    exclusion.total.index_add_(0, indices[applied:], changes[applied:])
+                    exclusion.total.index_add_(0, indices[applied:], sign * values[applied:].long())
             self.local.index_add_(0, indices[:applied], changes[:applied])
             self.beat()
 

@@ -42,16 +42,19 @@ HARMLESS = 0.02
 # The size at which opposite updates are held back, relative to the median of the other peers.
 OPPOSITE_SIZE = 1.5
 OPPOSITE_HARM_MIN = 0.005  # They are not much larger than others, so they get the benefit of doubt.
-OPPOSITE_CHECKS = 3
+OPPOSITE_RAISE_FACTOR = 2.0  # For the limit of a member whose opposite updates were accepted.
 
 # Schedule, in local optimizer steps.
-HOLD_STEPS = 30  # Before held updates are checked. By then, a young model has progress to lose.
+HOLD_STEPS = 30  # Between two checks of held updates.
+# Even a learning rate that is 100 times too high helps a younger model, but it does lasting damage.
+YOUNG_STEPS = 150
 REVIEW_STEPS = 500  # For this long, large updates are still released if the limit catches up.
 ADOPTION_GRACE_STEPS = 500  # Time for two models to blend after an adoption. Not tuned.
 INITIAL_RETRY_DELAY = 500
 MAX_RETRY_DELAY = 8000
 
-CASES_MAX = 4  # Each takes as much memory as the model.
+CHECKS_MAX = 12  # Updates that have done no harm in this many checks are applied.
+CASES_MAX = 4  # Each takes twice the memory of the model.
 
 
 class _Reason(Enum):
@@ -114,6 +117,7 @@ class OutlierFilter:
         self._cases: list[_Case] = []
         self._is_isolated = False  # Then there is exactly one case.
         self._is_screening = False
+        self._has_ended_round = False
         self._steps = 0
         self._heard_at_step = 0  # When a peer's entries last arrived.
 
@@ -168,7 +172,8 @@ class OutlierFilter:
         if not by_author:
             return
         self._heard_at_step = self._steps
-        self._sizes.measure_own_change()
+        if not self._has_ended_round:
+            self._sizes.measure_own_change()
         for author, spans in by_author.items():
             self._sizes.record(author, spans)
         for author, spans in by_author.items():
@@ -191,6 +196,7 @@ class OutlierFilter:
         self._follow_local_model()
         if new_steps <= 0:
             return
+        self._has_ended_round = True
         self._sizes.end_round()
         for case in list(self._cases):
             self._review(case)
@@ -205,7 +211,7 @@ class OutlierFilter:
         for case in list(self._cases):
             if case.figures is None:
                 case.next_step = self._steps
-                case.checks = OPPOSITE_CHECKS
+                case.checks = CHECKS_MAX
                 self._review(case)
 
     def suspend(self, steps: int) -> None:
@@ -322,29 +328,33 @@ class OutlierFilter:
             self._retry(case)
         elif case.reason is _Reason.OPPOSITE:
             self._check_opposite(case)
-        elif self._is_harmless(case):
-            self._accept_size(case, self._excess(case))
         else:
+            self._check_large(case)
+
+    def _check_large(self, case: _Case) -> None:
+        case.checks += 1
+        case.next_step = self._steps + HOLD_STEPS
+        if not self._is_harmless(case):
             self._ignore(case, self._size_figures(case))
+        elif self._steps >= YOUNG_STEPS or case.checks >= CHECKS_MAX:
+            self._accept_size(case, self._excess(case))
 
     def _check_opposite(self, case: _Case) -> None:
+        """The held updates add up, so the longer they wait, the clearer their effect becomes."""
         case.checks += 1
         case.next_step = self._steps + HOLD_STEPS
         comparison = self._compare(case)
-        local = self._model.local
         if comparison is None:
-            if self._evidence.differ_by_offset(local, local + case.exclusion.total):
-                self._accept_size(case, OPPOSITE_SIZE)
+            local = self._model.local
+            if self._evidence.differ_by_offset(local, local + case.exclusion.change):
+                self._accept_size(case, OPPOSITE_RAISE_FACTOR)
             else:
                 self._ignore(case, self._size_figures(case))
-        elif (
-            comparison.certain_loss_of_progress > OPPOSITE_HARM_MIN
-            and not comparison.is_due_to_offset
-        ):
+        elif comparison.harm_by_loss > OPPOSITE_HARM_MIN:
             losses = Figures(Measure.VALIDATION_LOSS, comparison.own_loss, comparison.shared_loss)
             self._ignore(case, losses)
-        elif case.checks >= OPPOSITE_CHECKS:
-            self._accept_size(case, OPPOSITE_SIZE)
+        elif comparison.is_clearly_due_to_offset or case.checks >= CHECKS_MAX:
+            self._accept_size(case, OPPOSITE_RAISE_FACTOR)
 
     def _retry(self, case: _Case) -> None:
         case.retry_delay = min(2 * case.retry_delay, MAX_RETRY_DELAY)
@@ -392,7 +402,7 @@ class OutlierFilter:
         if not self._evidence.can_compare:
             return None
         local = self._model.local
-        return self._evidence.compare(local, local + case.exclusion.total)
+        return self._evidence.compare(local, local + case.exclusion.change)
 
     def _is_harmless(self, case: _Case) -> bool:
         comparison = self._compare(case)
@@ -401,10 +411,9 @@ class OutlierFilter:
     def _excess(self, case: _Case) -> float:
         """Return the size of one member's held updates, as a multiple of the limit."""
         [author] = case.exclusion.members
-        self._sizes.measure_own_change()
         return self._sizes.excess(
             author,
-            norm=float(case.exclusion.total.norm()),
+            norm=float(case.exclusion.change.norm()),
             entries=self._model.count_excluded(case.exclusion),
             is_backlog=case.reason is _Reason.LARGE_BACKLOG,
         )

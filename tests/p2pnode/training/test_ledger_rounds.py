@@ -181,7 +181,7 @@ def test_roll_back_discards_progress_and_probation() -> None:
 def test_node_that_ignores_a_member_keeps_its_model_over_adoption_and_roll_back() -> None:
     model = node(low, 10)
     other = node(high, number=1)
-    model.sum.ignore([identity(1).peer])
+    model.sum.exclude([identity(1).peer])
     model.change([EntryRange(log_of(1), 0, other.train(TrainLocally(0, 3)).codes)], ())
     counts = dict(model.sum.counts)
     saved = model.dump()
@@ -190,4 +190,4 @@ def test_node_that_ignores_a_member_keeps_its_model_over_adoption_and_roll_back(
     torch.testing.assert_close(model.sum.shared_parameters(), local)
     model.roll_back(counts, saved)
     torch.testing.assert_close(model.sum.local, local)
-    assert model.sum.ignored
+    assert model.sum.excluded

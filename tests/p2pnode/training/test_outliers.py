@@ -1,207 +1,398 @@
-"""Members with conflicting data are ignored, and rejoin once their data is fixed."""
+"""Members are ignored only for measured harm, and the damage that they did is undone.
+
+These swarms run real rounds in one thread, so every run has the same result.
+"""
 
 from __future__ import annotations
 
+import json
 import threading
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import numpy as np
 import pytest
 import torch
+from torch import Tensor, nn
 
+from p2pnode.protocols.api.jobs import Measure, TrainLocally
 from p2pnode.protocols.sparse.code import UpdateHeader
+from p2pnode.protocols.sparse.evidence import Evidence
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outer_step import OuterStep
-from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
-from p2pnode.protocols.sparse.pace import steps_per_round
+from p2pnode.protocols.sparse.outliers import CASES_MAX, INITIAL_RETRY_DELAY
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
-from p2pnode.tasks.balanced import BalancedCrossEntropy
-from p2pnode.tasks.digits import digits
+from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.tasks.samples import Samples
-from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.task import Task
 from p2pnode.training.local_steps import LocalSteps
-from p2pnode.training.validation import ValidationSet
+from p2pnode.training.sparse_rounds import SparseRounds
+from p2pnode.training.validation import TaskEvidence, ValidationSet
 from p2pnode.training.watchdog import Heartbeat
 
-# One run on 360 test samples has a standard error of 1.5 points. This allows for two.
-MAX_SHORTFALL = 0.03
 CPU = torch.device("cpu")
+RATE = 0.005
+MAX_SHORTFALL = 0.03  # Runs that differ only in their batches differ by about one point.
+
+Pairs = tuple[Tensor, Tensor]
+Preparation = Callable[[Tensor, Tensor], Pairs]
 
 
-def task_of(index: int, members: int, shift: int = 0, alpha: float | None = None) -> Task:
-    """Return a digits task. `shift` is the label that this member gives to a 0."""
-    task = digits(Shard(index, members, 0, alpha))
-    (x, y) = task.train_data  # type: ignore[misc]
-    (tested, right) = task.test_data  # type: ignore[misc]
-    labels = (y + shift) % 10
-    return replace(
-        task,
-        train_data=(x, labels),
-        test_data=(tested, (right + shift) % 10),
-        loss=BalancedCrossEntropy(labels),
+def table(rows: int, seed: int) -> Pairs:
+    """Return rows of 16 measurements and their classes, which follow one rule everywhere."""
+    rule = torch.randn(2, 16, 4, generator=torch.Generator().manual_seed(99))
+    inputs = torch.randn(rows, 16, generator=torch.Generator().manual_seed(seed))
+    return inputs, (inputs @ rule[0] + inputs.abs() @ (rule[1] - rule[1].mean(0)) / 2).argmax(1)
+
+
+def unchanged(inputs: Tensor, labels: Tensor) -> Pairs:
+    return inputs, labels
+
+
+def shifted_labels(inputs: Tensor, labels: Tensor) -> Pairs:
+    return inputs, (labels + 1) % 4
+
+
+def reversed_columns(inputs: Tensor, labels: Tensor) -> Pairs:
+    return inputs.flip(1), labels
+
+
+def only(*classes: int) -> Preparation:
+    def select(inputs: Tensor, labels: Tensor) -> Pairs:
+        is_kept = torch.isin(labels, torch.tensor(classes))
+        return inputs[is_kept], labels[is_kept]
+
+    return select
+
+
+def make_task(number: int, prepare: Preparation, rate: float = RATE) -> Task:
+    torch.manual_seed(0)
+    return Task(
+        model=nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, 4)),
+        train_data=prepare(*table(3000, number)),
+        test_data=prepare(*table(500, 50 + number)),
+        optimizer=partial(torch.optim.Adam, lr=rate, fused=True),
+        batch_size=32,
+        loss=nn.functional.cross_entropy,
+        eval_batch_size=256,
     )
 
 
 class Member:
-    """One node's trained model and its outlier filter.
+    """A node's rounds. Its evidence is "validation" data, only "losses", or "none"."""
 
-    An attacker sends the opposite of what it learned.
-    """
-
-    def __init__(self, index: int, task: Task, *, is_attacker: bool = False) -> None:
-        torch.manual_seed(0)
-        for layer in task.model:  # type: ignore[union-attr]
-            if hasattr(layer, "reset_parameters"):
-                layer.reset_parameters()  # type: ignore[operator]
-        self.index = index
-        self.is_attacker = is_attacker
-        self.entries = 0
-        self.sparse = SparseModel(task.model, log_id(PeerId(bytes([index]) * 32), 0))
-        self.outliers = OutlierFilter(self.sparse, lambda values: self.compare(values))
-        self.outer_step = OuterStep(self.sparse)
-        self.learns(task)
-
-    def learns(self, task: Task) -> None:
-        """Switch to this data, and keep the current model."""
-        task = replace(task, model=self.sparse.model)
-        rng = np.random.default_rng(self.index)
-        with self.sparse.shown(self.sparse.base):
-            held_out = ValidationSet(task, task.model, Samples.of(task, "test_data", CPU), rng)
-        self.compare = lambda values: held_out.compare(self.sparse.shown(values))
-        steps = getattr(self, "local", None)
-        self.local = LocalSteps(
-            task,
-            task.model,
-            Samples.of(task, "train_data", CPU),
-            rng,
-            threading.Event(),
-            Heartbeat(),
+    def __init__(
+        self,
+        number: int,
+        prepare: Preparation = unchanged,
+        *,
+        evidence: str = "validation",
+        rate: float = RATE,
+    ) -> None:
+        task = make_task(number, prepare, rate)
+        self.prepare = prepare
+        self.model = SparseModel(task.model, log_id(PeerId(bytes([number]) * 32), 0))
+        rng = np.random.default_rng(number)
+        validation = ValidationSet(task, task.model, Samples.of(task, "test_data", CPU), rng)
+        samples = Samples.of(task, "train_data", CPU)
+        self.local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
+        kinds = {
+            "validation": TaskEvidence(validation, self.model.shown),
+            "losses": Evidence(),
+            "none": None,
+        }
+        self.rounds = SparseRounds(
+            self.model, self.local, evidence=kinds[evidence], steps_per_interval=0
         )
-        self.local.steps = steps.steps if steps else 0
-
-    def round(self, members: int) -> EntryRange | None:
-        """Train, decide, and make an update, if any is to be sent."""
-        authors = members - len(self.sparse.ignored)
-        self.local.learn(steps_per_round(self.sparse.code, authors, self.entries), self.local.steps)
-        if self.is_attacker:
-            learned = self.sparse.local - self.sparse.shared_parameters()
-            self.sparse.local.sub_(2 * learned)
-            return self._published(authors)
-        self.outliers.check(self.local.steps)
-        with self.outliers.publishing():
-            return None if self.outliers.is_muted else self._published(authors)
-
-    def _published(self, authors: int) -> EntryRange:
-        code = self.sparse.code
-        steps = steps_per_round(code, authors, self.entries)
-        header = UpdateHeader(density=code.default_density, steps=steps)
-        portion = self.outer_step.choose(header, (), authors)
-        entry = self.sparse.publish(self.entries, 1, header, portion)
-        self.outer_step.begin_round()
-        self.entries += 1
-        return entry
-
-    @property
-    def accuracy(self) -> float:
-        """Return the accuracy of this member's view of the shared model, on local data."""
-        with self.sparse.shown():
-            [inputs, targets] = self.local.task.test_data  # type: ignore[misc]
-            return float((self.sparse.model(inputs).argmax(1) == targets).float().mean())
+        self.ever_ignored: set[int] = set()
 
     @property
     def ignores(self) -> set[int]:
-        return {author[0] for author in self.sparse.ignored}
+        ignored = self.rounds.outliers.ignored
+        return {author[0] for author in ignored.members} if ignored else set()
+
+    def accuracy(self, prepare: Preparation | None = None) -> float:
+        """Return the accuracy of the shared model as this member sees it, on data like its own."""
+        inputs, labels = (prepare or self.prepare)(*table(3000, 100))
+        with torch.no_grad(), self.model.shown():
+            return float((self.model.model(inputs).argmax(1) == labels).float().mean())
 
 
-def learn(members: Sequence[Member], rounds: int) -> None:
-    """Train all members together. Updates arrive between rounds."""
-    for _ in range(rounds):
-        for entry in [member.round(len(members)) for member in members]:
-            for other in members if entry else ():
-                if author_of(entry.log) != author_of(other.sparse.log):  # type: ignore[union-attr]
-                    other.sparse.add(entry)  # type: ignore[arg-type]
-    assert len({member.sparse.digest for member in members}) == 1, (
-        "the sum doesn't depend on who ignores whom"
-    )
+def attacker(number: int) -> Member:
+    """Return a member that publishes the opposite of what it learns."""
+    member = Member(number)
+    task = make_task(number, unchanged)
+    samples = Samples.of(task, "train_data", CPU)
+    rng = np.random.default_rng(number)
+    simulated = SparseLedgerModel(task, member.model.log, samples, rng, 0, 0, torch.neg)
+    member.model = simulated.sum
+    member.rounds = simulated.rounds
+    return member
 
 
-def assert_as_good_as_alone(members: Sequence[Member], shifts: Sequence[int]) -> None:
-    """Compare each member with a copy that makes as many steps and never exchanges anything."""
-    for member, shift in zip(members, shifts, strict=True):
-        alone = Member(member.index, task_of(member.index, len(members), shift=shift))
-        alone.local.learn(member.local.steps, 0)
-        inputs, targets = alone.local.task.test_data  # type: ignore[misc]
-        accuracy = float((alone.local.model(inputs).argmax(1) == targets).float().mean())
-        assert member.accuracy > accuracy - MAX_SHORTFALL, member.index
+def train(members: Sequence[Member], steps: int) -> None:
+    """Let each member make this many more steps. A member that trains alone is no author."""
+    end = members[0].rounds.local.steps + steps
+    while members[0].rounds.local.steps < end:
+        for member in members:
+            others = [other for other in members if other is not member]
+            publishing = [other for other in others if not other.rounds.outliers.is_isolated]
+            peers = tuple(author_of(other.model.log) for other in publishing)
+            first = member.model.counts.get(member.model.log, 0)
+            job = TrainLocally(first, 1, authors=1 + len(peers), peers=peers)
+            codes = member.rounds.train(job, threading.Event()).codes
+            member.ever_ignored |= member.ignores
+            if codes:
+                deliver(EntryRange(member.model.log, first, codes), others)
+    assert len({member.model.digest for member in members}) == 1, "the sum holds every update"
 
 
-def test_member_with_shifted_labels_is_isolated_until_fixed() -> None:
-    odd, *others = members = [
-        Member(index, task_of(index, 3, shift=not index)) for index in range(3)
+def deliver(entries: EntryRange, members: Sequence[Member]) -> None:
+    for member in members:
+        member.rounds.apply([entries], ())
+
+
+def burst(model: SparseModel, number: int, updates: int, *, levels_below: int = 0) -> EntryRange:
+    """Return copies of an entry whose values are near the largest that the code allows."""
+    code = model.code
+    shape = (code.blocks, code.kept(code.default_density))
+    places = 2 * np.arange(shape[1])[None] + code.block // 2 - 1
+    level = np.full(code.blocks, code.levels(code.default_density) - 1 - levels_below)
+    signs = np.random.default_rng(number).integers(2, size=shape)
+    header = UpdateHeader(density=code.default_density)
+    entry = code.entry(header, places, level, level, np.ones(shape, np.int64), signs)
+    return EntryRange(log_id(PeerId(bytes([number]) * 32), 0), 0, entry * updates)
+
+
+def accuracy_alone(steps: int, prepare: Preparation = unchanged) -> float:
+    member = Member(0, prepare)
+    train([member], steps)
+    return member.accuracy()
+
+
+# Honest members
+
+
+@pytest.mark.parametrize("classes", [[(0, 1), (2, 3)], [(0, 1), (0, 1), (0, 1), (2, 3)]])
+def test_members_with_other_classes_ignore_nobody(classes: list[tuple[int, int]]) -> None:
+    members = [Member(number, only(*own)) for number, own in enumerate(classes)]
+    train(members, 400)
+    assert not any(member.ever_ignored for member in members)
+    assert not any(member.rounds.outliers.warning for member in members)
+    assert not any(member.model.excluded for member in members)
+
+
+def test_the_backlog_of_a_member_with_other_classes_is_applied() -> None:
+    ours, theirs = members = [Member(0, only(0, 1)), Member(1, only(2, 3))]
+    backlogs = []
+    for member, rounds in [(ours, 10), (theirs, 100)]:
+        jobs = [TrainLocally(first, 1) for first in range(rounds)]
+        codes = b"".join(member.rounds.train(job, threading.Event()).codes for job in jobs)
+        backlogs.append(EntryRange(member.model.log, 0, codes))
+    deliver(backlogs[0], [theirs])
+    deliver(backlogs[1], [ours])
+    assert not ours.model.excluded | theirs.model.excluded
+    train(members, 100)
+    assert not any(member.ever_ignored for member in members)
+
+
+def test_a_higher_learning_rate_that_helps_is_accepted() -> None:
+    slow, fast = members = [Member(0, rate=RATE / 30), Member(1)]
+    train(members, 20)
+    assert slow.model.excluded, "its updates are large"
+    train(members, 230)
+    assert not slow.ever_ignored
+    assert slow.accuracy() == fast.accuracy() > 0.8
+
+
+def test_a_loss_that_stays_low_after_a_trial_is_no_conflict() -> None:
+    """Here the other member corrects its data. A lower learning rate has the same effect."""
+    ours, theirs = members = [
+        Member(0, evidence="losses"),
+        Member(1, reversed_columns, evidence="none"),
     ]
-    learn(members, 30)
-    assert odd.outliers.is_muted
-    assert odd.ignores == {1, 2}
-    found = odd.outliers.ignored
-    assert found is not None
-    assert found.is_isolated
-    assert found.shared_accuracy < 0.5 < found.local_accuracy
-    assert odd.accuracy > found.shared_accuracy + 0.3
-    assert_as_good_as_alone(members, shifts=(1, 0, 0))
-    assert all(member.ignores <= {0} for member in others)
-    odd.learns(task_of(0, 3))
-    learn(members, 100)
-    assert not any(member.ignores for member in members)
-    assert min(member.accuracy for member in members) > 0.95
+    for _ in range(100):
+        train(members, 10)
+        if ours.rounds.outliers.is_muted:
+            break
+    assert ours.rounds.outliers.is_muted, "no trial has begun"
+    theirs.local.feed = Member(1).local.feed
+    train(members, 300)
+    assert not ours.ever_ignored
+    assert ours.rounds.outliers.warning is None
 
 
-def test_members_that_ignore_each_other_reconcile() -> None:
-    """Neither publishes anything then, so one of them has to start."""
-    first, second = members = [Member(index, task_of(index, 2, shift=index)) for index in range(2)]
-    learn(members, 30)
-    assert (first.ignores, second.ignores) == ({1}, {0})
-    assert_as_good_as_alone(members, shifts=(0, 1))
-    second.learns(task_of(1, 2))
-    learn(members, 250)
-    assert not first.ignores | second.ignores
-    assert min(first.accuracy, second.accuracy) > 0.95
+def test_a_trial_changes_neither_the_shared_model_nor_the_final_update() -> None:
+    odd, *others = members = [Member(0, shifted_labels), Member(1), Member(2)]
+    for _ in range(100):
+        train(members, 2)
+        if odd.model.exclusions and odd.model.exclusions[0].total.any():
+            break
+    assert odd.rounds.outliers.is_muted
+    assert not odd.ignores
+    assert torch.equal(odd.model.shared_parameters(), others[0].model.unfiltered_parameters())
+    odd.rounds.finish()
+    assert not odd.model.excluded
+    first = odd.model.counts[odd.model.log]
+    assert odd.rounds.train(TrainLocally(first, 1), threading.Event()).codes
 
 
-def test_an_attacker_costs_the_others_nothing() -> None:
-    members = [Member(index, task_of(index, 4), is_attacker=not index) for index in range(4)]
-    learn(members, 40)
-    assert all(member.ignores == {0} for member in members[1:])
-    assert min(member.accuracy for member in members[1:]) > 0.93
+# Conflicts
 
 
-@pytest.mark.parametrize("alpha", [0.1, 0.3])
-def test_honest_members_with_skewed_data_ignore_nobody(alpha: float) -> None:
-    members = [Member(index, task_of(index, 4, alpha=alpha)) for index in range(4)]
-    learn(members, 40)
-    assert not any(member.ignores for member in members)
+@pytest.mark.parametrize(
+    ("prepare", "evidence", "measure"),
+    [
+        (shifted_labels, "validation", Measure.ACCURACY),
+        (reversed_columns, "validation", Measure.ACCURACY),
+        (reversed_columns, "losses", Measure.TRAINING_LOSS),
+    ],
+)
+def test_the_odd_member_is_isolated_and_ends_as_if_alone(
+    prepare: Preparation, evidence: str, measure: Measure
+) -> None:
+    odd, *others = members = [
+        Member(number, prepare if number == 0 else unchanged, evidence=evidence)
+        for number in range(3)
+    ]
+    train(members, 450)
+    ignored = odd.rounds.outliers.ignored
+    assert ignored is not None
+    assert ignored.is_isolated
+    assert ignored.figures.measure is measure
+    assert (ignored.figures.own > ignored.figures.shared) == (measure is Measure.ACCURACY)
+    assert odd.accuracy() > accuracy_alone(450, prepare) - MAX_SHORTFALL
+    assert all(member.ever_ignored <= {0} for member in others)
+    assert min(member.accuracy() for member in others) > accuracy_alone(450) - MAX_SHORTFALL
 
 
-def test_isolated_member_keeps_its_model_over_restart_and_adoption() -> None:
-    members = [Member(index, task_of(index, 3, shift=not index)) for index in range(3)]
-    learn(members, 30)
-    odd = members[0]
-    local = members[0].sparse.local.clone()
-    again = Member(0, task_of(0, 3, shift=1))
-    again.sparse.sums.load(odd.sparse.sums.values.clone())
-    again.sparse.counts = dict(odd.sparse.counts)
-    again.outliers.load_state_dict(odd.outliers.state_dict(), local)
-    assert again.outliers.ignored == odd.outliers.ignored
-    assert again.accuracy == odd.accuracy > odd.outliers.ignored.shared_accuracy + 0.3
-    again.sparse.replace_sum({}, None, keep=0.5)
-    torch.testing.assert_close(again.sparse.local, local)
-    assert again.accuracy == odd.accuracy
+def test_a_private_node_takes_no_decision_from_its_data() -> None:
+    members = [Member(0, shifted_labels, evidence="none"), Member(1, evidence="none")]
+    for _ in range(30):
+        train(members, 10)
+        assert not any(member.model.excluded for member in members)
 
 
-def test_nobody_is_ignored_without_a_comparison() -> None:
-    model = Member(0, task_of(0, 2)).sparse
-    outliers = OutlierFilter(model, lambda values: ModelComparison(0.0))
-    outliers.check(1000)
-    assert outliers.ignored is None
-    assert not outliers.is_muted
+def restarted(member: Member, prepare: Preparation) -> Member:
+    """Return a new member with the sum and the saved state of another."""
+    again = Member(member.model.log[0], prepare)
+    again.model.load_sum(member.model.counts, member.model.sums.values.clone())
+    again.model.materialize()
+    again.local.steps = member.local.steps
+    state = json.loads(json.dumps(member.rounds.outliers.state_dict(), allow_nan=False))
+    again.rounds.outliers.load_state_dict(state, member.model.local)
+    return again
+
+
+def test_an_isolated_member_keeps_its_model_until_its_data_is_corrected() -> None:
+    odd, *others = members = [Member(0, shifted_labels), Member(1), Member(2)]
+    train(members, 300)
+    still_odd = restarted(odd, shifted_labels)
+    assert still_odd.rounds.outliers.ignored == odd.rounds.outliers.ignored
+    train([still_odd, *others], 30)
+    assert still_odd.rounds.outliers.is_isolated
+
+    corrected = restarted(still_odd, unchanged)
+    train([corrected, *others], 30)
+    assert not corrected.ignores
+    assert corrected.accuracy() > 0.8
+
+    local = odd.model.local.clone()
+    odd.rounds.adopt({}, torch.zeros_like(odd.model.sums.values), keep=0.5)
+    torch.testing.assert_close(odd.model.shared_parameters(), local)
+
+
+def test_one_of_two_isolated_members_starts_to_publish_again() -> None:
+    """Otherwise the other could never find out that the conflict has ended."""
+    members = [Member(0), Member(1, shifted_labels)]
+    train(members, 60)
+    state = {"is_isolated": True, "figures": [Measure.ACCURACY.value, "0.9", "0.4"]}
+    for member, other in zip(members, reversed(members), strict=True):
+        member.local.learn(100, 0)
+        ignored = {"ignored": [author_of(other.model.log).hex()]}
+        member.rounds.outliers.load_state_dict(state | ignored, member.model.local)
+    train(members, 20)
+    assert all(member.rounds.outliers.is_isolated for member in members)
+    train(members, 2 * INITIAL_RETRY_DELAY + 100)
+    assert [member.rounds.outliers.is_isolated for member in members] == [False, True]
+    assert min(member.accuracy() for member in members) > 0.85
+
+
+@pytest.mark.parametrize("honest", [1, 3])
+def test_negated_updates_cost_the_others_little(honest: int) -> None:
+    members = [Member(number) for number in range(honest)]
+    train([*members, attacker(9)], 400)
+    assert all(member.ever_ignored == {9} for member in members)
+    assert min(member.accuracy() for member in members) > accuracy_alone(400) - MAX_SHORTFALL
+
+
+def test_the_best_recent_model_returns_when_a_member_is_ignored() -> None:
+    """The victim's learning rate has decayed, so training could not repair the damage."""
+    victim, culprit = Member(0), Member(1)
+    train([victim, culprit], 300)
+    before = victim.accuracy()
+    victim.local.set_rates(0, factor=0.001)
+    small = burst(victim.model, 9, 40, levels_below=24)
+    width = victim.model.width
+    for first in range(20):  # Each is within the limit.
+        deliver(EntryRange(small.log, first, small.codes[:width]), [victim])
+    assert not victim.model.excluded
+    train([victim], 90)
+    assert victim.accuracy() < before - 0.1
+
+    large = burst(victim.model, 9, 300)
+    deliver(EntryRange(large.log, 20, large.codes), [victim])
+    train([victim], 250)
+    assert victim.ignores == {9}
+    assert victim.accuracy() > before - MAX_SHORTFALL
+
+
+# Size
+
+
+@pytest.mark.parametrize("evidence", ["validation", "losses", "none"])
+def test_a_learning_rate_100_times_too_high_costs_the_other_member_nothing(evidence: str) -> None:
+    sound = Member(0, evidence=evidence)
+    train([sound, Member(1, rate=100 * RATE)], 250)
+    ignored = sound.rounds.outliers.ignored
+    assert ignored is not None
+    assert not ignored.is_isolated
+    assert ignored.figures.measure is Measure.UPDATE_SIZE
+    assert sound.accuracy() > accuracy_alone(250) - MAX_SHORTFALL
+
+
+@pytest.mark.parametrize(("updates", "levels_below"), [(1, 0), (300, 0), (300, 16)])
+def test_a_burst_never_reaches_the_model(updates: int, levels_below: int) -> None:
+    members = [Member(number) for number in range(2)]
+    train(members, 200)
+    before = members[0].model.shared_parameters()
+    deliver(burst(members[0].model, 9, updates, levels_below=levels_below), members)
+    assert torch.equal(members[0].model.shared_parameters(), before)
+    train(members, 50)
+    assert all(member.ever_ignored == {9} for member in members)
+    assert min(member.accuracy() for member in members) > 0.85
+
+
+def test_a_banned_members_burst_is_retracted_without_a_trace() -> None:
+    members = [Member(number) for number in range(2)]
+    train(members, 100)
+    entries = burst(members[0].model, 9, 300)
+    deliver(entries, members)
+    train(members, 50)
+    for member in members:
+        local = member.model.local.clone()
+        member.rounds.apply((), [entries])
+        assert torch.equal(member.model.local, local)
+        shared = member.model.shared_parameters()
+        assert torch.equal(shared, member.model.unfiltered_parameters())
+
+
+def test_many_attackers_take_bounded_memory() -> None:
+    members = [Member(number) for number in range(2)]
+    train(members, 100)
+    for number in range(10, 10 + 2 * CASES_MAX):
+        deliver(burst(members[0].model, number, 300), members)
+        train(members, 45)
+        assert len(members[0].model.exclusions) <= CASES_MAX
+    assert len(members[0].ignores) == 2 * CASES_MAX
+    assert members[0].accuracy() > 0.85

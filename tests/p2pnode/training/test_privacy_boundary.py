@@ -38,7 +38,7 @@ from p2pnode.training.privacy.disclosure import disclosure_for
 from p2pnode.training.privacy.policy import BlindSteps
 from p2pnode.training.privacy.signals import DataSignals, RawSignals
 from p2pnode.training.session import TrainingSession
-from p2pnode.training.validation import TaskValidator, ValidationSet
+from p2pnode.training.validation import TaskEvidence, TaskValidator, ValidationSet
 from tests.support.errors import raises
 
 DATA_TYPES = (
@@ -48,6 +48,7 @@ DATA_TYPES = (
     LocalData,
     LocalSteps,
     ValidationSet,
+    TaskEvidence,
     TaskValidator,
     RawSignals,
     ModelEvaluator,
@@ -147,7 +148,7 @@ def test_private_signals_are_constants() -> None:
     assert not signals.can_validate()
     assert math.isnan(signals.validation_loss())
     assert signals.class_names() == ()
-    assert signals.make_comparator()(nullcontext()).regression == 0
+    assert signals.make_evidence(lambda parameters: nullcontext()) is None
     with raises(ErrorCode.PRIVACY_UNSUPPORTED):
         signals.raw_data()
 

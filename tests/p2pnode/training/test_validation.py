@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -60,6 +60,17 @@ def being(model: nn.Module, bias: float) -> Iterator[None]:
         last.copy_(before)
 
 
+@contextmanager
+def reversing(model: nn.Module) -> Iterator[None]:
+    """Make the model predict the other class for every input."""
+    last_layer = [*model.parameters()][-2:]
+    for parameter in last_layer:
+        parameter.data.neg_()
+    yield
+    for parameter in last_layer:
+        parameter.data.neg_()
+
+
 def trained(**changes: Any) -> tuple[Task, Samples]:
     """A task whose model has learned, and its test data."""
     task = dataclasses.replace(make_task(Shard(0, 1)), **changes)
@@ -70,8 +81,8 @@ def trained(**changes: Any) -> tuple[Task, Samples]:
 def test_custom_loss_is_called_as_in_evaluation(loss: Any) -> None:
     task, test = trained(loss=loss)
     held_out = ValidationSet(task, task.model, test, np.random.default_rng(0))
-    found = held_out.compare(being(task.model, 50.0))
-    assert np.isfinite(found.regression)
+    found = held_out.compare(nullcontext(), being(task.model, 50.0))
+    assert np.isfinite(found.harm)
     inputs, targets = task.train_data  # type: ignore[misc]
     loss(task.model(inputs), targets).backward()
 
@@ -79,7 +90,7 @@ def test_custom_loss_is_called_as_in_evaluation(loss: Any) -> None:
 @pytest.mark.parametrize(
     "metric", [None, Metric(wrong, "errors", lower_is_better=True, percent=True)]
 )
-def test_full_regression_is_detected_with_any_metric(
+def test_wrong_classes_are_harm_with_any_metric_but_other_frequencies_are_not(
     metric: Metric | None,
 ) -> None:
     task, test = trained(**({} if metric is None else {"metric": metric}))
@@ -90,7 +101,11 @@ def test_full_regression_is_detected_with_any_metric(
         optimizer.zero_grad()
         cross_entropy(task.model(inputs), targets).backward()
         optimizer.step()
-    assert held_out.compare(being(task.model, 50.0)).regression > 0.5
+    assert held_out.compare(nullcontext(), reversing(task.model)).harm > 0.5
+    # This model tells the classes apart as well. It only expects other class frequencies.
+    biased = held_out.compare(nullcontext(), being(task.model, 50.0))
+    assert biased.shared_loss > 2 * biased.own_loss
+    assert biased.harm == 0
 
 
 def test_personalize_chooses_the_most_accurate_model() -> None:

@@ -1,0 +1,1 @@
+"""Measure whom members ignore, and what a harmful member costs the others."""
