@@ -18,9 +18,8 @@ from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import remember
 
 DECAY = 0.8  # Per update. Not tuned.
-# Negated updates had -0.5 to -0.98. Members with other classes or labels stayed above -0.4, unless
-# most of the others were opposed too.
-OPPOSITE_COSINE = -0.6
+# Negated updates had -0.9 to -0.98. One honest member with other classes than three peers had -0.6.
+OPPOSITE_COSINE = -0.8
 MAJORITY_COSINE_MIN = 0.3
 DISSENT_MIN = 0.25  # A peer stands out if its cosine is this far below the median. Not tuned.
 PEERS_MAX = 4096
