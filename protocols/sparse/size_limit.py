@@ -31,6 +31,9 @@ SIZE_FACTOR = 6.0  # The limit, relative to the usual size.
 LEARNED_FRACTION = 0.1
 BACKLOG_UPDATES = 3  # This many at once may have been made apart, with the whole weight.
 OWN_SIZE_DECAY = 0.9  # Per round. Not tuned.
+# Less progress, relative to the norm of the weights, is rounding noise (3e-7 was measured). A node
+# that only listens has no size of its own to compare with.
+ROUNDING_NOISE_MAX = 1e-5
 PEERS_MAX = 512
 
 
@@ -50,11 +53,13 @@ class SizeLimit:
         self._factors: dict[PeerId, float] = {}
         self._own_size = 0.0
         self._learned = 0.0
+        self._base_norm = float(model.base.norm())
 
     def measure_own_change(self) -> None:
         """Update the reference. This node's size is the recent maximum of its progress."""
         progress, self._learned = self._model.estimate_distances()
-        if math.isfinite(progress):
+        noise_max = ROUNDING_NOISE_MAX * (self._base_norm + self._learned)
+        if math.isfinite(progress) and progress > noise_max:
             self._own_size = max(self._own_size, progress)
 
     def end_round(self) -> None:

@@ -330,3 +330,11 @@ def test_restart_keeps_an_ignored_member_out_of_the_model(
         assert again.accuracy() == ours.shared_accuracy() > 0.8
         assert again.round().ignored == ignored
         assert again.shared_accuracy() > 0.8
+
+
+def test_a_loop_that_learns_nothing_itself_still_applies_its_peers_updates(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        listener = TableLoop(1, tmp_path, stack, rate=lambda step: 0.0).restore()
+        listener.train_with(TableLoop(2, tmp_path, stack).restore(), rounds=20)
+        assert listener.round().ignored is None
+        assert listener.shared_accuracy() > 0.5
