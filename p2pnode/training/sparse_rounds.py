@@ -47,6 +47,8 @@ LATE_STEPS_MAX = 2000
 ROUND_PARTS = 5
 PART_STEPS_MIN = 2
 PART_S_MIN = 0.02
+# An author that is not a peer yet may have trained alone. The size limit leaves room for that.
+NEWCOMER_WEIGHT = 1 / 2
 UNTRAINED_AGE_MAX = 10  # After this many steps, the loss is still near that of the initial weights.
 NOT_NORMALIZED = (
     "parameters change by more than sparse updates carry, so peers receive the changes late: "
@@ -354,8 +356,9 @@ class SparseRounds(LedgerRounds):
     # Updates
 
     def _weight_of(self, author: PeerId) -> float:
-        """A small site counts as an average one, and an unknown author as the only one."""
-        return max(self._peer_weights.get(author, 1.0), 1 / (1 + len(self._peer_weights)))
+        """Return an author's weight for the size limit. A small site counts as an average one."""
+        weight = self._peer_weights.get(author, NEWCOMER_WEIGHT)
+        return max(weight, 1 / (1 + len(self._peer_weights)))
 
     def _make_update(self, job: TrainLocally) -> bytes:
         is_finishing = self._final_updates_left is not None

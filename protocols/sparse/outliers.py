@@ -42,7 +42,7 @@ HARMLESS = 0.02
 # The size at which opposite updates are held back, relative to the median of the other peers.
 OPPOSITE_SIZE = 1.5
 OPPOSITE_HARM_MIN = 0.005  # They are not much larger than others, so they get the benefit of doubt.
-OPPOSITE_RAISE_FACTOR = 2.0  # For the limit of a member whose opposite updates were accepted.
+RAISE_FACTOR = 2.0  # The least by which a member's limit grows when its held updates are accepted.
 
 # Schedule, in local optimizer steps.
 HOLD_STEPS = 30  # Between two checks of held updates.
@@ -270,10 +270,11 @@ class OutlierFilter:
     # Opening a case
 
     def _find_reason(self, author: PeerId, spans: Sequence[EntryRange]) -> _Reason | None:
-        if self._sizes.is_backlog(spans):
-            return _Reason.LARGE_BACKLOG if self._sizes.is_large_backlog(author, spans) else None
+        is_backlog = self._sizes.is_backlog(spans)
         if self._sizes.is_large(author):
-            return _Reason.LARGE_UPDATE
+            return _Reason.LARGE_BACKLOG if is_backlog else _Reason.LARGE_UPDATE
+        if is_backlog and self._sizes.is_large_backlog(author, spans):
+            return _Reason.LARGE_BACKLOG
         if self._similarities.is_opposite(author) and self._sizes.outweighs(author, OPPOSITE_SIZE):
             return _Reason.OPPOSITE
         return None
@@ -320,7 +321,7 @@ class OutlierFilter:
 
     def _review(self, case: _Case) -> None:
         """Release the members of a case, or start to ignore them, if either is due."""
-        if self._steps < case.review_until and self._excess(case) <= 1:
+        if self._steps < case.review_until and self._is_within_limit(case):
             self._release(case)
         elif self._steps < case.next_step:
             return
@@ -337,7 +338,7 @@ class OutlierFilter:
         if not self._is_harmless(case):
             self._ignore(case, self._size_figures(case))
         elif self._steps >= YOUNG_STEPS or case.checks >= CHECKS_MAX:
-            self._accept_size(case, self._excess(case))
+            self._accept_size(case, max(RAISE_FACTOR, self._excess(case)))
 
     def _check_opposite(self, case: _Case) -> None:
         """The held updates add up, so the longer they wait, the clearer their effect becomes."""
@@ -347,14 +348,14 @@ class OutlierFilter:
         if comparison is None:
             local = self._model.local
             if self._evidence.differ_by_offset(local, local + case.exclusion.change):
-                self._accept_size(case, OPPOSITE_RAISE_FACTOR)
+                self._accept_size(case, RAISE_FACTOR)
             else:
                 self._ignore(case, self._size_figures(case))
         elif comparison.harm_by_loss > OPPOSITE_HARM_MIN:
             losses = Figures(Measure.VALIDATION_LOSS, comparison.own_loss, comparison.shared_loss)
             self._ignore(case, losses)
         elif comparison.is_clearly_due_to_offset or case.checks >= CHECKS_MAX:
-            self._accept_size(case, OPPOSITE_RAISE_FACTOR)
+            self._accept_size(case, RAISE_FACTOR)
 
     def _retry(self, case: _Case) -> None:
         case.retry_delay = min(2 * case.retry_delay, MAX_RETRY_DELAY)
@@ -408,6 +409,10 @@ class OutlierFilter:
         comparison = self._compare(case)
         return comparison is not None and comparison.estimated_loss_of_progress < HARMLESS
 
+    def _is_within_limit(self, case: _Case) -> bool:
+        [author] = case.exclusion.members
+        return self._excess(case) <= 1 and not self._sizes.is_large(author)
+
     def _excess(self, case: _Case) -> float:
         """Return the size of one member's held updates, as a multiple of the limit."""
         [author] = case.exclusion.members
@@ -421,6 +426,8 @@ class OutlierFilter:
     def _size_figures(self, case: _Case) -> Figures:
         [author] = case.exclusion.members
         size = self._sizes.relative_size(author)
-        if case.reason is not _Reason.OPPOSITE:
-            size = SIZE_FACTOR * self._excess(case)
+        if case.reason is _Reason.OPPOSITE:
+            size = max(size, OPPOSITE_SIZE)  # As it was when the updates were first held back.
+        else:
+            size = max(size, SIZE_FACTOR * self._excess(case))
         return Figures(Measure.UPDATE_SIZE, own=1.0, shared=size)

@@ -26,13 +26,18 @@ PEERS_MAX = 4096
 
 
 def find_suspects(cosines: Mapping[PeerId, float], cosine_max: float) -> list[PeerId]:
-    """Return the minority that stands out, or else all peers if most are below `cosine_max`."""
-    if not cosines:
+    """Return as few peers as may explain a conflict. Peers above `cosine_max` are never the cause.
+
+    These are the peers that stand out from the others. If none do, and most peers are below
+    `cosine_max`, this node is probably the odd one, and all peers are returned.
+    """
+    below = [peer for peer, cosine in cosines.items() if cosine < cosine_max]
+    if not below:
         return []
     typical = median(cosines.values())
+    dissenters = [peer for peer in below if cosines[peer] < typical - DISSENT_MIN]
     if typical >= cosine_max:
-        return [peer for peer, cosine in cosines.items() if cosine < cosine_max]
-    dissenters = [peer for peer, cosine in cosines.items() if cosine < typical - DISSENT_MIN]
+        return dissenters or below
     return dissenters if dissenters and len(cosines) > 2 else list(cosines)
 
 

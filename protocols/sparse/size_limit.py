@@ -114,9 +114,7 @@ class SizeLimit:
 
     def raise_limit(self, author: PeerId, factor: float) -> None:
         """Multiply the limit of an author whose large updates have proved harmless."""
-        remember(
-            self._factors, author, max(1.0, factor) * self._factors.get(author, 1.0), PEERS_MAX
-        )
+        remember(self._factors, author, factor * self._factors.get(author, 1.0), PEERS_MAX)
 
     def _count_updates(self, spans: Sequence[EntryRange]) -> float:
         code = self._model.code
