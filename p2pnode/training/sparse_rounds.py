@@ -15,7 +15,7 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally, Verdict
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.evidence import Evidence
 from p2pnode.protocols.sparse.model import Portion, SparseModel
@@ -120,6 +120,7 @@ class SparseRounds(LedgerRounds):
         self._step_s = math.inf
         self._idle_entries = 0  # Requested since the last step, such as after a loop has ended.
         self._has_adopted = False
+        self._follows_unproven_sum = False  # Whether the local model stems from one on probation.
         # The saved local model and the ledger's entry counts, while the ledger is being replayed.
         self._resuming: tuple[Tensor, Mapping[LogId, int]] | None = None
         self._final_updates_left: int | None = None
@@ -202,6 +203,9 @@ class SparseRounds(LedgerRounds):
 
         seconds = current.seconds + time.perf_counter() - started
         self._step_s = seconds / max(1, current.requested_steps)
+        verdict = self._advance_probation()
+        if verdict is Verdict.GOOD:
+            self._follows_unproven_sum = False
         return TrainedLocally(
             first=job.first,
             codes=codes,
@@ -211,7 +215,7 @@ class SparseRounds(LedgerRounds):
             trouble=NOT_NORMALIZED if self._changes_too_fast(job) else "",
             ignored=self.outliers.ignored,
             warning=self.outliers.warning,
-            probation=self._advance_probation(),
+            probation=verdict,
         )
 
     def screen(self, entries: Sequence[EntryRange]) -> None:
@@ -235,6 +239,7 @@ class SparseRounds(LedgerRounds):
             "sum": self.model.digest.hex(),
             "log": self.model.log.hex(),
             "published": self.model.counts.get(self.model.log, 0),
+            "has_exclusions": bool(self.model.exclusions),
             **self.outliers.state_dict(),
         }
 
@@ -248,10 +253,14 @@ class SparseRounds(LedgerRounds):
         self._resume(is_replayed=self._is_replayed)
 
     def roll_back(self, counts: Mapping[LogId, int], values: Tensor | None) -> None:
-        """See `LedgerRounds`. A node that ignores members has never followed the adopted sum."""
+        """See `LedgerRounds`. A node that ignored members at the adoption has kept its model."""
         self._probation = None
         self._resuming = None
         self.outliers.prepare_for_new_sum(self.local.steps)
+        if self._follows_unproven_sum:  # An exclusion that began since then must not preserve it.
+            model = self.model
+            model.jump_to(model.base if values is None else model.parameters_of(values))
+            self._follows_unproven_sum = False
         self.model.replace_sum(counts, values)
         self.model.materialize()
         self.local.give_up_round()
@@ -264,6 +273,8 @@ class SparseRounds(LedgerRounds):
 
     def _replace_sum(self, counts: Mapping[LogId, int], values: Tensor, keep: float) -> None:
         self.outliers.prepare_for_new_sum(self.local.steps)
+        if self.is_on_probation and not self.model.exclusions:
+            self._follows_unproven_sum = True
         self.model.replace_sum(counts, values, self.outer_step.kept_fraction(keep))
         self.outer_step.begin_round()
         self._idle_entries = 0
@@ -278,7 +289,8 @@ class SparseRounds(LedgerRounds):
         """Continue from the saved local model, before or after the ledger is replayed.
 
         That model is kept only if it belongs to exactly the current sum. Otherwise this node would
-        publish its peers' work as its own, or publish its own work twice.
+        publish its peers' work as its own, or publish its own work twice. If the model lacks
+        excluded updates, it would publish their opposite, unless the filter excludes them again.
         """
         if self._resuming is None or self.saved_state is None:
             return
@@ -287,7 +299,7 @@ class SparseRounds(LedgerRounds):
         log = LogId(bytes.fromhex(saved.get("log", "")))
         has_published_since = ends.get(log, 0) > saved.get("published", 0)
         is_same_sum = saved.get("sum") == self.model.digest.hex() and not has_published_since
-        if is_same_sum:
+        if is_same_sum and not saved.get("has_exclusions"):
             self.model.local.copy_(local_parameters)
         if is_same_sum or is_replayed:
             self.outliers.load_state_dict(saved, local_parameters)

@@ -62,6 +62,11 @@ class Comparison:
     is_as_accurate: bool = False
 
     @property
+    def is_meaningful(self) -> bool:
+        """False if even this node's own models have no finite loss."""
+        return math.isfinite(self.own_loss) and math.isfinite(self.untrained_loss)
+
+    @property
     def estimated_loss_of_progress(self) -> float:
         """The fraction of the own model's progress that the adjusted shared model lacks."""
         return self._lacks(0.0)
@@ -86,10 +91,18 @@ class Comparison:
     @property
     def harm_by_loss(self) -> float:
         """Like `harm`, but whatever the accuracy. The loss shows much smaller changes."""
-        return 0.0 if self.is_due_to_offset else self._lacks(STANDARD_ERRORS * self.standard_error)
+        if self.is_due_to_offset:
+            return 0.0
+        margin = STANDARD_ERRORS * self.standard_error
+        harm = self._lacks(margin)
+        if self.own_loss > self.untrained_loss:
+            # The own model has overfitted, and that part of the loss is not the peers' fault.
+            scale = max(self.own_loss - self.untrained_loss, _progress_min(self.untrained_loss))
+            return min(harm, (self.adjusted_loss - margin - self.own_loss) / scale)
+        return harm
 
     def _lacks(self, margin: float) -> float:
-        if not math.isfinite(self.own_loss) or not math.isfinite(self.untrained_loss):
+        if not self.is_meaningful:
             return 0.0
         if not math.isfinite(self.adjusted_loss):
             return math.inf
@@ -105,7 +118,11 @@ def progress_lost(untrained_loss: float, own_loss: float, other_loss: float) -> 
     lost = other_loss - min(own_loss, untrained_loss)
     if not math.isfinite(lost):
         return 0.0
-    return lost / max(progress, MIN_PROGRESS * abs(untrained_loss), 1e-9)
+    return lost / max(progress, _progress_min(untrained_loss))
+
+
+def _progress_min(untrained_loss: float) -> float:
+    return max(MIN_PROGRESS * abs(untrained_loss), 1e-9)
 
 
 class Evidence:

@@ -250,8 +250,13 @@ class SparseModel(EntrySum):
             self.jumps += 1
 
     def isolate(self) -> None:
-        """Make `shared_parameters` equal the local model. There must be exactly one exclusion."""
+        """Make `shared_parameters` equal the local model. There must be exactly one exclusion.
+
+        None of its members' entries count as applied from now on, so a retraction of any of them
+        leaves the local model unchanged.
+        """
         [exclusion] = self.exclusions
+        exclusion.members = {member: {} for member in exclusion.members}
         own_sum = (self.local - self.base).div_(UNIT).round_().clamp_(-SUM_MAX, SUM_MAX)
         exclusion.total = own_sum.to(torch.int64).neg_().add_(self.sums.values)
 
@@ -312,9 +317,7 @@ class SparseModel(EntrySum):
                 the local progress.
         """
         if self.exclusions:
-            [exclusion] = self.exclusions
             self.load_sum(counts, values)
-            self.extend_exclusion(exclusion, [*exclusion.members])
             self.isolate()
             return
         previous = self.shared_parameters()

@@ -403,7 +403,8 @@ class OutlierFilter:
         if not self._evidence.can_compare:
             return None
         local = self._model.local
-        return self._evidence.compare(local, local + case.exclusion.change)
+        comparison = self._evidence.compare(local, local + case.exclusion.change)
+        return comparison if comparison is not None and comparison.is_meaningful else None
 
     def _is_harmless(self, case: _Case) -> bool:
         comparison = self._compare(case)

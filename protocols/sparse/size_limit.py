@@ -68,14 +68,23 @@ class SizeLimit:
         self.measure_own_change()
 
     def record(self, author: PeerId, spans: Sequence[EntryRange]) -> None:
-        """Record an author's new entries."""
+        """Record an author's new entries.
+
+        Unless they are a backlog, the largest entry of each slice counts as the latest, so that a
+        small one cannot hide it.
+        """
         code = self._model.code
         squares = self._squares.get(author)
         if squares is None:
             squares = np.zeros(code.slices, np.float32)
+        largest = np.zeros_like(squares)
         for span in spans:
             norms = UNIT * code.norms(span.codes)
-            squares[(span.first % code.slices + np.arange(len(norms))) % code.slices] = norms**2
+            slices = (span.first % code.slices + np.arange(len(norms))) % code.slices
+            squares[slices] = norms**2
+            np.maximum.at(largest, slices, norms**2)
+        if not self.is_backlog(spans):
+            squares = np.maximum(squares, largest)
         remember(self._squares, author, squares, PEERS_MAX)
 
     def is_backlog(self, spans: Sequence[EntryRange]) -> bool:

@@ -6,6 +6,7 @@ These swarms run real rounds in one thread, so every run has the same result.
 from __future__ import annotations
 
 import json
+import math
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -15,9 +16,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pnode.protocols.api.jobs import Measure, TrainLocally
+from p2pnode.protocols.api.jobs import Figures, Measure, TrainLocally
 from p2pnode.protocols.sparse.code import UpdateHeader
-from p2pnode.protocols.sparse.evidence import Evidence
+from p2pnode.protocols.sparse.conflict import HARM_MIN
+from p2pnode.protocols.sparse.evidence import Comparison, Evidence
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import CASES_MAX, INITIAL_RETRY_DELAY
 from p2pnode.protocols.wire.entries import EntryRange
@@ -396,3 +398,112 @@ def test_many_attackers_take_bounded_memory() -> None:
         assert len(members[0].model.exclusions) <= CASES_MAX
     assert len(members[0].ignores) == 2 * CASES_MAX
     assert members[0].accuracy() > 0.85
+
+
+def test_a_small_update_does_not_hide_the_large_one_before_it() -> None:
+    members = [Member(number) for number in range(2)]
+    train(members, 200)
+    model = members[0].model
+    before = model.shared_parameters()
+    large = burst(model, 9, 1)
+    small = burst(model, 9, 1, levels_below=100)
+    deliver(EntryRange(large.log, 0, large.codes + small.codes), members)
+    assert torch.equal(model.shared_parameters(), before)
+
+
+class NanEvidence(Evidence):
+    """Stands for an `evaluate` that averages over no samples."""
+
+    can_compare = True
+
+    def compare(self, own: Tensor, shared: Tensor) -> Comparison:
+        return Comparison(
+            figures=Figures(Measure.VALIDATION_LOSS, math.nan, math.nan),
+            untrained_loss=math.nan,
+            own_loss=math.nan,
+            shared_loss=math.nan,
+            adjusted_loss=math.nan,
+        )
+
+
+def test_a_validation_loss_that_is_not_a_number_excuses_no_burst() -> None:
+    member = Member(0)
+    member.rounds = SparseRounds(
+        member.model, member.local, evidence=NanEvidence(), steps_per_interval=0
+    )
+    train([member], 150)
+    deliver(burst(member.model, 9, 300), [member])
+    train([member], 50)
+    assert member.ignores == {9}
+
+
+@pytest.mark.parametrize(("shared_loss", "is_harmed"), [(3.44, False), (6.0, True)])
+def test_an_overfitted_model_is_not_harmed_by_one_that_is_as_bad(
+    shared_loss: float, is_harmed: bool
+) -> None:
+    comparison = Comparison(
+        figures=Figures(Measure.VALIDATION_LOSS, 3.43, shared_loss),
+        untrained_loss=1.39,
+        own_loss=3.43,
+        shared_loss=shared_loss,
+        adjusted_loss=shared_loss,
+    )
+    assert (comparison.harm >= HARM_MIN) == is_harmed
+
+
+# Restarts and other sums
+
+
+def test_a_restart_during_a_trial_does_not_undo_the_updates_that_were_held_back() -> None:
+    odd, *_ = members = [Member(0, shifted_labels), Member(1), Member(2)]
+    for _ in range(100):
+        train(members, 2)
+        if odd.model.exclusions and odd.model.exclusions[0].total.any():
+            break
+    assert odd.model.excluded
+    assert not odd.ignores
+
+    again = Member(0, shifted_labels)
+    again.model.local.copy_(odd.model.local)
+    again.rounds.saved_state = odd.rounds.state_dict()
+    again.rounds.restore(odd.model.counts, odd.model.sums.values, ends=odd.model.counts)
+    assert torch.equal(again.model.local, odd.model.unfiltered_parameters())
+
+
+@pytest.mark.parametrize("event", ["restart", "adoption"])
+def test_a_burst_that_is_retracted_later_is_not_subtracted_from_the_model(event: str) -> None:
+    member = Member(0)
+    train([member], 50)
+    entries = burst(member.model, 9, 300)
+    deliver(entries, [member])
+    train([member], 50)
+    assert member.ignores == {9}
+    if event == "restart":
+        member = restarted(member, unchanged)
+    else:
+        member.rounds.adopt(member.model.counts, member.model.sums.values.clone())
+
+    local = member.model.local.clone()
+    shared = member.model.shared_parameters()
+    member.rounds.apply((), [entries])
+    assert torch.equal(member.model.local, local)
+    assert torch.equal(member.model.shared_parameters(), shared)
+
+
+@pytest.mark.parametrize("is_burst_first", [False, True])
+def test_a_rollback_leaves_neither_the_adopted_sum_nor_a_burst(is_burst_first: bool) -> None:
+    member = Member(0)
+    train([member], 100)
+    model = member.model
+    accuracy = member.accuracy()
+    if is_burst_first:
+        deliver(burst(model, 9, 300), [member])
+    counts = dict(model.counts)
+    values = model.sums.values.clone()
+
+    member.rounds.adopt(counts, -values, probation_rounds=8)
+    if not is_burst_first:
+        deliver(burst(model, 9, 300), [member])
+    assert model.excluded
+    member.rounds.roll_back(counts, values)
+    assert member.accuracy() > accuracy - MAX_SHORTFALL
