@@ -22,7 +22,8 @@ EVALUATION_SHARE_MAX = 0.1  # Of the loop's time, for routine checks.
 # Two models differ by an offset if a constant explains this fraction of the difference between
 # their outputs. Other class frequencies gave 0.75 or more, and conflicts at most 0.2.
 OFFSET_SHARE_MIN = 0.4
-MEMORIZED_SAMPLES_MAX = 500  # A trial makes about five passes over this many. Not tuned.
+# A trial may fit about this many samples by heart. Its loss must fall by more than their share.
+MEMORIZED_SAMPLES = 50
 
 
 class LoopEvidence(Evidence):
@@ -63,8 +64,8 @@ class LoopEvidence(Evidence):
         return time.monotonic() >= self._affordable_at
 
     @property
-    def can_memorize(self) -> bool:
-        return 0 < self._samples < MEMORIZED_SAMPLES_MAX
+    def memorization(self) -> float:
+        return MEMORIZED_SAMPLES / self._samples if self._samples else 0.0
 
     def compare(self, own: Tensor, shared: Tensor) -> Comparison | None:
         evaluate = self._evaluate

@@ -38,7 +38,7 @@ class OutcomeReason(Enum):
 _MERGED_EXPLANATIONS = {
     OutcomeReason.MERGED_IS_BETTER: "they are better",
     OutcomeReason.EQUALLY_GOOD: f"both models are equally good, within {LOSS_TOLERANCE:.0%}",
-    OutcomeReason.NO_SIGN_OF_HARM: "nothing suggests that they are worse",
+    OutcomeReason.NO_SIGN_OF_HARM: "this node has measured no harm from them",
     OutcomeReason.LOCAL_NOT_FINITE: "the local weights are not finite",
 }
 _LOCAL_EXPLANATIONS = {

@@ -228,7 +228,7 @@ def _describe_retry(figures: HarmFigures) -> str:
     if figures.measure is Measure.TRAINING_LOSS:
         return "without join(evaluate=...), this node tries again only when it is restarted"
     if figures.measure is Measure.UPDATE_SIZE:
-        return "a node with validation data tries again automatically"
+        return "only a daemon, or a loop with join(evaluate=...), tries again"
     return "this node tries again automatically"
 
 
@@ -237,7 +237,10 @@ def _shared_model_worse_alert(figures: HarmFigures, status: NodeStatus) -> Alert
         export = command("export --for-me OUT.safetensors", Path(status.data_dir))
         remedy = f"{export} gives a model that is fitted to your data"
     elif figures.measure is Measure.TRAINING_LOSS:
-        remedy = "the training loss is weak evidence; pass evaluate= to join() for better evidence"
+        remedy = (
+            "wrong labels or inputs look the same and can ruin the model, so check that all "
+            "members prepare their data alike; with join(evaluate=...), the node can tell"
+        )
     else:
         remedy = "for a model that is fitted to your data, fine-tune it after close()"
     return _alert(

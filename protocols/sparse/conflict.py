@@ -293,11 +293,10 @@ class ConflictDetector:
         without = followup.without
         if period.loss <= without.loss:
             self.warning = None
-        relapse_min = max(
-            RELAPSE_MIN * self._loss_scale(followup.before.loss),
-            RELAPSE_SHARE_MIN * (followup.before.loss - without.loss),
-        )
-        if period.exceeds(without) < relapse_min or self._evidence.can_memorize:
+        scale = self._loss_scale(followup.before.loss)
+        drop = followup.before.loss - without.loss
+        has_relapsed = period.exceeds(without) > max(RELAPSE_MIN * scale, RELAPSE_SHARE_MIN * drop)
+        if not has_relapsed or drop < self._evidence.memorization * scale:
             return None
         return Conflict(
             exclusion=self._model.exclude(followup.suspects),

@@ -142,9 +142,11 @@ class Evidence:
         return True
 
     @property
-    def can_memorize(self) -> bool:
-        """True if there are so few training samples that their loss says little about others."""
-        return False
+    def memorization(self) -> float:
+        """How far a trial may lower the loss by overfitting, as a fraction of the untrained
+        loss.
+        """
+        return 0.0
 
     def compare(self, own: Tensor, shared: Tensor) -> Comparison | None:
         """Evaluate two models on the validation data, or return None if that fails."""

@@ -19,6 +19,7 @@ from torch.nn.functional import cross_entropy
 
 import p2pnode
 from p2pnode.errors import ConfigError
+from p2pnode.loop.evidence import LoopEvidence
 from p2pnode.loop.model import LoopModel
 from p2pnode.protocols.api.jobs import Measure
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network, trained
@@ -163,3 +164,20 @@ def test_evaluate_may_use_the_swarm_and_is_the_default_of_close(tmp_path: Path) 
     assert refused == ["evaluate"]
     assert swarm.outcome is not None
     assert swarm.outcome.local_loss is not None
+
+
+def test_only_another_bias_counts_as_an_offset(tmp_path: Path) -> None:
+    """Without `evaluate`, this keeps members with other classes from being ignored."""
+    with ExitStack() as stack:
+        ours = TableLoop(1, tmp_path, stack).restore()
+        while ours.loop.steps < 100:
+            ours.round()
+        learner = ours.learner
+        ours.loop.end()
+        evidence = LoopEvidence(learner._model, learner._steps)
+        local = learner._model.local
+        biased = local.clone()
+        biased[-4:] += torch.tensor([3.0, 3.0, -3.0, -3.0])
+        with learner._lock:
+            assert evidence.differ_by_offset(local, biased)
+            assert not evidence.differ_by_offset(learner._model.base, local)

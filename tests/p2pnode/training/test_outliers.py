@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.protocols.api.jobs import Figures, Measure, TrainLocally
+from p2pnode.protocols.sparse import conflict
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.conflict import HARM_MIN
 from p2pnode.protocols.sparse.evidence import Comparison, Evidence
@@ -266,6 +267,24 @@ def test_the_odd_member_is_isolated_and_ends_as_if_alone(
     assert odd.accuracy() > accuracy_alone(450, prepare) - MAX_SHORTFALL
     assert all(member.ever_ignored <= {0} for member in others)
     assert min(member.accuracy() for member in others) > accuracy_alone(450) - MAX_SHORTFALL
+
+
+def test_a_member_that_may_be_memorizing_its_samples_is_only_warned(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Evidence, "memorization", 1.0)
+    odd = Member(0, reversed_columns, evidence="losses")
+    train([odd, Member(1, evidence="none")], 400)
+    assert not odd.ever_ignored
+    assert odd.rounds.outliers.warning is not None
+
+
+def test_severe_and_lasting_harm_needs_no_trial(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On an easy task, the training loss is too low for a trial."""
+    monkeypatch.setattr(conflict, "LOSS_MIN", 100.0)
+    odd, *_ = members = [Member(0, shifted_labels), Member(1), Member(2)]
+    train(members, 250)
+    assert odd.rounds.outliers.is_isolated
 
 
 def test_a_private_node_takes_no_decision_from_its_data() -> None:
