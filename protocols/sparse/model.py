@@ -193,14 +193,14 @@ class SparseModel(EntrySum):
         learned = (local - self.base[self.probes]).norm()
         return scale * float(progress), scale * float(learned)
 
-    def norm_of(self, spans: Sequence[EntryRange]) -> float:
-        """Return the Euclidean norm of the sum of some entries, without adding them."""
+    def sum_of(self, spans: Sequence[EntryRange]) -> Tensor:
+        """Return what some entries would add to the parameters, without adding them."""
         total = torch.zeros_like(self.local)
         for span in spans:
             indices, values = self._decode(span)
             total.index_add_(0, indices, values.float())
             self.beat()
-        return UNIT * float(total.norm())
+        return total.mul_(UNIT)
 
     @property
     def excluded(self) -> set[PeerId]:

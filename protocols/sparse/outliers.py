@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
 
@@ -53,6 +53,7 @@ ADOPTION_GRACE_STEPS = 500  # Time for two models to blend after an adoption. No
 INITIAL_RETRY_DELAY = 500
 MAX_RETRY_DELAY = 8000
 
+WARMUP_GROWTH = 1.1  # Of this node's own updates, between two checks. Not tuned.
 CHECKS_MAX = 12  # Updates that have done no harm in this many checks are applied.
 CASES_MAX = 4  # Each takes twice the memory of the model.
 
@@ -74,6 +75,7 @@ class _Case:
         figures: The evidence for ignoring them, or None while they are only held back.
         review_until: Until this step, the case ends as soon as the updates are within the limit.
             It has exactly one member during that time.
+        own_size: The size of this node's own updates at the previous check.
     """
 
     exclusion: Exclusion
@@ -81,6 +83,7 @@ class _Case:
     next_step: int = 0
     figures: Figures | None = None
     review_until: int = 0
+    own_size: float = 0.0
     checks: int = 0
     retry_delay: int = INITIAL_RETRY_DELAY
 
@@ -288,6 +291,7 @@ class OutlierFilter:
             exclusion=self._model.exclude([author]),
             reason=reason,
             next_step=self._steps + HOLD_STEPS,
+            own_size=self._sizes.own_size,
             review_until=0 if reason is _Reason.OPPOSITE else self._steps + REVIEW_STEPS,
         )
         self._cases.append(case)
@@ -335,10 +339,15 @@ class OutlierFilter:
     def _check_large(self, case: _Case) -> None:
         case.checks += 1
         case.next_step = self._steps + HOLD_STEPS
-        if not self._is_harmless(case):
+        is_last_check = case.checks >= CHECKS_MAX
+        # While this node's learning rate warms up, the limit may yet catch up.
+        is_warming_up = self._sizes.own_size > WARMUP_GROWTH * case.own_size
+        case.own_size = self._sizes.own_size
+        if self._is_harmless(case):
+            if self._steps >= YOUNG_STEPS or is_last_check:
+                self._accept_size(case, max(RAISE_FACTOR, self._excess(case)))
+        elif is_last_check or not is_warming_up:
             self._ignore(case, self._size_figures(case))
-        elif self._steps >= YOUNG_STEPS or case.checks >= CHECKS_MAX:
-            self._accept_size(case, max(RAISE_FACTOR, self._excess(case)))
 
     def _check_opposite(self, case: _Case) -> None:
         """The held updates add up, so the longer they wait, the clearer their effect becomes."""
@@ -407,8 +416,13 @@ class OutlierFilter:
         return comparison if comparison is not None and comparison.is_meaningful else None
 
     def _is_harmless(self, case: _Case) -> bool:
+        """Other class frequencies may excuse a conflict, but not an update that is too large."""
         comparison = self._compare(case)
-        return comparison is not None and comparison.estimated_loss_of_progress < HARMLESS
+        if comparison is None:
+            return False
+        if case.figures is None or case.figures.measure is Measure.UPDATE_SIZE:
+            comparison = replace(comparison, adjusted_loss=comparison.shared_loss)
+        return comparison.estimated_loss_of_progress < HARMLESS
 
     def _is_within_limit(self, case: _Case) -> bool:
         [author] = case.exclusion.members
@@ -419,7 +433,7 @@ class OutlierFilter:
         [author] = case.exclusion.members
         return self._sizes.excess(
             author,
-            norm=float(case.exclusion.change.norm()),
+            case.exclusion.change,
             entries=self._model.count_excluded(case.exclusion),
             is_backlog=case.reason is _Reason.LARGE_BACKLOG,
         )

@@ -5,8 +5,8 @@ similar optimizers then have similar sizes, which are about the norm of this nod
 progress. A learning rate that is 100 times too high gives 12 to 35 times that.
 
 Several updates that arrive together may add up to the limit times the square root of their number,
-as the steps of a random walk do. The backlog of an honest member stays below that, but many copies
-of one update do not.
+as the steps of a random walk do. The backlog of an honest member stays below that. Nor may they
+move a single parameter very far. Updates that arrive one by one are limited only one by one.
 
 Source: Sun et al. 2019, arXiv 1911.07963 (norm bounding).
 """
@@ -19,6 +19,7 @@ from statistics import median_low
 
 import numpy as np
 from numpy.typing import NDArray
+from torch import Tensor
 
 from p2pnode.protocols.sparse.model import UNIT, SparseModel
 from p2pnode.protocols.wire.entries import EntryRange
@@ -30,6 +31,8 @@ SIZE_FACTOR = 6.0  # The limit, relative to the usual size.
 # This covers nodes whose own learning rate is warming up, or has decayed.
 LEARNED_FRACTION = 0.1
 BACKLOG_UPDATES = 3  # This many at once may have been made apart, with the whole weight.
+# Training rarely moves one parameter this far. If this node's has, the limit grows. Not tuned.
+PARAMETER_CHANGE_MAX = 16.0
 OWN_SIZE_DECAY = 0.9  # Per round. Not tuned.
 # Less progress, relative to the norm of the weights, is rounding noise (3e-7 was measured). A node
 # that only listens has no size of its own to compare with.
@@ -54,6 +57,11 @@ class SizeLimit:
         self._own_size = 0.0
         self._learned = 0.0
         self._base_norm = float(model.base.norm())
+
+    @property
+    def own_size(self) -> float:
+        """The recent maximum of the norm of this node's unpublished progress."""
+        return self._own_size
 
     def measure_own_change(self) -> None:
         """Update the reference. This node's size is the recent maximum of its progress."""
@@ -103,13 +111,16 @@ class SizeLimit:
         if not self._own_size:
             return False
         limit = max(LEARNED_FRACTION * self._learned, self._limit(author, is_backlog=True))
-        return self._model.norm_of(spans) > limit * math.sqrt(self._count_updates(spans))
+        change = self._model.sum_of(spans)
+        is_far = float(change.norm()) > limit * math.sqrt(self._count_updates(spans))
+        return is_far or self._parameter_excess(author, change) > 1
 
-    def excess(self, author: PeerId, *, norm: float, entries: int, is_backlog: bool) -> float:
-        """Return the norm of the sum of some entries of an author, as a multiple of the limit."""
+    def excess(self, author: PeerId, change: Tensor, *, entries: int, is_backlog: bool) -> float:
+        """Return the flat sum of some entries of an author as a multiple of the limit."""
         updates = max(1.0, entries / self._model.code.slices)
         limit = self._limit(author, is_backlog=is_backlog) * math.sqrt(updates)
-        return norm / limit if limit else 0.0
+        norm_excess = float(change.norm()) / limit if limit else 0.0
+        return max(norm_excess, self._parameter_excess(author, change))
 
     def relative_size(self, author: PeerId) -> float:
         """Return the size of an author's latest update, relative to the other peers' median."""
@@ -124,6 +135,14 @@ class SizeLimit:
     def raise_limit(self, author: PeerId, factor: float) -> None:
         """Multiply the limit of an author whose large updates have proved harmless."""
         remember(self._factors, author, factor * self._factors.get(author, 1.0), PEERS_MAX)
+
+    def _parameter_excess(self, author: PeerId, change: Tensor) -> float:
+        """Return the largest change of one parameter as a multiple of its limit, or 0 if small."""
+        largest = float(change.abs().max()) / self._factors.get(author, 1.0)
+        if largest <= PARAMETER_CHANGE_MAX:
+            return 0.0
+        own_largest = float((self._model.local - self._model.base).abs_().max())
+        return largest / max(PARAMETER_CHANGE_MAX, SIZE_FACTOR * own_largest)
 
     def _count_updates(self, spans: Sequence[EntryRange]) -> float:
         code = self._model.code

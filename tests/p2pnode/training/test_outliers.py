@@ -18,10 +18,10 @@ from torch import Tensor, nn
 
 from p2pnode.protocols.api.jobs import Figures, Measure, TrainLocally
 from p2pnode.protocols.sparse import conflict
-from p2pnode.protocols.sparse.code import UpdateHeader
+from p2pnode.protocols.sparse.code import LEVELS, UpdateHeader
 from p2pnode.protocols.sparse.conflict import HARM_MIN
 from p2pnode.protocols.sparse.evidence import Comparison, Evidence
-from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.model import UNIT, SparseModel
 from p2pnode.protocols.sparse.outliers import CASES_MAX, INITIAL_RETRY_DELAY
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
@@ -389,9 +389,41 @@ def test_a_burst_never_reaches_the_model(updates: int, levels_below: int) -> Non
     before = members[0].model.shared_parameters()
     deliver(burst(members[0].model, 9, updates, levels_below=levels_below), members)
     assert torch.equal(members[0].model.shared_parameters(), before)
-    train(members, 50)
+    train(members, 100)
     assert all(member.ever_ignored == {9} for member in members)
     assert min(member.accuracy() for member in members) > 0.85
+
+
+def test_a_burst_on_one_parameter_never_reaches_the_model() -> None:
+    """Each of these updates has the usual size, and their sum is within a random walk's reach."""
+    members = [Member(number) for number in range(2)]
+    train(members, 100)
+    model = members[0].model
+    code = model.code
+    shape = (1, code.kept(code.default_density))
+    places = np.arange(code.block - shape[1], code.block)[None]
+    is_high = (places == code.block - 1).astype(np.int64)
+    high = np.array([np.searchsorted(LEVELS, 0.1 / UNIT)])
+    header = UpdateHeader(density=code.default_density)
+    entry = code.entry(header, places, 0 * high, high, is_high, 0 * is_high)
+    before = model.shared_parameters()
+    deliver(EntryRange(log_id(PeerId(bytes([9]) * 32), 0), 0, 300 * entry), members)
+    assert torch.equal(model.shared_parameters(), before)
+    train(members, 100)
+    assert all(member.ever_ignored == {9} for member in members)
+
+
+def test_a_member_that_is_still_warming_up_ignores_nobody() -> None:
+    early, late = members = [Member(number, evidence="losses") for number in range(2)]
+    early.local.task.schedule = lambda age: min(1.0, (early.local.steps + 1) / 500)
+    late.local.task.schedule = lambda age: min(1.0, (late.local.steps + 1) / 500)
+    while early.local.steps < 100:
+        first = early.model.counts.get(early.model.log, 0)
+        codes = early.rounds.train(TrainLocally(first, 1), threading.Event()).codes
+        deliver(EntryRange(early.model.log, first, codes), [late])
+    train(members, 600)
+    assert not late.ever_ignored
+    assert not late.model.excluded
 
 
 def test_a_banned_members_burst_is_retracted_without_a_trace() -> None:
