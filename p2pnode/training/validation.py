@@ -37,6 +37,9 @@ from p2pnode.tasks.task import Task
 from p2pnode.training.output_offset import OutputMean, shifting_output
 
 NUM_SAMPLES = 256  # Two standard errors of an accuracy of 80% are then five points.
+# For a peer's checkpoint. With more, differences of a few points would put honest ones on
+# probation.
+CHECKPOINT_SAMPLES = 100
 UNTRAINED_PROGRESS = 0.01  # A model with less progress has none to lose.
 # A loss is absurd above this multiple of the untrained loss. Honest models that were trained on
 # other classes reach about 10.
@@ -83,20 +86,26 @@ class ValidationSet:
         model: The local model. It must still be untrained.
         samples: The data to draw from.
         rng: Chooses the samples.
+        size: The largest number of samples.
 
     Attributes:
         untrained: The scores of the untrained model.
     """
 
     def __init__(
-        self, task: Task, model: nn.Module, samples: Samples, rng: np.random.Generator
+        self,
+        task: Task,
+        model: nn.Module,
+        samples: Samples,
+        rng: np.random.Generator,
+        size: int = NUM_SAMPLES,
     ) -> None:
         self._task = task
         self._model = model
         self._metric = resolve_metric(task)
-        indices = validation_indices(len(samples), rng, NUM_SAMPLES).tolist()
-        size = evaluation_batch(task)
-        groups = (indices[start : start + size] for start in range(0, len(indices), size))
+        indices = validation_indices(len(samples), rng, size).tolist()
+        batch = evaluation_batch(task)
+        groups = (indices[start : start + batch] for start in range(0, len(indices), batch))
         self._batches = list(samples.readable(groups))
         self._num_samples = max(1, len(indices))
         self.untrained = self._score(max_loss=math.inf)
@@ -332,7 +341,9 @@ class TaskValidator(SumValidator):
     def _validation(self) -> ValidationSet:
         values = self._model.sums.values
         with self._showing(values.new_zeros(1).expand_as(values)):  # This takes no memory.
-            return ValidationSet(self._task, self._model.model, self._samples, self._rng)
+            return ValidationSet(
+                self._task, self._model.model, self._samples, self._rng, CHECKPOINT_SAMPLES
+            )
 
     def _score(self, values: Tensor, *, capped: bool = True) -> Scores:
         validation = self._validation
