@@ -60,12 +60,17 @@ class Member:
         *,
         labels: Tensor = LABELS,
         model: nn.Module | None = None,
+        evaluates: bool = False,
     ) -> None:
         self.model = model or network_with_unused_parameter()
         self.labels = labels
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.05)
         self.swarm = p2pnode.join(
-            self.model, invitation=invitation, data_dir=directory, config=ALONE
+            self.model,
+            invitation=invitation,
+            data_dir=directory,
+            config=ALONE,
+            evaluate=self.loss if evaluates else None,
         )
 
     def train(self, steps: int = 10) -> None:
@@ -99,10 +104,12 @@ def train_until(members: tuple[Member, ...], is_done: Callable[[], object], what
     wait_for(train_and_check, what)
 
 
-def start_pair(directory: Path, stack: ExitStack, *, peer_labels: Tensor) -> tuple[Member, Member]:
-    ours = Member(directory / "ours")
+def start_pair(
+    directory: Path, stack: ExitStack, *, peer_labels: Tensor, evaluates: bool = False
+) -> tuple[Member, Member]:
+    ours = Member(directory / "ours", evaluates=evaluates)
     stack.callback(ours.swarm.close, keep=True)
-    peer = Member(directory / "peer", ours.swarm.invite(), labels=peer_labels)
+    peer = Member(directory / "peer", ours.swarm.invite(), labels=peer_labels, evaluates=evaluates)
     stack.callback(peer.swarm.close, keep=True)
     return ours, peer
 
@@ -351,8 +358,9 @@ def test_keeps_the_local_model_if_the_node_has_died(pair: tuple[Member, Member])
 
 @pytest.mark.long
 def test_an_isolated_loop_reports_that_it_has_the_local_model(tmp_path: Path) -> None:
+    """The task is so easy that each round repairs the local model, so the losses show nothing."""
     with ExitStack() as stack:
-        pair = start_pair(tmp_path, stack, peer_labels=1 - LABELS)
+        pair = start_pair(tmp_path, stack, peer_labels=1 - LABELS, evaluates=True)
 
         def find_isolated() -> list[Member]:
             return [each for each in pair if each.swarm._trainer.learner.is_isolated]  # type: ignore[union-attr]
@@ -360,6 +368,7 @@ def test_an_isolated_loop_reports_that_it_has_the_local_model(tmp_path: Path) ->
         train_until(pair, find_isolated, "an isolation")
         member = find_isolated()[0]
         local = member.weights
+        member.swarm._evaluate = None  # Otherwise the reason would be the two held-out losses.
         outcome = member.swarm.close(wait_s=FOREVER_S)
     assert outcome.reason is OutcomeReason.ISOLATED
     assert not outcome.is_merged
