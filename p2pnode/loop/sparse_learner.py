@@ -181,8 +181,8 @@ class SparseLoopLearner(LoopLearner):
         }
         saved = model_tensors(self.exported_tensors())
         with self._lock:
-            if outliers := self._rounds.outliers.state_dict():
-                state["outliers"] = outliers
+            state["outliers"] = self._rounds.outliers.state_dict()
+            if self._rounds.outliers.ignored is not None:
                 saved[FILTERED_MODEL] = self._model.shared_parameters()
         return saved, state
 
@@ -286,9 +286,11 @@ class SparseLoopLearner(LoopLearner):
     def _restore_outliers(self) -> None:
         """Go on ignoring the same members. The replayed sum includes their updates."""
         checkpoint = self._checkpoint
-        if checkpoint is not None and "outliers" in checkpoint.state and not self._is_other_run:
-            parameters = checkpoint.tensor(FILTERED_MODEL)
-            self._rounds.outliers.load_state_dict(checkpoint.state["outliers"], parameters)
+        if checkpoint is None or self._is_other_run:
+            return
+        state = checkpoint.state.get("outliers", {})
+        parameters = checkpoint.tensor(FILTERED_MODEL) if "ignored" in state else self._model.local
+        self._rounds.outliers.load_state_dict(state, parameters)
 
     def _find_starting_point(self) -> StartingPoint:
         """Continue from the shared model, or from the last local model if no peer has

@@ -200,7 +200,7 @@ class OutlierFilter:
         if new_steps <= 0:
             return
         self._has_ended_round = True
-        self._sizes.end_round()
+        self._sizes.measure_own_change()
         for case in list(self._cases):
             self._review(case)
         if self._uses_losses and not self._is_isolated:
@@ -237,11 +237,12 @@ class OutlierFilter:
 
     def state_dict(self) -> Mapping[str, Any]:
         """Return JSON-serializable state for a checkpoint."""
+        state: dict[str, Any] = {"own_size": self._sizes.own_size}
         ignored = self.ignored
         if ignored is None:
-            return {}
+            return state
         figures = ignored.figures
-        return {
+        return state | {
             "ignored": [member.hex() for member in ignored.members],
             "is_isolated": ignored.is_isolated,
             "figures": [figures.measure.value, str(figures.own), str(figures.shared)],
@@ -257,6 +258,7 @@ class OutlierFilter:
             state: A value returned by `state_dict`.
             local_parameters: The flat local model from the same checkpoint.
         """
+        self._sizes.own_size = state.get("own_size", 0.0)
         if "figures" not in state:
             return
         measure, own, shared = state["figures"]

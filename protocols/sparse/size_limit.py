@@ -2,7 +2,9 @@
 
 An update's *size* is its Euclidean norm, divided by its author's weight in the swarm. Members with
 similar optimizers then have similar sizes, which are about the norm of this node's unpublished
-progress. A learning rate that is 100 times too high gives 12 to 35 times that.
+progress. The reference is the largest such norm so far, because this node's progress shrinks as it
+converges, while a member with new data still has everything to learn. Such members gave up to 3
+times that reference, and a learning rate that is 100 times too high gave 12 to 35 times.
 
 Several updates that arrive together may add up to the limit times the square root of their number,
 as the steps of a random walk do. The backlog of an honest member stays below that. Nor may they
@@ -33,7 +35,6 @@ LEARNED_FRACTION = 0.1
 BACKLOG_UPDATES = 3  # This many at once may have been made apart, with the whole weight.
 # Training rarely moves one parameter this far. If this node's has, the limit grows. Not tuned.
 PARAMETER_CHANGE_MAX = 16.0
-OWN_SIZE_DECAY = 0.9  # Per round. Not tuned.
 # Less progress, relative to the norm of the weights, is rounding noise (3e-7 was measured). A node
 # that only listens has no size of its own to compare with.
 ROUNDING_NOISE_MAX = 1e-5
@@ -46,34 +47,27 @@ class SizeLimit:
     Args:
         model: Provides this node's own change.
         weight_of: Returns the fraction of the swarm's change that is due to an author.
+
+    Attributes:
+        own_size: The largest norm of this node's unpublished progress so far.
     """
 
     def __init__(self, model: SparseModel, weight_of: Callable[[PeerId], float]) -> None:
+        self.own_size = 0.0
         self._model = model
         self._weight_of = weight_of
         # For each author, the squared norm of its latest entry for each slice.
         self._squares: dict[PeerId, NDArray[np.float32]] = {}
         self._factors: dict[PeerId, float] = {}
-        self._own_size = 0.0
         self._learned = 0.0
         self._base_norm = float(model.base.norm())
 
-    @property
-    def own_size(self) -> float:
-        """The recent maximum of the norm of this node's unpublished progress."""
-        return self._own_size
-
     def measure_own_change(self) -> None:
-        """Update the reference. This node's size is the recent maximum of its progress."""
+        """Update `own_size`. Call this before the node publishes."""
         progress, self._learned = self._model.estimate_distances()
         noise_max = ROUNDING_NOISE_MAX * (self._base_norm + self._learned)
         if math.isfinite(progress) and progress > noise_max:
-            self._own_size = max(self._own_size, progress)
-
-    def end_round(self) -> None:
-        """Update the reference before this node publishes."""
-        self._own_size *= OWN_SIZE_DECAY
-        self.measure_own_change()
+            self.own_size = max(self.own_size, progress)
 
     def record(self, author: PeerId, spans: Sequence[EntryRange]) -> None:
         """Record an author's new entries.
@@ -102,13 +96,13 @@ class SizeLimit:
     def is_large(self, author: PeerId) -> bool:
         """Return True if an author's latest update exceeds the limit."""
         norm = self._norm(author)
-        if not self._own_size or norm <= LEARNED_FRACTION * self._learned:
+        if not self.own_size or norm <= LEARNED_FRACTION * self._learned:
             return False
         return norm > self._limit(author, is_backlog=False)
 
     def is_large_backlog(self, author: PeerId, spans: Sequence[EntryRange]) -> bool:
         """Return True if the sum of several updates exceeds the limit."""
-        if not self._own_size:
+        if not self.own_size:
             return False
         limit = max(LEARNED_FRACTION * self._learned, self._limit(author, is_backlog=True))
         change = self._model.sum_of(spans)
@@ -159,6 +153,6 @@ class SizeLimit:
 
     def _limit(self, author: PeerId, *, is_backlog: bool) -> float:
         """Return the largest norm of one update. A minority of other authors cannot raise it."""
-        usual = max(self._own_size, median_low([self._own_size, *self._other_sizes(author)]))
+        usual = max(self.own_size, median_low([self.own_size, *self._other_sizes(author)]))
         weight = 1.0 if is_backlog else self._weight_of(author)
         return SIZE_FACTOR * self._factors.get(author, 1.0) * usual * weight

@@ -199,6 +199,22 @@ def test_the_backlog_of_a_member_with_other_classes_is_applied() -> None:
     assert not any(member.ever_ignored for member in members)
 
 
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_converged_member_accepts_a_newcomer_with_other_classes(is_restarted: bool) -> None:
+    """Regression test: it compared the newcomer's updates with its own last, tiny ones."""
+    ours = Member(0, only(0, 1))
+    newcomer = Member(1, only(2, 3))
+    for first in range(100):
+        ours.local.optimizer.param_groups[0]["lr"] = RATE if first < 15 else RATE / 1000
+        codes = ours.rounds.train(TrainLocally(first, 1), threading.Event()).codes
+        deliver(EntryRange(ours.model.log, first, codes), [newcomer])
+    if is_restarted:
+        ours = restarted(ours, only(0, 1))
+        ours.local.optimizer.param_groups[0]["lr"] = RATE / 1000
+    train([ours, newcomer], 200)
+    assert not ours.ever_ignored | newcomer.ever_ignored
+
+
 def test_a_higher_learning_rate_that_helps_is_accepted() -> None:
     slow, fast = members = [Member(0, rate=RATE / 30), Member(1)]
     train(members, 20)
