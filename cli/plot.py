@@ -242,7 +242,8 @@ def plot(
     if out is not None:
         check_file(out)
     name, node_curves = curves(with_history(directories or [data_directory(None)]), metric, against)
-    share = "accuracy" in name or name == "learning"
+    is_fraction = all(0 <= y <= 1 for curve in node_curves for y in curve.y)
+    share = is_fraction and ("accuracy" in name or name == "learning")
     title = name.replace("_", " ")
     axis = AXIS_LABELS[against]
     if out is not None:

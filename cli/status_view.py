@@ -20,6 +20,7 @@ from p2pnode.cli.render import (
 )
 from p2pnode.config.config import command
 from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
+from p2pnode.monitoring.metric_text import describe_metrics
 from p2pnode.monitoring.status import (
     SHORT_ID_LENGTH,
     DownloadStatus,
@@ -128,7 +129,10 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
         yield "round", f"{count(part.round)}: {activity}; {rounds}"
     if status.ledger is not None:
         yield from _ledger_rows(status, status.ledger)
-    yield status.metric or "accuracy", _format_evaluation(status)
+    if status.test_metric is not None or not status.reported_metrics:
+        yield status.metric or "accuracy", _format_evaluation(status)
+    if status.reported_metrics:
+        yield "reported", describe_metrics(status.reported_metrics)
     if privacy := status.privacy:
         text = privacy.text
         if privacy.steps_max:
@@ -338,7 +342,7 @@ def score(metric: str | None, value: float | None) -> str:
     """Format a metric: `accuracy 93.4 %`, `perplexity 12.345`."""
     if value is None:
         return UNKNOWN
-    is_accuracy = metric is not None and "accuracy" in metric
+    is_accuracy = metric is not None and "accuracy" in metric and 0 <= value <= 1
     return f"{metric} {percent(value) if is_accuracy else number(value)}"
 
 

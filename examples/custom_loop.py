@@ -46,8 +46,6 @@ def held_out_loss() -> float:
 with p2pnode.join(
     model, "digits", samples=len(labels), invitation=args.invitation, data_dir=args.data_dir
 ) as swarm:
-    if args.invitation is None:
-        print(swarm.invite(), flush=True)
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         batch = torch.randint(len(labels), (32,))

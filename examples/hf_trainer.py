@@ -1,8 +1,7 @@
 """A training script for Hugging Face's Trainer. `SwarmCallback` makes it peer-to-peer.
 
     pip install 'p2pnode[transformers]'
-    python examples/hf_trainer.py
-    p2pnode invite --data-dir node  # prints an invitation
+    python examples/hf_trainer.py  # prints an invitation
     python examples/hf_trainer.py 1 node2 INVITATION  # on a second machine
 
 Each node trains on half of the digits, and both learn all of them.

@@ -1,8 +1,7 @@
 """A training script for Lightning. `SwarmCallback` makes it peer-to-peer.
 
     pip install 'p2pnode[lightning]'
-    python examples/lightning_module.py
-    p2pnode invite --data-dir node  # prints an invitation
+    python examples/lightning_module.py  # prints an invitation
     python examples/lightning_module.py 1 node2 INVITATION  # on a second machine
 
 Each node trains on half of the digits, and both learn all of them.

@@ -46,8 +46,6 @@ inputs, labels = (
 with p2pnode.join(
     model, "digits", samples=int(is_local.sum()), invitation=args.invitation, data_dir=args.data_dir
 ) as swarm:
-    if dist.get_rank() == 0 and args.invitation is None:
-        print(swarm.invite(), flush=True)
     deadline = time.monotonic() + seconds
     is_running = torch.ones(1, device=device)
     while is_running:  # All ranks must take the same number of steps.

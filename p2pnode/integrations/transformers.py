@@ -9,6 +9,7 @@ runs the node.
 
 from __future__ import annotations
 
+import atexit
 import inspect
 import math
 from collections.abc import Mapping
@@ -116,7 +117,9 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         evaluate = None
         if trainer is not None and trainer.eval_dataset is not None:
             evaluate = partial(_evaluation_loss, trainer)
-        return swarm._leave(evaluate=evaluate, wait_s=self._wait_s)
+        outcome = swarm._leave(evaluate=evaluate, wait_s=self._wait_s)
+        atexit.register(swarm._report_outcome, outcome)  # The trainer's last evaluation may fail.
+        return outcome
 
     def on_save(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -158,6 +161,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
                 outcome = Outcome(reason=OutcomeReason.BEST_CHECKPOINT)
         else:
             outcome = self._leave(self.swarm)
+        atexit.unregister(self.swarm._report_outcome)
         self.outcome = self.swarm._report_outcome(outcome)
         self.swarm = None
 

@@ -1,31 +1,42 @@
-"""Show the node's alerts and adoptions on the loop's stderr, because users rarely read its log."""
+"""Show what the node knows on the loop's stderr, because users rarely read its log.
+
+That is every alert, every other warning in the log, each adoption, and each new partner.
+"""
 
 from __future__ import annotations
 
+import re
 import threading
+from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
 from p2pnode.errors import ControlError, NotRunning
-from p2pnode.loop.notices import notify
+from p2pnode.loop.node_log import LoggedWarning, NodeLog
+from p2pnode.loop.notices import notify, printable
+from p2pnode.loop.summary import RunRecord
 from p2pnode.monitoring.alert_rules import no_peers_alert
-from p2pnode.monitoring.alerts import AlertCode, AlertTracker, Severity
+from p2pnode.monitoring.alerts import Alert, AlertCode, AlertTracker, Severity
 from p2pnode.monitoring.client import fetch_status
+from p2pnode.monitoring.harm_text import list_names
 from p2pnode.monitoring.status import NodeStatus
 
 POLL_INTERVAL_S = 2.0
 STATUS_TIMEOUT_S = 5.0
+# Peers can cause these lines, so their numbers are limited. Not tuned.
+INFO_SUBJECTS_MAX = 3  # Per alert code.
+LOGGED_WARNINGS_MAX = 50
+PARTNERS_MAX = 16
 
 # These come and go with a figure near its threshold, or at a peer's will, so they are shown once.
 _SHOWN_ONCE = frozenset(
     {AlertCode.SHARED_MODEL_WORSE, AlertCode.IGNORED_BY_MEMBERS, AlertCode.MEMBERS_ISOLATED}
 )
-# These explain the model that the loop ends with, so the last poll still shows them.
-_ABOUT_HARM = _SHOWN_ONCE | {AlertCode.MEMBERS_IGNORED, AlertCode.NODE_ISOLATED}
+_FIGURE = re.compile(r"\b\d+\b")
 
 
 class AlertReporter:
-    """Polls the node in a background thread, and prints each warning, error and adoption once.
+    """Polls the node in a background thread, and prints each piece of news once.
 
     Args:
         directory: The node's data directory.
@@ -33,15 +44,24 @@ class AlertReporter:
 
     Attributes:
         has_peer_finished: Returns True if another member has published its last update.
+        is_leaving: Set this when the loop ends. Peers leave too, which is no reason for an alert.
+        log: The node's log, unless the node is a daemon.
+        record: What the polls have found.
     """
 
     def __init__(self, directory: Path, *, is_invited: bool) -> None:
         self.has_peer_finished: Callable[[], bool] = lambda: False
+        self.is_leaving = False
+        self.log: NodeLog | None = None
+        self.record = RunRecord()
         self._is_invited = is_invited
         self._is_peer_overdue = False
         self._directory = directory
         self._tracker = AlertTracker()
-        self._silenced: set[AlertCode] = set()
+        self._shown_codes: set[AlertCode] = set()
+        self._shown_infos = defaultdict[AlertCode, set[str | None]](set)  # Their subjects.
+        self._shown_warnings: set[str] = set()  # Without their figures.
+        self._shown_partners: set[str] = set()
         self._last_event = 0  # The number of the last `CheckpointEvent` that was shown.
         self._wakeup = threading.Event()
         self._stopped = False
@@ -59,11 +79,16 @@ class AlertReporter:
         self._wakeup.set()
 
     def stop(self) -> None:
-        """Stop reporting, after a last poll for adoptions and for alerts about harm."""
+        """Stop reporting, after a last poll."""
+        self.is_leaving = True
         self._stopped = True
         self._wakeup.set()
         if self._thread.is_alive():
             self._thread.join(STATUS_TIMEOUT_S)
+
+    def show_last_warnings(self) -> None:
+        """Show what the node has logged since `stop`, such as a failed last checkpoint."""
+        self._show_warnings(self._read_warnings())
 
     def _run(self) -> None:
         is_last_poll = False
@@ -71,13 +96,27 @@ class AlertReporter:
             self._wakeup.wait(POLL_INTERVAL_S)
             self._wakeup.clear()
             is_last_poll = self._stopped
+            warnings = self._read_warnings()  # First, so that the status has the alerts among them.
             try:
                 status = fetch_status(self._directory, STATUS_TIMEOUT_S)
-            except (ControlError, NotRunning, TimeoutError):
+            except (ControlError, NotRunning, TimeoutError):  # `NodeProcess` reports an exit.
+                self.record.is_complete = False
                 is_last_poll = self._stopped
-                continue  # `NodeProcess` reports a node that has exited.
-            self._show_events(status)
-            self._show_alerts(status)
+            else:
+                self.record.update(status)
+                self._show_partners()
+                self._show_events(status)
+                self._show_alerts(status)
+            self._show_warnings(warnings)
+
+    def _show_partners(self) -> None:
+        if self._stopped or len(self._shown_partners) >= PARTNERS_MAX:  # The summary names them.
+            return
+        partners = self.record.partners
+        if new := sorted(partners.keys() - self._shown_partners):
+            self._shown_partners.update(new)
+            names = list_names([partners[peer] for peer in new])
+            notify(printable(f"receiving updates from {names}"))
 
     def _show_events(self, status: NodeStatus) -> None:
         for event in status.ledger.events if status.ledger else ():
@@ -92,12 +131,35 @@ class AlertReporter:
         elif self._is_peer_overdue:
             alerts.append(no_peers_alert(self._directory))
         raised, _ = self._tracker.update(alerts)
-        for alert in raised:
-            if alert.code in self._silenced or (self._stopped and alert.code not in _ABOUT_HARM):
-                continue
-            if alert.code in _SHOWN_ONCE:
-                self._silenced.add(alert.code)
+        for alert in filter(self._is_news, raised):
+            self._shown_codes.add(alert.code)
+            if alert.severity is Severity.INFO:
+                self._shown_infos[alert.code].add(alert.subject)
             if alert.code is AlertCode.NO_PEERS and self.has_peer_finished():
                 notify("a peer has finished training, and no other is connected; continuing alone")
-            elif alert.severity is not Severity.INFO:
-                notify(f"{alert.severity}: {alert}")
+            else:
+                notify(printable(f"{alert.severity}: {alert}"))
+
+    def _is_news(self, alert: Alert) -> bool:
+        if alert.code is AlertCode.NO_PEERS:
+            return not self.is_leaving
+        if alert.severity is Severity.INFO:
+            subjects = self._shown_infos[alert.code]
+            return alert.subject not in subjects and len(subjects) < INFO_SUBJECTS_MAX
+        return alert.code not in _SHOWN_ONCE or alert.code not in self._shown_codes
+
+    def _read_warnings(self) -> list[LoggedWarning]:
+        return [] if self.log is None else self.log.read_warnings()
+
+    def _show_warnings(self, warnings: list[LoggedWarning]) -> None:
+        """Show each warning once. Alerts are left out, unless the polls have missed their code."""
+        for warning in warnings:
+            if warning.code in self._shown_codes or warning.code is AlertCode.NO_PEERS:
+                continue
+            pattern = _FIGURE.sub("", warning.text)
+            if pattern in self._shown_warnings or len(self._shown_warnings) >= LOGGED_WARNINGS_MAX:
+                continue
+            self._shown_warnings.add(pattern)
+            notify(printable(f"{warning.severity}: {warning.text}"))
+            if len(self._shown_warnings) == LOGGED_WARNINGS_MAX and self.log is not None:
+                notify(f"further warnings, except for alerts, are only in {self.log.path}")

@@ -15,8 +15,11 @@ from pathlib import Path
 from p2pnode.config.privacy import parse_private
 from p2pnode.config.template import toml_value
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
+from p2pnode.loop.joining import JOIN_VARIABLE
+from p2pnode.loop.node_log import NodeLog
 from p2pnode.loop.notices import notify
 from p2pnode.monitoring.client import ask, fetch_status
+from p2pnode.monitoring.status import NodeStatus
 from p2pnode.storage.directory import prepare_directory, socket_address
 from p2pnode.training.attached import CUSTOM_LOOP, LOOP_SOCKET
 from p2pnode.training.child import child_environment, python_executable
@@ -38,6 +41,7 @@ class NodeProcess:
 
     Attributes:
         socket: The socket over which the node sends its requests.
+        earlier_status: The status of a daemon when the loop attached. None for a child process.
 
     Raises:
         ConfigError: The node could not be started.
@@ -46,6 +50,7 @@ class NodeProcess:
     def __init__(
         self, directory: Path, swarm: str, invitation: str | None, config: Mapping[str, object]
     ) -> None:
+        self.earlier_status: NodeStatus | None = None
         self._directory = directory
         self._process: subprocess.Popen[bytes] | None = None  # None for a daemon.
         self._log_offset = 0  # Where the output of earlier nodes ends.
@@ -65,6 +70,15 @@ class NodeProcess:
                 code=ErrorCode.UNUSED_SETTING,
                 subject="private",
             )
+
+    @property
+    def is_daemon(self) -> bool:
+        """True if the node was already running, and stays when the loop ends."""
+        return self._process is None
+
+    def open_log(self) -> NodeLog | None:
+        """Return a reader of this run's log, or None for a daemon, whose log may be anywhere."""
+        return None if self.is_daemon else NodeLog(self._directory / LOG_FILE, self._log_offset)
 
     def wait_until_ready(self, started: Future[None], swarm: str) -> None:
         """Wait until the node has accepted the loop's model and is running.
@@ -128,8 +142,9 @@ class NodeProcess:
         self, swarm: str, invitation: str | None, config: Mapping[str, object]
     ) -> socket.socket:
         environment = child_environment()
+        environment.pop(JOIN_VARIABLE, None)  # `join` has read it.
         if invitation is not None:  # Not an argument, because other users can read those.
-            environment = environment | {"P2PNODE_JOIN": invitation}
+            environment[JOIN_VARIABLE] = invitation
         with _reserve_standard_descriptors():
             loop_end, node_end = socket.socketpair()
         with ExitStack() as on_error, node_end:
@@ -150,9 +165,10 @@ class NodeProcess:
 
     def _wait_for_daemon(self, started: Future[None], swarm: str) -> None:
         try:
-            daemon_swarm = fetch_status(self._directory).swarm
+            self.earlier_status = fetch_status(self._directory)
         except TimeoutError as error:  # A suspended daemon still accepts connections.
             raise ConfigError(str(error), code=ErrorCode.NOT_RUNNING) from None
+        daemon_swarm = self.earlier_status.swarm
         started.result()
         if swarm not in ("default", daemon_swarm):
             raise ConfigError(

@@ -12,10 +12,23 @@ log = logging.getLogger(__name__)
 def notify(message: str) -> None:
     """Log `message`, and show it on stderr exactly once, however logging is configured."""
     log.info("p2pnode: %s", message)
-    if _logs_to_stderr():
-        return
+    if not _logs_to_stderr():
+        _write(f"p2pnode: {message}")
+
+
+def show_secret(line: str) -> None:
+    """Show `line` on stderr, but not to the logging handlers, which may send it anywhere."""
+    _write(line)
+
+
+def printable(text: str) -> str:
+    """Replace the control characters in text that a peer may have written."""
+    return "".join(character if character.isprintable() else " " for character in text)
+
+
+def _write(line: str) -> None:
     with suppress(AttributeError, OSError, ValueError):  # stderr may be missing or closed.
-        sys.stderr.write(f"p2pnode: {message}\n")
+        sys.stderr.write(f"{line}\n")
 
 
 def _logs_to_stderr() -> bool:

@@ -68,7 +68,7 @@ GUESSES = frozenset(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """The result of `Swarm.close`. As a string, it is the line that is shown on stderr.
+    """The result of `Swarm.close`. As a string, it ends the summary on stderr.
 
     Attributes:
         reason: Why the model holds the weights that it does.
@@ -105,7 +105,7 @@ class Outcome:
                 f"; {self.unfinished_peers} {subject} still training and will end with other "
                 "weights (raise wait_s to finish together)"
             )
-        return f"left the swarm; {line}"
+        return line
 
 
 def compare_losses(*, local: float, merged: float) -> OutcomeReason | None:

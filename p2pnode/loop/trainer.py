@@ -8,9 +8,6 @@ that depend on the mode go to a `LoopLearner`, which is created when the node se
 from __future__ import annotations
 
 import logging
-import math
-import re
-from collections.abc import Mapping
 from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
@@ -25,6 +22,7 @@ from p2pnode.loop.learner import (
     StartingPoint,
     unsupported_mode,
 )
+from p2pnode.loop.metrics import ReportedMetrics
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.models_learner import ModelsLoopLearner
 from p2pnode.loop.notices import notify
@@ -33,7 +31,6 @@ from p2pnode.protocols.encoding.tensors import Schema, State
 from p2pnode.training.messages import (
     AccountPrivacy,
     EvaluateModel,
-    Evaluation,
     Ready,
     Request,
     SaveModel,
@@ -66,7 +63,7 @@ class LoopTrainer:
     Attributes:
         events: Callbacks for merges and for a lack of peers.
         latest: The most recent copy of the loop's model.
-        metrics: The results of the loop's last evaluation, which the node shows in its status.
+        metrics: The results of the loop's evaluations, which the node shows in its status.
         started: Completes when the node's first request has been answered, or has failed.
         restored: Completes with the state from which the loop must continue.
     """
@@ -85,7 +82,7 @@ class LoopTrainer:
     ) -> None:
         self.events = LoopEvents()
         self.latest = LatestCopy(loop, initial)
-        self.metrics: Mapping[str, float] = {}
+        self.metrics = ReportedMetrics()
         self.started: Future[None] = Future()
         self.restored: Future[StartingPoint] = Future()
         self._connection = connection
@@ -216,9 +213,7 @@ class LoopTrainer:
             case AccountPrivacy():
                 return self._budget.spent(request)
             case EvaluateModel():
-                loss = _find_metric(self.metrics, "loss")
-                accuracy = _find_metric(self.metrics, "accuracy")
-                return Evaluation(loss, accuracy, None, 0, 0.0)
+                return self.metrics.evaluation()
             case WriteCheckpoint(path, metadata):
                 return self._learner.write_checkpoint(path, metadata)
             case SaveModel(for_me=True):
@@ -238,11 +233,3 @@ class LoopTrainer:
 def _fail(future: Future[Any], error: P2PNodeError) -> None:
     if not future.done():
         future.set_exception(error)
-
-
-def _find_metric(metrics: Mapping[str, float], name: str) -> float:
-    """Return the metric `name` or a variant such as `val_loss`, but no training metric; else
-    NaN.
-    """
-    keys = [key for key in metrics if re.fullmatch(rf"(?!train)(.*[_/])?{name}", key)]
-    return float(metrics[min(keys, key=len)]) if keys else math.nan

@@ -240,6 +240,18 @@ class NamedPeer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Contributor:
+    """A member whose updates have arrived since the start, in this many `merges`.
+
+    The outlier filter may exclude them from the model; see `NodeStatus.ignored`.
+    """
+
+    id: str
+    name: str
+    merges: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class HarmFigures:
     """The two measurements that show harm. A figure is None if it was not finite.
 
@@ -444,6 +456,7 @@ class NodeStatus:
     merges: int = 0
     merges_refused: int = 0
     merged_with: tuple[str, ...] = ()  # Names of the authors of the last merge.
+    contributors: tuple[Contributor, ...] = ()
     samples_per_second: float | None = None
     trainer: TrainerStatus = TrainerStatus()
     data_problem: str | None = None  # Which samples are skipped, and why.
@@ -460,6 +473,8 @@ class NodeStatus:
     alone_accuracy: float | None = None
     local_metric: float | None = None  # Of the local model, if it is not the shared model.
     best_metric: float | None = None
+    # By a custom training loop. None stands for a value that is not finite.
+    reported_metrics: Mapping[str, float | None] = field(default_factory=dict)
     evaluated_s: float | None = None
 
     # Ledger; None in the modes that exchange whole models

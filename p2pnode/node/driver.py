@@ -45,6 +45,7 @@ IN_USE_S = 600.0
 COPIED_DIRECTORY = (
     "its data directory was copied: stop one of the two, and start it with a new --data-dir"
 )
+CONTRIBUTORS_MAX = 256  # In the status, where each takes 100 bytes.
 REFUSALS_MAX = 64
 
 
@@ -66,6 +67,7 @@ class CoreDriver:
         blobs_failure: Why peers' models can't be written, or None.
         refusals: Peers that persistently refuse a link.
         merged_with: Authors of the last merge, whether or not it was kept.
+        contributors: How often each member's updates, models or checkpoints were taken over.
         checkpoint_events: The latest adoptions, rejections and rollbacks of ledger checkpoints.
     """
 
@@ -82,6 +84,7 @@ class CoreDriver:
         self._warned_about_own_address = False
         self.refusals: dict[PeerId, RefusedLink] = {}
         self.merged_with: tuple[PeerId, ...] = ()
+        self.contributors: dict[PeerId, int] = {}
         self.checkpoint_events = CheckpointEvents()
         self._unconnected = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -123,10 +126,20 @@ class CoreDriver:
                 self._record_refusal(peer, RefusalKind.BANNED, text)
             case fx.Report(ReportKind.JOINED, bytes() as peer):
                 self.refusals.pop(peer, None)
-            case fx.Report(ReportKind.MERGED | ReportKind.MERGE_REFUSED):
+            case fx.Report(ReportKind.MERGED):
                 self.merged_with = report.authors
+                self._count_contributions(report.authors)
+            case fx.Report(ReportKind.MERGE_REFUSED):
+                self.merged_with = report.authors
+            case fx.Report(ReportKind.CHECKPOINT_ADOPTED):
+                self._count_contributions(report.authors)
             case fx.Report(ReportKind.COPIED, bytes()):
                 self._identity_in_use_at = time.monotonic()
+
+    def _count_contributions(self, authors: tuple[PeerId, ...]) -> None:
+        for author in authors:
+            if author in self.contributors or len(self.contributors) < CONTRIBUTORS_MAX:
+                self.contributors[author] = self.contributors.get(author, 0) + 1
 
     def _record_refusal(self, peer: PeerId, kind: RefusalKind, reason: str) -> None:
         previous = self.refusals.pop(peer, None)
@@ -237,6 +250,7 @@ class CoreDriver:
             case fx.Apply(add) if add:
                 authors = {author_of(entries.log) for entries in add}
                 self.merged_with = tuple(sorted(authors - {parts.identity.peer}))
+                self._count_contributions(self.merged_with)
                 parts.history.record_merge(self.merged_with)
                 parts.jobs.put(effect)
             case (

@@ -134,6 +134,7 @@ class Evaluator:
         metrics.test_metric = finite_or_none(result.test_metric)
         metrics.alone_metric = finite_or_none(result.alone_metric)
         metrics.local_metric = finite_or_none(result.local_metric)
+        metrics.reported = {name: finite_or_none(value) for name, value in result.reported}
         metrics.tested = True
         metrics.tested_at = time.monotonic()
         if metrics.start_loss is None:

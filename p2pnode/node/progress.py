@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from p2pnode.protocols.core.status import CoreStatus
@@ -31,6 +31,7 @@ class ModelMetrics:
     Attributes:
         alone_metric: Test metric of the copy that trains without peers.
         local_metric: Test metric of the local model, if that is not the shared model.
+        reported: The metrics of a custom training loop, by name.
         start_loss: Test loss at the first evaluation.
         tested: True if the model has not changed since its last evaluation.
         tested_at: Monotonic time at which the last evaluation ended.
@@ -43,6 +44,7 @@ class ModelMetrics:
     test_metric: float | None = None
     alone_metric: float | None = None
     local_metric: float | None = None
+    reported: dict[str, float | None] = field(default_factory=dict)
     samples_per_second: float | None = None
     start_loss: float | None = None
     tested: bool = False

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncIterator
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from p2pnode.monitoring.sinks.base import REPORTED_PREFIX
 from p2pnode.node.components import Components
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
@@ -114,6 +116,9 @@ def measurements(parts: Components, report: NodeReport, errors: int) -> dict[str
         known["participants"] = ledger.participants
         known["compactions"] = ledger.compactions
         known["adoptions"] = ledger.adoptions
+    for name, value in parts.jobs.progress.metrics.reported.items():
+        if value is not None:  # Each sink accepts other characters in a name.
+            known[REPORTED_PREFIX + re.sub(r"\W", "_", name, flags=re.ASCII)] = value
     return {
         **known,
         "merges_refused": gossip.merges_refused,
@@ -132,7 +137,7 @@ def history_figures(parts: Components, report: NodeReport) -> dict[str, Any]:
         "steps": report.steps or (ledger.own_steps if ledger else 0),
         "train_loss": report.train_loss,
         "test_loss": report.test_loss,
-        "metrics": {parts.ready.metric: report.test_metric},
+        "metrics": _history_metrics(parts, report),
         "alone": {parts.ready.metric: report.alone_metric},
         "merges": report.merges,
         "merges_refused": gossip.merges_refused,
@@ -140,3 +145,13 @@ def history_figures(parts: Components, report: NodeReport) -> dict[str, Any]:
         "bytes_received": report.bytes_received,
         "peers": report.peers,
     }
+
+
+def _history_metrics(parts: Components, report: NodeReport) -> dict[str, float | None]:
+    """Return the metrics by name. The first is the one that plots show by default."""
+    reported = parts.jobs.progress.metrics.reported
+    if reported and report.test_metric is None:
+        return dict(reported)
+    main = parts.ready.metric
+    others = {name: value for name, value in reported.items() if name != main}
+    return {main: report.test_metric, **others}

@@ -23,6 +23,7 @@ from p2pnode.monitoring.status import (
     SHORT_ID_LENGTH,
     BannedPeer,
     Conflict,
+    Contributor,
     DownloadStatus,
     HarmClaim,
     HarmFigures,
@@ -131,6 +132,10 @@ def _with_training(
         sequence=core.sequence,
         merges_refused=gossip.merges_refused,
         merged_with=tuple(member_name(core, peer) for peer in driver.merged_with),
+        contributors=tuple(
+            Contributor(id=peer_text(peer), name=member_name(core, peer), merges=merges)
+            for peer, merges in driver.contributors.items()
+        ),
         harmful=tuple(peer_text(peer) for peer in gossip.harmful),
         trainer=_trainer(parts),
         data_problem=metrics.trouble or None,
@@ -138,6 +143,7 @@ def _with_training(
         metric=parts.ready.metric,
         start_loss=metrics.start_loss,
         local_metric=metrics.local_metric,
+        reported_metrics=metrics.reported,
         best_metric=best.value if best else None,
         evaluated_s=None if metrics.tested_at is None else round(now - metrics.tested_at, 3),
     )

@@ -198,6 +198,7 @@ class Evaluation:
         samples: Number of test samples that were used.
         trouble: A message about samples that were skipped.
         local_metric: Metric of the local model, if that differs from the shared model.
+        reported: The names and values of all metrics that a custom training loop has reported.
     """
 
     test_loss: float
@@ -207,6 +208,7 @@ class Evaluation:
     seconds: float
     trouble: str = ""
     local_metric: float | None = None
+    reported: tuple[tuple[str, float], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from typing import Protocol
 
 # The known values by name: `steps`, `train_loss`, `test_accuracy`, `peers`, `bytes_sent` and more.
 Measurements = Mapping[str, float]
+REPORTED_PREFIX = "reported_"  # Before the name of a metric that a custom training loop reports.
 
 
 @dataclass(frozen=True, slots=True)

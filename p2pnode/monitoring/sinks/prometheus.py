@@ -24,7 +24,7 @@ from prometheus_client.registry import Collector
 
 from p2pnode.config.multiaddr import is_loopback
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.monitoring.sinks.base import Measurements, NodeInfo
+from p2pnode.monitoring.sinks.base import REPORTED_PREFIX, Measurements, NodeInfo
 from p2pnode.monitoring.web import in_thread, names_this_machine, serving
 
 log = logging.getLogger(__name__)
@@ -120,6 +120,8 @@ class Prometheus(Collector):
             if key in COUNTERS:
                 name, description = COUNTERS[key]
                 yield CounterMetricFamily(f"p2pnode_{name}", description, value=value)
+            elif key.startswith(REPORTED_PREFIX):
+                yield GaugeMetricFamily(f"p2pnode_{key}", "From the training loop.", value=value)
             else:
                 name, description = GAUGES[key]
                 yield GaugeMetricFamily(f"p2pnode_{name}", description, value=value)

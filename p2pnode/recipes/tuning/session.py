@@ -52,7 +52,7 @@ class TuningSwarm(Swarm):
 
     def leave(self) -> None:
         """Leave at once. The last checkpoint, which `p2pnode export` reads, is the shared model."""
-        self._alerts.stop()
+        self._alerts.is_leaving = True
         local = self._loop.end()
         self._shut_down(self._learner.merged_weights(max_age_s=math.inf) or local)
 

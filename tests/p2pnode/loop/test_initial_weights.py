@@ -55,7 +55,7 @@ def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
         ) as newcomer,
     ):
         assert torch.equal(newcomer_model[1].weight, creator_model[1].weight.bfloat16())
-        assert "replaced your weights" in capsys.readouterr().err
+        assert "the swarm's weights" in capsys.readouterr().err
         assert newcomer.status().mode == mode.replace("auto", "sparse")
 
         def has_learned() -> bool:
@@ -130,6 +130,6 @@ def test_newcomer_fetches_initial_weights_at_its_next_start_if_the_inviter_was_o
         ) as newcomer,
     ):
         assert torch.equal(newcomer_model[1].weight, creator_model[1].weight)
-        assert "replaced your weights" in capsys.readouterr().err
+        assert "the swarm's weights" in capsys.readouterr().err
         wait_for(lambda: newcomer.status().peers, "a link")
         newcomer.close(wait_s=0)

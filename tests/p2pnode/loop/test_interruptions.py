@@ -109,7 +109,7 @@ def test_resumes_after_ctrl_c_and_a_second_join(
     config = {**ALONE, "mode": mode}
     model = network()
     first = p2pnode.join(model, data_dir=tmp_path / "n", config=config)
-    assert not capsys.readouterr().err, "nothing has changed"
+    assert "data_dir" not in capsys.readouterr().err, "nothing has changed"
     for calls in range(1, 200, 5):
         with pytest.raises(KeyboardInterrupt), ctrl_c_at_call(calls):
             trained(model, first, 1000)
@@ -125,13 +125,13 @@ def test_resumes_after_ctrl_c_and_a_second_join(
             torch.equal(parameter, other)
             for parameter, other in zip(again.parameters(), model.parameters(), strict=True)
         )
-        [line] = capsys.readouterr().err.splitlines()
+        [line] = (line for line in capsys.readouterr().err.splitlines() if "resuming" in line)
     assert second.outcome == p2pnode.Outcome(reason=p2pnode.OutcomeReason.ALONE)
-    assert capsys.readouterr().err == f"p2pnode: {second.outcome}\n"
+    assert capsys.readouterr().err.endswith(f"; {second.outcome}\n")
     assert line.startswith(f"p2pnode: resuming from step {first.steps:,} in {tmp_path / 'n'}")
     assert "ERROR" not in (tmp_path / "n" / "node.log").read_text()
     p2pnode.join(network(), data_dir=tmp_path / "n", config=config, resume=False).close()
-    assert capsys.readouterr().err.startswith("p2pnode: starting from your weights")
+    assert "p2pnode: starting from your weights" in capsys.readouterr().err
 
 
 @pytest.mark.long

@@ -145,6 +145,8 @@ def test_warns_about_parameters_unfrozen_after_join(
         ({"eval_loss": 0.3, "eval_top5_accuracy": 0.9, "eval_accuracy": 0.7}, 0.3, 0.7),
         ({"top5_accuracy": 0.9, "accuracy": 0.7}, math.nan, 0.7),
         ({"train_loss": 0.1}, math.nan, math.nan),
+        ({"accuracy": 93.1}, math.nan, 0.931),
+        ({"accuracy": 931}, math.nan, math.nan),
     ],
 )
 def test_evaluation_reports_the_loops_validation_metrics(
@@ -154,7 +156,7 @@ def test_evaluation_reports_the_loops_validation_metrics(
     accuracy: float,
 ) -> None:
     _, trainer, _ = loop
-    trainer.metrics = measured
+    trainer.metrics.update(measured)
     found = trainer.answer(EvaluateModel())
     assert (found.test_loss, found.test_metric) == (
         pytest.approx(loss, nan_ok=True),

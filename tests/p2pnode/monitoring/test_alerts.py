@@ -263,7 +263,7 @@ def test_a_loop_does_not_repeat_alerts_about_harm(
     assert codes_on_stderr(statuses, capsys, monkeypatch) == [alert.code for alert in first.alerts]
 
 
-def test_a_loop_shows_only_alerts_about_harm_when_it_ends(
+def test_a_loop_shows_all_alerts_but_the_lack_of_peers_when_it_ends(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     status = status_with(isolated_members=[BOB], peers=0, uptime_s=100.0)

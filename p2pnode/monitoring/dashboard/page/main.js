@@ -105,7 +105,7 @@ function drawCurves(frame) {
     .map((node) => ({ id: node.id, name: store.name(node.id), color: node.color, points: store.series.get(node.id) }));
   const origin = store.isSimulation ? 0 : Math.min(...series.map((item) => item.points[0].time));
   curves.draw(series, {
-    metric, chosen, origin, against: $("against").value, share: isShare(frame) && !metric.endsWith("loss"),
+    metric, chosen, origin, against: $("against").value, share: isShare(frame) && metric === metricOf(frame) && !metric.endsWith("loss"),
     until: store.isSimulation && timeline.at >= 0 ? frame.time : null,
   });
   const alone = series.length <= 6 && series.some((item) => item.points.some((point) => point.alone?.[metric] != null));

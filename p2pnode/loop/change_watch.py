@@ -1,0 +1,85 @@
+"""Notice a training loop whose steps do not change the model that has joined the swarm.
+
+The weights are compared between the end of one `Swarm.step` and the start of the next, so peers'
+updates don't count as a change. A watch ends at the first change, which is normally after one step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pnode.loop.notices import notify
+from p2pnode.protocols.encoding.tensors import is_sharded, parameters_of
+
+# More steps than a loss scaler skips, or than a loop accumulates gradients for. Not tuned.
+UNCHANGED_STEPS_MAX = 100
+UNCHANGED_STEPS_MIN = 10  # For the summary of a shorter run. Not tuned.
+WATCH_INTERVAL_STEPS = 500  # A watch reads all weights twice, and waits for the GPU. Not tuned.
+
+MODEL_UNCHANGED = (
+    f"warning: the model that was passed to join() has not changed in {UNCHANGED_STEPS_MAX} steps, "
+    "so peers learn nothing from this loop; train that model and not a copy, and check that the "
+    "optimizer holds its parameters and has a learning rate above 0"
+)
+
+
+class ChangeWatch:
+    """Warns once if the parameters `names` of `model` stay the same for many steps.
+
+    It makes no collective calls, and sends nothing to the node.
+
+    Attributes:
+        steps: Number of steps so far.
+    """
+
+    def __init__(self, model: nn.Module, names: Collection[str]) -> None:
+        self.steps = 0
+        self._model = model
+        self._names = names
+        self._checksums: list[int] | None = None  # None between two watches.
+        self._unchanged_steps = 0
+        self._has_changed = False
+        self._has_warned = False
+
+    @property
+    def is_untrained(self) -> bool:
+        """True if the loop has taken steps, and no watch has seen a change."""
+        return not self._has_changed and self._unchanged_steps >= UNCHANGED_STEPS_MIN
+
+    def before_exchange(self) -> None:
+        """Count a step, and check whether it has changed the model."""
+        self.steps += 1
+        if self._checksums is None:
+            return
+        if self._compute_checksums() != self._checksums:
+            self._has_changed = True
+            self._unchanged_steps = 0
+            return
+        self._unchanged_steps += 1
+        if self._unchanged_steps == UNCHANGED_STEPS_MAX and not self._has_warned:
+            self._has_warned = True
+            notify(MODEL_UNCHANGED)
+
+    def after_exchange(self) -> None:
+        """Remember the weights from which the next step starts, if that step is watched."""
+        is_undecided = 0 < self._unchanged_steps < UNCHANGED_STEPS_MAX and not self._has_warned
+        is_watched = is_undecided or self.steps % WATCH_INTERVAL_STEPS == 1
+        self._checksums = self._compute_checksums() if is_watched else None
+
+    def _compute_checksums(self) -> list[int]:
+        parameters = parameters_of(self._model)
+        return [_checksum(value) for name, value in parameters.items() if name in self._names]
+
+
+def _checksum(parameter: Tensor) -> int:
+    """Sum the bytes of this rank's part. A sum of the values would round small changes away."""
+    value: Any = parameter.detach()
+    if is_sharded(value):
+        value = value.to_local()
+    if value.numel() <= 1:  # Its stride may be one that `view` rejects.
+        value = value.reshape(-1).repeat(2)
+    return int(value.contiguous().view(-1).view(torch.uint8).sum(dtype=torch.uint8))

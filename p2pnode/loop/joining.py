@@ -1,0 +1,89 @@
+"""Find the invitation of a training loop, and report which swarm the loop is in.
+
+All members can run one script: the creator prints an invitation, and the others put it into the
+variable that the daemon reads too.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from p2pnode.config.config import DEFAULT_SWARM, command
+from p2pnode.config.invitation import date, decode, is_invitation, read_join
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
+from p2pnode.loop.notices import notify, show_secret
+from p2pnode.monitoring.client import ask, fetch_status
+from p2pnode.network.access import key_file
+from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.storage.directory import peer_id
+
+JOIN_VARIABLE = "P2PNODE_JOIN"
+
+
+def find_invitation(argument: str | None, swarm: str) -> tuple[str | None, str]:
+    """Return the invitation to join with, if any, and the name of the swarm.
+
+    Args:
+        argument: The invitation that was passed to `join`. If it is blank, `JOIN_VARIABLE` is used.
+        swarm: The name that was passed to `join`.
+
+    Raises:
+        ConfigError: The invitation is invalid, or the variable leads to a swarm of another name.
+    """
+    given = (argument or "").strip()
+    text = given or os.environ.get(JOIN_VARIABLE, "").strip()
+    if not text:
+        return None, swarm
+    invitation = ",".join(read_join(text))
+    if not is_invitation(invitation):
+        return invitation, swarm
+    name = decode(invitation).swarm
+    # One variable must not lead all folds of a cross-validation into the same swarm.
+    if not given and swarm not in (DEFAULT_SWARM, name):
+        raise ConfigError(
+            f"{JOIN_VARIABLE} holds an invitation to the swarm '{name}', but this script joins "
+            f"'{swarm}'; unset the variable, or set it to an invitation to '{swarm}'",
+            code=ErrorCode.WRONG_SWARM,
+            subject=JOIN_VARIABLE,
+        )
+    return invitation, name
+
+
+def is_own_invitation(invitation: str, directory: Path) -> bool:
+    """Return True if the member in `directory` has made the invitation, and so does not need it."""
+    if not is_invitation(invitation) or "," in invitation:
+        return False
+    with suppress(ConfigError, OSError):  # The node reports an unusable directory.
+        is_member = (directory / key_file.FILE).exists()
+        return is_member and peer_id(directory) == peer_text(decode(invitation).peer)
+    return False
+
+
+def report_membership(directory: Path, *, is_daemon: bool) -> None:
+    """Report whether the loop has peers. While nobody has joined its swarm, show an invitation.
+
+    Args:
+        directory: The node's data directory.
+        is_daemon: Whether the node is a daemon, which keeps invitations out of logs.
+    """
+    with suppress(ControlError, NotRunning, TimeoutError):  # A node that stops is reported.
+        status = fetch_status(directory)
+        inviters = [row["invited_by"] for row in ask(directory, {"do": "peers"})["roster"]]
+        membership = f"the swarm '{status.swarm}' as {status.name}"
+        if status.peers:
+            notify(f"joined {membership}")
+        elif inviters != [None]:
+            notify(f"joining {membership}; training alone until a peer is connected")
+        elif is_daemon:
+            invite = command("invite", directory)
+            notify(f"created {membership}; training alone until others join by {invite}")
+        else:
+            answer = ask(directory, {"do": "invite"})
+            notify(f"created {membership}; training alone until others join with this invitation:")
+            show_secret(f"  export {JOIN_VARIABLE}={answer['invitation']}")
+            notify(
+                f"keep it secret: until {date(answer['expires'])}, it lets up to {answer['uses']} "
+                "nodes read and change the model"
+            )

@@ -1,0 +1,284 @@
+"""What a training script reports on stderr, from the invitation to the summary."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import re
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+import torch
+from torch import nn
+
+import p2pnode
+from p2pnode.cli.log_handler import StderrHandler
+from p2pnode.config.invitation import Invitation, encode, find_invitations
+from p2pnode.errors import ErrorCode
+from p2pnode.loop.alert_reporter import INFO_SUBJECTS_MAX, LOGGED_WARNINGS_MAX, AlertReporter
+from p2pnode.loop.change_watch import (
+    MODEL_UNCHANGED,
+    UNCHANGED_STEPS_MAX,
+    WATCH_INTERVAL_STEPS,
+    ChangeWatch,
+)
+from p2pnode.loop.joining import JOIN_VARIABLE, find_invitation
+from p2pnode.loop.metrics import METRICS_MAX, ReportedMetrics
+from p2pnode.loop.node_log import NodeLog
+from p2pnode.loop.summary import RunRecord
+from p2pnode.monitoring import history
+from p2pnode.monitoring.alerts import AlertCode
+from p2pnode.monitoring.status import Contributor, NodeState, NodeStatus
+from p2pnode.protocols.wire.identity import peer_from_text
+from tests.p2pnode.loop.test_swarm import ALONE, network, trained
+from tests.p2pnode.monitoring.test_alerts import IGNORED, REFUSAL, codes_on_stderr, status_with
+from tests.support.commands import command
+from tests.support.errors import raises
+from tests.support.processes import SOMEBODY, environment
+from tests.support.sparse_loop import disable_outlier_filter
+from tests.support.waiting import wait_for
+
+INVITATION = encode(Invitation("greenhouse", b"swarm-id", peer_from_text(SOMEBODY), (), 2**31))
+ALONE_OUTCOME = p2pnode.Outcome(reason=p2pnode.OutcomeReason.ALONE)
+NEVER_CLOSED = f"""
+import sys, torch, p2pnode
+swarm = p2pnode.join(torch.nn.Linear(4, 2), data_dir=sys.argv[1], config={ALONE | {"open": True}})
+for _ in range(20):
+    swarm.step(1.0)
+raise ValueError("a bug in the script")
+"""
+
+
+def summaries(stderr: str) -> list[str]:
+    return [line for line in stderr.splitlines() if line.startswith("p2pnode: left the swarm")]
+
+
+# The invitation
+
+
+@pytest.mark.long
+def test_members_run_the_same_script_with_the_invitation_in_the_environment(
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    disable_outlier_filter(monkeypatch)
+    caplog.set_level(logging.DEBUG, "p2pnode")
+
+    def start(name: str) -> p2pnode.Swarm:
+        config = {**ALONE, "name": name}
+        return p2pnode.join(network(), "greenhouse", data_dir=tmp_path / name, config=config)
+
+    def have_met() -> bool:
+        for member in (alice, bob):
+            trained(member.model, member, 20)
+        return [peer.name for peer in alice.status().contributors] == ["bob"]
+
+    with start("alice") as alice:
+        [invitation] = re.findall(rf"export {JOIN_VARIABLE}=(\w+)", capsys.readouterr().err)
+        monkeypatch.setenv(JOIN_VARIABLE, invitation)
+        with start("bob") as bob:
+            wait_for(have_met, "an update from bob")
+            alice.close(wait_s=0)
+            stderr = capsys.readouterr().err
+            bob.close(keep=True)
+    [summary] = summaries(stderr)
+    assert f"{alice.steps:,} steps with bob;" in summary
+    assert summary.endswith(str(alice.outcome))
+    assert not find_invitations(stderr + caplog.text)
+
+    # The creator runs again in a shell that has the variable.
+    capsys.readouterr()
+    with start("alice") as again:
+        assert again.steps == alice.steps
+    stderr = capsys.readouterr().err
+    assert not find_invitations(stderr), "somebody has joined"
+    assert "warning" not in stderr
+    assert "0 steps alone;" in summaries(stderr)[0]
+
+
+@pytest.mark.parametrize(
+    ("argument", "variable", "swarm", "expected"),
+    [
+        (None, "", "field", (None, "field")),
+        ("", " \n", "field", (None, "field")),
+        ("", f" '{INVITATION}'\n", "default", (INVITATION, "greenhouse")),
+        (INVITATION, "anything", "field", (INVITATION, "greenhouse")),
+    ],
+)
+def test_the_argument_precedes_the_variable_and_a_blank_is_no_invitation(
+    argument: str | None,
+    variable: str,
+    swarm: str,
+    expected: tuple[str | None, str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv(JOIN_VARIABLE, variable)
+    assert find_invitation(argument, swarm) == expected
+
+
+def test_the_variable_does_not_lead_a_script_into_a_swarm_of_another_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv(JOIN_VARIABLE, INVITATION)
+    with raises(ErrorCode.WRONG_SWARM, JOIN_VARIABLE):
+        p2pnode.join(network(), "greenhouse-fold-2")
+
+
+# Alerts and other warnings
+
+
+def test_shows_alerts_of_the_lowest_severity_once_and_for_a_few_subjects(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one = status_with(refusals=[REFUSAL])
+    assert len(codes_on_stderr([one, status_with(), one], capsys, monkeypatch)) == 1
+    many = status_with(refusals=[REFUSAL | {"peer_id": f"{number}"} for number in range(20)])
+    codes = codes_on_stderr([many], capsys, monkeypatch)
+    assert codes == [AlertCode.LINK_REFUSED] * INFO_SUBJECTS_MAX
+
+
+def test_shows_each_warning_in_the_log_once_and_a_limited_number(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    handler = StderrHandler()
+
+    def line(level: str, text: str) -> str:
+        return handler.format(logging.makeLogRecord({"levelname": level, "msg": text})) + "\n"
+
+    earlier_run = line("ERROR", "yesterday")
+    lines = [
+        line("INFO", "fine"),
+        line("WARNING", "PEER_FAULT peer=-"),
+        line("ERROR", "attempt 1 \x1bfailed\nTraceback"),
+        line("ERROR", "attempt 2 \x1bfailed"),
+        *(line("WARNING", f"peer{number} was banned") for number in range(200)),
+    ]
+    (tmp_path / "log").write_text(earlier_run + "".join(lines))
+    reporter = AlertReporter(tmp_path, is_invited=False)
+    reporter.log = NodeLog(tmp_path / "log", len(earlier_run))
+    reporter.show_last_warnings()
+    shown = capsys.readouterr().err.splitlines()
+    assert shown[:2] == ["p2pnode: error: attempt 1  failed", "p2pnode: warning: peer0 was banned"]
+    assert len(shown) == LOGGED_WARNINGS_MAX + 1
+
+
+# The summary
+
+
+@pytest.mark.long
+def test_a_script_that_crashes_without_close_gets_warnings_and_one_summary(tmp_path: Path) -> None:
+    script = [sys.executable, "-c", NEVER_CLOSED, str(tmp_path / "node")]
+    stderr = subprocess.run(
+        script, env=environment(), capture_output=True, text=True, check=False
+    ).stderr
+    assert stderr.count("this swarm is OPEN") == 1, "the node only logs this"
+    [summary] = summaries(stderr)
+    assert "20 steps alone; those steps did not change the model" in summary
+    assert summary.endswith(str(p2pnode.Outcome(reason=p2pnode.OutcomeReason.INTERRUPTED)))
+
+
+def test_an_ignored_member_is_no_partner() -> None:
+    status = status_with(ignored=IGNORED)
+    assert status.ignored is not None
+    ignored = status.ignored.members[0]
+    contributors = (
+        Contributor(id=ignored.id, name=ignored.name, merges=9),
+        Contributor(id="c", name="carol", merges=9),
+    )
+    record = RunRecord()
+    record.update(replace(status, contributors=contributors))
+    assert record.partners == {"c": "carol"}
+    summary = record.summarize(ALONE_OUTCOME, steps=5, is_untrained=False, metrics={})
+    assert f"with carol; ignored the updates of {ignored.name}" in summary
+
+
+def test_the_summary_leaves_out_what_a_daemon_did_for_earlier_loops() -> None:
+    bob = Contributor(id="b", name="bob", merges=3)
+    earlier = NodeStatus(state=NodeState.RUNNING, contributors=(bob,), bytes_sent=5000)
+    record = RunRecord(earlier)
+    record.update(replace(earlier, bytes_sent=7000))
+    summary = record.summarize(ALONE_OUTCOME, steps=5, is_untrained=False, metrics={})
+    assert "5 steps alone; sent 2 kB" in summary
+
+
+# A model that doesn't change
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64])
+@pytest.mark.parametrize(
+    ("trained_steps", "period", "warnings"), [(0, 1, 1), (50, 1, 1), (10**6, 1, 0), (10**6, 64, 0)]
+)
+def test_warns_once_if_only_peers_change_the_model(
+    dtype: torch.dtype,
+    trained_steps: int,
+    period: int,
+    warnings: int,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """The loop changes one weight every `period` steps, until it has taken `trained_steps`."""
+    torch.manual_seed(0)
+    model = nn.Linear(3, 1, dtype=dtype)
+    watch = ChangeWatch(model, {"weight", "bias"})
+    for step in range(2 * WATCH_INTERVAL_STEPS + UNCHANGED_STEPS_MAX):
+        if step < trained_steps and step % period == 0:
+            model.weight.data[0, 0] = step % 7
+        watch.before_exchange()
+        model.bias.data.normal_()
+        watch.after_exchange()
+    assert capsys.readouterr().err.count(MODEL_UNCHANGED) == warnings
+    assert watch.is_untrained == (trained_steps == 0)
+
+
+# Metrics
+
+
+@pytest.mark.long
+def test_reports_a_trained_copy_and_shows_every_metric_by_name(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    model = network()
+    directory = tmp_path / "node"
+    config = {**ALONE, "evaluate_every_s": 0.1, "metrics": ["prometheus:127.0.0.1:0"]}
+    with p2pnode.join(model, data_dir=directory, config=config) as swarm:
+        with swarm.merged() as report:
+            report.update({"val/dice": 0.8125, "accuracy": 93.1})
+        swarm.log_metrics({"auc": float("nan"), "f1": torch.tensor(0.5)})
+        trained(copy.deepcopy(model), swarm, UNCHANGED_STEPS_MAX + 1)
+
+        def is_in_history() -> bool:
+            swarm.step()
+            return any("f1" in row.get("metrics", {}) for row in history.read(directory))
+
+        wait_for(is_in_history, "the metrics")
+        [url] = re.findall(r"http://\S+/metrics", (directory / "node.log").read_text())
+
+        def is_served() -> bool:
+            swarm.step()
+            with build_opener(ProxyHandler({})).open(url) as response:
+                return b"p2pnode_reported_val_dice 0.8125" in response.read()
+
+        wait_for(is_served, "the metric in a sink")
+        status = swarm.status()
+        shown = command("status", "--data-dir", directory).stdout
+    assert status.reported_metrics == {"val/dice": 0.8125, "accuracy": 93.1, "auc": None, "f1": 0.5}
+    assert "val/dice 0.8125" in shown
+    assert "93.1 %" in shown
+    stderr = capsys.readouterr().err
+    assert stderr.count(MODEL_UNCHANGED) == 1
+    assert "val/dice 0.8125, accuracy 93.1, auc nan" in summaries(stderr)[0]
+
+
+def test_names_a_metric_that_it_cannot_show(capsys: pytest.CaptureFixture[str]) -> None:
+    metrics = ReportedMetrics()
+    for _ in range(2):
+        metrics.update({"per_class": torch.ones(3), "f1": torch.ones(1, requires_grad=True)})
+    assert metrics.values == {"f1": 1.0}
+    assert capsys.readouterr().err.count("per_class") == 1
+    metrics.update({f"class {number}": 0.5 for number in range(1000)})
+    assert len(metrics.values) == METRICS_MAX
