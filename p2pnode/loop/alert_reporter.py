@@ -23,6 +23,7 @@ from p2pnode.monitoring.status import NodeStatus
 
 POLL_INTERVAL_S = 2.0
 STATUS_TIMEOUT_S = 5.0
+NAME_POLLS_MAX = 6  # A newcomer's name follows its first update by `Limits.presence_s_min` or two.
 # Peers can cause these lines, so their numbers are limited. Not tuned.
 INFO_SUBJECTS_MAX = 3  # Per alert code.
 LOGGED_WARNINGS_MAX = 50
@@ -62,6 +63,7 @@ class AlertReporter:
         self._shown_infos = defaultdict[AlertCode, set[str | None]](set)  # Their subjects.
         self._shown_warnings: set[str] = set()  # Without their figures.
         self._shown_partners: set[str] = set()
+        self._polls_without_name = 0
         self._last_event = 0  # The number of the last `CheckpointEvent` that was shown.
         self._wakeup = threading.Event()
         self._stopped = False
@@ -104,16 +106,21 @@ class AlertReporter:
                 is_last_poll = self._stopped
             else:
                 self.record.update(status)
-                self._show_partners()
+                self._show_partners(status)
                 self._show_events(status)
                 self._show_alerts(status)
             self._show_warnings(warnings)
 
-    def _show_partners(self) -> None:
+    def _show_partners(self, status: NodeStatus) -> None:
         if self._stopped or len(self._shown_partners) >= PARTNERS_MAX:  # The summary names them.
             return
         partners = self.record.partners
-        if new := sorted(partners.keys() - self._shown_partners):
+        new = sorted(partners.keys() - self._shown_partners)
+        lacks_name = not {member.id for member in status.members}.issuperset(new)
+        if lacks_name and self._polls_without_name < NAME_POLLS_MAX:
+            self._polls_without_name += 1
+        elif new:
+            self._polls_without_name = 0
             self._shown_partners.update(new)
             names = list_names([partners[peer] for peer in new])
             notify(printable(f"receiving updates from {names}"))
