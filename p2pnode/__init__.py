@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from p2pnode.config.config import Config
     from p2pnode.config.privacy import Private
     from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
+    from p2pnode.loop.metadata import swarm_metadata
     from p2pnode.loop.outcome import Outcome, OutcomeReason
     from p2pnode.loop.swarm import Swarm, join
     from p2pnode.monitoring.alerts import Alert, AlertCode
@@ -43,6 +44,7 @@ __all__ = [
     "Swarm",
     "Task",
     "join",
+    "swarm_metadata",
 ]
 
 _MODULES = {
@@ -64,6 +66,7 @@ _MODULES = {
     "Swarm": "p2pnode.loop.swarm",
     "Task": "p2pnode.tasks.task",
     "join": "p2pnode.loop.swarm",
+    "swarm_metadata": "p2pnode.loop.metadata",
 }
 
 # Log nothing unless the application configures logging.
@@ -74,7 +77,7 @@ def __getattr__(name: str) -> Any:
     module = _MODULES.get(name)
     if module is None:
         raise AttributeError(f"module 'p2pnode' has no attribute '{name}'")
-    if sys.platform == "win32" and name in ("join", "Swarm", "Node"):
+    if sys.platform == "win32" and name in ("join", "swarm_metadata", "Swarm", "Node"):
         from p2pnode.errors import NO_WINDOWS, ConfigError, ErrorCode
 
         raise ConfigError(

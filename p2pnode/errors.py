@@ -92,6 +92,8 @@ class ErrorCode(StrEnum):
     UNSUITABLE_MODE = "unsuitable-mode"  # The task or model cannot learn in the chosen mode.
     UNREADABLE_CHECKPOINT = "unreadable-checkpoint"
     CHECKPOINT_MISMATCH = "checkpoint-mismatch"  # The checkpoint is of a model with other layers.
+    METADATA_MISMATCH = "metadata-mismatch"  # The subject is the name of the value.
+    METADATA_UNAVAILABLE = "metadata-unavailable"  # The inviting member did not send it.
     UNUSABLE_LEDGER_CHECKPOINT = "unusable-ledger-checkpoint"
     CANNOT_START_TRAINER = "cannot-start-trainer"  # The calling program cannot start a Python.
     TRAINER_FAILED = "trainer-failed"

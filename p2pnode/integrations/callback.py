@@ -39,6 +39,7 @@ class LoopCallback:
         data_dir: str | Path | None = None,
         config: Mapping[str, object] | None = None,
         resume: bool = True,
+        metadata: Mapping[str, object] | None = None,
         wait_s: float = WAIT_S,
     ) -> None:
         check_wait(wait_s)  # Not only after training.
@@ -46,7 +47,12 @@ class LoopCallback:
         self._samples = samples
         self._resume = resume
         self._join_swarm = partial(
-            join, swarm=swarm, invitation=invitation, data_dir=data_dir, config=config
+            join,
+            swarm=swarm,
+            invitation=invitation,
+            data_dir=data_dir,
+            config=config,
+            metadata=metadata,
         )
         self.swarm: Swarm | None = None
         self.outcome: Outcome | None = None

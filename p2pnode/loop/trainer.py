@@ -28,6 +28,7 @@ from p2pnode.loop.models_learner import ModelsLoopLearner
 from p2pnode.loop.notices import notify
 from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.protocols.encoding.tensors import Schema, State
+from p2pnode.storage.metadata import check_metadata
 from p2pnode.training.messages import (
     AccountPrivacy,
     EvaluateModel,
@@ -189,6 +190,10 @@ class LoopTrainer:
 
     def _start(self, request: Start) -> Ready:
         context = self._context
+        if request.settings.is_invited:
+            has_checkpoint = request.settings.resume is not None
+            directory = request.blobs.parent
+            check_metadata(context.schema.metadata, directory, has_checkpoint=has_checkpoint)
         dtypes = {spec.dtype for spec in context.schema.tensors}
         mode = resolve_mode(request.settings.mode, context.loop.model, dtypes=dtypes)
         settings = replace(request.settings, mode=mode)

@@ -42,6 +42,9 @@ class AdmissionCheck(Protocol):
             The reply, at most `CREDENTIALS_BYTES_MAX`, or None to refuse the peer.
         """
 
+    def would_admit(self, peer: PeerId, credentials: bytes) -> bool:
+        """Check credentials without admitting the peer, so that no invitation is used up."""
+
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
         """Check the reply of a peer that admitted this node.
 
@@ -63,6 +66,9 @@ class OpenAdmission:
 
     def verify(self, peer: PeerId, credentials: bytes) -> bytes | None:
         return b""
+
+    def would_admit(self, peer: PeerId, credentials: bytes) -> bool:
+        return True
 
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
         return ""

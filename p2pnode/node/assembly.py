@@ -291,7 +291,7 @@ class _NodeBuilder:
         create = partial(self._trainer_factory, settings, self._blobs.directory)
         # Initial weights are fetched over libp2p only.
         access = membership.access if self._overrides.transport is None else None
-        sync = partial(sync_initial_weights, config, store, access, membership.previous_keyring)
+        sync = partial(sync_initial_weights, config, store, access)
         return asyncio.create_task(start_trainer(create, sync, self._stack, is_loop=self._is_loop))
 
     async def _start_network(

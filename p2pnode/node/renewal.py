@@ -32,6 +32,7 @@ from p2pnode.protocols.wire.entries import CHAIN_BYTES, FORGOTTEN_LOGS, PrefixHa
 from p2pnode.storage import checkpoints
 from p2pnode.storage.best_model import export_best
 from p2pnode.storage.checkpoints import Checkpoint
+from p2pnode.storage.metadata import copy_metadata
 from p2pnode.storage.store import Store
 from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.learners.models import ModelsLearner
@@ -72,6 +73,7 @@ def recreate(old: Path, settings: Config) -> Config:
             trainer = replace(
                 trainer_settings(settings, settings.task, store, may_choose=False), mode=mode
             )
+            copy_metadata(old, store.directory)
             _begin_with(model, trainer, store)
         except BaseException:
             (settings.data_dir / key_file.FILE).unlink(missing_ok=True)

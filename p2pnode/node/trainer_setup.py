@@ -16,7 +16,6 @@ from p2pnode.config.privacy import few_samples_warning
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.config.units import format_size
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.dial_trace import ADDRESSES_MAX
 from p2pnode.node.background_import import import_in_thread
@@ -79,16 +78,11 @@ async def start_trainer(
 
 
 async def sync_initial_weights(
-    config: Config,
-    store: Store,
-    access: Access | OpenAccess | None,
-    previous_keyring: Keyring | None,
+    config: Config, store: Store, access: Access | OpenAccess | None
 ) -> bool:
     """Fetch the swarm's initial weights from the inviter, once. Return True if they differ."""
     if not isinstance(access, Access):
         return False
-    if previous_keyring is None or previous_keyring.swarm_id != access.keyring.swarm_id:
-        (store.directory / SWARM_WEIGHTS_FILE).unlink(missing_ok=True)
     if not access.join or access.keyring.created or (store.directory / SWARM_WEIGHTS_FILE).exists():
         return False
     await import_in_thread("p2pnode.network.libp2p.transport")

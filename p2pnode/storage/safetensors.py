@@ -20,6 +20,7 @@ from pathlib import Path
 
 from p2pnode.storage.durable import Buffer, write_atomically
 
+LENGTH_BYTES = 8  # The header's length, with which a file begins.
 HEADER_BYTES_MAX = 100_000_000  # The library's limit.
 PIECE_BYTES = 1 << 23  # Written and hashed at a time. This takes 10 ms on a fast disk.
 COMPLEX = "complex"  # Metadata key for the space-separated names of complex tensors.

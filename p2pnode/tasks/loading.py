@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, did_you_mean
+from p2pnode.tasks.context import task_context
 from p2pnode.tasks.task import Shard, Task, TaskFunction
 from p2pnode.tasks.user_errors import failure_location
 
@@ -142,6 +143,7 @@ def make(
     first_order: bool = True,
     *,
     is_known: bool = False,
+    directory: Path | None = None,
 ) -> Task:
     """Call the task function for `shard`, and validate the result.
 
@@ -155,6 +157,7 @@ def make(
         first_order: Whether to validate the optimizer too, which takes seconds.
         is_known: Whether the task has passed validation for another shard. If so, only the training
             data is checked.
+        directory: See `TaskContext.directory`.
 
     Raises:
         ConfigError: The function failed, or returned an invalid task.
@@ -163,7 +166,8 @@ def make(
 
     from p2pnode.tasks.validation import validate
 
-    function = load_task(spec)
+    with task_context(directory):
+        function = load_task(spec)
     name = spec if isinstance(spec, str) else getattr(spec, "__qualname__", repr(spec))
     _check_signature(name, function, shard)
     if init_seed is None:
@@ -175,7 +179,10 @@ def make(
             # `manual_seed` records a stack trace for each missing kind of device, which takes a
             # third of a simulated node's setup time.
             torch.default_generator.manual_seed(init_seed)
-        with _reporting_user_errors(f"task '{name}' failed", "correct it and start again"):
+        with (
+            _reporting_user_errors(f"task '{name}' failed", "correct it and start again"),
+            task_context(directory),
+        ):
             task = function(shard)
         return validate(name, task, first_order, is_known=is_known)
 

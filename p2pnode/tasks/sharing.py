@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Collection
+from dataclasses import replace
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import Schema, frozen_digest, parameters_of, schema_of
+from p2pnode.storage.metadata import validate_metadata
 from p2pnode.tasks.task import Task
 
 
@@ -65,9 +67,10 @@ def shared_schema(task: Task, learned: Collection[str] = (), base: bytes | None 
         base: The digest of the frozen parameters, if it is already known.
 
     Raises:
-        ConfigError: `Task.share` is invalid.
+        ConfigError: `Task.share` or `Task.metadata` is invalid.
         ModelError: A tensor cannot be exchanged.
     """
-    return schema_of(
+    schema = schema_of(
         task.model, shared_names(task, learned), frozen_digest(task.model) if base is None else base
     )
+    return replace(schema, metadata=validate_metadata(task.metadata))

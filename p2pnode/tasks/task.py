@@ -7,7 +7,7 @@ This module does not import torch, because the node's process imports it too.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -192,6 +192,9 @@ class Task:
             It needs no recipe, and the reward is its default metric.
         private: A privacy budget, such as `Private(epsilon=8, steps=1000)` or the same as a dict.
             The setting `private` overrides it.
+        metadata: Values that all members must share, by name, such as a vocabulary or column
+            names: JSON-like values or bytes. A node with other values is refused. Call
+            `swarm_metadata` in the task function to get the creator's values.
 
     Example:
         ::
@@ -227,3 +230,4 @@ class Task:
     classes: Sequence[str] | None = None
     reward: Callable[[Any, Any], float] | None = None
     private: Private | dict[str, float] | None = None
+    metadata: Mapping[str, object] | None = None

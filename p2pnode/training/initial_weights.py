@@ -18,6 +18,7 @@ from p2pnode.protocols.encoding.tensors import (
 )
 from p2pnode.storage.directory import ADAPTER_FILE, INITIAL_WEIGHTS_FILE
 from p2pnode.storage.durable import write_atomically
+from p2pnode.storage.metadata import header_entries
 from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
 
 
@@ -49,6 +50,7 @@ def write_initial_weights(directory: Path, model: nn.Module, schema: Schema, sta
     if stored is None or any(not torch.equal(stored[name], state[name].cpu()) for name in stored):
         tensors = {f"model.{name}": value for name, value in state.items()}
         metadata = {"schema": schema.digest.hex(), "adapter": adapter}
+        metadata |= header_entries(schema.metadata)
         write_checkpoint(path, tensors, state={}, metadata=metadata, beat=lambda: None)
     if adapter:
         with suppress(OSError):  # Only `p2pnode export` needs it.

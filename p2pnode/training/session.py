@@ -18,6 +18,7 @@ import torch
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.outline import ENTRIES
+from p2pnode.storage.metadata import check_metadata
 from p2pnode.tasks.evaluation import resolve_metric
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.task import Shard, Task
@@ -84,7 +85,9 @@ class TrainingSession:
         shard = Shard(
             settings.shard_index, settings.shard_count, settings.shard_seed, settings.alpha
         )
-        task = make(settings.task, shard, settings.init_seed, may_use_gradients(settings.mode))
+        directory = blobs.parent if settings.is_invited else None
+        first_order = may_use_gradients(settings.mode)
+        task = make(settings.task, shard, settings.init_seed, first_order, directory=directory)
         settings = _with_resolved_mode(settings, task)
         learner_type = learner_for(settings.mode)
         uses_gradients = learner_type.uses_gradients
@@ -95,6 +98,7 @@ class TrainingSession:
             schema = schema.widened()
         swarm_weights = None
         if settings.is_invited:
+            check_metadata(schema.metadata, blobs.parent, has_checkpoint=bool(settings.resume))
             swarm_weights = startup.adopt_initial_weights(task.model, schema, blobs.parent)
 
         # These need the untrained model, so they come before it is resumed.
@@ -102,7 +106,9 @@ class TrainingSession:
         merge_rule = make_merge_rule(settings, schema, signals)
         self.baseline = None
         if settings.evaluate_alone and uses_gradients:
-            self.baseline = startup.make_baseline(self.data, settings, interrupt, heartbeat)
+            self.baseline = startup.make_baseline(
+                self.data, settings, interrupt, heartbeat, directory=directory
+            )
 
         encoding = encoding_named(settled(settings.encoding, settings.mode))
         resumed = startup.resume_model(

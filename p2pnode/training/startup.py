@@ -99,7 +99,12 @@ def adopt_initial_weights(model: nn.Module, schema: Schema, directory: Path) -> 
 
 
 def make_baseline(
-    data: LocalData, settings: TrainerSettings, interrupt: threading.Event, heartbeat: Heartbeat
+    data: LocalData,
+    settings: TrainerSettings,
+    interrupt: threading.Event,
+    heartbeat: Heartbeat,
+    *,
+    directory: Path | None,
 ) -> LocalSteps:
     """Return the steps of a copy of the model that trains alone.
 
@@ -107,7 +112,7 @@ def make_baseline(
     task's own model.
     """
     model = data.task.model
-    twin = make(settings.task, replace(data.shard), settings.init_seed)
+    twin = make(settings.task, replace(data.shard), settings.init_seed, directory=directory)
     trained = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
     if any(id(parameter) in trained for parameter in twin.model.parameters()):
         raise ConfigError(

@@ -7,11 +7,12 @@ untrusted: it is only compared, and quoted when shown. This module must not impo
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 
 # The line for parameters that aren't exchanged. Its shape is a prefix of their digest.
 FROZEN = "frozen parameters"
+METADATA = "metadata "  # Precedes the name of a value. Its shape is a prefix of its digest.
 ENTRIES = "entries"  # The line for ledger entries. Its shape is the name of their code.
 # The size in a code's name. The tensors describe it better.
 SIZE = re.compile(r"(?<=^sparse)-\d+")
@@ -64,9 +65,14 @@ def difference(local: Sequence[str], remote_text: str) -> str:
         )
 
     names_by_hash = {_hashed(name): name for name in local_shapes}
+    remote = [(names_by_hash.get(name, name), shape) for name, shape in remote]
+    if name := _different_metadata(local_shapes, dict(remote)):
+        return (
+            f"its metadata {name[:SHOWN_MAX]!r} differs from ours, or one of us has none; pass the "
+            "same values on all nodes, such as those of p2pnode.swarm_metadata()"
+        )
     has_unknown_layers = False
-    for listed_name, shape in reversed(remote):
-        name = names_by_hash.get(listed_name, listed_name)
+    for name, shape in reversed(remote):
         if name == ENTRIES or local_shapes.get(name) == shape:
             continue
         if not name.startswith(HASH):
@@ -82,6 +88,16 @@ def difference(local: Sequence[str], remote_text: str) -> str:
             "recipe; restart the newcomer"
         )
     return "they differ in one of the first layers"
+
+
+def _different_metadata(local: Mapping[str, str], remote: Mapping[str, str]) -> str:
+    """Return the name of a value that differs, or ""."""
+    # Metadata is listed before the tensors, so all of it has fit if a tensor has.
+    is_complete = any(name in local and not name.startswith((METADATA, ENTRIES)) for name in remote)
+    for name in (*remote, *local) if is_complete else remote:
+        if name.startswith(METADATA) and local.get(name) != remote.get(name):
+            return name.removeprefix(METADATA)
+    return ""
 
 
 def _tensor_difference(
@@ -119,5 +135,6 @@ def _split_line(line: str) -> tuple[str, str]:
 
 def _is_last(name: str, outline: Sequence[str]) -> bool:
     """Return True if the tensor belongs to the last layer."""
-    names = [_split_line(line)[0] for line in outline if not line.startswith((FROZEN, ENTRIES))]
+    others = (FROZEN, METADATA, ENTRIES)
+    names = [_split_line(line)[0] for line in outline if not line.startswith(others)]
     return bool(names) and name.rpartition(".")[0] == names[-1].rpartition(".")[0]

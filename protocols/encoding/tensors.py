@@ -19,7 +19,8 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parameter import is_lazy
 
-from p2pnode.protocols.encoding.outline import FROZEN
+from p2pnode.protocols.encoding.metadata import Metadata
+from p2pnode.protocols.encoding.outline import FROZEN, METADATA
 
 State = dict[str, Tensor]
 Buffer = bytes | bytearray | memoryview
@@ -145,28 +146,35 @@ class Schema:
     Attributes:
         tensors: The tensors, in order.
         base: The `frozen_digest` of the parameters that no node trains or sends, or empty.
+        metadata: Values that give the tensors their meaning, such as a vocabulary.
     """
 
     tensors: tuple[TensorSpec, ...]
     base: bytes = b""
+    metadata: Metadata = field(default_factory=Metadata)
 
     @property
     def digest(self) -> bytes:
-        """16 bytes of SHA-256 over the names, shapes, dtypes and base, but not the roles."""
+        """16 bytes of SHA-256 over the names, shapes, dtypes, base and metadata, but not roles."""
         hasher = sha256(b"p2pnode schema 1" + self.base)
         for spec in self.tensors:
             for text in (spec.name, _dtype_name(spec.dtype)):
                 hasher.update(len(text.encode()).to_bytes(4, "little") + text.encode())
             hasher.update(b"".join(n.to_bytes(8, "little") for n in (len(spec.shape), *spec.shape)))
+        for name, digest in self.metadata.digests:
+            hasher.update(f"{METADATA}{name} {digest}\n".encode())
         return hasher.digest()[:DIGEST_BYTES]
 
     @property
     def outline(self) -> tuple[str, ...]:
-        """Each tensor's name and shape, and a line for the base, for error messages."""
+        """Each tensor's name and shape, and lines for the base and metadata, for error messages."""
         lines = [
             f"{spec.name} {'x'.join(map(str, spec.shape)) or 'scalar'}" for spec in self.tensors
         ]
-        return (*lines, f"{FROZEN} {self.base.hex()[:8]}") if self.base else tuple(lines)
+        if self.base:
+            lines.append(f"{FROZEN} {self.base.hex()[:8]}")
+        lines += [f"{METADATA}{name} {digest[:8]}" for name, digest in self.metadata.digests]
+        return tuple(lines)
 
     def widened(self) -> Schema:
         """Return this schema with float32 in place of half precision."""

@@ -23,6 +23,7 @@ from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, peer_from_text, peer_text
 from p2pnode.protocols.wire.members import sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind
+from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.storage.store import Store
 
 
@@ -192,9 +193,12 @@ def _accept_invitation(
             subject="mode",
         )
     config.check_joins(invitation.swarm, invitation.swarm_mode.mode)
+    is_new_swarm = ring is None or ring.swarm_id != invitation.swarm_id
     ring = Keyring(
         invitation.swarm, invitation.swarm_id, (), invitation, swarm_mode=invitation.swarm_mode
     )
+    if is_new_swarm:
+        _forget_swarm_weights(store)
     _save(store, ring)
     return ring
 
@@ -215,6 +219,7 @@ def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store, creat
             subject="swarm",
         )
     ring = keyring.create_keyring(Identity(store.seed), config.swarm, config.swarm_mode(creates))
+    _forget_swarm_weights(store)
     _save(store, ring)
     log.info(
         "created swarm '%s'; others come in by invitation (%s)",
@@ -222,6 +227,11 @@ def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store, creat
         command("invite", store.directory),
     )
     return ring
+
+
+def _forget_swarm_weights(store: Store) -> None:
+    """Remove the initial weights and the metadata that were fetched from another swarm."""
+    (store.directory / SWARM_WEIGHTS_FILE).unlink(missing_ok=True)
 
 
 def _save(store: Store, ring: Keyring) -> None:
@@ -253,6 +263,7 @@ def undo_join(store: Store, previous: Keyring | None, access: Access | OpenAcces
     elif access.keyring != previous:
         _save(store, previous)
         if access.keyring.swarm_id != previous.swarm_id:
+            _forget_swarm_weights(store)
             log.info("this node didn't start, and is still in swarm '%s'", previous.swarm)
 
 

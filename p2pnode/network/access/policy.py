@@ -233,6 +233,16 @@ class Access:
         keys = () if has_all_keys or peer in self.roster.banned else keyring.keys
         return self._message(keyring, LISTENER, peer, invitation, keys)
 
+    def would_admit(self, peer: PeerId, credentials: bytes) -> bool:
+        """Return True if `peer` is a member or could become one. This changes nothing."""
+        keyring = self.keyring
+        received = parse_credentials(credentials)
+        if received is None or not keyring.keys:
+            return False
+        if peer in self._allowed or peer in self.roster.banned:
+            return peer in self._allowed
+        return peer in self.roster.members or bool(self._verify_invitation(keyring, received, peer))
+
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
         """Check that `peer` is a member, and store the keys that it sent.
 

@@ -4,6 +4,9 @@ The protocol reuses the link handshake. The newcomer's hello carries its credent
 of its initial weights as the `instance`. A member replies with the digest of its file, and with the
 file's size as the `number`. The file follows if the digests differ.
 
+With `HEADER_ONLY` as its `number`, a peer asks just for the file's header, which holds the swarm's
+metadata. It is not admitted by that, so it gets no keys and its invitation keeps all uses.
+
 Only peers that pass the admission check receive the file, and only a complete file is kept. The
 training process validates its content like any model from a peer.
 """
@@ -23,7 +26,7 @@ import trio
 from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.stream.net_stream import NetStream
 
-from p2pnode.network.admission import AdmissionCheck
+from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
 from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, open_stream
 from p2pnode.network.libp2p.host.shaping import ByteMeter
@@ -32,6 +35,7 @@ from p2pnode.network.libp2p.links.handshake import (
     ACCEPTED,
     INSTANCE_BYTES,
     LinkHello,
+    LinkRefused,
     read_hello,
     request_link,
     side_protocol,
@@ -40,15 +44,25 @@ from p2pnode.network.libp2p.links.link import FrameReader
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.storage import durable
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
+from p2pnode.storage.safetensors import HEADER_BYTES_MAX, LENGTH_BYTES
 
 PIECE_BYTES = 16 * 1024
 PIECE_S_MAX = 60.0  # About 2 kbit/s.
+HEADER_ONLY = 1
 
 
 def _digest_and_size(path: Path) -> tuple[bytes, int]:
     """Return a file's digest and size, or zeros if it cannot be read."""
     with suppress(OSError), path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").digest()[:INSTANCE_BYTES], file.tell()
+    return bytes(INSTANCE_BYTES), 0
+
+
+def _header_size(path: Path) -> tuple[bytes, int]:
+    """Like `_digest_and_size`, but for the file's header with its length, and without a digest."""
+    with suppress(OSError), path.open("rb") as file:
+        length = int.from_bytes(file.read(LENGTH_BYTES), "little")
+        return bytes(INSTANCE_BYTES), LENGTH_BYTES + min(length, HEADER_BYTES_MAX)
     return bytes(INSTANCE_BYTES), 0
 
 
@@ -61,7 +75,11 @@ async def serve_initial_weights(engine: Engine, admission: AdmissionCheck, direc
         peer = peer_from_text(str(connection.muxed_conn.peer_id))
         with trio.fail_after(ANSWER_S_MAX):
             hello = await read_hello(FrameReader(stream))
-        reply = admission.verify(peer, hello.credentials)
+        is_header_only = hello.number == HEADER_ONLY
+        if is_header_only:
+            reply = b"" if admission.would_admit(peer, hello.credentials) else None
+        else:
+            reply = admission.verify(peer, hello.credentials)
         if reply is None:
             return
         with engine.connections.hold(connection):
@@ -69,17 +87,19 @@ async def serve_initial_weights(engine: Engine, admission: AdmissionCheck, direc
                 path = directory / SWARM_WEIGHTS_FILE
                 if not path.exists():
                     path = directory / INITIAL_WEIGHTS_FILE
-                digest, size = await trio.to_thread.run_sync(_digest_and_size, path)
+                measure = _header_size if is_header_only else _digest_and_size
+                digest, size = await trio.to_thread.run_sync(measure, path)
                 await stream.write(ACCEPTED + LinkHello(digest, size, reply).encode())
-                if size and digest != hello.instance:
-                    await _send_file(stream, path, engine.meter)
+                if size and (is_header_only or digest != hello.instance):
+                    await _send_file(stream, path, size, engine.meter)
 
     engine.host.serve(side_protocol(admission.tag, "first"), handle)
 
 
-async def _send_file(stream: NetStream, path: Path, meter: ByteMeter) -> None:
+async def _send_file(stream: NetStream, path: Path, size: int, meter: ByteMeter) -> None:
     async with await trio.open_file(path, "rb") as file:
-        while piece := await file.read(PIECE_BYTES):
+        while piece := await file.read(min(PIECE_BYTES, size)):
+            size -= len(piece)
             with trio.fail_after(PIECE_S_MAX) as scope:
                 await meter.wait_for_bulk(meter.counter.up, len(piece), scope)
                 await stream.write(piece)
@@ -139,6 +159,47 @@ async def _fetch(
         )
         fetched.append(True)
         return True
+
+
+async def fetch_header(identity: DialIdentity, addresses: Sequence[str]) -> tuple[bytes, bool]:
+    """Download the header of the swarm's initial weights from a member at `addresses`.
+
+    The member proves only the peer id in its address.
+
+    Returns:
+        The untrusted header, which is empty after a failure, and whether the member refused.
+    """
+    header = b""
+    is_refused = False
+    lock = trio.Lock()
+
+    async def fetch(connection: SwarmConn) -> bool:
+        nonlocal header, is_refused
+        async with lock:  # Several addresses may respond.
+            try:
+                header = header or await _request_header(identity.admission, connection)
+            except LinkRefused:
+                is_refused = True
+        return True
+
+    await diagnose_dials(replace(identity, instead_of_link=fetch), addresses)
+    return header, is_refused
+
+
+async def _request_header(admission: AdmissionCheck, connection: SwarmConn) -> bytes:
+    peer = peer_from_text(str(connection.muxed_conn.peer_id))
+    hello = LinkHello(bytes(INSTANCE_BYTES), HEADER_ONLY, admission.credentials(peer))
+    with trio.fail_after(PIECE_S_MAX):
+        stream = await open_stream(connection, side_protocol(admission.tag, "first"), ANSWER_S_MAX)
+        reader = FrameReader(stream)
+        announced = await request_link(stream, reader, hello, OpenAdmission(), peer)
+    if announced.number > LENGTH_BYTES + HEADER_BYTES_MAX:
+        return b""
+    data = bytearray()
+    while missing := announced.number - len(data):
+        with trio.fail_after(PIECE_S_MAX):
+            data += await reader.exactly(min(PIECE_BYTES, missing))
+    return bytes(data[LENGTH_BYTES:])
 
 
 def _receive_pieces(reader: FrameReader, announced: LinkHello) -> Iterator[bytes]:

@@ -41,6 +41,9 @@ class ScriptedCheck:
         self.calls.append(("verify", peer, credentials))
         return self.own_reply
 
+    def would_admit(self, peer: PeerId, credentials: bytes) -> bool:
+        return self.own_reply is not None
+
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
         self.calls.append(("verify_reply", peer, reply))
         return self.reply_error

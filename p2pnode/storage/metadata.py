@@ -1,0 +1,95 @@
+"""Keep a swarm's metadata in the header of its initial weights, with which it reaches newcomers."""
+
+from __future__ import annotations
+
+import base64
+import json
+from contextlib import suppress
+from pathlib import Path
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.encoding.metadata import Metadata
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
+from p2pnode.storage.safetensors import read_header, write_tensors
+
+HEADER_KEY = "swarm_metadata"
+
+
+def validate_metadata(values: object, argument: str = "metadata") -> Metadata:
+    """Validate the metadata that a user passed as `argument`. Raises ConfigError."""
+    try:
+        return Metadata.of({} if values is None else values)
+    except ValueError as error:
+        raise ConfigError(
+            f"invalid {argument}: {error}; pass a mapping such as {{'vocabulary': ['a', 'the']}}, "
+            "and serialize other objects to a string or bytes",
+            code=ErrorCode.INVALID_VALUE,
+            subject=argument,
+        ) from None
+
+
+def header_entries(metadata: Metadata) -> dict[str, str]:
+    """Return the entries with which a safetensors header holds `metadata`."""
+    return {HEADER_KEY: base64.b64encode(metadata.encoded).decode()} if metadata.encoded else {}
+
+
+def parse_metadata(header: bytes) -> Metadata | None:
+    """Return the metadata in an untrusted safetensors header, or None if that is invalid."""
+    with suppress(ValueError, RecursionError):
+        match json.loads(header):
+            case {"__metadata__": dict(entries)}:
+                return _decode(str(entries.get(HEADER_KEY, "")))
+    return None
+
+
+def read_metadata(path: Path) -> Metadata | None:
+    """Return the metadata of an untrusted file of weights, or None if it is missing or invalid."""
+    with suppress(OSError, ValueError, RecursionError):
+        return _decode(read_header(path).metadata.get(HEADER_KEY, ""))
+    return None
+
+
+def _decode(text: str) -> Metadata:
+    return Metadata.decode(base64.b64decode(text))
+
+
+def stored_metadata(directory: Path) -> Metadata | None:
+    """Return the metadata of the swarm that the member in `directory` belongs to, if known."""
+    swarm = read_metadata(directory / SWARM_WEIGHTS_FILE)
+    return read_metadata(directory / INITIAL_WEIGHTS_FILE) if swarm is None else swarm
+
+
+def copy_metadata(source: Path, target: Path) -> None:
+    """Give the creator in the new data directory `target` the metadata of the node in `source`."""
+    metadata = stored_metadata(source)
+    if metadata is not None and metadata.digests:
+        write_tensors(target / INITIAL_WEIGHTS_FILE, (), header_entries(metadata))
+
+
+def check_metadata(metadata: Metadata, directory: Path, *, has_checkpoint: bool) -> None:
+    """Compare a starting node's metadata with the swarm's, and with that of its earlier runs.
+
+    Raises:
+        ConfigError: A value differs. Its name is the error's subject.
+    """
+    swarm = read_metadata(directory / SWARM_WEIGHTS_FILE)
+    if swarm is not None and (difference := metadata.difference(swarm)):
+        name, detail = difference
+        raise ConfigError(
+            f"your metadata differs from the swarm's: {detail}; build your model and data from "
+            "the result of p2pnode.swarm_metadata(), and pass that as metadata",
+            code=ErrorCode.METADATA_MISMATCH,
+            subject=name,
+        )
+    earlier = read_metadata(directory / INITIAL_WEIGHTS_FILE) if has_checkpoint else None
+    if earlier is not None and (difference := metadata.difference(earlier)):
+        name, detail = difference
+        remedy = "use another data directory"
+        if swarm is None:
+            remedy += ", or continue with the result of p2pnode.swarm_metadata()"
+        raise ConfigError(
+            f"your metadata differs from that of the model saved in {directory}: {detail}; "
+            f"{remedy}",
+            code=ErrorCode.METADATA_MISMATCH,
+            subject=name,
+        )

@@ -1,0 +1,34 @@
+"""Record for which node a task function is running, so that `swarm_metadata` needs no arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True, slots=True)
+class TaskContext:
+    """The circumstances in which a task function is called.
+
+    Attributes:
+        directory: The node's data directory. None if there is no swarm with a creator: in an open
+            swarm, in a simulation and in `p2pnode check`.
+    """
+
+    directory: Path | None
+
+
+current_task: ContextVar[TaskContext | None] = ContextVar("current_task", default=None)
+
+
+@contextmanager
+def task_context(directory: Path | None) -> Iterator[None]:
+    """Set `current_task` while a task's file is imported and its function is called."""
+    token = current_task.set(TaskContext(directory))
+    try:
+        yield
+    finally:
+        current_task.reset(token)

@@ -1,0 +1,105 @@
+"""All members have the creator's metadata: a newcomer can read it, and is refused without it."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import p2pnode
+from p2pnode import ErrorCode
+from p2pnode.config.invitation import decode, encode
+from p2pnode.monitoring.client import ask
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
+from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.session import TrainingSession
+from tests.p2pnode.loop.test_swarm import ALONE
+from tests.support.errors import raises
+from tests.support.waiting import wait_for
+
+CREATORS = {"words": ["the", "a", "thou"], "tokenizer": bytes(range(256)) * 200}
+NEWCOMERS = {"words": ["the", "thou"], "tokenizer": CREATORS["tokenizer"]}
+
+
+def task_with(metadata: dict[str, object]) -> p2pnode.Task:
+    data = (torch.zeros(4, 2), torch.zeros(4, dtype=torch.long))
+    return p2pnode.Task(
+        model=nn.Linear(2, 3),
+        train_data=data,
+        test_data=data,
+        loss=nn.functional.cross_entropy,
+        optimizer=lambda parameters: torch.optim.SGD(parameters, 0.1),
+        metadata=metadata,
+    )
+
+
+def creators_task(shard: p2pnode.Shard) -> p2pnode.Task:
+    return task_with(p2pnode.swarm_metadata(default=CREATORS))
+
+
+def newcomers_task(shard: p2pnode.Shard) -> p2pnode.Task:
+    return task_with(p2pnode.swarm_metadata(default=NEWCOMERS))
+
+
+def start_task(name: str, directory: Path) -> TrainingSession:
+    (directory / "blobs").mkdir(parents=True, exist_ok=True)
+    settings = TrainerSettings(f"{__name__}:{name}", is_invited=True)
+    return TrainingSession(settings, directory / "blobs")
+
+
+@pytest.mark.long
+def test_a_newcomer_reads_the_creators_values_and_is_refused_with_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = tmp_path / "a"
+    second = tmp_path / "b"
+    metadata = p2pnode.swarm_metadata(default=CREATORS, data_dir=first)
+    assert metadata == CREATORS
+    with p2pnode.join(nn.Linear(2, 3), data_dir=first, config=ALONE, metadata=metadata) as creator:
+        invitation = ask(first, {"do": "invite", "uses": 1})["invitation"]
+        assert decode(invitation).uses == 1
+        forged = encode(replace(decode(invitation), secret=bytes(16)))
+        with raises(ErrorCode.METADATA_UNAVAILABLE):
+            p2pnode.swarm_metadata(invitation=forged, data_dir=second)
+
+        monkeypatch.setenv("P2PNODE_JOIN", invitation)
+        assert p2pnode.swarm_metadata(data_dir=tmp_path / "onlooker") == CREATORS
+        with raises(ErrorCode.METADATA_MISMATCH):
+            p2pnode.swarm_metadata(default={"misspelled": 1}, data_dir=second)
+        with raises(ErrorCode.METADATA_MISMATCH) as refusal:
+            p2pnode.join(nn.Linear(2, 2), data_dir=second, config=ALONE, metadata=NEWCOMERS)
+        assert refusal.value.subject == "words"
+        assert "words[1] is 'thou' here and 'a' there" in str(refusal.value)
+
+        metadata = p2pnode.swarm_metadata(default=NEWCOMERS, data_dir=second)
+        with p2pnode.join(nn.Linear(2, 3), data_dir=second, config=ALONE, metadata=metadata) as new:
+            wait_for(lambda: creator.status().peers, "a link")
+            new.close(keep=True)
+        creator.close(keep=True)
+
+    for directory in (first, second):  # Nobody is online.
+        assert p2pnode.swarm_metadata(default=NEWCOMERS, data_dir=directory) == CREATORS
+    with raises(ErrorCode.METADATA_UNAVAILABLE):
+        p2pnode.swarm_metadata(data_dir=tmp_path / "late", wait_s=0)
+    monkeypatch.delenv("P2PNODE_JOIN")
+    with raises(ErrorCode.METADATA_MISMATCH):
+        p2pnode.join(nn.Linear(2, 3), data_dir=first, config=ALONE, metadata=NEWCOMERS)
+    assert start_task("newcomers_task", second).data.task.metadata == CREATORS
+
+
+def test_a_task_with_other_values_than_the_swarms_does_not_start(tmp_path: Path) -> None:
+    creator = start_task("creators_task", tmp_path / "a")
+    newcomer = start_task("newcomers_task", tmp_path / "b")
+    assert creator.ready().schema_digest != newcomer.ready().schema_digest
+    shutil.copy(tmp_path / "a" / INITIAL_WEIGHTS_FILE, tmp_path / "b" / SWARM_WEIGHTS_FILE)
+    with raises(ErrorCode.METADATA_MISMATCH):
+        start_task("newcomers_task", tmp_path / "b")
+
+
+def test_invalid_values_are_rejected_before_a_node_starts(tmp_path: Path) -> None:
+    with raises(ErrorCode.INVALID_VALUE):
+        p2pnode.join(nn.Linear(2, 3), data_dir=tmp_path, metadata={"words": {"a", "set"}})
