@@ -28,6 +28,7 @@ from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.training.initial_weights import read_initial_weights
 from p2pnode.training.messages import CheckpointResult, Ready, Request, Start
 from p2pnode.training.privacy.loop_budget import LoopBudget
+from p2pnode.training.traits import collect_traits
 
 MAX_ROUNDS_ALONE = 10  # The user is warned after this many rounds without an update from a peer.
 
@@ -228,6 +229,7 @@ class LoopLearner(ABC):
 
     def _make_ready(self, offered: OfferedModel, schema_digest: bytes, code: str = "") -> Ready:
         schema = self._schema
+        spent = self._budget.spent()
         return Ready(
             schema_digest=schema_digest,
             size=offered.size,
@@ -243,7 +245,8 @@ class LoopLearner(ABC):
             outline=(*schema.outline, f"{ENTRIES} {code}") if code else schema.outline,
             mode=self._settings.mode,
             classes=self._budget.disclosure.signal(names_in_config(self._loop.model)) or (),
-            spent=self._budget.spent(),
+            spent=spent,
+            traits=collect_traits(self._loop.model, schema, is_private=spent is not None),
         )
 
     def _read_swarm_weights(self) -> State | None:

@@ -49,6 +49,7 @@ def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
     if status.peer_id is None:  # The node has not started yet.
         return ()
     rules = (
+        _model_alerts,
         _harm_alerts,
         _member_alerts,
         _training_alerts,
@@ -173,6 +174,18 @@ def _limit_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.INFO,
             f"this node is idle until {active.until}, outside its active hours ({active.hours})",
             remedy="wait, or change the `active` setting and restart the node",
+        )
+
+
+def _model_alerts(status: NodeStatus) -> Iterator[Alert]:
+    for peer_id, difference in status.model_differences.items():
+        yield _alert(
+            AlertCode.MODEL_DIFFERS,
+            Severity.WARNING,
+            f"the model of {peer_id} computes something else from the same weights: {difference}",
+            remedy="build the model in the same way on all members, or the shared weights will "
+            "fit none of them well",
+            subject=peer_id,
         )
 
 

@@ -504,6 +504,8 @@ class NodeStatus:
     peers_known: int = 0
     peer_list: tuple[LinkStatus, ...] = ()  # Active peers first.
     refusals: tuple[Refusal, ...] = ()  # The newest first.
+    # By peer id: how a member's model differs from this node's for the same weights.
+    model_differences: Mapping[str, str] = field(default_factory=dict)
     discovery: tuple[DiscoveryStatus, ...] = ()
     nat: NatStatus | None = None
     bytes_sent: int = 0

@@ -82,6 +82,7 @@ def build_core(
         model_bytes_max=ready.size_max,
         outline=outline,
         classes=ready.classes,
+        traits=ready.traits,
     )
     try:
         return Core(

@@ -47,6 +47,7 @@ COPIED_DIRECTORY = (
 )
 CONTRIBUTORS_MAX = 256  # In the status, where each takes 100 bytes.
 REFUSALS_MAX = 64
+MODEL_DIFFERENCES_MAX = 8  # A node that is the odd one out needs no alert for every member.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +67,7 @@ class CoreDriver:
         errors: Number of unexpected exceptions.
         blobs_failure: Why peers' models can't be written, or None.
         refusals: Peers that persistently refuse a link.
+        model_differences: For peers whose models compute another function, how they differ.
         merged_with: Authors of the last merge, whether or not it was kept.
         contributors: How often each member's updates, models or checkpoints were taken over.
         checkpoint_events: The latest adoptions, rejections and rollbacks of ledger checkpoints.
@@ -83,6 +85,7 @@ class CoreDriver:
         self._identity_in_use_at = -math.inf
         self._warned_about_own_address = False
         self.refusals: dict[PeerId, RefusedLink] = {}
+        self.model_differences: dict[PeerId, str] = {}
         self.merged_with: tuple[PeerId, ...] = ()
         self.contributors: dict[PeerId, int] = {}
         self.checkpoint_events = CheckpointEvents()
@@ -126,6 +129,12 @@ class CoreDriver:
                 self._record_refusal(peer, RefusalKind.BANNED, text)
             case fx.Report(ReportKind.JOINED, bytes() as peer):
                 self.refusals.pop(peer, None)
+            case fx.Report(ReportKind.OTHER_FUNCTION, bytes() as peer, text):
+                self.model_differences.pop(peer, None)
+                if len(self.model_differences) < MODEL_DIFFERENCES_MAX:
+                    self.model_differences[peer] = text
+            case fx.Report(ReportKind.SAME_FUNCTION, bytes() as peer):
+                self.model_differences.pop(peer, None)
             case fx.Report(ReportKind.MERGED):
                 self.merged_with = report.authors
                 self._count_contributions(report.authors)

@@ -371,6 +371,11 @@ def _with_network(
         peers_known=core.passive_count,
         peer_list=_links(parts, core, now),
         refusals=refusals,
+        model_differences={
+            peer_text(peer): text
+            for peer, text in driver.model_differences.items()
+            if peer not in parts.access.roster.banned
+        },
         discovery=(*parts.discovery.status(now), peer_exchange),
         nat=parts.transport.nat_status(),
         fetches=fetches,

@@ -41,6 +41,7 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.protocols.wire.messages import Trait
 
 # The core's jobs are re-exported, so that a trainer needs only this module.
 __all__ = [
@@ -139,6 +140,7 @@ class Ready:
         lower_is_better: Whether the metric measures an error.
         classes: Names of the classes, if they are known and may be disclosed.
         spent: The privacy budget, or None if the trainer is not private.
+        traits: What the model computes. They are sent to peers, and must not depend on local data.
     """
 
     schema_digest: bytes
@@ -160,6 +162,7 @@ class Ready:
     lower_is_better: bool = False
     classes: tuple[str, ...] = ()
     spent: PrivacySpent | None = None
+    traits: tuple[Trait, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,6 +46,7 @@ from p2pnode.training.messages import (
 from p2pnode.training.mode import resolve_mode
 from p2pnode.training.privacy.policy import policy_for
 from p2pnode.training.rng_state import RandomStream, make_rng
+from p2pnode.training.traits import collect_traits
 from p2pnode.training.watchdog import Heartbeat
 
 Round = TypeVar("Round", Trained, TrainedLocally)
@@ -186,6 +187,7 @@ class TrainingSession:
         outline = context.schema.outline
         if self.learner.code:
             outline += (f"{ENTRIES} {self.learner.code}",)
+        spent = self._policy.spent()
         return Ready(
             schema_digest=self.learner.digest,
             size=context.offered.size,
@@ -207,7 +209,8 @@ class TrainingSession:
             warnings=tuple(self.warnings),
             mode=context.settings.mode,
             classes=context.signals.class_names(),
-            spent=self._policy.spent(),
+            spent=spent,
+            traits=collect_traits(task.model, context.schema, is_private=spent is not None),
         )
 
     def train(self, steps: int, age: int = 0) -> Trained:

@@ -134,6 +134,8 @@ class ReportKind(Enum):
     REFUSED = "refused"  # The swarm, schema or version differs. Both sides report it.
     BANNED = "banned"  # A peer refused this node because the swarm has banned it.
     OTHER_CLASSES = "other_classes"  # A peer names some classes differently. Learning continues.
+    OTHER_FUNCTION = "other_function"  # A peer's model has other traits. Learning continues.
+    SAME_FUNCTION = "same_function"  # A peer's model has no trait that differs.
     JOINED = "joined"  # A peer entered the active view.
     LEFT = "left"  # A peer left the active view.
     COPIED = "copied"  # Another running node has this node's identity.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
-from p2pnode.protocols.wire.messages import SCHEMA_BYTES, SWARM_BYTES, Contact
+from p2pnode.protocols.wire.messages import SCHEMA_BYTES, SWARM_BYTES, Contact, Trait
 
 
 def swarm_digest(name: str) -> bytes:
@@ -28,6 +28,7 @@ class CoreSettings:
         neighbors: A fixed topology, or None to use HyParView.
         outline: One line per tensor, used to explain how a peer's schema differs.
         classes: The names of the classes, if they are known.
+        traits: What the model computes, for comparison with peers.
     """
 
     swarm: str
@@ -39,6 +40,7 @@ class CoreSettings:
     neighbors: tuple[Contact, ...] | None = None
     outline: tuple[str, ...] = ()
     classes: tuple[str, ...] = ()
+    traits: tuple[Trait, ...] = ()
 
     def __post_init__(self) -> None:
         if len(self.schema) != SCHEMA_BYTES:

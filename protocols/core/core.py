@@ -62,6 +62,7 @@ from p2pnode.protocols.wire.messages import (
     Hello,
     IdentityInUse,
     Message,
+    ModelTraits,
     Neighbor,
     NeighborReply,
     Ping,
@@ -411,6 +412,8 @@ class Core:
                 self._accept_if_member(link, turn)
         elif link.state is LinkState.GREETING:
             raise RemoteError("message before hello", PENALTY_EARLY, code=Violation.UNEXPECTED)
+        elif isinstance(message, ModelTraits):
+            self._handshake.on_traits(link, message, turn)
         elif not link.handshake.is_member and not _is_roster_message(message):
             if isinstance(message, Neighbor):
                 link.handshake.early_request = message
@@ -431,6 +434,7 @@ class Core:
         ):
             return
         link.handshake.is_member = True
+        self._handshake.on_member(link, turn)
         self._membership.on_link_open(link, turn)
         self._notify_if_active(link, turn)
         if link.handshake.early_request is not None:

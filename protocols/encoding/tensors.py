@@ -197,11 +197,7 @@ def schema_of(module: nn.Module, names: Collection[str] | None = None, base: byt
         ModelError: There are no tensors, or a tensor can't be exchanged because it is sparse, on
             the meta device, uninitialized, or of an unsupported dtype.
     """
-    wrappers = _wrappers(module)
-    layers = {
-        _plain_name(name, wrappers): layer
-        for name, layer in module.named_modules(remove_duplicate=False)
-    }
+    layers = layers_of(module)
     specs = [
         TensorSpec(
             name,
@@ -265,6 +261,15 @@ def parameters_of(module: nn.Module) -> dict[str, nn.Parameter]:
     return {
         _plain_name(name, wrappers): value
         for name, value in module.named_parameters(remove_duplicate=False)
+    }
+
+
+def layers_of(module: nn.Module) -> dict[str, nn.Module]:
+    """Return a module and its layers by schema name, without wrappers. The module's name is ""."""
+    wrappers = _wrappers(module)
+    return {
+        _plain_name(f"{name}.", wrappers).removesuffix("."): layer
+        for name, layer in module.named_modules(remove_duplicate=False)
     }
 
 

@@ -2,7 +2,8 @@
 
 Two nodes are compatible if they agree on two digests: that of the swarm's name, and that of the
 model's schema and encoding. A stranger learns only those digests. A peer that knows the swarm's
-name but has another model also learns the names and shapes of this node's last tensors.
+name but has another model also learns the names and shapes of this node's last tensors. Members
+then exchange their models' traits, and report a difference without refusing each other.
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.encoding import different_encodings
 from p2pnode.protocols.encoding.classes import class_hashes, has_others, moved_class
 from p2pnode.protocols.encoding.outline import difference, outline_text
+from p2pnode.protocols.encoding.traits import describe_differences, select_traits
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.membership.hyparview import Membership
 from p2pnode.protocols.membership.roster_sync import BANNED_TEXT
 from p2pnode.protocols.wire.codec import VERSION
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.protocols.wire.messages import Bye, CloseReason, Hello
+from p2pnode.protocols.wire.messages import Bye, CloseReason, Hello, ModelTraits
 
 REFUSALS = {  # The default text that a refused peer receives.
     CloseReason.OTHER_SWARM: "you belong to another swarm",
@@ -36,13 +38,14 @@ def _class_order_text(name: str, here: int, there: int) -> str:
 
 
 class Handshake:
-    """Sends and checks `Hello` messages, and handles `Bye`."""
+    """Sends and checks `Hello` and `ModelTraits` messages, and handles `Bye`."""
 
     def __init__(self, settings: CoreSettings, membership: Membership) -> None:
         self._settings = settings
         self._membership = membership
         self._swarm = swarm_digest(settings.swarm)
         self._classes = class_hashes(settings.classes)
+        self._traits = select_traits(settings.traits)
 
     def send_hello(self, link: Link, turn: Turn) -> None:
         hello = Hello(self._swarm, self._settings.schema, self._membership.addresses, self._classes)
@@ -73,6 +76,18 @@ class Handshake:
                 turn.report(ReportKind.OTHER_CLASSES, link.peer, text)
         return link.state is LinkState.OPEN
 
+    def on_member(self, link: Link, turn: Turn) -> None:
+        """Send the model's traits to a peer that has turned out to be a member."""
+        if self._traits:
+            turn.send(link.peer, ModelTraits(self._traits))
+        self._compare_traits(link, turn)
+
+    def on_traits(self, link: Link, message: ModelTraits, turn: Turn) -> None:
+        """Compare the first traits on a link, as soon as the peer is known to be a member."""
+        if link.handshake.traits is None:
+            link.handshake.traits = message.traits
+            self._compare_traits(link, turn)
+
     def on_bye(self, link: Link, bye: Bye, turn: Turn) -> None:
         """Close the link, and report it if the peer has refused this node."""
         if link.handshake.other_schema:
@@ -99,6 +114,14 @@ class Handshake:
         self._report_refusal(link, text, turn)
         self._membership.give_up(link.peer, turn.now, refused=True)
         self._membership.close(link, reason, peer_message or REFUSALS[reason], turn)
+
+    def _compare_traits(self, link: Link, turn: Turn) -> None:
+        if not (link.handshake.is_member and link.handshake.traits):
+            return
+        text = describe_differences(self._settings.traits, link.handshake.traits)
+        link.handshake.traits = ()
+        kind = ReportKind.OTHER_FUNCTION if text else ReportKind.SAME_FUNCTION
+        turn.report(kind, link.peer, text)
 
     def _refuse_schema(self, link: Link, remote_schema: bytes, turn: Turn) -> None:
         if encodings := different_encodings(self._settings.schema, remote_schema):

@@ -150,6 +150,27 @@ class Bye(Message):
     text: Annotated[str, Cap(lambda limits: limits.text_bytes_max)]
 
 
+TRAITS_MAX = 256
+TRAIT_BYTES_MAX = 160
+TraitText = Annotated[str, Cap(TRAIT_BYTES_MAX), str.isprintable]
+
+
+@dataclass(frozen=True, slots=True)
+class Trait:
+    """A fact about a model's layer that no tensor holds. See `encoding.traits`."""
+
+    layer: TraitText
+    name: TraitText
+    value: TraitText
+
+
+@message(34)
+class ModelTraits(Message):
+    """What the sender's model computes. It is sent once per link, and only to members."""
+
+    traits: Annotated[tuple[Trait, ...], Cap(TRAITS_MAX)]
+
+
 @message(3)
 class ForwardJoin(Message):
     """Introduction of a newcomer on its random walk (HyParView)."""

@@ -76,6 +76,7 @@ from p2pnode.protocols.wire.messages import (
     Hello,
     IdentityInUse,
     Message,
+    ModelTraits,
     Neighbor,
     NeighborReply,
     Offer,
@@ -85,6 +86,7 @@ from p2pnode.protocols.wire.messages import (
     Records,
     RecordVersionVector,
     Shuffle,
+    Trait,
     Want,
 )
 from p2pnode.protocols.wire.signatures import sign_offer, sign_record
@@ -136,6 +138,8 @@ def frames() -> dict[str, Message]:
         named[f"goodbye {reason:d}"] = Bye(reason, f"reason {reason:d}")
     for text in ("", "x" * LAPTOP.text_bytes_max, "ä€𝄞"):
         named[f"goodbye of {len(text)}"] = Bye(CloseReason.LEAVING, text)
+    named["no traits"] = ModelTraits(())
+    named["traits"] = ModelTraits((Trait("1", "type", "ReLU"), Trait("", "eps", "1e-05")))
     for value in UINTS:
         named[f"ping {value}"] = Ping(value)
         named[f"pong {value}"] = Pong(value)

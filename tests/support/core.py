@@ -70,6 +70,7 @@ from p2pnode.protocols.wire.messages import (
     RecordKind,
     SignedOffer,
     SignedRecord,
+    Trait,
 )
 from p2pnode.protocols.wire.signatures import sign_offer, sign_record
 from tests.support.core_tables import check_tables
@@ -209,6 +210,7 @@ def make_core(
     models: bool = True,
     modes: tuple[object, ...] | None = None,
     classes: tuple[str, ...] = (),
+    traits: tuple[Trait, ...] = (),
     roster: Roster | None = None,
 ) -> Core:
     """Create a core for node `number`, either fresh or from saved state.
@@ -227,6 +229,7 @@ def make_core(
         modes=modes,
         neighbors=fixed,
         classes=classes,
+        traits=traits,
         model_bytes_max=size,
     )
     model = ModelState(digest_of("initial", size), size, sequence=sequence)
