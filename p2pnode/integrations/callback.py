@@ -17,6 +17,7 @@ from p2pnode.loop.ending import WAIT_S, check_wait
 from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
 from p2pnode.protocols.encoding.tensors import parameters_of
+from p2pnode.tasks.sharing import Share
 
 
 class LoopCallback:
@@ -40,6 +41,7 @@ class LoopCallback:
         config: Mapping[str, object] | None = None,
         resume: bool = True,
         metadata: Mapping[str, object] | None = None,
+        share: Share = None,
         wait_s: float = WAIT_S,
     ) -> None:
         check_wait(wait_s)  # Not only after training.
@@ -53,6 +55,7 @@ class LoopCallback:
             data_dir=data_dir,
             config=config,
             metadata=metadata,
+            share=share,
         )
         self.swarm: Swarm | None = None
         self.outcome: Outcome | None = None

@@ -18,14 +18,16 @@ from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.model import LoopModel
+from p2pnode.loop.unshared import FrozenRecord
 from p2pnode.protocols.encoding import encoding_named, settled, tensors
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.encoding.tensors import Schema, State
-from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.tasks.classes import names_in_config
 from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
-from p2pnode.training.initial_weights import read_initial_weights
+from p2pnode.training.initial_buffers import ORIGIN_KEY, InitialBuffers, copied_weights
+from p2pnode.training.initial_weights import read_initial_weights, write_initial_weights
 from p2pnode.training.messages import CheckpointResult, Ready, Request, Start
 from p2pnode.training.privacy.loop_budget import LoopBudget
 from p2pnode.training.traits import collect_traits
@@ -41,15 +43,17 @@ class StartingPoint:
 
     Attributes:
         weights: The weights to load, or None if the loop keeps its own.
-        buffers: The saved buffers, such as running statistics.
+        unshared: The other tensors to load: buffers, local layers and target networks.
         steps: Number of optimizer steps in earlier runs.
         saved_at: Unix time of the last model in the data directory, or None if there is none.
+        notices: What the user must know about `unshared`.
     """
 
     weights: State | None
-    buffers: State
+    unshared: State
     steps: int
     saved_at: float | None
+    notices: tuple[str, ...] = ()
 
 
 class LatestCopy:
@@ -57,14 +61,14 @@ class LatestCopy:
 
     Attributes:
         weights: The shared parameters.
-        buffers: The tensors that peers never receive.
+        unshared: The tensors that peers never receive.
         steps: The loop's step count when the copy was made.
         is_final: True if the loop has ended and this is its final model.
     """
 
     def __init__(self, loop: LoopModel, weights: State) -> None:
         self.weights = weights
-        self.buffers = loop.copy_buffers()
+        self.unshared = loop.unshared.copy()
         self.steps = loop.steps
         self.is_final = False
         self._loop = loop
@@ -83,7 +87,7 @@ class LatestCopy:
         with suppress(tensors.ModelError), self._lock:
             tensors.check(schema, weights)
             self.weights = weights
-            self.buffers = self._loop.copy_buffers()
+            self.unshared = self._loop.unshared.copy()
             self.steps = self._loop.steps
             self.is_final = True
         self._has_ended = True
@@ -151,6 +155,8 @@ class LoopContext:
     """Everything about a training loop that is known before the node chooses a mode.
 
     Attributes:
+        buffers: The buffers that travel with the initial weights.
+        frozen: How the frozen parameters began, or None if that is not recorded.
         samples: Number of local training samples, or 0 if it is unknown.
         resume: Whether to continue from the model in the data directory.
         evaluate: The user's function, if it may be called during training.
@@ -159,6 +165,8 @@ class LoopContext:
 
     loop: LoopModel
     schema: Schema
+    buffers: InitialBuffers
+    frozen: FrozenRecord | None
     samples: int
     resume: bool
     evaluate: Evaluate | None
@@ -186,6 +194,7 @@ class LoopLearner(ABC):
         self._directory = start.blobs.parent
         self._encoding = encoding_named(settled(start.settings.encoding, start.settings.mode))
         self._losses = LossTracker(context.loop)
+        self._buffers_digest = ""
 
     @abstractmethod
     def ready(self) -> Ready:
@@ -217,6 +226,9 @@ class LoopLearner(ABC):
         started = time.perf_counter()
         saved, state = self._prepare_checkpoint()
         state |= self._budget.checkpoint()
+        state[ORIGIN_KEY] = self._buffers_digest
+        if self._context.frozen is not None:
+            self._context.frozen.add({name.removeprefix("model.") for name in saved})
         steps = self._latest.steps
         metadata = {
             **metadata,
@@ -253,16 +265,52 @@ class LoopLearner(ABC):
         """Return the swarm's initial weights, if the node has fetched them from a peer."""
         return read_initial_weights(self._directory / SWARM_WEIGHTS_FILE, self._schema)
 
-    def _read_buffers(self, checkpoint: CheckpointFile) -> State:
-        return {
-            name: checkpoint.tensor(f"model.{name}")
-            for name in self._latest.buffers
-            if f"model.{name}" in checkpoint.names
+    def _write_initial_weights(self, weights: State) -> None:
+        write_initial_weights(self._directory, self._context.buffers, self._schema, weights)
+
+    def _start_from(
+        self,
+        weights: State | None,
+        checkpoint: CheckpointFile | None,
+        *,
+        steps: int,
+        saved_at: float | None,
+    ) -> StartingPoint:
+        """Complete a starting point with the tensors that peers never receive.
+
+        Args:
+            weights: The shared parameters, or None if the loop keeps its own.
+            checkpoint: The last checkpoint of this run, if any.
+        """
+        context = self._context
+        swarm_buffers = context.buffers.compare(self._directory, self._schema)
+        self._buffers_digest = swarm_buffers.digest
+        copies = State()
+        if context.frozen is not None:
+            context.frozen.add(())
+            if weights is not None and context.frozen.sources:
+                path = self._directory / INITIAL_WEIGHTS_FILE
+                initial = self._read_swarm_weights() or read_initial_weights(path, self._schema)
+                copies = copied_weights(context.frozen.sources, initial or {})
+        unshared, notices = self._loop.unshared.choose_start(
+            checkpoint,
+            swarm_buffers,
+            copies,
+            resume=context.resume,
+            keeps_weights=weights is None,
+        )
+        # For a checkpoint before the first round.
+        self._latest.unshared = self._latest.unshared | {
+            name: value for name, value in unshared.items() if value is not copies.get(name)
         }
+        return StartingPoint(
+            weights=weights, unshared=unshared, steps=steps, saved_at=saved_at, notices=notices
+        )
 
     def _model_mismatch(self) -> ConfigError:
         return ConfigError(
-            f"the model in {self._directory} has different layers than yours; use another data_dir",
+            f"the model in {self._directory} has different layers or frozen parameters than yours; "
+            "use another data_dir",
             code=ErrorCode.CHECKPOINT_MISMATCH,
             subject="data_dir",
         )

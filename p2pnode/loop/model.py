@@ -29,6 +29,7 @@ from p2pnode.loop.master_weights import MasterWeights
 from p2pnode.loop.ranks import Ranks, placed_like
 from p2pnode.loop.recent_inputs import unwrapped
 from p2pnode.loop.running_statistics import RunningStatistics
+from p2pnode.loop.unshared import UnsharedTensors
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.tasks.evaluation import make_forward
@@ -75,6 +76,7 @@ class LoopModel:
         ranks: The processes of a distributed job, or None for a single process.
 
     Attributes:
+        unshared: The tensors that peers never receive. Copy them inside a job.
         steps: Number of optimizer steps so far.
         ended: True once the loop has left the swarm.
         is_evaluating: True while a job of `run_evaluation` is running.
@@ -88,6 +90,7 @@ class LoopModel:
         self.model = model
         self.names = names
         self.ranks = ranks
+        self.unshared = UnsharedTensors(model, names, ranks)
         self.device = next(iter(model.parameters())).device
         self.steps = 0
         self.ended = False
@@ -192,6 +195,8 @@ class LoopModel:
         self._statistics.inputs.remove_hooks()
         is_lost = self._layers_changed() or (self.is_sharded and not collective)
         self._gathered = State() if is_lost else self.copy()
+        if not (is_lost or self.ended):
+            self.unshared.gather()
         self.ended = True
         self._run_job()
         return self._gathered
@@ -246,13 +251,6 @@ class LoopModel:
         for name, master in masters:
             master.copy_(live[name].detach())
         return True
-
-    def load_buffers(self, buffers: State) -> None:
-        """Load the buffers whose shapes match. DDP copies them from rank 0 to the other ranks."""
-        with torch.no_grad():
-            for name, value in tensors.named_tensors(self.model):
-                if name in buffers and buffers[name].shape == value.shape:
-                    value.copy_(buffers[name])
 
     def recompute_statistics(self) -> None:
         """Fit the running statistics, such as BatchNorm's, to the weights that the model now has.
@@ -332,17 +330,6 @@ class LoopModel:
                     state[name] = tensors.whole(value).to("cpu", dtype, copy=True)
         return state
 
-    def copy_buffers(self) -> State:
-        """Copy the buffers, such as running statistics, to the CPU. Peers never receive them."""
-        if self.is_sharded:
-            return {}
-        parameters = tensors.parameters_of(self.model)
-        return {
-            name: value.detach().to("cpu", copy=True)
-            for name, value in tensors.named_tensors(self.model)
-            if name not in parameters
-        }
-
     def recompute_local_statistics(self) -> None:
         """Like `recompute_statistics`, but only in this process."""
         live = self._statistics.live()
@@ -417,7 +404,7 @@ class LoopModel:
         frozen = {
             id(value): value
             for name, value in tensors.parameters_of(self.model).items()
-            if name not in self.names
+            if name not in self.names and name not in self.unshared.local_names
         }
         try:
             twin = copy.deepcopy(unwrapped(self.model), memo=frozen)
@@ -447,11 +434,12 @@ class LoopModel:
             self._add(delta.items(), backup or {})
 
     def replace(self, state: State) -> None:
-        """Replace the weights."""
+        """Replace the weights, and the unshared parameters that are not finite."""
         if self.ranks is not None:
             self._pending_change = (_Change.REPLACE, state)
         elif not self.ended:
             self.load(state)
+            self.unshared.repair()
 
     def roll_back(self) -> None:
         """Restore the exact weights from before the last `add`. Later progress is lost."""
@@ -525,6 +513,7 @@ class LoopModel:
         if not ranks.broadcast_int(int(is_due)):
             return
         self._gathered = self.copy() if ranks.is_sharded else None
+        self.unshared.gather()
         self._run_job()
         self._gathered = None
 
@@ -537,6 +526,7 @@ class LoopModel:
                 self._restore_backup()
             case _Change.REPLACE:
                 self.load(state)
+                self.unshared.repair()
 
     # Access to the parameters
 
@@ -593,8 +583,9 @@ class LoopModel:
         return True
 
     def _warn_if_unfrozen(self) -> None:
+        trained = self.names | self.unshared.local_names
         for name, value in tensors.parameters_of(self.model).items():
-            if value.requires_grad and name not in self.names:
+            if value.requires_grad and name not in trained:
                 warnings.warn(
                     f"'{name}' was frozen at join(), so peers never receive it; unfreeze it before "
                     "you join",

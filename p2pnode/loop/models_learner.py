@@ -35,7 +35,6 @@ from p2pnode.protocols.merging.base import MergeRule, ModelReader
 from p2pnode.protocols.merging.merger import Merger, adapt_rule, without_alignment
 from p2pnode.training.blob_files import OfferedModel, map_blob
 from p2pnode.training.checkpoint_file import CheckpointFile
-from p2pnode.training.initial_weights import write_initial_weights
 from p2pnode.training.merging import merge_files, resolve_inputs
 from p2pnode.training.messages import Merge, Merged, Ready, Request, Start, Train, Trained
 from p2pnode.training.privacy.loop_budget import LoopBudget
@@ -109,10 +108,10 @@ class ModelsLoopLearner(LoopLearner):
 
     def exported_tensors(self) -> State:
         """Prefer the last merge, without the local steps that followed it."""
-        return self._latest.weights | self._latest.buffers | (self.merged_weights() or {})
+        return self._latest.weights | self._latest.unshared | (self.merged_weights() or {})
 
     def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
-        return model_tensors(self._latest.weights | self._latest.buffers), {}
+        return model_tensors(self._latest.weights | self._latest.unshared), {}
 
     # Requests
 
@@ -121,28 +120,30 @@ class ModelsLoopLearner(LoopLearner):
         saved_at = last_save_time(start)
         swarm_weights = self._read_swarm_weights()
         weights: State | None = None
-        buffers: State = {}
         steps = self._latest.steps if resume else 0
 
         if self._settings.is_invited and saved_at is None:
             initial = swarm_weights or self._latest.weights
-            write_initial_weights(self._directory, self._loop.model, self._schema, initial)
+            self._write_initial_weights(initial)
             weights = swarm_weights if resume else None
+        path = self._settings.resume
+        checkpoint = None if path is None else CheckpointFile(path)
+        fits = checkpoint is not None and checkpoint.fits(self._schema, "model")
         if start.last is not None:  # The daemon has outlived an earlier loop.
             path, steps = start.last
             if resume:
                 decoded = self._encoding.decode(self._schema, map_blob(path))
                 weights = {name: value.clone() for name, value in decoded.items()}
-        elif self._settings.resume is not None:
-            checkpoint = CheckpointFile(self._settings.resume)
+        elif checkpoint is not None:
             steps = checkpoint.steps
             if resume:
-                if not checkpoint.fits(self._schema, "model"):
+                if not fits:
                     raise self._model_mismatch()
                 names = self._latest.weights
                 weights = {name: checkpoint.tensor(f"model.{name}") for name in names}
-                buffers = self._read_buffers(checkpoint)
-        return StartingPoint(weights=weights, buffers=buffers, steps=steps, saved_at=saved_at)
+        return self._start_from(
+            weights, checkpoint if fits else None, steps=steps, saved_at=saved_at
+        )
 
     def _train(self, steps: int) -> Trained:
         """Wait until the loop has taken `steps` steps, then offer a copy of its model to peers."""
@@ -153,11 +154,11 @@ class ModelsLoopLearner(LoopLearner):
             self._merger.begin_steps(self, steps)
 
         def copy_model() -> tuple[State, int, float, State]:
-            return loop.copy(out), loop.steps, self._losses.mean(), loop.copy_buffers()
+            return loop.copy(out), loop.steps, self._losses.mean(), loop.unshared.copy()
 
         at_step = self._latest.steps + steps
-        weights, total_steps, loss, buffers = loop.between_steps(copy_model, at_step=at_step)
-        self._latest.buffers = buffers
+        weights, total_steps, loss, unshared = loop.between_steps(copy_model, at_step=at_step)
+        self._latest.unshared = unshared
         learning_s = time.perf_counter() - started
 
         new_steps = 0

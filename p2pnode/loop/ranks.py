@@ -6,7 +6,7 @@ Such a job is a single node. Rank 0 talks to the swarm and broadcasts every chan
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 import torch
 import torch.distributed as dist
@@ -64,6 +64,15 @@ class Ranks:
         buffer = torch.tensor([value], dtype=torch.float64, device=self._device)
         _broadcast(buffer)
         return float(buffer)
+
+    def broadcast_names(self, names: Collection[str], *, among: Sequence[str]) -> list[str]:
+        """Return the `names` that rank 0 passed. `among` must be the same on all ranks."""
+        if not among:
+            return []
+        flags = [name in names for name in among]
+        buffer = torch.tensor(flags, dtype=torch.uint8, device=self._device)
+        _broadcast(buffer)
+        return [name for name, flag in zip(among, buffer.tolist(), strict=True) if flag]
 
     def broadcast_state(
         self, state: Mapping[str, Tensor] | None, like: Mapping[str, Tensor]

@@ -33,7 +33,7 @@ from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.half_precision import parameter_container
-from p2pnode.training.initial_weights import read_initial_weights, write_initial_weights
+from p2pnode.training.initial_weights import read_initial_weights
 from p2pnode.training.messages import (
     Adopted,
     Apply,
@@ -109,7 +109,7 @@ class SparseLoopLearner(LoopLearner):
         self._is_final_model_stored = False
         scope = ledger_scope(settings.swarm, self._digest)
         self._store = SumStore(self._rounds, scope=scope, blobs=self._blobs, beat=context.beat)
-        write_initial_weights(self._directory, self._loop.model, self._schema, initial)
+        self._write_initial_weights(initial)
 
     def ready(self) -> Ready:
         return self._make_ready(self._offered, self._digest, self._model.code.name)
@@ -161,15 +161,15 @@ class SparseLoopLearner(LoopLearner):
     def exported_tensors(self) -> State:
         """Prefer the loop's final model, then the shared model, then the latest local model."""
         if self._latest.is_final:
-            return self._latest.weights | self._latest.buffers
+            return self._latest.weights | self._latest.unshared
         weights = self.merged_weights()
         if weights is None:
             with self._lock:
-                return unflatten(self._model, self._model.local) | self._steps.buffers
+                return unflatten(self._model, self._model.local) | self._steps.unshared
         statistics: State = {}
         if self._loop.can_measure_statistics:
             statistics = self._loop.between_steps(lambda: self._loop.statistics_of(weights))
-        return weights | self._steps.buffers | statistics
+        return weights | self._steps.unshared | statistics
 
     def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
         self._latest.steps = self._loop.steps
@@ -297,26 +297,22 @@ class SparseLoopLearner(LoopLearner):
         contributed.
         """
         checkpoint = self._checkpoint
-        is_other_run = self._is_other_run
+        if self._is_other_run or (checkpoint and not checkpoint.fits(self._schema, "model")):
+            checkpoint = None
         weights: State | None = None
-        buffers: State = {}
         # Once peers have contributed, `resume=False` is ignored: an older model would undo their
         # work.
         if self._context.resume or not self.is_alone:
             weights = self.shared_weights()
-            if checkpoint is not None and checkpoint.fits(self._schema, "model"):
-                buffers = self._read_buffers(checkpoint)
-                if not is_other_run:
-                    self._losses.first = checkpoint.state.get("untrained_loss") or math.nan
+            if checkpoint is not None:
+                self._losses.first = checkpoint.state.get("untrained_loss") or math.nan
                 # The ledger may have been rolled back since, which the saved model must not undo.
-                if self.is_alone and not is_other_run and not checkpoint.state.get("merged"):
+                if self.is_alone and not checkpoint.state.get("merged"):
                     weights = {name: checkpoint.tensor(f"model.{name}").clone() for name in weights}
-        return StartingPoint(
-            weights=weights,
-            buffers=buffers,
-            steps=self._latest.steps,
-            saved_at=None if is_other_run else self._saved_at,
-        )
+        saved_at = None if self._is_other_run else self._saved_at
+        point = self._start_from(weights, checkpoint, steps=self._latest.steps, saved_at=saved_at)
+        self._steps.unshared = self._latest.unshared
+        return point
 
     # Rounds
 

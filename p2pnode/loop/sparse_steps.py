@@ -63,7 +63,7 @@ class LoopSteps:
 
     Attributes:
         loop: The loop's model.
-        buffers: The loop's buffers at the latest copy.
+        unshared: The loop's unshared tensors at the latest copy.
         loss: The loop's recent mean loss at the latest copy, or NaN if it has reported none since
             the sum was last replaced. A loss that is not finite counts as infinite.
     """
@@ -77,7 +77,7 @@ class LoopSteps:
         lock: threading.Lock,
         budget: LoopBudget,
     ) -> None:
-        self.buffers = loop.copy_buffers()
+        self.unshared = loop.unshared.copy()
         self.loss = math.nan
         self.model = model.model
         self.loop = loop
@@ -142,10 +142,10 @@ class LoopSteps:
             recent_loss = self._mean_loss()
             if loop.has_losses:
                 recent_loss = loop.mean_loss(last=max(1, loop.steps - self._copied_step))
-            return loop.copy(), loop.copy_buffers(), loop.steps, recent_loss
+            return loop.copy(), loop.unshared.copy(), loop.steps, recent_loss
 
         if (copy := self._after_steps(steps, copy_model)) is not None:
-            weights, self.buffers, total_steps, loss = copy
+            weights, self.unshared, total_steps, loss = copy
             is_stored = self.store_copy(weights, total_steps)
             if is_stored or not self._round_loss:  # The loss after a jump is not the peers' fault.
                 self._round_loss = loss if math.isfinite(loss) else 0.0

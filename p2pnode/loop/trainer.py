@@ -27,8 +27,10 @@ from p2pnode.loop.model import LoopModel
 from p2pnode.loop.models_learner import ModelsLoopLearner
 from p2pnode.loop.notices import notify
 from p2pnode.loop.sparse_learner import SparseLoopLearner
+from p2pnode.loop.unshared import FrozenRecord
 from p2pnode.protocols.encoding.tensors import Schema, State
 from p2pnode.storage.metadata import check_metadata
+from p2pnode.training.initial_buffers import InitialBuffers
 from p2pnode.training.messages import (
     AccountPrivacy,
     EvaluateModel,
@@ -56,6 +58,8 @@ class LoopTrainer:
         loop: The loop's model.
         schema: The tensors that are shared with peers.
         initial: A copy of the loop's current weights.
+        buffers: The buffers that travel with the initial weights. By default there are none.
+        frozen: Records how the frozen parameters began that the loop changes.
         samples: Number of local training samples, or 0 if it is unknown.
         counter: The step counter of a private loop.
         resume: Whether to continue from the model in the data directory.
@@ -76,6 +80,8 @@ class LoopTrainer:
         *,
         schema: Schema,
         initial: State,
+        buffers: InitialBuffers | None = None,
+        frozen: FrozenRecord | None = None,
         samples: int = 0,
         counter: StepCounter | None = None,
         resume: bool = True,
@@ -90,6 +96,8 @@ class LoopTrainer:
         self._context = LoopContext(
             loop=loop,
             schema=schema,
+            buffers=buffers or InitialBuffers(loop.model),
+            frozen=frozen,
             samples=samples,
             resume=resume,
             evaluate=evaluate,

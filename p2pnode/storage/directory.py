@@ -35,6 +35,8 @@ SOCKET_FILE = "control.sock"
 INITIAL_WEIGHTS_FILE = "initial.safetensors"  # This node's initial weights.
 # The swarm's initial weights, as fetched from the inviter.
 SWARM_WEIGHTS_FILE = "swarm.safetensors"
+# How the frozen parameters began that a training loop changes, such as a target network's.
+FROZEN_FILE = "frozen.json"
 BUDGET_FILE = "privacy.txt"  # The noisy steps that a private node has taken.
 # After `renew`, this names the directory that spends the rest of the privacy budget.
 BUDGET_TRANSFER_FILE = "privacy-handed-on.txt"

@@ -184,7 +184,8 @@ class Task:
         eval_batch_size: The batch size when no gradient is needed. The default is `batch_size`.
         share: The trainable parameters that are shared with peers, as names or as a predicate on a
             name. The default is all of them. The rest, such as a head, is trained locally. Frozen
-            parameters are never sent.
+            parameters are never sent. A predicate is also asked which buffers to take from the
+            swarm's initial weights.
         classes: The class names by index, so that nodes notice if they number them differently. By
             default they are taken from the data set or the model's config.
         reward: `reward(outputs, targets)` returns a number for a batch, where higher is better. It

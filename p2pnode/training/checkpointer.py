@@ -10,6 +10,7 @@ from pathlib import Path
 from p2pnode.protocols.encoding.tensors import Schema, named_tensors, state_of
 from p2pnode.storage.safetensors import COMPLEX
 from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
+from p2pnode.training.initial_buffers import ORIGIN_KEY
 from p2pnode.training.learners.base import Learner
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.local_steps import LocalSteps
@@ -30,6 +31,7 @@ class Checkpointer:
     baseline: LocalSteps | None
     learner: Learner
     policy: PrivacyPolicy
+    buffers_digest: str
     beat: Callable[[], None]
 
     def write(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
@@ -45,6 +47,7 @@ class Checkpointer:
         if self.baseline is not None:
             state["alone"] = self.baseline.state_dict("alone", tensors, warnings)
         state |= self.policy.state_dict()
+        state[ORIGIN_KEY] = self.buffers_digest
         state |= self.learner.save_state(tensors)
         for spec in self.schema.tensors:  # The schema may be wider than a half-precision model.
             for name in tensors.keys() & {f"model.{spec.name}", f"alone.{spec.name}"}:

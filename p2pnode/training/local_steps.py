@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.encoding.frozen import FrozenWatch
 from p2pnode.protocols.encoding.tensors import parameters_of, state_of
 from p2pnode.tasks.evaluation import autocast, find_nonfinite_samples
 from p2pnode.tasks.hints import failure_hint, label_range_hint, nonfinite_loss_hint
@@ -95,10 +96,9 @@ class LocalSteps:
         self._base_rates: dict[int, Any] = {}  # As the task made them, by group.
         self._wants_closure = False
         self._frozen = {
-            key: value._version
-            for key, value in parameters_of(model).items()
-            if not value.requires_grad
+            key for key, value in parameters_of(model).items() if not value.requires_grad
         }
+        self._frozen_watch = FrozenWatch(model)
 
     @property
     def trouble(self) -> str:
@@ -354,11 +354,8 @@ class LocalSteps:
             tensors: Receives the tensors.
             warnings: Receives a message if the optimizer's state cannot be saved.
         """
-        parameters = parameters_of(self.model)
         # Keep parameters that changed without a gradient, such as those of a mean teacher.
-        frozen = {
-            key for key, version in self._frozen.items() if parameters[key]._version == version
-        }
+        frozen = self._frozen - self._frozen_watch.changed()
         tensors |= {
             f"{name}.{key}": value
             for key, value in state_of(self.model).items()
@@ -406,6 +403,7 @@ class LocalSteps:
         Raises:
             ConfigError: The state is damaged.
         """
+        self._frozen_watch.add(key for key in self._frozen if f"model.{key}" in file.names)
         try:
             steps = int(tree["steps"])
             order = tree["order"]

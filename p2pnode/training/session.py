@@ -21,10 +21,12 @@ from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.storage.metadata import check_metadata
 from p2pnode.tasks.evaluation import resolve_metric
 from p2pnode.tasks.loading import make
+from p2pnode.tasks.sharing import shares_all_parameters
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training import startup
 from p2pnode.training.checkpointer import Checkpointer
 from p2pnode.training.evaluator import ModelEvaluator
+from p2pnode.training.initial_buffers import SwarmBuffers
 from p2pnode.training.learners.base import LearnerContext
 from p2pnode.training.learners.factory import learner_for, make_merge_rule, may_use_gradients
 from p2pnode.training.messages import (
@@ -44,6 +46,7 @@ from p2pnode.training.messages import (
     WriteCheckpoint,
 )
 from p2pnode.training.mode import resolve_mode
+from p2pnode.training.model_files import load_state
 from p2pnode.training.privacy.policy import policy_for
 from p2pnode.training.rng_state import RandomStream, make_rng
 from p2pnode.training.traits import collect_traits
@@ -63,7 +66,7 @@ class TrainingSession:
         heartbeat: Gets a beat after each piece of work.
 
     Attributes:
-        warnings: Parts of the checkpoint that could not be restored.
+        warnings: Parts of the checkpoint that could not be restored, and buffers that differ.
 
     Raises:
         ConfigError: The task, a setting or the checkpoint is unusable, or the disk is full.
@@ -98,9 +101,12 @@ class TrainingSession:
         if learner_type.shares_float32:
             schema = schema.widened()
         swarm_weights = None
+        swarm_buffers = SwarmBuffers()
         if settings.is_invited:
             check_metadata(schema.metadata, blobs.parent, has_checkpoint=bool(settings.resume))
-            swarm_weights = startup.adopt_initial_weights(task.model, schema, blobs.parent)
+            swarm_weights, swarm_buffers = startup.adopt_initial_weights(
+                task, schema, blobs.parent, is_private=self._policy.disclosure.is_private
+            )
 
         # These need the untrained model, so they come before it is resumed.
         signals = self._policy.make_signals(self.data, settings, heartbeat.beat)
@@ -135,7 +141,7 @@ class TrainingSession:
         self.context = LearnerContext(
             settings=settings,
             schema=schema,
-            shares_all=task.share is None,
+            shares_all=shares_all_parameters(task),
             encoding=encoding,
             offered=startup.offer_model(weights, schema, encoding, blobs, resumed.blob),
             local=steps,
@@ -156,9 +162,13 @@ class TrainingSession:
             baseline=self.baseline,
             learner=self.learner,
             policy=self._policy,
+            buffers_digest=swarm_buffers.digest,
             beat=heartbeat.beat,
         )
         self._restore_training_state(resumed)
+        if not swarm_buffers.is_origin_of(resumed.checkpoint):
+            load_state(task.model, swarm_buffers.replacements)  # Instead of the checkpoint's.
+            self.warnings += swarm_buffers.notices(swarm_buffers.replacements)
 
     def answer(self, request: Request[Any]) -> Any:
         """Carry out a request, and return the result that it declares."""
@@ -266,6 +276,9 @@ class TrainingSession:
 
 def _with_resolved_mode(settings: TrainerSettings, task: Task) -> TrainerSettings:
     mode = resolve_mode(
-        settings.mode, task.model, has_reward=bool(task.reward), shares_all=task.share is None
+        settings.mode,
+        task.model,
+        has_reward=bool(task.reward),
+        shares_all=shares_all_parameters(task),
     )
     return replace(settings, mode=mode)

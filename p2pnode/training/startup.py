@@ -12,16 +12,18 @@ from torch import nn
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.protocols.encoding.base import Encoding
-from p2pnode.protocols.encoding.tensors import Schema, State, frozen_digest, state_of
+from p2pnode.protocols.encoding.frozen import find_copies, frozen_digest
+from p2pnode.protocols.encoding.tensors import Schema, State, state_of
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.tasks.evaluation import placed, resolve_device
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
-from p2pnode.tasks.sharing import shared_schema
+from p2pnode.tasks.sharing import shared_buffer_names, shared_schema
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.blob_files import OfferedModel, load_blob
 from p2pnode.training.checkpoint_file import CheckpointFile, open_checkpoint
+from p2pnode.training.initial_buffers import InitialBuffers, SwarmBuffers, copied_weights
 from p2pnode.training.initial_weights import read_initial_weights, write_initial_weights
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.local_steps import LocalSteps
@@ -85,17 +87,24 @@ def shared_weights(model: nn.Module, schema: Schema) -> State:
     return {spec.name: state[spec.name].to(spec.dtype) for spec in schema.tensors}
 
 
-def adopt_initial_weights(model: nn.Module, schema: Schema, directory: Path) -> State | None:
+def adopt_initial_weights(
+    task: Task, schema: Schema, directory: Path, *, is_private: bool
+) -> tuple[State | None, SwarmBuffers]:
     """Load the swarm's initial weights if a member has sent them, and store them for newcomers.
 
     Returns:
-        The weights that a member has sent, if any.
+        The weights that a member has sent, if any, and the swarm's buffers. Both are loaded.
     """
+    model = task.model
     weights = read_initial_weights(directory / SWARM_WEIGHTS_FILE, schema)
-    load_state(model, weights or {})
+    if weights is not None:
+        load_state(model, weights | copied_weights(find_copies(model), weights))
+    buffers = InitialBuffers(model, shared_buffer_names(model, task.share, schema), is_private)
     with suppress(DiskError):  # A node keeps learning with a full disk.
-        write_initial_weights(directory, model, schema, weights or shared_weights(model, schema))
-    return weights
+        write_initial_weights(directory, buffers, schema, weights or shared_weights(model, schema))
+    swarm_buffers = buffers.compare(directory, schema)
+    load_state(model, swarm_buffers.replacements)
+    return weights, swarm_buffers
 
 
 def make_baseline(

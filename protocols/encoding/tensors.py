@@ -31,7 +31,7 @@ DIGEST_BYTES = 16
 # Elements processed together on a CPU: a block and its scratch stay in the second-level cache.
 BLOCK = 1 << 16
 DEVICE_BLOCK = 1 << 24  # On a GPU, where each operation costs a round trip. Not tuned.
-NAMES_SHOWN = 3  # Missing or unknown tensors that an error lists.
+NAMES_SHOWN = 3  # Tensors that a message lists.
 
 FLOATS = frozenset({torch.float64, torch.float32, torch.float16, torch.bfloat16})
 INTEGERS = frozenset(
@@ -293,40 +293,7 @@ def whole(value: Tensor) -> Tensor:
     return full
 
 
-def frozen_digest(module: nn.Module) -> bytes:
-    """Return a 16-byte digest of the frozen parameters, or empty bytes if there are none.
-
-    The digest is the same in any float precision. Rounding changes no sign and hardly changes the
-    sum of magnitudes, whereas any training flips some signs of a large model. So it covers names,
-    shapes, signs, and that sum to within 2%. For quantized parameters, it covers the bytes.
-
-    Buffers are excluded, because computed ones such as positional encodings differ in the last bit
-    between CPUs. So are the originals that PEFT keeps of retrained layers: they are unused, and a
-    new head is random. If the model is sharded, all of its processes must call this.
-    """
-    unused = _unused(module)
-    frozen = {
-        name: value
-        for name, value in parameters_of(module).items()
-        if not value.requires_grad and not name.startswith(unused)
-    }
-    if not frozen:
-        return b""
-    hasher = sha256(b"p2pnode frozen 2")
-    total = 0.0
-    for name, value in frozen.items():
-        hasher.update(f"{name} {tuple(value.shape)}\n".encode())
-        for block in blocks(whole(value)):
-            if block.is_floating_point() and block.element_size() > 1:
-                hasher.update(np.packbits(block.signbit().cpu().numpy()).data)
-                total += float(block.float().abs().nan_to_num(0.0, 0.0).sum())
-            else:
-                hasher.update(raw_bytes(block))
-    hasher.update(str(round(32 * math.log2(1 + total))).encode())
-    return hasher.digest()[:DIGEST_BYTES]
-
-
-def _unused(module: nn.Module) -> tuple[str, ...]:
+def unused_prefixes(module: nn.Module) -> tuple[str, ...]:
     """Return the name prefixes of the originals that PEFT keeps for `modules_to_save`."""
     wrappers = _wrappers(module)
     return tuple(
@@ -360,12 +327,15 @@ def check_names(schema: Schema, state: Collection[str]) -> None:
         raise _name_error("has unknown", unknown, ModelFault.UNKNOWN_TENSOR)
 
 
+def list_names(names: Collection[str]) -> str:
+    """Return the first few names of tensors, quoted for a message."""
+    shown = ", ".join(map(repr, sorted(names, key=str)[:NAMES_SHOWN]))
+    return f"{shown} and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else shown
+
+
 def _name_error(problem: str, names: Collection[str], code: ModelFault) -> ModelError:
-    shown = sorted(names, key=str)[:NAMES_SHOWN]
-    message = f"the model {problem} {', '.join(map(repr, shown))}"
-    if len(names) > NAMES_SHOWN:
-        message += f" and {len(names) - NAMES_SHOWN} more"
-    return ModelError(message, code=code, tensor=str(shown[0]))
+    message = f"the model {problem} {list_names(names)}"
+    return ModelError(message, code=code, tensor=min(map(str, names)))
 
 
 def check_forms(schema: Schema, state: Model) -> None:

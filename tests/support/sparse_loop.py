@@ -106,7 +106,7 @@ class Loop:
         self.trainer.answer(Fingerprint())
         point = self.trainer.restored.result(0)
         self.loop.load(point.weights)
-        self.loop.load_buffers(point.buffers)
+        self.loop.unshared.load(point.unshared)
         return self
 
     def ask(self, request: Request[Any]) -> Any:

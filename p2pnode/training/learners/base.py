@@ -29,7 +29,7 @@ class LearnerContext:
     Attributes:
         settings: The trainer's settings, with the mode resolved.
         schema: The tensors that peers receive.
-        shares_all: Whether the task leaves `share` unset, and so shares all trained tensors.
+        shares_all: Whether the task shares all of its trained parameters.
         encoding: The format of models in blobs.
         offered: The blob that holds the model at the start.
         local: Makes optimizer steps on the model.

@@ -21,6 +21,8 @@ Round = TypeVar("Round", Trained, TrainedLocally)
 class Disclosure:
     """What a private node may act on: nothing, except for a coarse number of samples."""
 
+    is_private = True
+
     def signal(self, value: T) -> T | None:
         """Return a value that depends on local data if peers may notice it, or else None."""
         return None
@@ -41,6 +43,8 @@ class Disclosure:
 
 class FullDisclosure(Disclosure):
     """What a node without a privacy budget may act on: everything."""
+
+    is_private = False
 
     def signal(self, value: T) -> T | None:
         return value

@@ -10,8 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
+from p2pnode.protocols.encoding.frozen import frozen_digest
 from p2pnode.protocols.encoding.outline import difference, outline_text
-from p2pnode.protocols.encoding.tensors import frozen_digest, schema_of
+from p2pnode.protocols.encoding.tensors import schema_of
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support import letters
 

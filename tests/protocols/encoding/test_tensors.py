@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 from torch.nn.utils import parametrizations
 
+from p2pnode.protocols.encoding.frozen import frozen_digest
 from p2pnode.protocols.encoding.tensors import (
     ModelError,
     ModelFault,
@@ -22,7 +23,6 @@ from p2pnode.protocols.encoding.tensors import (
     Schema,
     TensorSpec,
     check,
-    frozen_digest,
     named_tensors,
     raw_bytes,
     schema_of,

@@ -1,0 +1,59 @@
+"""Target networks are told apart from a frozen base."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+
+import pytest
+import torch
+from torch import nn
+
+from p2pnode.protocols.encoding.frozen import FrozenWatch, find_copies, frozen_digest
+
+
+def agent(seed: int) -> nn.ModuleDict:
+    """Return a common base, a critic from this seed, and the critic's target network."""
+    torch.manual_seed(0)
+    base = nn.Sequential(nn.Linear(64, 64), nn.LayerNorm(64)).requires_grad_(False)
+    torch.manual_seed(seed)
+    online = nn.Sequential(nn.Linear(64, 64), nn.LayerNorm(64), nn.Linear(64, 1))
+    target = copy.deepcopy(online).requires_grad_(False)
+    return nn.ModuleDict({"base": base, "online": online, "target": target})
+
+
+def test_copies_of_trained_layers_do_not_depend_on_the_seed_or_precision() -> None:
+    first = agent(1)
+    second = agent(2)
+    second["target"].bfloat16()
+    assert frozen_digest(first) == frozen_digest(second)
+    assert find_copies(first) == {
+        f"target.{name}": f"online.{name}" for name in ("0.weight", "0.bias", "2.weight", "2.bias")
+    }
+
+
+@pytest.mark.parametrize(
+    "update",
+    [
+        lambda value: value.mul_(0.999),
+        lambda value: value.data.mul_(0.999),
+        lambda value: setattr(value, "data", value.data * 0.999),
+    ],
+    ids=["in place", "through data", "new data"],
+)
+def test_watch_notices_only_changed_values(update: Callable[[torch.Tensor], object]) -> None:
+    model = agent(1)
+    watch = FrozenWatch(model)
+    model.load_state_dict(copy.deepcopy(model.state_dict()))
+    model["base"].bfloat16()
+    assert not watch.changed()
+    update(model.get_parameter("target.0.weight"))
+    assert watch.changed() == {"target.0.weight"}
+
+
+def test_merging_an_adapter_is_no_change_of_its_base() -> None:
+    layer = nn.Linear(4, 4).requires_grad_(False)
+    layer.register_parameter("lora_A", nn.Parameter(torch.ones(4)))
+    watch = FrozenWatch(nn.Sequential(layer))
+    layer.weight.data += 1
+    assert not watch.changed()
