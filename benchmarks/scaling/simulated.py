@@ -70,7 +70,7 @@ def train(run: Run) -> Result:
     for member in rounds:
         _finish_after(simulation, member, run.steps)
         if run.unfiltered:
-            member.check_outliers = lambda loss: None  # type: ignore[method-assign]
+            member.check_outliers = lambda loss, authors: None  # type: ignore[method-assign]
     deadline = simulation.world.now + STUCK_FACTOR * run.steps * step_s + STUCK_S
     run_until = partial(_run_until, simulation, deadline)
 

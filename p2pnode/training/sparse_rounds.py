@@ -49,7 +49,6 @@ PART_STEPS_MIN = 2
 PART_S_MIN = 0.02
 # An author that is not a peer yet may have trained alone. The size limit leaves room for that.
 NEWCOMER_WEIGHT = 1 / 2
-UNTRAINED_AGE_MAX = 10  # After this many steps, the loss is still near that of the initial weights.
 NOT_NORMALIZED = (
     "parameters change by more than sparse updates carry, so peers receive the changes late: "
     "normalize inputs and targets, lower the learning rate, or set mode to models"
@@ -198,7 +197,7 @@ class SparseRounds(LedgerRounds):
         if self.is_on_probation:
             self.outliers.suspend(self.local.steps)
         elif math.isfinite(loss) and self._final_updates_left is None:  # A trial needs steps.
-            self.check_outliers(loss)
+            self.check_outliers(loss, job.authors)
         codes = self._make_update(job) if math.isfinite(loss) else b""
 
         seconds = current.seconds + time.perf_counter() - started
@@ -222,10 +221,12 @@ class SparseRounds(LedgerRounds):
         """Hold back large changes. Simulated attackers override this."""
         self.outliers.screen(entries)
 
-    def check_outliers(self, loss: float) -> None:
+    def check_outliers(self, loss: float, authors: int) -> None:
         """Update the set of ignored members, after a round with this mean loss."""
         jumps = self.model.jumps
-        self.outliers.check(self.local.steps, loss)
+        # A newcomer's first round may have begun before the swarm's history arrived.
+        age = swarm_age(self.model.code, self.model.counts, self.local.steps, authors)
+        self.outliers.check(self.local.steps, loss, age=age)
         if self.model.jumps != jumps:
             self.outer_step.restart()
 
@@ -313,7 +314,7 @@ class SparseRounds(LedgerRounds):
             self._round_end_step = self.local.steps
             self._update_step = self.local.steps
             self.outer_step.begin_round()
-            self.outliers.begin_training(self.local.steps, is_untrained=age <= UNTRAINED_AGE_MAX)
+            self.outliers.begin_training(self.local.steps)
         self._peer_weights = self.outer_step.weights(self._samples(), job.peers)
         self._round = _Round(age, remember(self.local.model.buffers()))
         return self._round

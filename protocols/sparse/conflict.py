@@ -115,12 +115,12 @@ class ConflictDetector:
     Attributes:
         warning: Evidence that the shared model is worse than the own model, which is too weak or
             too ambiguous for a `Conflict`.
-        is_untrained: Whether the first loss that is added stands for the untrained model.
+        untrained_loss: The training loss of the initial weights, if this node has seen it.
     """
 
     def __init__(self, model: SparseModel, evidence: Evidence, similarities: Similarities) -> None:
         self.warning: Figures | None = None
-        self.is_untrained = False
+        self.untrained_loss: float | None = None
         self._model = model
         self._evidence = evidence
         self._similarities = similarities
@@ -129,7 +129,6 @@ class ConflictDetector:
         self._trial: _Trial | None = None
         self._followup: _Followup | None = None
         self._best: _BestModel | None = None
-        self._untrained_loss: float | None = None
         self._steps = 0
         self._first_check_step = 0
         self._first_trial_step = 0
@@ -146,8 +145,6 @@ class ConflictDetector:
         This may evaluate models.
         """
         self._steps = total_steps
-        if self._untrained_loss is None and self.is_untrained:
-            self._untrained_loss = loss
         period = self._history.add(loss, steps=steps, total_steps=total_steps)
         if period is None:
             return None
@@ -306,6 +303,6 @@ class ConflictDetector:
 
     def _loss_scale(self, loss: float) -> float:
         """Return the untrained loss, or a substitute for it."""
-        if self._untrained_loss is None or not math.isfinite(self._untrained_loss):
+        if self.untrained_loss is None or not math.isfinite(self.untrained_loss):
             return max(USUAL_UNTRAINED_LOSS, 2 * abs(loss))
-        return max(abs(self._untrained_loss), abs(loss))
+        return max(abs(self.untrained_loss), abs(loss))

@@ -45,6 +45,7 @@ OPPOSITE_HARM_MIN = 0.005  # They are not much larger than others, so they get t
 RAISE_FACTOR = 2.0  # The least by which a member's limit grows when its held updates are accepted.
 
 # Schedule, in local optimizer steps.
+UNTRAINED_AGE_MAX = 10  # After this many steps, the loss is still near that of the initial weights.
 HOLD_STEPS = 30  # Between two checks of held updates.
 # Even a learning rate that is 100 times too high helps a younger model, but it does lasting damage.
 YOUNG_STEPS = 150
@@ -103,7 +104,7 @@ class OutlierFilter:
             outliers.screen(entries)
             model.add(*entries)
             loss = train()
-            outliers.check(steps, loss)
+            outliers.check(steps, loss, age=age)
             if not outliers.is_muted:
                 model.publish(...)
     """
@@ -154,17 +155,15 @@ class OutlierFilter:
         """Evidence that the shared model is worse here, which is no reason to ignore anybody."""
         return self._conflicts.warning
 
-    def begin_training(self, steps: int, *, is_untrained: bool) -> None:
+    def begin_training(self, steps: int) -> None:
         """Start to limit the size of updates. Earlier ones are the swarm's history.
 
         Args:
             steps: Total number of local optimizer steps so far.
-            is_untrained: Whether the first round's loss will be about that of the initial weights.
         """
         self._steps = steps
         self._heard_at_step = steps
         self._is_screening = True
-        self._conflicts.is_untrained = is_untrained
 
     def screen(self, entries: Sequence[EntryRange]) -> None:
         """Hold back the authors of large changes. Call this before the entries are added."""
@@ -187,18 +186,21 @@ class OutlierFilter:
             elif self._is_screening and (reason := self._find_reason(author, spans)):
                 self._hold_back(author, reason)
 
-    def check(self, steps: int, loss: float) -> None:
+    def check(self, steps: int, loss: float, *, age: int) -> None:
         """Take the decisions that are due after a round. This may evaluate and change the model.
 
         Args:
             steps: Total number of local optimizer steps so far.
             loss: The round's mean training loss.
+            age: The number of steps that have trained the model, here or on other nodes.
         """
         new_steps = steps - self._steps
         self._steps = steps
         self._follow_local_model()
         if new_steps <= 0:
             return
+        if not self._has_ended_round and age - new_steps <= UNTRAINED_AGE_MAX:
+            self._conflicts.untrained_loss = loss
         self._has_ended_round = True
         self._sizes.measure_own_change()
         for case in list(self._cases):

@@ -47,7 +47,7 @@ T = TypeVar("T")
 def disable_outlier_filter(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that set weights or pull them apart, and expect every update to be applied."""
     monkeypatch.setattr(SparseRounds, "screen", lambda self, entries: None)
-    monkeypatch.setattr(SparseRounds, "check_outliers", lambda self, loss: None)
+    monkeypatch.setattr(SparseRounds, "check_outliers", lambda self, loss, authors: None)
     monkeypatch.setattr(JumpDetector, "check", lambda *args, **kwargs: False)
 
 

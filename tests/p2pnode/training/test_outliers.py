@@ -215,6 +215,20 @@ def test_a_converged_member_accepts_a_newcomer_with_other_classes(is_restarted: 
     assert not ours.ever_ignored | newcomer.ever_ignored
 
 
+@pytest.mark.parametrize("rounds_before", [0, 60])
+def test_a_newcomer_does_not_take_a_trained_loss_for_the_untrained_one(rounds_before: int) -> None:
+    """Regression test: small differences then looked large, and it warned of honest peers."""
+    ours, newcomer = members = [Member(0, evidence="none"), Member(1, evidence="losses")]
+    peers = (author_of(ours.model.log),)
+    job = TrainLocally(0, 1, authors=2, peers=peers)
+    assert newcomer.rounds.train(job, threading.Event()).is_partial
+    for first in range(rounds_before):
+        codes = ours.rounds.train(TrainLocally(first, 1), threading.Event()).codes
+        deliver(EntryRange(ours.model.log, first, codes), [newcomer])
+    train(members, 20)
+    assert (newcomer.rounds.outliers._conflicts.untrained_loss is None) == bool(rounds_before)
+
+
 def test_a_higher_learning_rate_that_helps_is_accepted() -> None:
     slow, fast = members = [Member(0, rate=RATE / 30), Member(1)]
     train(members, 20)
