@@ -111,6 +111,8 @@ class ErrorCode(StrEnum):
     LOOP_REQUEST_FAILED = "loop-request-failed"
     NO_PROCESS_GROUP = "no-process-group"
     RANK_ZERO_ONLY = "rank-zero-only"
+    RANKS_OUT_OF_STEP = "ranks-out-of-step"  # Only some ranks make a call that needs all.
+    MISPLACED_CALL = "misplaced-call"  # Inside `Swarm.merged`, or in a forked process.
     SINGLE_PROCESS_ONLY = "single-process-only"
     INVALID_EXAMPLES = "invalid-examples"  # The file that is passed to `p2pnode tune`.
     EXAMPLES_TOO_LONG = "examples-too-long"

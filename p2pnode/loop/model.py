@@ -146,14 +146,15 @@ class LoopModel:
         self.steps += 1
         if self.ranks is None:
             self._capture.after_step()
-        if self._is_leader and not self.ended:
+        if not self.ended:
             self._statistics.after_step()
         self._masters.after_step()
         if loss is not None:
             self._losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
 
         if self.ranks is not None:
-            if self.steps % RANK_SYNC_INTERVAL == 0:
+            if self.steps % RANK_SYNC_INTERVAL == 0 and not self.ended:
+                self.ranks.rendezvous.meet("step")
                 self._run_job_on_all_ranks(self.ranks, is_due=self._is_job_due())
         elif self._is_job_due():
             with _defer_sigint():
@@ -251,6 +252,17 @@ class LoopModel:
         for name, master in masters:
             master.copy_(live[name].detach())
         return True
+
+    def load_on_this_rank(self, state: State) -> None:
+        """Temporarily load weights into a model that is not sharded, with no collective call.
+
+        The running statistics are recomputed on this rank's inputs.
+        """
+        if self._layers_changed():
+            return
+        for name, value in self._live().items():
+            value.data.copy_(state[name])
+        self.recompute_local_statistics()
 
     def recompute_statistics(self) -> None:
         """Fit the running statistics, such as BatchNorm's, to the weights that the model now has.

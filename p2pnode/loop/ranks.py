@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.rendezvous import Rendezvous
 from p2pnode.protocols.encoding.tensors import is_sharded
 
 # The latest broadcasts are kept alive, so that Gloo's thread does not free their tensors. It would
@@ -27,20 +28,24 @@ class Ranks:
     Attributes:
         is_leader: True on rank 0.
         is_sharded: True if each rank holds only a part of the model (FSDP's DTensors).
+        rendezvous: Checks that all ranks make a call, before they rely on that.
     """
 
     def __init__(self, model: nn.Module) -> None:
         parameters = list(model.parameters())
         self.is_leader = dist.get_rank() == 0
-        self.is_sharded = any(is_sharded(parameter) for parameter in parameters)
+        shard = next(filter(is_sharded, parameters), None)
+        self.is_sharded = shard is not None
         self._device = parameters[0].device
+        self.rendezvous = Rendezvous(self.broadcast_int, getattr(shard, "device_mesh", None))
 
     @classmethod
     def detect(cls, model: nn.Module) -> Ranks | None:
         """Return the ranks of this job, or None if this process trains by itself.
 
         Raises:
-            ConfigError: `torchrun` started this process, but there is no process group yet.
+            ConfigError: `torchrun` started this process, but there is no process group yet. Or
+                not all ranks make this call.
         """
         if dist.is_available() and dist.is_initialized():
             return cls(model) if dist.get_world_size() > 1 else None
