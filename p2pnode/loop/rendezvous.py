@@ -18,7 +18,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import safetensors.torch
 import torch.distributed as dist
@@ -26,6 +26,9 @@ import torch.distributed as dist
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.notices import notify
 from p2pnode.protocols.encoding.tensors import State
+
+if TYPE_CHECKING:
+    from torch._C._distributed_c10d import Store
 
 PUBLISH_INTERVAL_S = 0.5
 EVIDENCE_AFTER_S = 3.0  # Several publishing intervals, so that positions are current.
@@ -68,7 +71,7 @@ class Rendezvous:
         self._rank = dist.get_rank()
         self._size = dist.get_world_size()
         self._mesh = mesh
-        self._open_store: dist.Store | None = dist.distributed_c10d._get_default_store()
+        self._open_store: Store | None = dist.distributed_c10d._get_default_store()
         self._timeout_s = self._store.timeout.total_seconds()
         self._meetings = Counter[str]()
         self._num_meetings = 0
@@ -152,7 +155,7 @@ class Rendezvous:
         return safetensors.torch.load(data) if data else None
 
     @property
-    def _store(self) -> dist.Store:
+    def _store(self) -> Store:
         assert self._open_store is not None, "not used after stop"
         return self._open_store
 
