@@ -94,8 +94,10 @@ def _read_stdin(stdin: BinaryIO) -> tuple[str, ...]:
         CHARACTERS_MAX,
         FILE_BYTES_MAX,
         find_invitations,
+        find_targets,
         plain_text,
     )
+    from p2pnode.config.pasted import find_multiaddrs, names_peer
 
     data = b""
     text = ""
@@ -105,14 +107,17 @@ def _read_stdin(stdin: BinaryIO) -> tuple[str, ...]:
         if invitations := find_invitations(text):
             return invitations
         _, *starts = INVITATION_START.split(text)
-        if text.startswith("/") or (
-            starts and (not line.strip() or len(starts[-1]) > 2 * CHARACTERS_MAX)
+        if starts and (not line.strip() or len(starts[-1]) > 2 * CHARACTERS_MAX):
+            break  # A damaged invitation.
+        # Only the first line counts, because an invitation may follow an address in a mail.
+        if find_multiaddrs(text.partition("\n")[0]) and (
+            not line.strip() or all(map(names_peer, find_multiaddrs(text)))
         ):
-            break  # A multiaddr, or a damaged invitation.
+            break
     if not text:
         raise ConfigError(
             "--join - found nothing on stdin; write the invitation there",
             code=ErrorCode.UNREADABLE_FILE,
             subject="--join",
         )
-    return (text,)
+    return find_targets(text) or (text,)

@@ -22,6 +22,7 @@ from p2pnode.cli.render import Document, ExitStatus, Screen, counted, duration, 
 from p2pnode.config.config import check_peer
 from p2pnode.config.invitation import USES
 from p2pnode.config.loading import data_directory, load
+from p2pnode.config.pasted import find_peer_id
 from p2pnode.errors import ConfigError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.serialization import from_json, to_json
@@ -126,6 +127,7 @@ def allow(
     what lets it in.
     """
     document = request({"do": "allow", "peer": peer}, data_dir, config, ctx)
+    peer = document["allowed"]
     message = f"{peer} may come in with `p2pnode run --join` and this string, which is no secret"
     Screen(as_json).answer(document, document["join"], message)
 
@@ -236,7 +238,7 @@ def request(
 
 
 def resolve_peer(text: str, directory: Path) -> str:
-    """Return the id of the one member with this name, else `text` itself."""
+    """Return the id of the one member with this name, else the id in `text`, else `text`."""
     with suppress(ConfigError):
         check_peer(text, directory)
         return text  # A peer id takes precedence over a name.
@@ -247,7 +249,7 @@ def resolve_peer(text: str, directory: Path) -> str:
             code=ErrorCode.AMBIGUOUS_MEMBER,
             subject=text,
         )
-    return named[0] if named else text
+    return named[0] if named else find_peer_id(text) or text
 
 
 def _roster(directory: Path) -> list[Document]:

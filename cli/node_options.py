@@ -135,7 +135,7 @@ def assignments(sets: Sequence[str] | None) -> Document:
                 entry = parse(hints["private"], f"{key.removeprefix('private.')} = {value}")
                 values["private"] = values.get("private", {}) | entry
             else:
-                values[key] = parse(hints.get(key, str), value.strip())
+                values[key] = parse(hints.get(key, str), value.strip(), key)
         except ValueError as error:
             raise ConfigError(
                 f"--set {key} is '{value}', {error}", code=ErrorCode.INVALID_VALUE, subject=key

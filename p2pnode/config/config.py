@@ -12,11 +12,13 @@ import shlex
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
 from p2pnode.config import invitation
 from p2pnode.config.hours import Hours
+from p2pnode.config.pasted import ADDRESS_KEYS, find_multiaddrs
 from p2pnode.config.privacy import EXAMPLE, SAMPLES_MIN, Private, parse_private
 from p2pnode.config.rates import Rates, patience_s
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE, SPARSE_AUTHORS_MAX, SwarmMode
@@ -361,7 +363,7 @@ class Config:
         self._normalize_fields()
         self._check_combinations()
         _ = self.rates, self.data_cap_bytes, self.hours  # Each raises if its setting is invalid.
-        for key in ("listen", "announce", "join", "via"):
+        for key in ADDRESS_KEYS:
             for address in getattr(self, key):
                 _check_address(key, address)
 
@@ -370,9 +372,8 @@ class Config:
         for spec in fields(self):
             key = config_key(spec.name)
             value = _coerce(key, hints[spec.name], getattr(self, spec.name))
-            if spec.name == "join":
-                targets = (target for text in value for target in invitation.read_join(text))
-                value = tuple(dict.fromkeys(targets))
+            if key in ADDRESS_KEYS:
+                value = _read_addresses(key, value)
             _check_value(key, value, spec.metadata)
             object.__setattr__(self, spec.name, value)
 
@@ -487,6 +488,8 @@ def _coerce(key: str, kind: Any, value: Any) -> Any:
             pass  # A bool is an int, but never a valid number.
         case str() | os.PathLike() if kind is Path:
             return Path(value).expanduser()
+        case str() if key in ADDRESS_KEYS:
+            return (value,)
         case list() | tuple() if kind == tuple[str, ...]:
             if all(isinstance(item, str) for item in value):
                 return tuple(value)
@@ -497,6 +500,13 @@ def _coerce(key: str, kind: Any, value: Any) -> Any:
     expected = _TYPE_NAMES.get(kind, "a list of strings")
     actual = "" if key == "join" else f", not {value!r}"  # Never quote an invitation.
     raise _invalid(key, f"must be {expected}{actual}")
+
+
+def _read_addresses(key: str, texts: Iterable[str]) -> tuple[str, ...]:
+    """Return the addresses in pasted texts. A text without any stays, and is rejected later."""
+    if key == "join":
+        return tuple(dict.fromkeys(chain.from_iterable(map(invitation.read_join, texts))))
+    return tuple(address for text in texts for address in find_multiaddrs(text) or (text,))
 
 
 def _invalid(key: str, problem: str, code: ErrorCode = ErrorCode.INVALID_VALUE) -> ConfigError:

@@ -35,6 +35,7 @@ from itertools import compress, product
 
 import base58
 
+from p2pnode.config.pasted import find_multiaddrs, names_peer
 from p2pnode.config.swarm_mode import MODELS_MODE, SwarmMode
 from p2pnode.errors import INVITATION_START, ConfigError, ErrorCode
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, PeerId, peer_text
@@ -151,16 +152,23 @@ def _encode_addresses(texts: Iterable[str], room: int) -> bytes:
     return bytes([len(encoded)]) + b"".join(encoded)
 
 
+def find_targets(text: str) -> tuple[str, ...]:
+    """Return the invitations in pasted text, followed by its multiaddrs."""
+    if invitations := find_invitations(text):
+        return (*invitations, *filter(names_peer, find_multiaddrs(text)))
+    return () if PREFIX in text else find_multiaddrs(text)  # A damaged one must be reported.
+
+
 def read_join(text: str) -> tuple[str, ...]:
-    """Return the invitations in a `join` value, or the value itself if it contains none.
+    """Return the invitations and multiaddrs in a `join` value, or else the value itself.
 
     A value of the form `@FILE` stands for that file's content.
 
     Raises:
         ConfigError: The file is unreadable, empty or too large.
     """
-    if invitations := find_invitations(text):
-        return invitations
+    if targets := find_targets(text):
+        return targets
     if not text.startswith("@"):
         return (text,)
     name = os.path.expanduser(text[1:])  # A shell doesn't expand ~ after @.
@@ -193,7 +201,7 @@ def read_join(text: str) -> tuple[str, ...]:
             code=ErrorCode.UNREADABLE_FILE,
             subject="join",
         )
-    return find_invitations(content) or (content,)
+    return find_targets(content) or (content,)
 
 
 def plain_text(data: bytes) -> str:

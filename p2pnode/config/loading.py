@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any, get_type_hints
 
 from p2pnode.config.config import Config, config_key, default_data_dir
-from p2pnode.config.invitation import find_invitations
+from p2pnode.config.invitation import find_invitations, find_targets
+from p2pnode.config.pasted import ADDRESS_KEYS
 from p2pnode.config.privacy import EXAMPLE, Private
 from p2pnode.errors import ConfigError, ErrorCode
 
@@ -234,7 +235,7 @@ def _from_environ(environ: Mapping[str, str]) -> dict[str, Any]:
         key = keys.get(key, key)
         kind = hints[_field_name(key, f"environment variable {variable}")]
         try:
-            values[key] = parse(kind, text)
+            values[key] = parse(kind, text, key)
         except ValueError as error:
             raise ConfigError(
                 f"environment variable {variable} is '{text}', {error}",
@@ -244,8 +245,10 @@ def _from_environ(environ: Mapping[str, str]) -> dict[str, Any]:
     return values
 
 
-def parse(kind: Any, text: str) -> Any:
+def parse(kind: Any, text: str, key: str = "") -> Any:
     """Parse one line of text as a value of type `kind`. List items are separated by commas.
+
+    If `key` takes addresses, they may stand anywhere in the text.
 
     Raises:
         ValueError: The text is invalid. The message is a clause that starts with "which".
@@ -268,8 +271,11 @@ def parse(kind: Any, text: str) -> Any:
             raise ValueError(f"which is not a table such as {EXAMPLE}") from None
     if kind == tuple[str, ...]:
         items = tuple(item.strip() for item in text.split(",") if item.strip())
-        # The text around an invitation may contain commas.
-        if invitations := find_invitations(text):
-            return (*invitations, *(item for item in items if item.startswith("/")))
-        return items
+        if key not in ADDRESS_KEYS or not (targets := find_targets(text)):
+            return items
+        if key != "join":
+            return (text,)
+        # The text around an invitation may contain commas, and words that begin with @.
+        files = [] if find_invitations(text) else [item for item in items if item.startswith("@")]
+        return (*targets, *files)
     return text

@@ -12,7 +12,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pnode.config.config import DEFAULT_SWARM, Config, check_join, command
-from p2pnode.config.invitation import NAME_BYTES_MAX, Invitation, check_time, decode, is_invitation
+from p2pnode.config.invitation import (
+    NAME_BYTES_MAX,
+    Invitation,
+    check_time,
+    decode,
+    find_targets,
+    is_invitation,
+)
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, SwarmMode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file, keyring
@@ -108,10 +115,12 @@ def join_addresses(text: str, access: Access | OpenAccess | None) -> tuple[str, 
     Raises:
         ConfigError: The string is invalid, or it is an invitation to another swarm.
     """
-    if not is_invitation(text):
-        check_join(text)
-        return (text,)
-    invitation = decode(text)
+    targets = find_targets(text) or (text,)
+    if not is_invitation(targets[0]):
+        for address in targets:
+            check_join(address)
+        return targets
+    invitation = decode(targets[0])
     if not isinstance(access, Access) or access.keyring.swarm_id != invitation.swarm_id:
         raise ConfigError(
             "this node isn't in the swarm of the invitation; start another one with it: `p2pnode "
