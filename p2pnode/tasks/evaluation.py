@@ -1,6 +1,6 @@
-"""Evaluate models: the mean loss and metric over samples, for both the daemon and the simulator.
+"""Evaluate models: the loss and the metric over all samples, for the daemon and the simulator.
 
-Evaluation leaves the parameters unchanged, and holds only one batch in memory at a time.
+Evaluation leaves the parameters unchanged, and runs one batch at a time.
 """
 
 from __future__ import annotations
@@ -11,10 +11,17 @@ from contextlib import contextmanager
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import Model, state_of
+from p2pnode.tasks.metrics import (
+    Accumulator,
+    accuracy,
+    describe_torchmetric,
+    is_torchmetric,
+    make_accumulator,
+)
 from p2pnode.tasks.partition import Indices
 from p2pnode.tasks.running_statistics import remember
 from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model
@@ -36,6 +43,7 @@ def evaluate(
     complain: Callable[[str], None] = lambda text: None,
     *,
     with_losses: bool = True,
+    report: Callable[[dict[str, float]], None] = lambda values: None,
 ) -> list[Score]:
     """Return the scores of one or more models over all `samples`.
 
@@ -44,53 +52,52 @@ def evaluate(
         outputs: Returns the outputs of all models for a batch of inputs, in a fixed order.
         samples: The data to evaluate on.
         beat: Called after each batch.
-        complain: Called with a message if the metric fails. That model's metric is then None.
+        complain: Called with a message if the metric is only approximate, or if it fails. In the
+            second case, that model's metric is None.
         with_losses: If False, losses are not computed and are reported as zero.
+        report: Called for each model with all values by name, if the metric has several.
     """
     metric = resolve_metric(task)
     loss_sums: dict[int, float] = {}
-    metric_sums: dict[int, float | None] = {}
+    accumulators: dict[int, Accumulator | None] = {}  # None once the metric has failed.
     num_samples = 0
     for inputs, targets, size in samples.batches(evaluation_batch(task)):
         for index, output in enumerate(outputs(inputs)):
             loss = float(task.loss(output, targets)) if with_losses else 0.0
             loss_sums[index] = loss_sums.get(index, 0.0) + loss * size
-            total = metric_sums.get(index, 0.0)
-            if total is not None:
-                value = _batch_metric(metric, output, targets, complain)
-                metric_sums[index] = None if value is None else total + value * size
+            try:
+                if index not in accumulators:
+                    accumulators[index] = make_accumulator(metric, samples.device)
+                if (accumulator := accumulators[index]) is not None:
+                    accumulator.add(output, targets, size)
+            except Exception as error:
+                complain(f"the metric failed {failure_location(error)}")
+                accumulators[index] = None
         num_samples += size
         beat()
 
     scores: list[Score] = []
-    for index, total in metric_sums.items():
-        value = None if total is None else finalize_metric(metric, total / num_samples)
+    for index, accumulator in accumulators.items():
+        value = None
+        if accumulator is not None:
+            value = _compute_metric(accumulator, complain)
+            report(accumulator.named)
         scores.append((loss_sums[index] / num_samples, value))
     return scores
 
 
-def _batch_metric(
-    metric: Metric, outputs: object, targets: object, complain: Callable[[str], None]
-) -> float | None:
+def _compute_metric(accumulator: Accumulator, complain: Callable[[str], None]) -> float | None:
     try:
-        value = metric.function(outputs, targets)
-    except Exception as error:  # For example, the AUC of a batch with a single class.
+        value = accumulator.compute()
+    except Exception as error:  # For example, the AUC of data with a single class.
         complain(f"the metric failed {failure_location(error)}")
         return None
-    if value is None:
+    if value is not None and math.isnan(value):
+        complain("the metric is not a number (NaN)")
         return None
-    if math.isnan(value):
-        complain("the metric of a batch is not a number (NaN)")
-        return None
-    return float(value)
-
-
-def finalize_metric(metric: Metric, mean: float) -> float:
-    """Convert the mean over all batches to the metric's value. An overflow yields infinity."""
-    try:
-        return (metric.of_mean or float)(mean)
-    except OverflowError:  # The perplexity of a diverged model.
-        return math.inf
+    if accumulator.warning:
+        complain(accumulator.warning)
+    return value
 
 
 def evaluate_module(
@@ -99,11 +106,13 @@ def evaluate_module(
     samples: Samples,
     beat: Callable[[], None] = lambda: None,
     complain: Callable[[str], None] = lambda text: None,
+    *,
+    report: Callable[[dict[str, float]], None] = lambda values: None,
 ) -> Score:
     """Return the score of one model. See `evaluate` for the arguments."""
     with evaluating(model), autocast(task, samples.device):
         [score] = evaluate(
-            task, lambda inputs: [call_model(model, inputs)], samples, beat, complain
+            task, lambda inputs: [call_model(model, inputs)], samples, beat, complain, report=report
         )
     return score
 
@@ -197,7 +206,9 @@ def resolve_metric(task: Task) -> Metric:
         return task.metric
     if task.metric is None:
         # Unlike a user's metric, `accuracy` returns None if the targets are not classes.
-        return Metric(accuracy, "accuracy", percent=True)  # type: ignore[arg-type]
+        return Metric(accuracy, "accuracy", percent=True, is_mean=True)  # type: ignore[arg-type]
+    if is_torchmetric(task.metric):
+        return describe_torchmetric(task.metric)
     name = getattr(task.metric, "__name__", "metric")
     name = name.strip("<>").replace("lambda", "metric").replace("_", " ")
     return Metric(task.metric, name, percent="accuracy" in name)
@@ -246,33 +257,3 @@ def make_forward(model: nn.Module, inputs: object) -> Callable[[Model], object]:
             return call_model(model, inputs)
 
     return outputs
-
-
-def accuracy(outputs: object, targets: object) -> Tensor | None:
-    """Return the fraction of correct predictions, or None if this is not a classification.
-
-    The classes may be in dimension 1, as in torch's losses, or in the last dimension, as in
-    language models. The `logits` of a Hugging Face classifier are recognized. Those of its language
-    models are not, because they may or may not be shifted.
-    """
-    logits = outputs.get("logits") if isinstance(outputs, dict) else None
-    if isinstance(logits, Tensor) and logits.dim() == 2:
-        outputs = logits
-    if not isinstance(outputs, Tensor) or not isinstance(targets, Tensor):
-        return None
-    if outputs.dim() != targets.dim() + 1 or not outputs.is_floating_point():
-        return None
-    if targets.is_floating_point() or targets.is_complex() or targets.dtype == torch.bool:
-        return None
-    class_dims = [
-        dim
-        for dim in sorted({1, outputs.dim() - 1})
-        if outputs.shape[:dim] + outputs.shape[dim + 1 :] == targets.shape
-    ]
-    if len(class_dims) != 1:  # Ambiguous if the sequence length equals the number of classes.
-        return None
-    [class_dim] = class_dims
-    is_correct = outputs.argmax(class_dim) == targets
-    # A loss ignores labels outside the range of classes, such as -100 or 255.
-    is_labeled = (targets >= 0) & (targets < outputs.shape[class_dim])
-    return (is_correct & is_labeled).sum() / is_labeled.sum().clamp(min=1)

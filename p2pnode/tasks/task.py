@@ -135,12 +135,15 @@ class Metric:
     """A measure of a model's quality on the test data.
 
     Attributes:
-        function: `function(outputs, targets)` returns the mean over a batch.
+        function: `function(outputs, targets)` returns one number for all test data. Or a `Metric`
+            or `MetricCollection` of torchmetrics.
         name: The name that is displayed.
         lower_is_better: True for an error measure.
         of_mean: Transforms the mean over all test data. For example, `math.exp` turns a mean loss
-            into a perplexity.
+            into a perplexity. It implies `is_mean`.
         percent: True if the metric ranges from 0 to 1 and is displayed as a percentage.
+        is_mean: True if `function` returns a mean over samples. It is then called for each batch,
+            and no outputs are kept.
     """
 
     function: Callable[[Any, Any], Tensor | float]
@@ -148,6 +151,7 @@ class Metric:
     lower_is_better: bool = False
     of_mean: Callable[[float], float] | None = None
     percent: bool = False
+    is_mean: bool = False
 
 
 @dataclass
@@ -167,9 +171,9 @@ class Task:
             and schedulers that it attaches work as in any training loop, and resume after a
             restart.
         batch_size: Samples per batch.
-        metric: `metric(outputs, targets)` returns a number that is averaged over the test data. A
-            `Metric` adds a name and a direction. The default is accuracy, if the task is a
-            classification.
+        metric: `metric(outputs, targets)` returns one number for the outputs and targets of all
+            test data. Or a `Metric` or `MetricCollection` of torchmetrics. A `p2pnode.Metric` adds
+            a name and a direction. The default is accuracy, if the task is a classification.
         scalars: The recipe for `scalars` mode. Without one, the task cannot use that mode, because
             no step size suits all tasks.
         clip_norm: If set, gradients are clipped to this total norm.

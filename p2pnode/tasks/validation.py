@@ -96,7 +96,7 @@ def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool
             raise RewardError(f"reward is {value}; return one finite number for a batch")
         return torch.tensor(-value, dtype=torch.float64)
 
-    task = replace(task, loss=loss, metric=task.metric or Metric(reward, "reward"))
+    task = replace(task, loss=loss, metric=task.metric or Metric(reward, "reward", is_mean=True))
     with torch.no_grad():
         _check(task, first_order=False, is_known=is_known)
     try:
@@ -158,7 +158,9 @@ def _check_types(task: Task) -> None:
         example = "lambda parameters: torch.optim.SGD(parameters, 0.1)"
         raise wrong_type("optimizer", f"a function, as {example}")
     if not (task.metric is None or isinstance(task.metric, Metric) or callable(task.metric)):
-        raise wrong_type("metric", "a function, a p2pnode.Metric or None")
+        raise wrong_type("metric", "a function, a torchmetrics object, a p2pnode.Metric or None")
+    if isinstance(task.metric, type):
+        raise _invalid("metric", f"metric is a class; make one of it: {task.metric.__name__}(…)")
     if task.scalars is not None and not isinstance(task.scalars, Recipe):
         raise wrong_type("scalars", "a p2pnode.Recipe or None")
     if isinstance(task.schedule, LRScheduler):

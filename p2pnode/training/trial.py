@@ -5,10 +5,11 @@ The trial runs on the task's own model, and leaves no trace in it or in any rand
 
 from __future__ import annotations
 
+import math
 import random
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,10 +25,10 @@ from p2pnode.tasks.evaluation import (
     autocast,
     evaluating,
     evaluation_batch,
-    finalize_metric,
     resolve_metric,
 )
-from p2pnode.tasks.samples import Samples, call_model
+from p2pnode.tasks.metrics import NotANumber, make_accumulator
+from p2pnode.tasks.samples import Batch, Samples, call_model
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.tasks.user_errors import describe_type, failure_location
 from p2pnode.training.batch_feed import BatchError
@@ -96,7 +97,7 @@ def try_task(
         loss, step_s = _try_step(name, local)
         after = _float_buffers(task.model)
         local.optimizer.zero_grad()
-        metric = try_evaluation(name, task, test)
+        metric = try_evaluation(name, task, test, heartbeat.beat)
         if fault := local.scheduler_fault():
             raise ConfigError(
                 f"task '{name}': {fault}.", code=ErrorCode.TRIAL_FAILED, subject="optimizer"
@@ -139,13 +140,34 @@ def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
     raise AssertionError("the last try returns or raises")
 
 
-def try_evaluation(name: str, task: Task, test: Samples) -> float | None:
-    """Return the metric of one batch, or raise ConfigError."""
-    inputs, targets, _ = test.take(range(min(evaluation_batch(task), len(test))))
-    metric = resolve_metric(task)
+def try_evaluation(
+    name: str, task: Task, test: Samples, beat: Callable[[], None] = lambda: None
+) -> float | None:
+    """Return the metric of one batch, or of all if it is undefined for that. Raise ConfigError."""
+    first = test.take(range(min(evaluation_batch(task), len(test))))
+    with suppress(ConfigError):  # For example, the AUC of a batch with a single class.
+        value = _try_metric(name, task, [first], test.device, beat)
+        if value is None or not math.isnan(value):
+            return value
+    return _try_metric(name, task, test.batches(evaluation_batch(task)), test.device, beat)
+
+
+def _try_metric(
+    name: str, task: Task, batches: Iterable[Batch], device: torch.device, beat: Callable[[], None]
+) -> float | None:
     try:
-        with evaluating(task.model), autocast(task, test.device):
-            value = metric.function(call_model(task.model, inputs), targets)
+        accumulator = make_accumulator(resolve_metric(task), device)
+        with evaluating(task.model), autocast(task, device):
+            for inputs, targets, size in batches:
+                accumulator.add(call_model(task.model, inputs), targets, size)
+                beat()
+            return accumulator.compute()
+    except NotANumber as error:
+        raise ConfigError(
+            f"task '{name}': metric returns {describe_type(error.value)}; return one number.",
+            code=ErrorCode.TRIAL_FAILED,
+            subject="metric",
+        ) from None
     except Exception as error:
         no_grad_hint = (
             "; evaluation runs under torch.no_grad(): where a gradient is needed, use "
@@ -158,17 +180,6 @@ def try_evaluation(name: str, task: Task, test: Samples) -> float | None:
             code=ErrorCode.TRIAL_FAILED,
             subject="metric",
         ) from error
-    if value is None:
-        return None
-    try:
-        return finalize_metric(metric, float(value))
-    except (TypeError, ValueError, RuntimeError):
-        raise ConfigError(
-            f"task '{name}': metric returns {describe_type(value)}; return one number, the mean "
-            "over the batch.",
-            code=ErrorCode.TRIAL_FAILED,
-            subject="metric",
-        ) from None
 
 
 @contextmanager

@@ -31,6 +31,7 @@ from p2pnode.tasks.evaluation import (
     resolve_metric,
     validation_indices,
 )
+from p2pnode.tasks.metrics import Accumulator, make_accumulator
 from p2pnode.tasks.running_statistics import measure_statistics, remember, tracked_statistics
 from p2pnode.tasks.samples import Batch, Samples, call_model
 from p2pnode.tasks.task import Task
@@ -191,7 +192,10 @@ class ValidationSet:
             return Scores(math.nan, math.nan, math.nan)
         scores = []
         all_losses: list[float] = []
-        with evaluating(self._model), autocast(self._task, model_device(self._model)):
+        device = model_device(self._model)
+        is_accuracy = self._metric.percent and not self._metric.lower_is_better
+        accumulator = make_accumulator(self._metric, device) if is_accuracy else None
+        with evaluating(self._model), autocast(self._task, device):
             for inputs, targets, size in self._batches:
                 outputs = call_model(self._model, inputs)
                 losses = self._capped_losses(outputs, targets, size, max_loss)
@@ -201,16 +205,12 @@ class ValidationSet:
                 if isinstance(self._task.loss, BalancedCrossEntropy):
                     with torch.enable_grad():  # This switches the class weights on.
                         training_loss = fmean(self._capped_losses(outputs, targets, size, max_loss))
-                scores.append((evaluation_loss, training_loss, self._accuracy(outputs, targets)))
+                scores.append((evaluation_loss, training_loss))
+                accumulator = _add_batch(accumulator, outputs, targets, size)
+            accuracy = _compute_accuracy(accumulator)
         means = np.average(scores, axis=0, weights=[batch.size for batch in self._batches])
-        evaluation_loss, training_loss, accuracy = map(float, means)
+        evaluation_loss, training_loss = map(float, means)
         return Scores(evaluation_loss, training_loss, accuracy, tuple(all_losses))
-
-    def _accuracy(self, outputs: Any, targets: Any) -> float:
-        if self._metric.percent and not self._metric.lower_is_better:
-            with suppress(Exception):  # Evaluation reports the errors of a user's metric.
-                return float(self._metric.function(outputs, targets))
-        return math.nan
 
     def _capped_losses(self, outputs: Any, targets: Any, size: int, max_loss: float) -> list[float]:
         """Return the capped loss of each sample if possible, or else that of the whole batch."""
@@ -223,6 +223,24 @@ class ValidationSet:
                 return losses.nan_to_num(math.inf).clamp(max=max_loss).flatten().tolist()
         value = float(loss(outputs, targets))
         return [value if value <= max_loss else max_loss]  # This also caps NaN.
+
+
+def _add_batch(
+    accumulator: Accumulator | None, outputs: Any, targets: Any, size: int
+) -> Accumulator | None:
+    """Return None if the metric fails. Evaluation reports the errors of a user's metric."""
+    if accumulator is not None:
+        with suppress(Exception):
+            accumulator.add(outputs, targets, size)
+            return accumulator
+    return None
+
+
+def _compute_accuracy(accumulator: Accumulator | None) -> float:
+    with suppress(Exception):
+        if accumulator is not None and (value := accumulator.compute()) is not None:
+            return value
+    return math.nan
 
 
 def _paired_standard_error(first: Sequence[float], second: Sequence[float]) -> float:

@@ -66,6 +66,7 @@ from p2pnode.tasks.evaluation import (
     resolve_metric,
     validation_indices,
 )
+from p2pnode.tasks.metrics import keeps_outputs
 from p2pnode.tasks.partition import cache_partitions
 from p2pnode.tasks.samples import Batch, Indices, Samples
 from p2pnode.tasks.sharing import shared_schema
@@ -79,6 +80,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 SWARM = "simulation"
+# Models that are evaluated together if the metric may keep their outputs, to bound the memory.
+KEPT_MODELS_MAX = 8
 METRIC_TRIAL_SAMPLES = 100  # Enough test samples to see whether a task has a metric.
 
 
@@ -317,7 +320,10 @@ class Learners:
         samples = Samples(
             self._test.take(range(min(METRIC_TRIAL_SAMPLES, len(self._test))))[:2], self.device
         )
-        [(_, metric)] = evaluate(task, partial(self.fleet.outputs, [self.fleet.row(0)]), samples)
+        outputs = partial(self.fleet.outputs, [self.fleet.row(0)])
+        [(_, metric)] = evaluate(task, outputs, samples)
+        if metric is None and task.metric is not None:  # These samples may lack a rare class.
+            [(_, metric)] = evaluate(task, outputs, self._test)
         return (
             Metric(task.loss, "test loss", lower_is_better=True)
             if metric is None
@@ -517,13 +523,10 @@ class Learners:
     def accuracies(self, states: Sequence[State]) -> list[float]:
         """Return the metric of each of these models on the test data."""
         began = time.perf_counter()
-        task = self._tasks[0]
-        outputs = partial(self.fleet.outputs, states)
-        by_loss = self.metric.function is task.loss
-        scores = evaluate(task, outputs, self._test, with_losses=by_loss)
-        # The metric failed for some batch.
-        if not by_loss and any(metric is None for _, metric in scores):
-            scores = evaluate(task, outputs, self._test)
+        by_loss = self.metric.function is self._tasks[0].loss
+        scores = self._evaluate(states, self._test, with_losses=by_loss)
+        if not by_loss and any(metric is None for _, metric in scores):  # The metric has failed.
+            scores = self._evaluate(states, self._test, with_losses=True)
         self.evaluation_s += time.perf_counter() - began
         return [loss if metric is None else metric for loss, metric in scores]
 
@@ -533,12 +536,19 @@ class Learners:
         """
         if self._backdoor_samples is None:
             return None
-        return [
-            metric or 0.0
-            for _, metric in evaluate(
-                self._tasks[0], partial(self.fleet.outputs, states), self._backdoor_samples
-            )
-        ]
+        scores = self._evaluate(states, self._backdoor_samples, with_losses=True)
+        return [metric or 0.0 for _, metric in scores]
+
+    def _evaluate(
+        self, states: Sequence[State], samples: Samples, *, with_losses: bool
+    ) -> list[tuple[float, float | None]]:
+        task = self._tasks[0]
+        group = KEPT_MODELS_MAX if keeps_outputs(resolve_metric(task)) else max(1, len(states))
+        scores = []
+        for start in range(0, len(states), group):
+            outputs = partial(self.fleet.outputs, states[start : start + group])
+            scores += evaluate(task, outputs, samples, with_losses=with_losses)
+        return scores
 
     def rehearse(
         self, row: int, local: State, received: Sequence[State], data_rows: Sequence[int]

@@ -12,8 +12,9 @@ from torch.nn.functional import binary_cross_entropy_with_logits, mse_loss
 from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, TensorDataset
 
 from p2pnode.errors import ErrorCode
-from p2pnode.tasks.evaluation import accuracy, placed
+from p2pnode.tasks.evaluation import placed
 from p2pnode.tasks.loading import make
+from p2pnode.tasks.metrics import accuracy
 from p2pnode.tasks.task import Shard
 from tests.p2pnode.tasks.test_loading import a_task
 from tests.support.errors import raises

@@ -401,14 +401,14 @@ def test_lbfgs_trains_with_a_custom_metric(
 
 
 def with_recall(shard: Shard) -> Task:
-    """Add the recall of the second class, which is absent from the second validation batch."""
+    """Add the recall of the second class, which is absent from the test data."""
     inputs = torch.randn(64, 3)
     targets = torch.arange(64) // 32
 
     def recall(outputs: Tensor, targets: Tensor) -> Tensor:
         return ((outputs.argmax(1) == 1) & (targets == 1)).sum() / (targets == 1).sum()
 
-    test = inputs, 1 - targets
+    test = inputs, torch.zeros_like(targets)
     return Task(
         nn.Linear(3, 2),
         (inputs, targets),
@@ -423,7 +423,7 @@ def with_recall(shard: Shard) -> Task:
 def test_nan_metric_is_omitted_and_reported(tmp_path: Path) -> None:
     found = make_session(tmp_path, task_name(with_recall)).evaluate()
     assert found.test_metric is None
-    assert found.trouble == "the metric of a batch is not a number (NaN)"
+    assert found.trouble == "the metric is not a number (NaN)"
 
 
 def test_baseline_catches_up_after_restart(tmp_path: Path) -> None:

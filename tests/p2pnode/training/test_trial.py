@@ -157,7 +157,7 @@ def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         ),
         (
             {"metric": lambda outputs, targets: targets},
-            r"metric returns a tensor of shape \(32,\); return one number",
+            r"metric returns a tensor of shape \(100,\); return one number",
         ),
         (
             {"metric": lambda outputs, targets: {"f1": 0.5}},
