@@ -72,7 +72,7 @@ class Rendezvous:
         self._size = dist.get_world_size()
         self._mesh = mesh
         self._open_store: Store | None = dist.distributed_c10d._get_default_store()
-        self._timeout_s = self._store.timeout.total_seconds()
+        self._timeout_s = self._store.timeout.total_seconds()  # type: ignore[attr-defined]
         self._meetings = Counter[str]()
         self._num_meetings = 0
         self._call = ""
