@@ -473,7 +473,7 @@ class NodeStatus:
     alone_accuracy: float | None = None
     local_metric: float | None = None  # Of the local model, if it is not the shared model.
     best_metric: float | None = None
-    # By a custom training loop. None stands for a value that is not finite.
+    # By a custom training loop or a task's MetricCollection. None is a value that is not finite.
     reported_metrics: Mapping[str, float | None] = field(default_factory=dict)
     evaluated_s: float | None = None
 

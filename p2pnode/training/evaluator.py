@@ -58,11 +58,12 @@ class ModelEvaluator:
         started = time.perf_counter()
         local_metric = self._score(self._model)[1] if self._learner.has_local_model else None
         warnings: list[str] = []
+        named: dict[str, float] = {}
         with self._learner.using_shared_model():
-            loss, metric = self._score(self._model, warnings.append)
+            loss, metric = self._score(self._model, warnings.append, named.update)
             if not math.isfinite(loss) and not self._has_searched_faulty_samples:
                 self._skip_faulty_samples()
-                loss, metric = self._score(self._model)
+                loss, metric = self._score(self._model, report=named.update)
             alone_metric = self._baseline_metric(steps)
         test = self._data.test
         return Evaluation(
@@ -73,6 +74,7 @@ class ModelEvaluator:
             seconds=time.perf_counter() - started,
             trouble=test.trouble or next(iter(warnings), ""),
             local_metric=local_metric,
+            reported=tuple(named.items()),
         )
 
     def export(self, path: Path, metadata: dict[str, str]) -> None:
@@ -110,9 +112,14 @@ class ModelEvaluator:
         return {"chosen": name, "metric": resolve_metric(data.task).name, "value": str(metric)}
 
     def _score(
-        self, model: nn.Module, warn: Callable[[str], None] = lambda warning: None
+        self,
+        model: nn.Module,
+        warn: Callable[[str], None] = lambda warning: None,
+        report: Callable[[dict[str, float]], None] = lambda values: None,
     ) -> tuple[float, float | None]:
-        return evaluate_module(self._data.task, model, self._data.test, self._heartbeat.beat, warn)
+        return evaluate_module(
+            self._data.task, model, self._data.test, self._heartbeat.beat, warn, report=report
+        )
 
     def _skip_faulty_samples(self) -> None:
         # Search only once: if the loss is still not finite afterwards, the model is at fault.

@@ -201,7 +201,7 @@ class Evaluation:
         samples: Number of test samples that were used.
         trouble: A message about samples that were skipped.
         local_metric: Metric of the local model, if that differs from the shared model.
-        reported: The names and values of all metrics that a custom training loop has reported.
+        reported: The names and values of a custom training loop's metrics, or of a collection's.
     """
 
     test_loss: float
