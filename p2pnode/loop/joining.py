@@ -7,8 +7,10 @@ variable that the daemon reads too.
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from p2pnode.config.config import DEFAULT_SWARM, command
 from p2pnode.config.invitation import date, decode, is_invitation, read_join
@@ -22,7 +24,7 @@ from p2pnode.storage.directory import peer_id
 JOIN_VARIABLE = "P2PNODE_JOIN"
 
 
-def find_invitation(argument: str | None, swarm: str) -> tuple[str | None, str]:
+def find_invitation(argument: str | Sequence[str] | None, swarm: str) -> tuple[str | None, str]:
     """Return the invitation to join with, if any, and the name of the swarm.
 
     Args:
@@ -32,11 +34,12 @@ def find_invitation(argument: str | None, swarm: str) -> tuple[str | None, str]:
     Raises:
         ConfigError: The invitation is invalid, or the variable leads to a swarm of another name.
     """
-    given = (argument or "").strip()
-    text = given or os.environ.get(JOIN_VARIABLE, "").strip()
-    if not text:
+    given = _to_texts(argument)
+    texts = given or _to_texts(os.environ.get(JOIN_VARIABLE))
+    if not texts:
         return None, swarm
-    invitation = ",".join(read_join(text))
+    targets = [target for text in texts for target in read_join(text)]
+    invitation = ",".join(sorted(targets, key=is_invitation, reverse=True))
     if not is_invitation(invitation):
         return invitation, swarm
     name = decode(invitation).swarm
@@ -49,6 +52,18 @@ def find_invitation(argument: str | None, swarm: str) -> tuple[str | None, str]:
             subject=JOIN_VARIABLE,
         )
     return invitation, name
+
+
+def _to_texts(value: object) -> list[str]:
+    """Return the strings in an invitation or a list of them, except blank ones."""
+    items: Sequence[Any] = value if isinstance(value, list | tuple) else [value or ""]
+    if not all(isinstance(item, str) for item in items):
+        raise ConfigError(
+            "invitation must be a string or a list of strings; for a file, pass '@FILE'",
+            code=ErrorCode.INVALID_VALUE,
+            subject="invitation",
+        )
+    return [item.strip() for item in items if item.strip()]
 
 
 def is_own_invitation(invitation: str, directory: Path) -> bool:

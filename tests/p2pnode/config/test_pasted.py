@@ -15,6 +15,7 @@ from p2pnode.config.invitation import encode, read_join
 from p2pnode.config.loading import load
 from p2pnode.config.pasted import ADDRESS_KEYS
 from p2pnode.errors import ErrorCode
+from p2pnode.loop.joining import find_invitation
 from p2pnode.network.access.joining import join_addresses
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from tests.p2pnode.config.test_invitation import ONE, broken
@@ -96,6 +97,11 @@ def test_a_file_a_running_node_and_peer_commands_take_pasted_text(tmp_path: Path
 def test_rejects_a_damaged_address_even_beside_a_good_one(pasted: str) -> None:
     with raises(ErrorCode.INVALID_ADDRESS, "join"):
         Config(join=(pasted,))
+
+
+def test_a_training_loop_takes_a_pasted_list() -> None:
+    found = find_invitation([f"<{ADDRESS}>,", f" “{encode(ONE)}”\n"], "default")
+    assert found == (f"{encode(ONE)},{ADDRESS}", ONE.swarm)
 
 
 def test_rejects_a_damaged_invitation_beside_an_address() -> None:

@@ -165,6 +165,7 @@ def test_starts_a_node_without_standard_streams(
         ([nn.Linear(1, 1), torch.optim.SGD], {}, "swarm"),
         ([nn.Linear(1, 1)], {"samples": "ten"}, "samples"),
         ([nn.Linear(1, 1)], {"config": "node.toml"}, "config"),
+        ([nn.Linear(1, 1)], {"invitation": Path("mail.txt")}, "invitation"),
         ([nn.Linear(1, 1)], {"evaluate": 0.25}, "evaluate"),
     ],
 )
