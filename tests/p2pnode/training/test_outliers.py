@@ -218,7 +218,7 @@ def test_a_converged_member_accepts_a_newcomer_with_other_classes(is_restarted: 
 @pytest.mark.parametrize("rounds_before", [0, 60])
 def test_a_newcomer_does_not_take_a_trained_loss_for_the_untrained_one(rounds_before: int) -> None:
     """Regression test: small differences then looked large, and it warned of honest peers."""
-    ours, newcomer = members = [Member(0, evidence="none"), Member(1, evidence="losses")]
+    ours, newcomer = members = [Member(1, evidence="none"), Member(2, evidence="losses")]
     peers = (author_of(ours.model.log),)
     job = TrainLocally(0, 1, authors=2, peers=peers)
     assert newcomer.rounds.train(job, threading.Event()).is_partial
