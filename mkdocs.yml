@@ -27,6 +27,7 @@ nav:
       - docs/networks.md
       - docs/bad-links-and-power.md
       - docs/in-production.md
+      - docs/clusters.md
       - docs/simulating.md
       - docs/watching.md
       - docs/dashboard.md

@@ -27,6 +27,7 @@ from p2pnode.errors import ConfigError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.serialization import from_json, to_json
 from p2pnode.monitoring.status import LinkStatus
+from p2pnode.storage.lock import lock_holder
 
 STOP_S_MAX = 10.0  # A small model stops within 5 s. For a large one, the daemon asks for more.
 WATCH_INTERVAL_S = 2.0
@@ -232,6 +233,8 @@ def request(
     try:
         return ask(directory, payload)
     except NotRunning:
+        if lock_holder(directory) is not None:  # The daemon runs, but out of reach.
+            raise
         from p2pnode.network.access.offline import do_offline
 
         return do_offline(load({"data_dir": data_dir}, file=file), payload)
@@ -278,23 +281,20 @@ def resume(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson 
 
 def stop(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
     """Stop the node, save its model, and wait until its process has ended."""
-    import psutil  # No other command needs it.
-
     directory = data_directory(data_dir, file=config)
+    holder = lock_holder(directory)
     requested_at = time.time()
     answer = ask(directory, {"do": "stop"})
     within_s = max(STOP_S_MAX, 2 * answer.get("within_s", 0.0))  # Doubled for a busy machine.
     deadline = time.monotonic() + within_s
-    with suppress(psutil.NoSuchProcess):
-        process = psutil.Process(answer["pid"])
-        # A zombie has ended, though its parent hasn't noticed yet.
-        while process.status() != psutil.STATUS_ZOMBIE:
-            if time.monotonic() > deadline:
-                raise TimeoutError(
-                    f"the daemon in {directory} has not stopped within {within_s:.0f} s; see its "
-                    "log"
-                )
-            time.sleep(0.02)
+    # A daemon in another container can share the socket, but its process is not visible here.
+    is_remote = holder is not None and holder.is_remote
+    while lock_holder(directory) == holder if is_remote else _is_running(answer["pid"]):
+        if time.monotonic() > deadline:
+            raise TimeoutError(
+                f"the daemon in {directory} has not stopped within {within_s:.0f} s; see its log"
+            )
+        time.sleep(0.02)
     # Imports numpy, which other commands don't need.
     from p2pnode.storage.checkpoints import DIRECTORY, list_checkpoints
 
@@ -312,3 +312,12 @@ def stop(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = 
     )
     if not saved:
         raise typer.Exit(ExitStatus.FAILED)
+
+
+def _is_running(pid: int) -> bool:
+    import psutil  # No other command needs it.
+
+    with suppress(psutil.NoSuchProcess):
+        # A zombie has ended, though its parent hasn't noticed yet.
+        return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
+    return False

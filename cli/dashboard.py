@@ -6,7 +6,6 @@ import asyncio
 import logging
 import os
 import secrets
-import signal
 import subprocess
 import sys
 import threading
@@ -21,6 +20,7 @@ from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Screen
 from p2pnode.config.loading import child_environment, data_directory
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.signals import PARENT_SIGNAL, STOP_SIGNALS, ignore_job_signals, starting_helper
 from p2pnode.storage.durable import write_atomically
 
 if TYPE_CHECKING:
@@ -80,10 +80,11 @@ async def _serve(
 
     stop_requested = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        loop.add_signal_handler(signum, stop_requested.set)
+    for number in (PARENT_SIGNAL,) if until_stdin_closes else STOP_SIGNALS:
+        loop.add_signal_handler(number, stop_requested.set)
 
     if until_stdin_closes:
+        ignore_job_signals()
         os.nice(NICENESS)
         stop_when_stdin_closes()
     async with DashboardServer(
@@ -102,7 +103,7 @@ def stop_when_stdin_closes() -> None:
     def wait() -> None:
         while os.read(0, 4096):
             pass
-        os.kill(os.getpid(), signal.SIGTERM)
+        os.kill(os.getpid(), PARENT_SIGNAL)
 
     threading.Thread(target=wait, name="until-stdin-closes", daemon=True).start()
 
@@ -137,9 +138,14 @@ def dashboard_process(directory: Path, address: str | None) -> Iterator[Callable
             address,
             "--until-stdin-closes",
         )
-        process = subprocess.Popen(
-            argv, stdin=subprocess.PIPE, stdout=2, start_new_session=True, env=child_environment()
-        )
+        with starting_helper():
+            process = subprocess.Popen(
+                argv,
+                stdin=subprocess.PIPE,
+                stdout=2,
+                start_new_session=True,
+                env=child_environment(),
+            )
         started.append(process)
         threading.Thread(
             target=_log_failure, args=(process,), name="dashboard", daemon=True

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import signal
 import tempfile
 import time
@@ -37,6 +36,7 @@ from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.protocols.modes import LEARNING_MODES
+from p2pnode.training.cpus import usable_cpus
 
 POLL_S = 0.5
 NODES_MAX = 64  # Each node loads torch. For more, use `p2pnode simulate`.
@@ -73,7 +73,7 @@ class Plan:
             shard_count=self.nodes,
             shard_seed=self.seed,
             alpha=self.alpha,
-            threads=max(1, (os.cpu_count() or 1) // self.nodes),
+            threads=max(1, usable_cpus() // self.nodes),
             cycle_s=CYCLE_S,
             evaluate_every_s=EVALUATE_EVERY_S,
             **self.target.settings,

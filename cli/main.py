@@ -30,6 +30,7 @@ from p2pnode.errors import (
     TransportError,
     redact,
 )
+from p2pnode.signals import WARNING_SIGNALS, ignore
 
 THREADS_S = 2.0  # Time for a task's threads to finish.
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -45,6 +46,8 @@ def main() -> NoReturn:
     handled = [number for number in _SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
     for number in handled:
         signal.signal(number, _exit_at_once)
+    if sys.argv[1:2] in (["run"], ["tune"]):  # They outlive a scheduler's warning.
+        ignore(WARNING_SIGNALS)
     hide_invitations()
     from p2pnode.cli.commands import application
 
@@ -131,6 +134,8 @@ def explain(error: BaseException) -> tuple[ExitStatus, str]:
             return ExitStatus.INTERRUPTED, "stopped"
         case P2PNodeError():
             return ExitStatus.FAILED, str(error)
+        case FileNotFoundError() if "No usable temporary directory" in str(error):
+            return ExitStatus.BAD_INPUT, f"{error.strerror}; set TMPDIR to a writable directory"
         case OSError():
             return ExitStatus.FAILED, f"{error}; P2PNODE_DEBUG=1 shows where"
     return (

@@ -57,8 +57,10 @@ from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.status import AccessState
+from p2pnode.signals import PARENT_SIGNAL, STOP_SIGNALS, ignore, ignore_job_signals
 from p2pnode.storage.directory import peer_id, prepare_directory
 from p2pnode.storage.durable import FILE_MODE
+from p2pnode.storage.lock import InUseError
 
 if TYPE_CHECKING:
     from p2pnode.node.node import Node
@@ -99,6 +101,7 @@ def init(
         join=read_invitations(join),
     )
     path = config.data_dir / CONFIG_FILE
+    logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
     prepare_directory(config.data_dir)
     peer = peer_id(config.data_dir)
     try:
@@ -153,6 +156,8 @@ def run(
     when no peer is reachable, and keeps trying. Ctrl-C, SIGTERM or `p2pnode stop` stop it cleanly
     and save its model; the next run, with the same flags, continues.
     """
+    if loop_fd is not None:  # The script decides what a signal means.
+        ignore_job_signals()
     loaded = load_config(
         sets,
         config,
@@ -177,14 +182,14 @@ def run(
         sinks.append(f"prometheus:{metrics}")
     settings = replace(loaded, metrics=tuple(sinks))
     os.environ.pop("P2PNODE_JOIN", None)  # The training process needs no invitation.
+    signal.signal(PARENT_SIGNAL, signal.default_int_handler)
     if until_stdin_closes:
         stop_when_stdin_closes()
     _set_up_logging(settings)
     # Ctrl-C raises while the daemon loads, and if it is pressed again while the daemon stops.
     with suppress(KeyboardInterrupt):
         _serve(settings, Screen(as_json), dashboard=dashboard, loop_fd=loop_fd)
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # Nothing is left to stop.
+    ignore((*STOP_SIGNALS, PARENT_SIGNAL))  # Nothing is left to stop.
 
 
 def _set_up_logging(settings: Config) -> None:
@@ -213,7 +218,14 @@ def _serve(settings: Config, screen: Screen, *, dashboard: str | None, loop_fd: 
                 threading.Thread(target=invite_members, args=(node,), daemon=True).start()
             show()
 
-        asyncio.run(run_daemon(settings, ready, trainer=trainer))
+        try:
+            asyncio.run(run_daemon(settings, ready, trainer=trainer))
+        except InUseError as error:
+            if loop_fd is not None or error.is_other_job:
+                raise
+            stop = command("stop", settings.data_dir)
+            message = f"{error}; to restart that node instead, stop it ({stop})"
+            raise ConfigError(message, code=error.code, subject=error.subject) from None
 
 
 def _try_to_announce(node: Node, screen: Screen) -> None:

@@ -7,7 +7,6 @@ interrupt.
 from __future__ import annotations
 
 import json
-import os
 import queue
 import shlex
 from collections.abc import Callable, Sequence
@@ -22,6 +21,7 @@ from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.scenarios.random_faults import draw_faults
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.worker import ProcessWorker
+from p2pnode.training.cpus import usable_cpus
 
 SEED_S_MAX = 600.0  # Wall-clock time. A longer run counts as hung.
 DIED = "the run died, or never ended"
@@ -116,7 +116,7 @@ def run_all(
         ClusterRunFailed: A run raised another exception on the cluster.
     """
     with ExitStack() as stack:
-        cores = _local_cores() if ray is None else stack.enter_context(ray_connection(ray))
+        cores = usable_cpus() if ray is None else stack.enter_context(ray_connection(ray))
         count = min(len(scenarios), workers or cores)
         pool = stack.enter_context(ThreadPoolExecutor(count))
         idle: queue.SimpleQueue[ProcessWorker | RayWorker] = queue.SimpleQueue()
@@ -142,9 +142,3 @@ def run_all(
             if progress is not None:
                 progress(finished)
         return [future.result() for future in futures]
-
-
-def _local_cores() -> int:
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1

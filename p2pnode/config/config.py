@@ -296,7 +296,8 @@ class Config:
     )
     threads: int = _key(
         0,
-        "CPU threads of the training process. 0: half of those this machine has.",
+        "CPU threads of the training process. 0: $OMP_NUM_THREADS, or else half of the CPUs that "
+        "the machine, container or job may use.",
         low=0,
         high=1024,
     )

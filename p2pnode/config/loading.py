@@ -20,13 +20,12 @@ from p2pnode.config.config import Config, config_key, default_data_dir
 from p2pnode.config.invitation import find_invitations, find_targets
 from p2pnode.config.pasted import ADDRESS_KEYS
 from p2pnode.config.privacy import EXAMPLE, Private
+from p2pnode.config.service_links import is_service_link
 from p2pnode.errors import ConfigError, ErrorCode
 
 ENV_PREFIX = "P2PNODE_"
 # Not config keys: the built-in tasks' data, the config file's path, and tracebacks in the CLI.
 ENV_OTHERS = frozenset({"P2PNODE_DATA", "P2PNODE_CONFIG", "P2PNODE_DEBUG"})
-# Kubernetes sets these for a service named "p2pnode".
-_ENV_SERVICE_LINK = re.compile(r"P2PNODE_(SERVICE_(HOST|PORT)\w*|PORT(_\d+_(TCP|UDP)\w*)?)")
 FILE_BYTES_MAX = 1 << 20
 CONFIG_FILE = "config.toml"
 ENV_KEPT = frozenset({"P2PNODE_DATA", "P2PNODE_DEBUG"})  # Passed on to child processes.
@@ -228,7 +227,7 @@ def _from_environ(environ: Mapping[str, str]) -> dict[str, Any]:
         if (
             not variable.startswith(ENV_PREFIX)
             or variable in ENV_OTHERS
-            or _ENV_SERVICE_LINK.fullmatch(variable)
+            or is_service_link(variable, environ)
         ):
             continue
         key = variable.removeprefix(ENV_PREFIX).lower()

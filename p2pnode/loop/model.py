@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 import math
-import signal
 import threading
 import time
 import warnings
@@ -32,6 +31,7 @@ from p2pnode.loop.running_statistics import RunningStatistics
 from p2pnode.loop.unshared import UnsharedTensors
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Model, State
+from p2pnode.signals import deferring_handlers
 from p2pnode.tasks.evaluation import make_forward
 from p2pnode.tasks.running_statistics import remember
 
@@ -48,23 +48,6 @@ class _Change(IntEnum):
     ADD = 1
     ROLL_BACK = 2
     REPLACE = 3
-
-
-@contextmanager
-def _defer_sigint() -> Iterator[None]:
-    """Delay Ctrl-C until the block ends. A notebook survives it, and must not keep half a merge."""
-    is_main_thread = threading.current_thread() is threading.main_thread()
-    if not is_main_thread or not callable(signal.getsignal(signal.SIGINT)):
-        yield
-        return
-    caught: list[int] = []
-    handler = signal.signal(signal.SIGINT, lambda number, frame: caught.append(number))
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, handler)
-        if caught:
-            signal.raise_signal(signal.SIGINT)
 
 
 class LoopModel:
@@ -157,7 +140,7 @@ class LoopModel:
                 self.ranks.rendezvous.meet("step")
                 self._run_job_on_all_ranks(self.ranks, is_due=self._is_job_due())
         elif self._is_job_due():
-            with _defer_sigint():
+            with deferring_handlers():
                 self._run_job()
 
     def idle(self) -> None:
@@ -179,7 +162,7 @@ class LoopModel:
         if self.ranks is not None:
             self._run_job_on_all_ranks(self.ranks, is_due=self._job is not None)
             return
-        with _defer_sigint():
+        with deferring_handlers():
             self._run_job()
 
     def end(self, *, collective: bool = True) -> State:

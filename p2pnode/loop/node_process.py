@@ -7,6 +7,7 @@ import os
 import re
 import socket
 import subprocess
+import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
@@ -20,12 +21,17 @@ from p2pnode.loop.node_log import NodeLog
 from p2pnode.loop.notices import notify
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.status import NodeStatus
-from p2pnode.storage.directory import prepare_directory, socket_address
+from p2pnode.signals import PARENT_SIGNAL, starting_helper
+from p2pnode.storage.directory import LOG_FILE, prepare_directory, socket_address
+from p2pnode.storage.listener import CHECK_INTERVAL_S
+from p2pnode.storage.lock import lock_holder
 from p2pnode.training.attached import CUSTOM_LOOP, LOOP_SOCKET
 from p2pnode.training.child import child_environment, python_executable
 
-LOG_FILE = "node.log"  # In the data directory.
 STOP_TIMEOUT_S = 60.0
+# A daemon needs a moment to create its socket, and the node of a killed script to exit.
+ATTACH_S_MAX = 5 * CHECK_INTERVAL_S
+ATTACH_RETRY_S = 0.1
 # The line with which the command line reports an error.
 _ERROR_LINE = re.compile(r"p2pnode: (?P<message>.*?)(?: \[(?P<code>[a-z0-9-]+)\])?")
 
@@ -55,7 +61,7 @@ class NodeProcess:
         self._process: subprocess.Popen[bytes] | None = None  # None for a daemon.
         self._log_offset = 0  # Where the output of earlier nodes ends.
         try:
-            prepare_directory(directory)
+            prepare_directory(directory, warn=notify)
             self.socket = _connect_to_daemon(directory) or self._spawn(swarm, invitation, config)
         except OSError as error:
             raise ConfigError(
@@ -121,7 +127,7 @@ class NodeProcess:
             with suppress(NotRunning, ControlError, TimeoutError):
                 ask(self._directory, {"do": "checkpoint"}, STOP_TIMEOUT_S)
             return
-        self._process.terminate()
+        self._process.send_signal(PARENT_SIGNAL)
         _reap(self._process)
 
     def kill(self) -> None:
@@ -149,7 +155,7 @@ class NodeProcess:
             loop_end, node_end = socket.socketpair()
         with ExitStack() as on_error, node_end:
             on_error.callback(loop_end.close)
-            with (self._directory / LOG_FILE).open("ab") as log_file:
+            with (self._directory / LOG_FILE).open("ab") as log_file, starting_helper():
                 self._log_offset = log_file.tell()
                 self._process = subprocess.Popen(
                     _command(self._directory, node_end.fileno(), swarm, invitation, config),
@@ -215,6 +221,16 @@ def _reserve_standard_descriptors() -> Iterator[None]:
 
 def _connect_to_daemon(directory: Path) -> socket.socket | None:
     """Return a connection to the daemon that waits for a loop in `directory`, if there is one."""
+    deadline = time.monotonic() + ATTACH_S_MAX
+    while (connection := _try_to_connect(directory)) is None:
+        holder = lock_holder(directory)
+        if holder is None or holder.is_remote or time.monotonic() > deadline:
+            break
+        time.sleep(ATTACH_RETRY_S)
+    return connection
+
+
+def _try_to_connect(directory: Path) -> socket.socket | None:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         with socket_address(directory, LOOP_SOCKET) as address:

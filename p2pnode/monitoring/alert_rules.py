@@ -21,6 +21,7 @@ from p2pnode.monitoring.status import (
     IgnoredMembers,
     NodeStatus,
     PrivacyState,
+    RefusalKind,
     StoragePart,
     TrainerState,
 )
@@ -417,11 +418,18 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
             remedy="if the data directory was copied, start one of them with a new --data-dir",
         )
     for refusal in status.refusals:
+        remedy = "docs/refusals.md explains each reason"
+        if refusal.kind is RefusalKind.REPLACED:
+            invite = command("invite", Path(status.data_dir))
+            remedy = (
+                f"if that member has lost its data directory, run {invite} here and start it with "
+                "that invitation, even if it created the swarm"
+            )
         yield _alert(
             AlertCode.LINK_REFUSED,
             Severity.INFO if status.peers else Severity.WARNING,
             f"a link to {refusal.peer_id} failed: {refusal.reason}",
-            remedy="docs/refusals.md explains each reason",
+            remedy=remedy,
             subject=refusal.peer_id,
         )
     grace_s = JOINING_GRACE_S if status.access is AccessState.JOINING else NO_PEERS_GRACE_S

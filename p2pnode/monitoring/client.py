@@ -13,8 +13,9 @@ from p2pnode.config.config import command
 from p2pnode.errors import ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.serialization import from_json
 from p2pnode.monitoring.status import NodeStatus
-from p2pnode.storage.directory import SOCKET_FILE, lock_holder, socket_address
+from p2pnode.storage.directory import SOCKET_FILE, socket_address
 from p2pnode.storage.durable import is_full
+from p2pnode.storage.lock import lock_holder, unreleased_elsewhere
 
 RESPONSE_BYTES_MAX = 4 << 20  # A status with a few hundred peers is under 100 KiB.
 
@@ -64,10 +65,18 @@ def _explain_no_answer(directory: Path) -> str:
                 f"no daemon answers in {directory}, whose disk is full; make room: one that waits "
                 "for it goes on by itself"
             )
-    if holder := lock_holder(directory):
+    holder = lock_holder(directory)
+    if holder is not None and holder.is_remote:
+        return f"the node in {directory} runs as {holder}; run this command there"
+    if holder is not None:
         return (
-            f"process {holder} runs in {directory}, but its control socket is gone; run `kill "
-            f"{holder}`, then start it again"
+            f"{holder} has locked {directory}, but does not answer; it may be starting or "
+            "stopping, so try again in a moment"
+        )
+    if holder := unreleased_elsewhere(directory):
+        return (
+            f"the node in {directory} was last started as {holder}; run this command there, or, if "
+            f"it was killed, start it with {command('run', directory)}"
         )
     return f"no daemon runs in {directory}; start one with {command('run', directory)}"
 

@@ -69,6 +69,7 @@ class RefusalKind(StrEnum):
     HANDSHAKE = "handshake"  # One side rejected the other's swarm, model, version or conduct.
     NOT_ADMITTED = "not-admitted"
     BAD_ADDRESS = "bad-address"
+    REPLACED = "replaced"  # Another identity answers at a member's address.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

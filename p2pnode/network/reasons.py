@@ -28,7 +28,8 @@ class LinkFailure(StrEnum):
     )
     OWN_ADDRESS = (
         "its address is this node's own address too, as in containers; set `announce` on its "
-        "machine, and join again"
+        "machine, and join again; if this node has replaced it, join with another member's "
+        "invitation"
     )
     OTHER_PEER = "another peer answers there"
     OTHER_PROTOCOL = "the peer doesn't speak p2pnode's protocol, or belongs to another swarm"

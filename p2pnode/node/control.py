@@ -11,13 +11,13 @@ import asyncio
 import contextlib
 import json
 import logging
-import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
-from p2pnode.storage.directory import SOCKET_FILE, socket_address
+from p2pnode.storage.directory import SOCKET_FILE
+from p2pnode.storage.listener import Listener
 
 log = logging.getLogger(__name__)
 
@@ -49,14 +49,10 @@ async def control_server(directory: Path, handler: Handler) -> AsyncIterator[Non
         clients.add(task)
         task.add_done_callback(clients.discard)
 
-    listener = socket.socket(socket.AF_UNIX)
+    listener = Listener(path, accept, line_bytes_max=REQUEST_BYTES_MAX)
     try:
         try:
-            path.unlink(missing_ok=True)
-            with socket_address(directory, SOCKET_FILE) as address:
-                listener.bind(address)
-            path.chmod(0o600)  # No process can connect before listen().
-            server = await asyncio.start_unix_server(accept, sock=listener, limit=REQUEST_BYTES_MAX)
+            await listener.start()
         except OSError as error:
             raise ConfigError(
                 f"control socket {path} can't be made ({error.strerror}); choose another "
@@ -64,8 +60,7 @@ async def control_server(directory: Path, handler: Handler) -> AsyncIterator[Non
                 code=ErrorCode.UNUSABLE_DATA_DIR,
                 subject=str(path),
             ) from None
-        with contextlib.closing(server):
-            yield
+        yield
     finally:
         listener.close()
         if clients:
@@ -73,9 +68,6 @@ async def control_server(directory: Path, handler: Handler) -> AsyncIterator[Non
         for task in clients:
             task.cancel()
         await asyncio.gather(*clients, return_exceptions=True)
-        # The disk may be read-only by now; the next start removes it.
-        with contextlib.suppress(OSError):
-            path.unlink()
 
 
 async def _serve_client(

@@ -1,8 +1,9 @@
 """The daemon behind `p2pnode run`: a node, its control socket and its signal handlers.
 
-The daemon stops cleanly on SIGTERM, SIGINT, SIGHUP or a `stop` request. That takes at most five
-seconds, unless saving a large model takes longer. A failing peer, disk or training process never
-stops it. It prints nothing, and reports only through `logging` and a callback.
+The daemon stops cleanly on SIGTERM, SIGINT, SIGHUP, SIGQUIT or a `stop` request. That takes at most
+five seconds, unless saving a large model takes longer. On a job's other signals it writes a
+checkpoint and continues. A failing peer, disk or training process never stops it. It prints
+nothing, and reports only through `logging` and a callback.
 """
 
 from __future__ import annotations
@@ -12,22 +13,24 @@ import contextlib
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Callable
+import sqlite3
+from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import find_invitations
-from p2pnode.errors import ConfigError, ControlError, ErrorCode, redact
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, P2PNodeError, redact
 from p2pnode.monitoring.serialization import to_json
 from p2pnode.monitoring.status import NodeState
 from p2pnode.node.control import control_server
 from p2pnode.node.node import Node
 from p2pnode.node.transport_setup import TransportFactory
+from p2pnode.signals import JOB_SIGNALS, PARENT_SIGNAL, STOP_SIGNALS
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training.attached import CUSTOM_LOOP, NO_LOOP
-from p2pnode.training.errors import TrainerError, last_line
+from p2pnode.training.errors import TrainerError, last_line, log_level_for
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.trainer import Trainer
 
@@ -35,7 +38,7 @@ log = logging.getLogger(__name__)
 
 _REQUIRED_FIELDS = {"export": "path", "join": "address", "diagnose": "addresses"}
 START_S_MAX = 8.0  # How long a request waits for startup. Clients time out after 10 s.
-_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # SIGHUP: the terminal was closed.
+WARNING_INTERVAL_S = 5.0  # Between checkpoints on a signal. SIGXCPU arrives every second.
 
 
 async def run_daemon(
@@ -57,7 +60,7 @@ async def run_daemon(
     Raises:
         P2PNodeError: The node can't start.
     """
-    async with _stop_on_signal() as stop_requested:
+    async with _stop_on_signal() as stop_requested, _warn_on_signal() as warned:
         # The socket responds whenever the node holds its directory, even during startup and
         # shutdown.
         node = Node(
@@ -71,6 +74,7 @@ async def run_daemon(
         )
         starting = asyncio.create_task(node.start())
         waiting = asyncio.create_task(stop_requested.wait())
+        saving = asyncio.create_task(_checkpoint_when_warned(node, warned))
         try:
             await asyncio.wait((starting, waiting), return_when=asyncio.FIRST_COMPLETED)
             if not starting.done():
@@ -81,30 +85,53 @@ async def run_daemon(
             await waiting
             log.info("stopping")
         finally:
-            starting.cancel()
-            waiting.cancel()
-            await asyncio.gather(starting, waiting, return_exceptions=True)
+            for work in (starting, waiting, saving):
+                work.cancel()
+            await asyncio.gather(starting, waiting, saving, return_exceptions=True)
             await node.stop()
 
 
+def _stop_on_signal() -> contextlib.AbstractAsyncContextManager[asyncio.Event]:
+    """Handle the stop signals, except those ignored by `nohup`, `&` or a loop's node."""
+    numbers = [number for number in STOP_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+    return _event_on([*numbers, PARENT_SIGNAL])
+
+
+def _warn_on_signal() -> contextlib.AbstractAsyncContextManager[asyncio.Event]:
+    """Handle the job's signals that have no handler yet."""
+    unhandled = (signal.SIG_DFL, signal.SIG_IGN)
+    return _event_on(number for number in JOB_SIGNALS if signal.getsignal(number) in unhandled)
+
+
 @contextlib.asynccontextmanager
-async def _stop_on_signal() -> AsyncIterator[asyncio.Event]:
-    """Yield an event that a stop signal sets. Signals ignored by `nohup` or `&` stay ignored."""
-    stop_requested = asyncio.Event()
+async def _event_on(numbers: Iterable[int]) -> AsyncIterator[asyncio.Event]:
+    """Yield an event that each of these signals sets."""
+    event = asyncio.Event()
     loop = asyncio.get_running_loop()
-    previous_handlers = {
-        number: handler
-        for number in _SIGNALS
-        if (handler := signal.getsignal(number)) is not signal.SIG_IGN
-    }
+    previous_handlers = {number: signal.getsignal(number) for number in numbers}
     for number in previous_handlers:
-        loop.add_signal_handler(number, stop_requested.set)
+        loop.add_signal_handler(number, event.set)
     try:
-        yield stop_requested
+        yield event
     finally:
         for number, handler in previous_handlers.items():
             loop.remove_signal_handler(number)
             signal.signal(number, handler or signal.SIG_DFL)
+
+
+async def _checkpoint_when_warned(node: Node, warned: asyncio.Event) -> None:
+    """Save the model after each warning, because a scheduler's next signal may be SIGKILL."""
+    while await warned.wait():
+        warned.clear()
+        if node.state is not NodeState.RUNNING:
+            continue
+        try:
+            await node.checkpoint()
+        except (P2PNodeError, OSError, sqlite3.Error) as error:
+            log.log(log_level_for(error), "no checkpoint was written after a signal: %s", error)
+        else:
+            log.info("wrote a checkpoint after a signal; the node continues")
+        await asyncio.sleep(WARNING_INTERVAL_S)
 
 
 async def _handle_request(

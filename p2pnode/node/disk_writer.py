@@ -21,8 +21,8 @@ from p2pnode.network.access.offline import note_addresses
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.storage.database import STATE_FILE
-from p2pnode.storage.directory import InUseError
 from p2pnode.storage.durable import is_full
+from p2pnode.storage.lock import InUseError
 from p2pnode.storage.store import Store
 
 T = TypeVar("T")

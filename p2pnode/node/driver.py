@@ -86,6 +86,7 @@ class CoreDriver:
         self._warned_about_own_address = False
         self.refusals: dict[PeerId, RefusedLink] = {}
         self.model_differences: dict[PeerId, str] = {}
+        self._replaced: set[PeerId] = set()  # Members, each of which is reported once.
         self.merged_with: tuple[PeerId, ...] = ()
         self.contributors: dict[PeerId, int] = {}
         self.checkpoint_events = CheckpointEvents()
@@ -128,7 +129,11 @@ class CoreDriver:
             case fx.Report(ReportKind.BANNED, bytes() as peer, text):
                 self._record_refusal(peer, RefusalKind.BANNED, text)
             case fx.Report(ReportKind.JOINED, bytes() as peer):
-                self.refusals.pop(peer, None)
+                self.refusals = {  # The peer may be a replaced member under its new identity.
+                    other: refusal
+                    for other, refusal in self.refusals.items()
+                    if other != peer and refusal.kind is not RefusalKind.REPLACED
+                }
             case fx.Report(ReportKind.OTHER_FUNCTION, bytes() as peer, text):
                 self.model_differences.pop(peer, None)
                 if len(self.model_differences) < MODEL_DIFFERENCES_MAX:
@@ -213,6 +218,10 @@ class CoreDriver:
                 (LinkFailure.UNRESOLVED_NAME | LinkFailure.OWN_ADDRESS) as reason,
             ):
                 self._record_refusal(peer, RefusalKind.BAD_ADDRESS, reason)
+            case DialFailed(bytes() as peer, _, LinkFailure.OTHER_PEER as reason):
+                if peer in parts.access.roster.members and peer not in self._replaced:
+                    self._replaced.add(peer)
+                    self._record_refusal(peer, RefusalKind.REPLACED, reason)
             case DialFailed(bytes(), _, LinkFailure.IDENTITY_IN_USE):
                 self._identity_in_use_at = time.monotonic()
 

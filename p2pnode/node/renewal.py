@@ -65,7 +65,10 @@ def recreate(old: Path, settings: Config) -> Config:
                 ring.swarm_mode._asdict() if settings.mode in (AUTO, ring.swarm_mode.mode) else {}
             )
             settings = replace(settings, swarm=ring.swarm, **saved)
-    with tempfile.TemporaryDirectory() as scratch, closing(Store(settings.data_dir)) as store:
+    with (
+        closing(Store(settings.data_dir)) as store,
+        tempfile.TemporaryDirectory(dir=settings.data_dir) as scratch,
+    ):
         model = Path(scratch) / "model.safetensors"
         _export(old, model)
         try:

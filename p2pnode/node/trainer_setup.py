@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import logging
-import os
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
@@ -27,6 +26,7 @@ from p2pnode.storage.store import Store
 from p2pnode.tasks.loading import split_task_spec
 from p2pnode.training import find_program
 from p2pnode.training.attached import CUSTOM_LOOP, AttachedLoop
+from p2pnode.training.cpus import default_threads
 from p2pnode.training.errors import TrainerError, last_line
 from p2pnode.training.messages import Ready, TrainerSettings
 from p2pnode.training.supervisor import TrainingProcess
@@ -175,7 +175,7 @@ def trainer_settings(
         merge=config.merge,
         encoding=config.encoding,
         device=config.device,
-        threads=training_threads(config),
+        threads=config.threads or default_threads(),
         evaluate_alone=config.evaluate_alone,
         merge_tolerance=config.merge_tolerance,
         merge_momentum=config.merge_momentum if uses_momentum else 0.0,
@@ -189,12 +189,3 @@ def trainer_settings(
         private=config.private,
         has_run=store.note(START_NOTE) is not None,
     )
-
-
-def training_threads(config: Config) -> int:
-    """Return the number of torch threads. The default leaves half of the CPUs to the network."""
-    if config.threads:
-        return config.threads
-    if hasattr(os, "sched_getaffinity"):
-        return max(1, len(os.sched_getaffinity(0)) // 2)
-    return max(1, (os.cpu_count() or 1) // 2)

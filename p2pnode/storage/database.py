@@ -120,7 +120,8 @@ def _connect(path: Path) -> sqlite3.Connection:
     """Open the database, or raise `DamagedError`."""
     db = sqlite3.connect(path, timeout=BUSY_S_MAX, check_same_thread=False)
     try:
-        path.chmod(durable.FILE_MODE)
+        with suppress(OSError):  # Without permissions on files, the directory protects it.
+            path.chmod(durable.FILE_MODE)
         _initialize_or_check(db, path)
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = FULL")

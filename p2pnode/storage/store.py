@@ -26,10 +26,11 @@ from p2pnode.storage.database import (
     open_state,
     rows,
 )
-from p2pnode.storage.directory import Lock, load_seed, prepare_directory
+from p2pnode.storage.directory import load_seed, prepare_directory
 from p2pnode.storage.ledger_store import (
     LedgerStore,
 )
+from p2pnode.storage.lock import Lock
 
 
 class AccessChangeLike(Protocol):

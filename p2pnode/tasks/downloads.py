@@ -7,6 +7,7 @@ differently. Checksums cover the decompressed content, because mirrors recompres
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import gzip
 import hashlib
@@ -48,9 +49,12 @@ def fetch_file(name: str, url: str, sha256: str, *, gzipped: bool) -> bytes:
     except OSError as error:
         if isinstance(error, urllib.error.HTTPError):
             error.close()  # It holds the connection.
+        remedy = "connect to the internet once"
+        if error.errno in (errno.EROFS, errno.EACCES):
+            remedy = "set XDG_CACHE_HOME to a writable directory"
         raise ConfigError(
             f"{name} isn't on this machine and can't be downloaded ({error}); set P2PNODE_DATA to "
-            "a directory that holds it, or connect to the internet once",
+            f"a directory that holds it, or {remedy}",
             code=ErrorCode.DOWNLOAD_FAILED,
             subject=name,
         ) from None

@@ -11,14 +11,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.protocols.ledger.settings import entry_code
-from p2pnode.storage.directory import socket_address
+from p2pnode.storage.listener import Listener
 from p2pnode.training.codec import LENGTH_BYTES, decode_answer, decode_frame, encode_request
 from p2pnode.training.entry_ranges import restore_requests
 from p2pnode.training.errors import LoopEnded, TrainerError
@@ -48,26 +47,6 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 log = logging.getLogger(__name__)
 
 
-def _listen(directory: Path) -> socket.socket:
-    """Return a listening socket in `directory` that only its owner can connect to."""
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    path = directory / LOOP_SOCKET
-    try:
-        path.unlink(missing_ok=True)
-        with socket_address(directory, LOOP_SOCKET) as address:
-            listener.bind(address)
-        path.chmod(0o600)  # No process can connect before `listen`.
-        listener.listen()
-    except OSError as error:
-        listener.close()
-        raise ConfigError(
-            f"no training loop can connect at {path}: {error}; choose another --data-dir.",
-            code=ErrorCode.UNWRITABLE_FILE,
-            subject=str(path),
-        ) from None
-    return listener
-
-
 class AttachedLoop:
     """A `Trainer` that is the user's training loop.
 
@@ -87,7 +66,7 @@ class AttachedLoop:
         self._blobs = blobs
         self._loop = loop
         self._outlives_loops = loop is None
-        self._server: asyncio.Server | None = None
+        self._listener: Listener | None = None
         self._streams: Streams | None = None
         self._arrivals: asyncio.Queue[Streams | None] = asyncio.Queue()  # None ends the wait.
         # The last published model, or None if the checkpoint is newer.
@@ -124,9 +103,7 @@ class AttachedLoop:
         if self._loop is not None:
             self._arrivals.put_nowait(await asyncio.open_connection(sock=self._loop))
         else:
-            self._server = await asyncio.start_unix_server(
-                self._accept, sock=_listen(self._blobs.parent)
-            )
+            await self._listen(self._blobs.parent / LOOP_SOCKET)
             log.info(
                 "waiting for a training loop: p2pnode.join(model, data_dir=%r)",
                 str(self._blobs.parent),
@@ -134,6 +111,17 @@ class AttachedLoop:
         ready: Ready = await self._requests.run(self._ask_any_loop(None))
         self._code = ready.code
         return ready
+
+    async def _listen(self, path: Path) -> None:
+        self._listener = Listener(path, self._accept)
+        try:
+            await self._listener.start()
+        except OSError as error:
+            raise ConfigError(
+                f"no training loop can connect at {path}: {error}; choose another --data-dir.",
+                code=ErrorCode.UNWRITABLE_FILE,
+                subject=str(path),
+            ) from None
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Queue a new loop, or close its connection if another loop is attached."""
@@ -242,10 +230,9 @@ class AttachedLoop:
         """See `Trainer.stop`. No further loop is accepted."""
         self._is_finishing = True
         self._outlives_loops = False
-        if self._server is not None:
-            self._server.close()
-            with suppress(OSError):
-                (self._blobs.parent / LOOP_SOCKET).unlink(missing_ok=True)
+        if self._listener is not None:
+            self._listener.close()
+            self._listener = None
         self._disconnect()
         self._arrivals.put_nowait(None)
         await self._requests.finish()

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import os
 import re
+import shutil
 import signal
 import site
 import socket
@@ -23,6 +24,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.signals import PARENT_SIGNAL
 from p2pnode.training.codec import (
     FRAME_BYTES_MAX,
     LENGTH_BYTES,
@@ -30,6 +32,7 @@ from p2pnode.training.codec import (
     decode_frame,
     encode_request,
 )
+from p2pnode.training.cpus import THREAD_VARIABLES
 from p2pnode.training.messages import Request, Result
 from p2pnode.training.watchdog import SLICE_S, HangDetector
 
@@ -37,6 +40,7 @@ STOP_S_MAX = 2.0  # From SIGKILL to the end of the process. Only a stuck driver 
 EXIT_GRACE_S = 0.05  # An idle child exits by itself when its socket closes.
 TRACE_S = 0.2  # Time for a hanging child to write its stack before it is killed.
 TRACE_BYTES_MAX = 1 << 14
+TEMPORARY_DIRECTORY = "p2pnode-tmp"  # In the data directory, if the system has none.
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +82,8 @@ class ChildProcess:
         Args:
             program: Name of the module.
             threads: Number of threads for numerical libraries.
-            directory: Replaces /tmp and the working directory, which may have been deleted.
+            directory: A subdirectory of the data directory. It replaces the working directory if
+                that has been deleted.
         """
         if getattr(sys.modules["__main__"].__spec__, "name", None) == program:
             raise ConfigError(
@@ -87,10 +92,8 @@ class ChildProcess:
                 code=ErrorCode.CANNOT_START_TRAINER,
                 subject="task",
             )
-        environment = child_environment() | {
-            "OMP_NUM_THREADS": str(threads),
-            "MKL_NUM_THREADS": str(threads),
-        }
+        environment = child_environment() | dict.fromkeys(THREAD_VARIABLES, str(threads))
+        environment |= _temporary_directory_setting(directory.parent / TEMPORARY_DIRECTORY)
         if os.path.exists(HUGE_PAGES):  # noqa: ASYNC240 - sysfs does not block
             environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")
         parent_end, child_end = socket.socketpair()
@@ -191,7 +194,7 @@ class ChildProcess:
     async def _request_trace(self) -> str:
         """Return the stack of a child that hangs, if it can still write it."""
         with suppress(ProcessLookupError):
-            self.process.send_signal(signal.SIGUSR1)
+            self.process.send_signal(PARENT_SIGNAL)
             await asyncio.sleep(TRACE_S)
         return self._read_trace()
 
@@ -259,6 +262,20 @@ def child_environment() -> dict[str, str]:
     return dict(os.environ) | {
         "PYTHONPATH": os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))
     }
+
+
+def _temporary_directory_setting(fallback: Path) -> dict[str, str]:
+    """Point TMPDIR at an empty `fallback` if nothing else is writable, as under a read-only root.
+
+    Even `import torch` may need a temporary directory.
+    """
+    with suppress(OSError):
+        tempfile.TemporaryFile().close()
+        return {}
+    shutil.rmtree(fallback, ignore_errors=True)
+    with suppress(OSError):  # Many tasks work without it.
+        fallback.mkdir()
+    return {"TMPDIR": str(fallback.absolute())}
 
 
 def _working_directory(fallback: Path) -> Path | None:

@@ -1,8 +1,8 @@
 """The trainer's end of the socket, for any program that trains for a node.
 
 A program that only answers requests calls `serve`. A training loop uses a `Connection`,
-and polls for a request between two steps. A child process ends when its node ends, ignores Ctrl-C
-and writes nothing to the node's stdout. This module does not import torch.
+and polls for a request between two steps. A child process ends when its node ends, ignores the
+job's signals and writes nothing to the node's stdout. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from contextlib import suppress
 from typing import Any
 
 from p2pnode.errors import P2PNodeError
+from p2pnode.signals import PARENT_SIGNAL, ignore_job_signals, keep_children_terminable
 from p2pnode.training.codec import (
     LENGTH_BYTES,
     decode_request,
@@ -62,10 +63,11 @@ class Connection:
         """Return the connection of a program that the node started, and tie it to the node."""
         # As `ChildProcess.spawn` gives them.
         fd, parent, trace = (int(number) for number in sys.argv[1:])
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        ignore_job_signals()
+        keep_children_terminable()
         _die_with(parent)
         faulthandler.enable(trace)
-        faulthandler.register(signal.SIGUSR1, trace)
+        faulthandler.register(PARENT_SIGNAL, trace)
         sys.stdout = _stream(1)
         sys.stderr = _stream(2)
         return cls(socket.socket(fileno=fd), lambda: os._exit(0))

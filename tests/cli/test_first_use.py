@@ -24,7 +24,8 @@ from p2pnode.monitoring.serialization import to_json
 from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.node.control import Handler, control_server
 from p2pnode.storage.checkpoints import Checkpoint
-from p2pnode.storage.directory import Lock, peer_id
+from p2pnode.storage.directory import peer_id
+from p2pnode.storage.lock import Lock
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
 from p2pnode.storage.store import Store
 from tests.p2pnode.monitoring.test_alerts import status_with

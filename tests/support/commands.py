@@ -20,9 +20,10 @@ import pytest
 import typer.main
 
 from p2pnode.cli import commands, main
+from p2pnode.signals import JOB_SIGNALS, PARENT_SIGNAL
 from tests.support.processes import ROOT, environment
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_SIGNALS = (*JOB_SIGNALS, PARENT_SIGNAL)
 commands.application = cache(commands.application)
 # Otherwise each call rebuilds all commands, which takes longer than running most of them.
 typer.main.get_command = cache(typer.main.get_command)

@@ -12,15 +12,21 @@ from pathlib import Path
 from p2pnode.config.config import command
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.doctor.finding import Finding, FindingCode, fail, ok, unknown, warn
-from p2pnode.storage.directory import CHMOD_HINT, DIRECTORY_MODE, KEY_FILE, LOOPS, parse_seed
+from p2pnode.storage.directory import (
+    CHMOD_HINT,
+    DIRECTORY_MODE,
+    KEY_FILE,
+    LOOPS,
+    SECRET_FILES,
+    parse_seed,
+)
 from p2pnode.storage.durable import FILE_MODE
+from p2pnode.storage.permissions import GROUP_AND_OTHERS, is_private
 
 MIN_FREE_BYTES = 64 << 20  # With less, the state or a mid-sized model cannot be written.
 LOW_FREE_BYTES = 1 << 30  # Peers' models need up to four times the size of the largest model.
 MAX_LOOPS_LISTED = 5
 
-_GROUP_AND_OTHERS = stat.S_IRWXG | stat.S_IRWXO
-_SECRET_FILES = (KEY_FILE, "swarm.key")
 _OTHER_DIRECTORY = "choose another --data-dir"
 
 
@@ -41,7 +47,7 @@ def check_directory(directory: Path) -> Iterator[Finding]:
     for key_path in sorted(directory.glob(f"{LOOPS}/*/{KEY_FILE}"))[:MAX_LOOPS_LISTED]:
         text = f"a training loop has its own node in {key_path.parent}"
         yield unknown("loop", text, command("doctor", key_path.parent))
-    for name in _SECRET_FILES:
+    for name in SECRET_FILES:
         yield from _check_secret(directory / name)
 
 
@@ -54,9 +60,11 @@ def _check_permissions(directory: Path, info: os.stat_result) -> Finding:
     if os.geteuid() not in (0, info.st_uid):  # Root may examine the directory of a service.
         remedy = f"run as that user, or run `chown -R $USER {directory}`"
         return failure(FindingCode.WRONG_OWNER, f"{directory} belongs to another user", remedy)
-    if info.st_mode & _GROUP_AND_OTHERS:
+    if info.st_mode & GROUP_AND_OTHERS:
         text = f"other users can {_describe_access(info.st_mode)} the data directory {directory}"
         remedy = f"{chmod} or {_OTHER_DIRECTORY} ({CHMOD_HINT})"
+        if (directory / KEY_FILE).exists():
+            remedy = f"start the node again, which makes it private, or {remedy}"
         return failure(ErrorCode.INSECURE_PERMISSIONS, text, remedy)
     if os.statvfs(directory).f_flag & os.ST_RDONLY:
         remedy = f"mount it for writing, or {_OTHER_DIRECTORY}"
@@ -79,7 +87,12 @@ def _check_secret(path: Path) -> Iterator[Finding]:
     chmod = f"run `chmod {FILE_MODE:o} {path}`"
     try:
         mode = path.stat().st_mode
-        if mode & _GROUP_AND_OTHERS:
+        is_exposed = mode & GROUP_AND_OTHERS
+        if is_exposed and is_private(path.parent) and not path.is_symlink():
+            text = f"only the permissions of its directory protect the secret {path}"
+            remedy = "the next start restricts it, unless this file system keeps no permissions"
+            yield warn("key", ErrorCode.INSECURE_PERMISSIONS, text, remedy, about=str(path))
+        elif is_exposed:
             text = f"other users can {_describe_access(mode)} the secret {path}"
             remedy = f"{chmod}; a user who has read it can run a node with this identity"
             yield failure(ErrorCode.INSECURE_PERMISSIONS, text, remedy)

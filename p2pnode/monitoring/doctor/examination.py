@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Iterator, Sequence
 from pathlib import Path
 
 from p2pnode.config.config import Config
-from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
+from p2pnode.errors import ConfigError, ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async, fetch_status_async
 from p2pnode.monitoring.doctor import peers
 from p2pnode.monitoring.doctor.directory import check_directory, check_disk
@@ -29,7 +29,7 @@ from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.dial_trace import ADDRESSES_MAX, DIAGNOSIS_S_MAX, DialStep, DialTrace
 from p2pnode.network.status import AccessState, ReachabilityState
 from p2pnode.storage.checkpoints import DIRECTORY, list_checkpoints
-from p2pnode.storage.directory import lock_holder
+from p2pnode.storage.lock import lock_holder, unreleased_elsewhere
 
 log = logging.getLogger(__name__)
 
@@ -101,20 +101,21 @@ class _Examination:
 
     async def _fetch_status(self) -> Finding:
         holder = lock_holder(self._directory)
-        self._is_daemon_unresponsive = bool(holder)
+        holder = holder or unreleased_elsewhere(self._directory)
+        self._is_daemon_unresponsive = holder is not None
         try:
             self._status = await fetch_status_async(self._directory, STATUS_TIMEOUT_S)
         except NotRunning:
-            if not holder:
+            if holder is None:
                 return ok("daemon", "no daemon runs in this directory; checking without one")
-            text = f"process {holder} has locked {self._directory}, but does not respond"
-            remedy = (
-                "it is starting, hangs, or has lost its control socket: wait a minute, then run "
-                f"`kill {holder}`"
-            )
+            if holder.is_remote:
+                text = f"{holder} has locked {self._directory}, and can't be reached from here"
+                return unknown("daemon", text, f"run `p2pnode doctor` on {holder.host}")
+            text = f"{holder} has locked {self._directory}, but does not respond"
+            remedy = "it is starting or hangs: wait a minute, then kill it and start it again"
             return fail("daemon", FindingCode.DAEMON_UNRESPONSIVE, text, remedy)
         except TimeoutError:
-            text = f"the daemon (process {holder}) did not respond within {STATUS_TIMEOUT_S:.0f} s"
+            text = f"{holder or 'the daemon'} did not respond within {STATUS_TIMEOUT_S:.0f} s"
             remedy = "check its log; if this persists, kill it and start it again"
             return fail("daemon", FindingCode.DAEMON_UNRESPONSIVE, text, remedy)
         except (ControlError, ConfigError) as error:
@@ -124,15 +125,14 @@ class _Examination:
         return ok("daemon", f"the daemon runs (process {self._status.pid}, {self._status.state})")
 
     def _load_keyring(self) -> None:
-        # `check_directory` has already reported unreadable files and insecure permissions.
+        # `check_directory` has already reported unreadable files.
         try:
             self._keyring = key_file.load(self._directory)
         except OSError:
             pass
         except ConfigError as error:
-            if error.code is not ErrorCode.INSECURE_PERMISSIONS:
-                remedy = "rejoin with an invitation from a member"
-                self._findings.append(fail("keys", error.code, str(error), remedy))
+            remedy = "rejoin with an invitation from a member"
+            self._findings.append(fail("keys", error.code, str(error), remedy))
 
     def _choose_targets(self) -> Targets:
         targets, findings = read_targets(self._given or self._config.join, self._keyring)

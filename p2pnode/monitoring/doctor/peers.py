@@ -68,13 +68,15 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
     ),
     DialFault.OTHER_PEER: (
         "another peer answers at {at}: {detail} instead of {peer}",
-        "the address is old or the key was replaced: paste the line that the other node prints now",
+        "if that node has lost its data directory, run `p2pnode invite` on a member and start the "
+        "node with that invitation, even if it created the swarm; otherwise the address is old",
     ),
     DialFault.OWN_ADDRESS: (
         "{at} is this machine's own address, and {peer} doesn't answer here",
         "if that node runs on another machine with the same address, as containers do, set "
         "`announce` there to an address that this machine reaches, and ask for a new invitation; "
-        "else start it",
+        "if it was this node before it lost its data directory, join with another member's "
+        "invitation; else start it",
     ),
     DialFault.LARGE_PACKETS: (
         "small packets reach {who}, but large packets vanish on the way, so no model crosses",

@@ -231,7 +231,8 @@ def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store, creat
     _forget_swarm_weights(store)
     _save(store, ring)
     log.info(
-        "created swarm '%s'; others come in by invitation (%s)",
+        "created swarm '%s'; others come in by invitation (%s); to return to an existing swarm "
+        "instead, start this node with a member's invitation",
         ring.swarm,
         command("invite", store.directory),
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import stat
 import time
 from pathlib import Path
 from typing import Any
@@ -17,10 +16,10 @@ from p2pnode.protocols.wire.members import (
     SWARM_ID_BYTES,
 )
 from p2pnode.storage.checksums import add_checksum, remove_checksum
-from p2pnode.storage.directory import load_seed, prepare_directory
+from p2pnode.storage.directory import SWARM_KEY_FILE, load_seed, prepare_directory
 from p2pnode.storage.durable import write_atomically
 
-FILE = "swarm.key"
+FILE = SWARM_KEY_FILE
 FORMAT = 2
 
 
@@ -51,11 +50,10 @@ def load(directory: Path) -> Keyring | None:
 
     Raises:
         OutdatedKeyFile: The file has an older format.
-        ConfigError: The file is unreadable, damaged, or accessible to other users.
+        ConfigError: The file is unreadable or damaged.
     """
     path = directory / FILE
     try:
-        mode = path.stat().st_mode
         text = path.read_bytes()
     except FileNotFoundError:
         return None
@@ -65,12 +63,6 @@ def load(directory: Path) -> Keyring | None:
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
-    if mode & (stat.S_IRWXG | stat.S_IRWXO):
-        raise ConfigError(
-            f"others can read the swarm's keys in {path}; run `chmod 600 {path}`",
-            code=ErrorCode.INSECURE_PERMISSIONS,
-            subject=str(path),
-        )
     try:
         return _parse(json.loads(remove_checksum(FILE, text)))
     except _OldFormat:

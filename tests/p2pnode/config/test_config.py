@@ -309,13 +309,49 @@ def test_new_swarm_gets_mode_that_uses_all_settings() -> None:
     assert "modest.trainers, models.fan_out" in str(caught.value)
 
 
-def test_ignores_kubernetes_service_variables(home: dict[str, str]) -> None:
-    service = {
-        "P2PNODE_PORT": "tcp://10.0.0.1:80",
-        "P2PNODE_PORT_80_TCP_ADDR": "10.0.0.1",
-        "P2PNODE_SERVICE_HOST": "10.0.0.1",
+def kubernetes_variables(service: str) -> dict[str, str]:
+    """What the kubelet's `envvars.FromServices` generates."""
+    variables = {
+        "SERVICE_HOST": "10.0.0.1",
+        "SERVICE_PORT": "4001",
+        "SERVICE_PORT_PEER_LINKS": "4001",
+        "PORT": "tcp://[fd00::1]:4001",
     }
-    assert load(environ={**home, **service}) == load(environ=home)
+    for port in ("PORT_4001_TCP", "PORT_53_UDP", "PORT_9_SCTP"):
+        variables[port] = "udp://10.0.0.1:53"
+        variables |= {f"{port}_{part}": "1" for part in ("PROTO", "PORT", "ADDR")}
+    prefix = service.upper().replace("-", "_")
+    return {f"{prefix}_{name}": value for name, value in variables.items()}
+
+
+def docker_variables(alias: str) -> dict[str, str]:
+    """What `docker run --link` generates."""
+    variables = {
+        "NAME": f"/second/{alias}",
+        "PORT": "tcp://172.17.0.2:4001",
+        "PORT_4001_TCP_START": "tcp://172.17.0.2:4001",
+        "PORT_4001_TCP_PORT_END": "4003",
+        "ENV_P2PNODE_LISTEN": "/ip4/0.0.0.0/tcp/4001",
+        "ENV_lower_ENV_NAME": "x",
+    }
+    prefix = alias.upper().replace("-", "_")
+    return {f"{prefix}_{name}": value for name, value in variables.items()}
+
+
+@pytest.mark.parametrize(
+    "service", ["p2pnode", "p2pnode-creator", "p2pnode-0", "p2pnode-data", "p2pnode-env-a.b"]
+)
+def test_ignores_service_variables(home: dict[str, str], service: str) -> None:
+    for variables in (kubernetes_variables(service), docker_variables(service)):
+        assert load(environ=home | variables) == load(environ=home)
+
+
+@pytest.mark.parametrize("name", ["PORT", "LISTEN_PORT", "SWARM_NAME", "ENV_THREADS", "THREDS"])
+def test_typos_are_errors_beside_service_variables(home: dict[str, str], name: str) -> None:
+    environ = home | kubernetes_variables("p2pnode-creator") | {"P2PNODE_NAME": "alice"}
+    assert load(environ=environ).name == "alice"
+    with raises(ErrorCode.UNKNOWN_NAME, name.lower()):
+        load(environ=environ | {f"P2PNODE_{name}": "4001"})
 
 
 @given(st.binary(max_size=200))

@@ -29,7 +29,8 @@ from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.protocols.encoding.tensors import parameters_of
-from p2pnode.storage.directory import SOCKET_FILE, lock_holder, socket_address
+from p2pnode.storage.directory import SOCKET_FILE, socket_address
+from p2pnode.storage.lock import lock_holder
 from p2pnode.training.attached import LOOP_SOCKET
 from tests.p2pnode.loop.test_swarm import ALONE, network, trained
 from tests.support.errors import raises

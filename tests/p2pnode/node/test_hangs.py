@@ -27,7 +27,8 @@ from p2pnode.node.uploads import Uploads
 from p2pnode.protocols.api.effects import SendBlob, Train
 from p2pnode.protocols.api.events import Tick
 from p2pnode.protocols.wire.messages import Chunk, Gone
-from p2pnode.storage.directory import SOCKET_FILE, Lock
+from p2pnode.storage.directory import SOCKET_FILE
+from p2pnode.storage.lock import Lock
 from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import Request, SaveModel, TrainerSettings
 from p2pnode.training.supervisor import TrainingProcess

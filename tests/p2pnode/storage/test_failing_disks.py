@@ -30,7 +30,7 @@ from p2pnode.storage import durable
 from p2pnode.storage import store as store_module
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.database import STATE_FILE
-from p2pnode.storage.directory import InUseError
+from p2pnode.storage.lock import InUseError
 from p2pnode.storage.store import Store
 from p2pnode.training.messages import Request, Train, Trained
 from tests.support.checkpoints import Desk, desk, model  # noqa: F401 - a fixture

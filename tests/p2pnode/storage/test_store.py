@@ -48,25 +48,12 @@ def test_permissions_are_strict_and_identity_persists(directory: Path) -> None:
     store.close()
 
 
-def test_rejects_key_readable_by_others(directory: Path) -> None:
-    Store(directory).close()
-    (directory / KEY_FILE).chmod(0o640)
-    with raises(ErrorCode.INSECURE_PERMISSIONS, str(directory / "identity.key")):
-        Store(directory)
-    (directory / KEY_FILE).chmod(0o600)
-    Store(directory).close()  # the refusal released the lock
-
-
-def test_rejects_damaged_key_and_directory_writable_by_others(directory: Path) -> None:
+def test_rejects_damaged_key(directory: Path) -> None:
     Store(directory).close()
     (directory / KEY_FILE).write_bytes(b"short")
     with raises(ErrorCode.DAMAGED_IDENTITY) as caught:
         Store(directory)
     assert "5 bytes" in str(caught.value)
-    directory.chmod(0o777)
-    with raises(ErrorCode.INSECURE_PERMISSIONS, str(directory)) as caught:
-        Store(directory)
-    assert "chmod 700" in str(caught.value)
 
 
 def test_rejects_directory_that_cannot_be_created(tmp_path: Path) -> None:
@@ -285,9 +272,8 @@ def test_warns_about_file_system_without_locks(
     ):
         running.bind(address)
         running.listen()
-        with raises(ErrorCode.DATA_DIR_IN_USE) as caught:
+        with raises(ErrorCode.DATA_DIR_IN_USE):
             Store(directory)
-        assert f"process {os.getpid()}" in str(caught.value)
     Store(directory).close()  # the socket of a node that has died
 
 
@@ -297,7 +283,7 @@ def test_reports_running_node_without_control_socket(directory: Path) -> None:
     store = Store(directory)
     with raises(ErrorCode.NOT_RUNNING) as caught:
         ask(directory, {"do": "status"})
-    assert f"kill {os.getpid()}" in str(caught.value)
+    assert f"process {os.getpid()}" in str(caught.value)
     store.close()
 
 

@@ -30,6 +30,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from p2pnode.network.status import UpnpState, UpnpStatus
+from p2pnode.signals import ignore_job_signals
 
 LEASE_S = 3600  # If the node is killed, the router drops the mapping after this.
 RENEW_S = 1200.0  # A third of the lease.
@@ -133,8 +134,8 @@ class RouterClient:
 
     def run(self, renew_s: float, retry_s: float) -> None:
         """Keep the port mapped. After each attempt, print the result as a line of JSON."""
-        # The node handles Ctrl-C, and then closes stdin.
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        ignore_job_signals()  # The node handles them, and then closes stdin.
+        signal.signal(signal.SIGXCPU, signal.SIG_DFL)  # It enforces `CPU_S_MAX`.
         threading.Thread(target=self._end_with_input, daemon=True).start()
         router: Any = None
         address = ""

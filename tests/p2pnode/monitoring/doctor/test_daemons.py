@@ -212,7 +212,7 @@ async def test_reports_a_hung_daemon(
 ) -> None:
     bob, _ = pair
     monkeypatch.setattr(examination, "STATUS_TIMEOUT_S", 1.0)
-    pid = int((bob / "lock").read_text())
+    pid = ask(bob, {"do": "status"})["pid"]
     os.kill(pid, signal.SIGSTOP)
     try:
         findings = await examine(bob, config_of(bob))

@@ -77,7 +77,7 @@ async def test_reports_a_readable_key(tmp_path: Path) -> None:
     (directory / "identity.key").chmod(0o644)
     assert_finding(
         named(await examine(directory, config_of(directory)), "key"),
-        Level.FAIL,
+        Level.WARN,
         ErrorCode.INSECURE_PERMISSIONS,
         "identity.key",
     )

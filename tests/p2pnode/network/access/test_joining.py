@@ -272,17 +272,13 @@ def test_data_directory_of_other_swarm_is_rejected(alice: Directory) -> None:
 @pytest.mark.parametrize(
     ("name", "mode"), [(FILE, 0o640), (KEY_FILE, 0o604), (".", 0o750), (".", 0o702)]
 )
-def test_insecure_permissions_are_rejected(alice: Directory, name: str, mode: int) -> None:
+def test_insecure_permissions_are_corrected(alice: Directory, name: str, mode: int) -> None:
     alice.enter()
     alice.store.close()
     (alice.path / name).chmod(mode)
-    with raises(ErrorCode.INSECURE_PERMISSIONS) as caught:
-        alice.again()
-        alice.enter()
-    assert str(alice.path / name) in str(caught.value)
-    (alice.path / name).chmod(0o700 if name == "." else 0o600)
     alice.again()
     alice.enter()
+    assert not (alice.path / name).stat().st_mode & 0o077
 
 
 def test_allowed_and_banned_peers_survive_restart(alice: Directory) -> None:

@@ -46,9 +46,6 @@ def test_key_file_round_trips_and_is_private(tmp_path: Path) -> None:
         assert key_file.load(tmp_path) == ring
         assert stat.S_IMODE((tmp_path / key_file.FILE).stat().st_mode) == 0o600
     assert [path.name for path in tmp_path.iterdir()] == [key_file.FILE]
-    (tmp_path / key_file.FILE).chmod(0o640)
-    with raises(ErrorCode.INSECURE_PERMISSIONS, str(tmp_path / key_file.FILE)):
-        key_file.load(tmp_path)
 
 
 @pytest.mark.parametrize(
