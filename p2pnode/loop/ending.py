@@ -95,6 +95,10 @@ def find_candidate(
     if not is_finite(local):
         outcome = replace(candidate.outcome, reason=OutcomeReason.LOCAL_NOT_FINITE)
         return replace(candidate, outcome=outcome)
+    if learner.has_local_layers and candidate.outcome.reason is OutcomeReason.NO_SIGN_OF_HARM:
+        # They have not adapted to the merged weights, which doubled a recommender's error.
+        outcome = replace(candidate.outcome, reason=OutcomeReason.FITS_LOCAL_LAYERS)
+        return replace(candidate, outcome=outcome)
     return candidate
 
 

@@ -221,6 +221,11 @@ class LoopLearner(ABC):
     def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
         """Return the tensors and this mode's JSON state for a checkpoint; see `model_tensors`."""
 
+    @property
+    def has_local_layers(self) -> bool:
+        """True if `share` keeps trained parameters local."""
+        return bool(self._loop.unshared.local_names)
+
     def write_checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
         """Save the latest copy of the model, which is at most one round old."""
         started = time.perf_counter()

@@ -26,6 +26,7 @@ class OutcomeReason(Enum):
     ON_PROBATION = auto()
     WORSE_ON_LOCAL_DATA = auto()
     OUT_OF_DATE = auto()
+    FITS_LOCAL_LAYERS = auto()
     MERGED_NOT_FINITE = auto()
     MERGED_FAILED = auto()
     LAYERS_CHANGED = auto()
@@ -48,6 +49,7 @@ _LOCAL_EXPLANATIONS = {
     OutcomeReason.ON_PROBATION: "the merged model stems from a checkpoint that is worse here",
     OutcomeReason.WORSE_ON_LOCAL_DATA: "the shared model has been worse on local data",
     OutcomeReason.OUT_OF_DATE: "the merged model lacks this loop's latest steps",
+    OutcomeReason.FITS_LOCAL_LAYERS: "its local layers were trained with them",
     OutcomeReason.MERGED_NOT_FINITE: "the merged weights are not finite",
     OutcomeReason.MERGED_FAILED: "the evaluation failed only with the merged weights",
     OutcomeReason.LAYERS_CHANGED: "its layers have changed since join()",
@@ -62,6 +64,7 @@ GUESSES = frozenset(
         OutcomeReason.ON_PROBATION,
         OutcomeReason.WORSE_ON_LOCAL_DATA,
         OutcomeReason.OUT_OF_DATE,
+        OutcomeReason.FITS_LOCAL_LAYERS,
     }
 )
 
