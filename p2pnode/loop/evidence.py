@@ -24,6 +24,9 @@ EVALUATION_SHARE_MAX = 0.1  # Of the loop's time, for routine checks.
 OFFSET_SHARE_MIN = 0.4
 # A trial may fit about this many samples by heart. Its loss must fall by more than their share.
 MEMORIZED_SAMPLES = 50
+# `evaluate` returns one number, so its standard error must be guessed. This is the assumed standard
+# deviation of one sample's difference in loss, relative to the mean difference. Not tuned.
+RELATIVE_DEVIATION = 3.0
 
 
 class LoopEvidence(Evidence):
@@ -120,7 +123,14 @@ class LoopEvidence(Evidence):
             own_loss=own_loss,
             shared_loss=shared_loss,
             adjusted_loss=adjusted_loss,
+            standard_error=self._guess_standard_error(adjusted_loss - own_loss),
         )
+
+    def _guess_standard_error(self, difference: float) -> float:
+        """A site with few training samples has even fewer for validation."""
+        if not self._samples or not math.isfinite(difference):
+            return 0.0
+        return RELATIVE_DEVIATION * abs(difference) / math.sqrt(self._samples)
 
 
 def _divergence(logits: Tensor, target: Tensor) -> Tensor:

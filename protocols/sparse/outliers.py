@@ -429,6 +429,9 @@ class OutlierFilter:
         return comparison.estimated_loss_of_progress < HARMLESS
 
     def _is_within_limit(self, case: _Case) -> bool:
+        """An ignored member is accepted only if the limit has grown, as it does in a warm-up."""
+        if case.figures is not None and self._sizes.own_size < RAISE_FACTOR * case.own_size:
+            return False
         [author] = case.exclusion.members
         return self._excess(case) <= 1 and not self._sizes.is_large(author)
 
