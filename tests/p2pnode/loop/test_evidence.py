@@ -181,3 +181,20 @@ def test_only_another_bias_counts_as_an_offset(tmp_path: Path) -> None:
         with learner._lock:
             assert evidence.differ_by_offset(local, biased)
             assert not evidence.differ_by_offset(learner._model.base, local)
+
+
+@pytest.mark.parametrize(("samples", "is_significant"), [(30, False), (3000, True)])
+def test_a_tiny_site_cannot_prove_harm(samples: int, is_significant: bool, tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        ours = TableLoop(1, tmp_path, stack).restore()
+        while ours.loop.steps < 100:
+            ours.round()
+        learner = ours.learner
+        losses = iter([2.0, 0.5, 1.5, 1.5])  # Untrained, own, shared, and shared after adjustment.
+        evidence = LoopEvidence(
+            learner._model, learner._steps, lambda: next(losses), samples=samples
+        )
+        with learner._lock:
+            comparison = evidence.compare(learner._model.local, learner._model.base)
+    assert comparison is not None
+    assert (comparison.harm > 0) == is_significant

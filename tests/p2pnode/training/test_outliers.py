@@ -443,6 +443,18 @@ def test_a_burst_on_one_parameter_never_reaches_the_model() -> None:
     assert all(member.ever_ignored == {9} for member in members)
 
 
+def test_harmful_updates_stay_out_when_many_small_ones_follow() -> None:
+    """Regression test: their sum fell below the limit, which grows with their number."""
+    ours, culprit = members = [Member(1), Member(2, rate=100 * RATE, evidence="none")]
+    train(members, 120)
+    assert ours.ignores == {2}
+    code = ours.model.code
+    small = burst(ours.model, 2, 2000, levels_below=code.levels(code.default_density) - 2)
+    deliver(EntryRange(small.log, culprit.model.counts[small.log], small.codes), [ours])
+    train([ours], 20)
+    assert ours.ignores == {2}
+
+
 def test_a_member_that_is_still_warming_up_ignores_nobody() -> None:
     early, late = members = [Member(number, evidence="losses") for number in range(2)]
     early.local.task.schedule = lambda age: min(1.0, (early.local.steps + 1) / 500)
