@@ -156,8 +156,10 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
         parts.append(f"{count(ledger.compacted)} compacted")
     if ledger.waiting:
         parts.append(f"{count(ledger.waiting)} held back by the Byzantine bound")
-    cost = f"{number(status.bytes_per_gradient, digits=2)} bytes each on a link"
-    yield "entries" if status.mode == "sparse" else "gradients", f"{', '.join(parts)}; {cost}"
+    counts = ", ".join(parts)
+    if status.bytes_per_gradient is not None:
+        counts += f"; {number(status.bytes_per_gradient, digits=2)} bytes each on a link"
+    yield "entries" if status.mode == "sparse" else "gradients", counts
     if ledger.density:
         yield "density", f"1 value in {ledger.density}"
 

@@ -179,11 +179,13 @@ def _limit_alerts(status: NodeStatus) -> Iterator[Alert]:
 
 
 def _model_alerts(status: NodeStatus) -> Iterator[Alert]:
+    names = {member.id: member.name for member in status.members}
     for peer_id, difference in status.model_differences.items():
+        name = names.get(peer_id, peer_id)
         yield _alert(
             AlertCode.MODEL_DIFFERS,
             Severity.WARNING,
-            f"the model of {peer_id} computes something else from the same weights: {difference}",
+            f"the model of {name} computes something else from the same weights: {difference}",
             remedy="build the model in the same way on all members, or the shared weights will "
             "fit none of them well",
             subject=peer_id,

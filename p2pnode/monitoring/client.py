@@ -13,7 +13,7 @@ from p2pnode.config.config import command
 from p2pnode.errors import ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.serialization import from_json
 from p2pnode.monitoring.status import NodeStatus
-from p2pnode.storage.directory import SOCKET_FILE, socket_address
+from p2pnode.storage.directory import SOCKET_FILE, socket_address, suggest_start
 from p2pnode.storage.durable import is_full
 from p2pnode.storage.lock import lock_holder, unreleased_elsewhere
 
@@ -78,7 +78,7 @@ def _explain_no_answer(directory: Path) -> str:
             f"the node in {directory} was last started as {holder}; run this command there, or, if "
             f"it was killed, start it with {command('run', directory)}"
         )
-    return f"no daemon runs in {directory}; start one with {command('run', directory)}"
+    return f"no daemon runs in {directory}; {suggest_start(directory)}"
 
 
 def ask(directory: Path, request: dict[str, Any], timeout: float = 10.0) -> dict[str, Any]:

@@ -9,11 +9,13 @@ import contextlib
 import logging
 import os
 import secrets
+import shlex
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from p2pnode.config.config import command
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, peer_text
@@ -48,6 +50,15 @@ _BEFORE_FIRST_START = frozenset(
     {CONFIG_FILE, LOOPS, LOCK_FILE, LOG_FILE, INITIAL_WEIGHTS_FILE, ADAPTER_FILE, "lost+found"}
 )
 SOCKET_PATH_BYTES_MAX = 103  # The BSDs' sun_path without its terminator. Linux allows 107.
+
+
+def suggest_start(directory: Path) -> str:
+    """Return the remedy for a command that finds no node in `directory`."""
+    remedy = f"start one with {command('run', directory)}"
+    if loop_keys := sorted(directory.glob(f"{LOOPS}/*/{KEY_FILE}")):
+        option = f"--data-dir {shlex.quote(str(loop_keys[0].parent))}"
+        remedy += f", or pass the directory of a training loop, such as `{option}`"
+    return remedy
 
 
 def prepare_directory(directory: Path, *, warn: Callable[[str], None] = log.warning) -> None:

@@ -85,8 +85,12 @@ def check_metadata(metadata: Metadata, directory: Path, *, has_checkpoint: bool)
     if earlier is not None and (difference := metadata.difference(earlier)):
         name, detail = difference
         remedy = "use another data directory"
-        if swarm is None:
-            remedy += ", or continue with the result of p2pnode.swarm_metadata()"
+        if swarm is None:  # The invited swarm's values are fetched only after this check.
+            remedy = (
+                "to join or create another swarm, for example after a first run without the "
+                "invitation, use another data directory or delete this one; to continue the saved "
+                "model, pass the result of p2pnode.swarm_metadata()"
+            )
         raise ConfigError(
             f"your metadata differs from that of the model saved in {directory}: {detail}; "
             f"{remedy}",

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from p2pnode.config.config import Config, command
+from p2pnode.config.config import Config
 from p2pnode.errors import NotRunning
 from p2pnode.network.access import key_file
 from p2pnode.network.access.admin import AccessAdmin
@@ -23,6 +23,7 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.membership.roster_sync import RosterSync
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.storage.directory import suggest_start
 from p2pnode.storage.store import Store
 
 ADDRESSES_NOTE = "addresses"  # The store's key for this node's last known addresses.
@@ -43,7 +44,7 @@ def offline_access(config: Config) -> Iterator[tuple[Access, tuple[str, ...]]]:
     if config.open or not (config.data_dir / key_file.FILE).exists():
         raise NotRunning(
             f"no daemon runs in {config.data_dir}, and none has created or joined a swarm there; "
-            f"start one with {command('run', config.data_dir)}"
+            f"{suggest_start(config.data_dir)}"
         )
     with contextlib.closing(Store(config.data_dir)) as store:
         ring = key_file.load(config.data_dir)
