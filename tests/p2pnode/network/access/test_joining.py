@@ -418,7 +418,7 @@ def test_config_repr_and_errors_hide_invitation(alice: Directory, tmp_path: Path
     config = Config(join=[text], data_dir=tmp_path)  # type: ignore[arg-type]
     assert text[20:60] not in repr(config)
     for wrong in (
-        {"join": text},
+        {"join": text[:-5]},
         {"swarm": text + "\n"},
         {"alpha": text},
         {"listen": [text]},
