@@ -1,8 +1,9 @@
 """Run a layer's `forward` with made-up weights on a made-up input, to compare code between members.
 
-The run uses a copy of the layer, in evaluation mode and without hooks. Every tensor from outside is
-replaced before an operation sees it, so the model is neither read nor changed, and its device and
-dtype don't matter. Weights are random, and so a LoRA adapter has an effect from the start.
+The run uses a copy of the layer and its objects, in evaluation mode and without hooks. Every tensor
+from outside is replaced before an operation sees it, so the model is neither read nor changed, and
+its device and dtype don't matter. Weights are random, and so a LoRA adapter has an effect from the
+start. What `forward` reaches through a global variable or a closure is not copied.
 
 Outputs are withheld unless they follow from the code alone. That excludes a run that uses a buffer
 or another outside tensor, randomness, half precision, or a number that could come from local data.
@@ -13,13 +14,20 @@ from __future__ import annotations
 import inspect
 import linecache
 import math
+import random
 import re
 import sys
 import warnings
+import weakref
 import zlib
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
-from types import EllipsisType, MethodType, NoneType
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from enum import Enum
+from functools import partial
+from itertools import starmap
+from numbers import Number
+from types import EllipsisType, MethodType, ModuleType, NoneType, SimpleNamespace
 from typing import Any, TypeGuard
 
 import numpy as np
@@ -33,6 +41,10 @@ from p2pnode.protocols.encoding.traits import CALLS, OUTPUTS
 from p2pnode.protocols.wire.messages import Trait
 
 ELEMENTS_MAX = 1 << 24  # Made-up weights take 64 MiB at most.
+OPERATIONS_MAX = 10_000  # Ends a loop that made-up values never satisfy. A block takes about 100.
+# Longer containers and deeper objects, such as a data set or a trainer's parts, are not copied.
+ITEMS_MAX = 10_000
+OBJECT_DEPTH_MAX = 3
 BATCH_SIZE = 2
 SEQUENCE_LENGTH = 8
 IMAGE_SIZES = (8, 28, 32, 64)
@@ -49,6 +61,11 @@ _VALUE_PRESERVING = re.compile(r"view|reshape|(un)?flatten|expand|size|.*dropout
 _LIBRARIES = ("torch.", "peft.", "transformers.", "opacus.")
 _NUMBER = re.compile(r"(?<![\w.])(?:\d+\.?\d*|\.\d+)(?:e-?\d+)?")
 _PLAIN_ARGUMENTS = (str, NoneType, EllipsisType, torch.dtype, torch.device, torch.memory_format)
+_NEEDS_NO_COPY = (
+    *_PLAIN_ARGUMENTS,
+    *(Tensor, Number, np.generic, bytes, tuple, frozenset, range, slice, Enum),
+    *(type, ModuleType, partial, weakref.ref),
+)
 
 
 def is_user_defined(layer: nn.Module) -> bool:
@@ -74,8 +91,8 @@ def dry_run(layer: nn.Module, path: str, settings: Collection[Trait]) -> list[Tr
     weights = _made_up_weights(layer)
     for inputs in _made_up_inputs(layer):
         sandbox = _Sandbox(weights, inputs, constants)
-        with suppress(Exception):  # Most likely the input does not fit.
-            outputs = sandbox.run(_copy_structure(layer, {}))
+        with suppress(Exception, SystemExit):  # Most likely the input does not fit.
+            outputs = sandbox.run(_copy_structure(layer, {}, depth=0))
             shape = "x".join(map(str, inputs.shape))
             traits = [Trait(path, CALLS + shape, " ".join(sorted(sandbox.calls)))]
             if sandbox.is_pure and (summary := _summarize(outputs)):
@@ -98,6 +115,7 @@ class _Sandbox(TorchFunctionMode):
         super().__init__()
         self.calls: set[str] = set()
         self.is_pure = True
+        self._operations = 0
         self._inputs = inputs
         self._weights = weights
         self._constants = set(constants)
@@ -114,7 +132,8 @@ class _Sandbox(TorchFunctionMode):
         random_state = torch.get_rng_state()
         try:
             with warnings.catch_warnings(action="ignore"), _uncompiled(), torch.no_grad(), self:
-                outputs = layer.forward(*[self._inputs] * max(1, required))
+                with _refusing_other_generators():
+                    outputs = layer.forward(*[self._inputs] * max(1, required))
                 return tree_map_only(Tensor, self._replace, outputs)
         finally:
             if not torch.equal(random_state, torch.get_rng_state()):
@@ -128,6 +147,9 @@ class _Sandbox(TorchFunctionMode):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
+        self._operations += 1
+        if self._operations > OPERATIONS_MAX:
+            raise TimeoutError("too long for a dry run")
         args, kwargs = tree_map_only(Tensor, self._replace, (args, kwargs or {}))
         name = getattr(func, "__name__", "").strip("_")
         if name in ACTIVATIONS:
@@ -174,6 +196,24 @@ class _Sandbox(TorchFunctionMode):
                 self._constants.update(map(_magnitude, (size, size**0.5, size**-0.5)))
 
 
+@contextmanager
+def _refusing_other_generators() -> Iterator[None]:
+    """Undo draws from Python's and NumPy's generators, and fail: they may have chosen a branch."""
+    python_state = random.getstate()
+    numpy_state: Any = np.random.get_state(legacy=False)
+    try:
+        yield
+    finally:
+        leaves = zip(
+            *map(tree_leaves, (numpy_state, np.random.get_state(legacy=False))), strict=True
+        )
+        has_drawn = random.getstate() != python_state or not all(starmap(np.array_equal, leaves))
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+    if has_drawn:
+        raise ValueError("the run is not repeatable")
+
+
 def _uncompiled() -> AbstractContextManager[object]:
     is_loaded = "torch._dynamo" in sys.modules  # Importing it takes seconds.
     if is_loaded and hasattr(torch.compiler, "set_stance"):
@@ -210,32 +250,66 @@ def _is_number(value: object) -> TypeGuard[float]:
     return isinstance(value, int | float)
 
 
-def _copy_structure(value: Any, copies: dict[int, nn.Module]) -> Any:
-    """Copy layers and their containers, but no tensor and no other object."""
+def _copy_structure(value: Any, copies: dict[int, Any], *, depth: int) -> Any:
+    """Copy what `forward` could change, such as a running normalizer, but no tensor.
+
+    What cannot be copied safely becomes a bare object, so a run that needs it fails.
+
+    Args:
+        value: A layer, or anything that it holds.
+        copies: The layers and objects that are done, by the id of the original.
+        depth: The number of objects other than layers that hold `value`.
+    """
+    copy_part = partial(_copy_structure, copies=copies, depth=depth)
+    if id(value) in copies:
+        return copies[id(value)]
     if isinstance(value, nn.Module):
-        return _copy_layer(value, copies)
-    if isinstance(value, MethodType) and isinstance(value.__self__, nn.Module):
-        return MethodType(value.__func__, _copy_layer(value.__self__, copies))
+        return _copy_layer(value, copies, depth=depth)
+    if isinstance(value, MethodType):
+        return MethodType(value.__func__, copy_part(value.__self__))
+    if isinstance(value, list | tuple | set | deque | dict) and len(value) > ITEMS_MAX:
+        return object()
     if type(value) in (list, tuple, set):
-        return type(value)(_copy_structure(item, copies) for item in value)
-    if isinstance(value, dict) and type(value).__module__ in ("builtins", "collections"):
+        return type(value)(map(copy_part, value))
+    if type(value) is deque:
+        return deque(map(copy_part, value), value.maxlen)
+    if isinstance(value, dict):
+        if type(value).__module__ not in ("builtins", "collections"):
+            return value  # Hyperparameters with attribute access.
         copy = value.copy()
         for key, item in value.items():
-            copy[key] = _copy_structure(item, copies)
+            copy[key] = copy_part(item)
         return copy
-    return value
+    if isinstance(value, np.ndarray):
+        return np.broadcast_to(value, value.shape)  # A read-only view.
+    if isinstance(value, _NEEDS_NO_COPY) or inspect.isroutine(value):
+        return value
+    return _copy_object(value, copies, depth=depth + 1)
 
 
-def _copy_layer(layer: nn.Module, copies: dict[int, nn.Module]) -> nn.Module:
-    if id(layer) in copies:
-        return copies[id(layer)]
+def _copy_layer(layer: nn.Module, copies: dict[int, Any], *, depth: int) -> nn.Module:
     if isinstance(layer, torch.jit.ScriptModule):
         raise TypeError("TorchScript would bypass the sandbox")
     copy = copies[id(layer)] = object.__new__(type(layer))
     attributes = vars(layer) | {"training": False, "_compiled_call_impl": None}
     attributes |= {name: {} for name in attributes if re.fullmatch("_.*ward.*_hooks", name)}
     attributes.pop("forward", None)  # A wrapper for mixed precision, which calls the original.
-    vars(copy).update(_copy_structure(attributes, copies))
+    vars(copy).update(_copy_structure(attributes, copies, depth=depth))
+    return copy
+
+
+def _copy_object(value: object, copies: dict[int, Any], *, depth: int) -> object:
+    """Avoids `copy.copy`, which runs the class's code and may return the original."""
+    kind = type(value)
+    if depth > OBJECT_DEPTH_MAX or hasattr(kind, "__del__"):  # It would close the original's files.
+        return object()
+    try:
+        attributes = dict(vars(value))
+        copy = SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
+    except TypeError:  # It has slots, or is written in C, like a random generator.
+        return object()
+    copies[id(value)] = copy
+    vars(copy).update(_copy_structure(attributes, copies, depth=depth))
     return copy
 
 

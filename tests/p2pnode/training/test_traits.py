@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import math
+import random
+import sys
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
@@ -19,6 +24,7 @@ from p2pnode.protocols.encoding.traits import OUTPUTS, describe_differences, sel
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import ModelTraits, Trait
+from p2pnode.training import dry_run
 from p2pnode.training.traits import collect_traits
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.waiting import wait_for
@@ -193,6 +199,57 @@ def test_the_model_and_the_random_state_are_left_unchanged() -> None:
     assert traits_of(model)
     assert (model.count, model.history, model.cache, model.training) == (0, [], None, True)
     assert torch.equal(random_state, torch.get_rng_state())
+
+
+def test_objects_that_forward_updates_are_left_unchanged() -> None:
+    class Normalizer:
+        def __init__(self) -> None:
+            self.count = 0
+            self.total = np.zeros(1)
+
+    def stateful(block: Any, x: Tensor) -> Tensor:
+        block.recent.append(x)
+        block.normalizer.count += 1
+        block.normalizer.total += 1
+        return x
+
+    model: Any = Block(stateful, recent=deque(), normalizer=Normalizer())
+    traits_of(model)
+    assert (len(model.recent), model.normalizer.count, model.normalizer.total[0]) == (0, 0, 0)
+
+    generator = torch.Generator()
+    state = generator.get_state()
+    traits_of(Block(lambda block, x: x + torch.rand(6, generator=block.rng), rng=generator))
+    assert torch.equal(state, generator.get_state())
+
+
+def test_a_config_object_is_still_read() -> None:
+    def scaled(factor: int) -> nn.Module:
+        config = SimpleNamespace(head=SimpleNamespace(factor=factor))
+        return Block(lambda block, x: x * block.config.head.factor, config=config)
+
+    assert "mul(2)" in compare(scaled(2), scaled(3))
+
+
+@pytest.mark.parametrize("library", [random, np.random])
+def test_a_random_branch_is_not_compared_and_uses_up_no_numbers(library: Any) -> None:
+    model = Block(lambda block, x: x.relu() if library.random() < 0.5 else x)
+    library.seed(1)
+    expected = library.random()
+    library.seed(1)
+    assert not traits_of(model)
+    assert library.random() == expected
+
+
+def test_a_forward_that_never_ends_or_exits_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    def converging(block: Any, x: Tensor) -> Tensor:
+        while block.tolerance < 2:  # The run sees ones in place of this tensor.
+            x = x / 2
+        return x
+
+    monkeypatch.setattr(dry_run, "OPERATIONS_MAX", 100)
+    assert not traits_of(Block(converging, tolerance=torch.tensor(5.0)))
+    assert not traits_of(Block(lambda block, x: sys.exit("unexpected shape")))
 
 
 @pytest.mark.long
