@@ -40,6 +40,8 @@ def restrict_directory(directory: Path, *, is_dedicated: bool) -> None:
     info = directory.stat()
     problem = f"other users have access to the data directory {directory}"
     subdirectory = f"use a subdirectory, such as --data-dir {directory / 'node'}"
+    if info.st_mode & stat.S_ISVTX:  # Even if it is empty, as in a new container.
+        raise _insecure(directory, f"{problem}, which is for everyone, like /tmp; {subdirectory}")
     if not is_dedicated:
         message = (
             f"{problem}, which holds other files; {subdirectory}, or run `chmod 700 {directory}`"
@@ -69,16 +71,16 @@ def restrict_secrets(paths: Iterable[Path]) -> None:
         ConfigError: A path is a link to an exposed file, which the directory does not protect.
         OSError: A file cannot be examined.
     """
-    exposed = [path for path in paths if path.exists() and not _restrict(path)]
+    exposed = [path for path in paths if path.exists() and not is_private(path)]
     for path in exposed:
-        if path.is_symlink():
+        if path.is_symlink():  # Its target could be any file, so it is not changed.
             message = f"{path} links to a file that others can read; replace the link with a copy"
             raise _insecure(path, message)
-    if exposed:
+    if unprotected := [path for path in exposed if not _restrict(path)]:
         log.warning(
             "the file system of %s does not restrict access to single files, so only that "
             "directory's permissions protect the node's keys",
-            exposed[0].parent,
+            unprotected[0].parent,
         )
 
 

@@ -82,3 +82,22 @@ def test_does_not_advise_chmod_where_it_has_no_effect(
     with raises(ErrorCode.INSECURE_PERMISSIONS, str(directory)) as caught:
         Store(directory)
     assert "`chmod" not in str(caught.value)
+
+
+def test_leaves_an_empty_directory_like_tmp_alone(tmp_path: Path) -> None:
+    tmp_path.chmod(0o1777)
+    with raises(ErrorCode.INSECURE_PERMISSIONS, str(tmp_path)) as caught:
+        prepare_directory(tmp_path)
+    assert "subdirectory" in str(caught.value)
+    assert not is_private(tmp_path)
+
+
+def test_leaves_the_target_of_a_link_alone(directory: Path, tmp_path: Path) -> None:
+    target = tmp_path / "passwd"
+    target.touch()
+    target.chmod(0o644)
+    (directory / KEY_FILE).unlink()
+    (directory / KEY_FILE).symlink_to(target)
+    with raises(ErrorCode.INSECURE_PERMISSIONS, str(directory / KEY_FILE)):
+        prepare_directory(directory)
+    assert not is_private(target)
