@@ -256,22 +256,22 @@ class _Joined(_Mean):
         super().__init__(metric)
         self._parts: list[_Part] = []
         self._kept_bytes = 0
-        self._can_join: bool | None = None
+        self._can_join = True
+        self._has_seen_incomplete = False
         self._num_calls = 0
         self._total_of_halves = 0.0
 
     def add(self, outputs: Any, targets: Any, size: int) -> None:
         part, is_complete = _Part.of(outputs, targets, size)
-        if self._can_join is None:
-            self._can_join = is_complete or self._gives_same_value(part, outputs, targets)
-        if not self._can_join:
-            self._num_calls += 1
-            super().add(outputs, targets, size)
-            return
+        if self._can_join and not (is_complete or self._has_seen_incomplete):
+            self._has_seen_incomplete = True  # Earlier batches may have been complete by chance.
+            self._can_join = self._gives_same_value(part, outputs, targets)
         fits = self._kept_bytes + part.nbytes <= KEPT_BYTES_MAX
-        if self._parts and not (fits and part.layout == self._parts[0].layout):
-            self._evaluate(self._take_parts(), is_all=False)
-        if part.nbytes > KEPT_BYTES_MAX:
+        if self._parts and not (self._can_join and fits and part.layout == self._parts[0].layout):
+            self._evaluate_parts(is_all=False)
+        if not self._can_join:
+            self._add_separately(outputs, targets, size)
+        elif part.nbytes > KEPT_BYTES_MAX:
             self._evaluate(part, is_all=False)
         else:
             self._parts.append(part.copy())
@@ -279,7 +279,7 @@ class _Joined(_Mean):
 
     def compute(self) -> float | None:
         if self._parts:
-            self._evaluate(self._take_parts(), is_all=not self._num_calls)
+            self._evaluate_parts(is_all=not self._num_calls)
         if self._num_calls > 1 and self._total is not None:
             is_mean = math.isclose(self._total, self._total_of_halves, rel_tol=MEAN_TOLERANCE)
             if not (self._can_join and is_mean):
@@ -298,11 +298,29 @@ class _Joined(_Mean):
             return reduced == original or (math.isnan(reduced) and math.isnan(original))
         return False
 
-    def _take_parts(self) -> _Part:
+    def _add_separately(self, outputs: Any, targets: Any, size: int) -> None:
+        self._num_calls += 1
+        super().add(outputs, targets, size)
+
+    def _evaluate_parts(self, *, is_all: bool) -> None:
         parts = self._parts
         self._parts = []
         self._kept_bytes = 0
-        return parts[0] if len(parts) == 1 else _Part.join(parts)
+        if len(parts) == 1:
+            self._evaluate(parts[0], is_all=is_all)
+            return
+        if self._can_join:
+            try:
+                self._evaluate(_Part.join(parts), is_all=is_all)
+            except NotANumber:
+                raise
+            except Exception:  # Dimension 0 may only look like the batch's, as 32 time steps do.
+                self._can_join = False  # An error with another cause is raised again below.
+            else:
+                return
+        for part in parts:
+            outputs, targets = part.pair
+            self._add_separately(outputs, targets, part.size)
 
     def _evaluate(self, part: _Part, *, is_all: bool) -> None:
         self._num_calls += 1

@@ -111,6 +111,16 @@ def test_reports_outputs_that_cannot_be_joined_unless_the_metric_is_a_mean() -> 
     assert measure(Metric(transposed, is_mean=True), lambda inputs: inputs.T) == (value, [])
 
 
+@pytest.mark.parametrize("size", [240, 250])  # Without and with a smaller last batch.
+def test_time_major_outputs_may_be_as_long_as_a_batch(size: int) -> None:
+    def of_last_step(outputs: Tensor, targets: Tensor) -> Tensor:
+        return share_correct(outputs[-1], targets)
+
+    samples = Samples((LOGITS[:size], LABELS[:size]), CPU)
+    value, _ = measure(of_last_step, lambda inputs: inputs.expand(16, -1, -1), samples)
+    assert value == pytest.approx(float(share_correct(LOGITS[:size], LABELS[:size])))
+
+
 def test_default_accuracy_counts_each_labeled_token_once() -> None:
     labels = torch.zeros(32, 5, dtype=torch.int64)
     labels[16:, 0] = 1
