@@ -148,7 +148,9 @@ class InitialBuffers:
         for name, own in self._live().items():
             if _WHOLE + name in file.names:
                 value = file.tensor(_WHOLE + name)
-                if not _is_usable(value, own):
+                if not _is_usable(value, own) or (
+                    _is_expanded(own) and not _is_close(value, own.cpu())
+                ):
                     mismatched.append(name)
                     continue
                 names.add(name)
@@ -193,6 +195,13 @@ def _is_usable(value: Tensor, own: Tensor) -> bool:
         return value.dtype == own.dtype
     # A mask may hold infinities.
     return value.dtype in FLOATS and bool(value.isfinite().all() or not own.isfinite().all())
+
+
+def _is_expanded(value: Tensor) -> bool:
+    """Return True if elements share their memory, so that torch refuses to overwrite them."""
+    return any(
+        size > 1 and not step for size, step in zip(value.shape, value.stride(), strict=True)
+    )
 
 
 def _is_close(value: Tensor, own: Tensor) -> bool:

@@ -176,3 +176,17 @@ def test_statistics_class_weights_and_local_layers_stay(share: Share, layers: se
     )
     names = shared_buffer_names(model, share, schema_of(model, select_shared(model, share)))
     assert {name.partition(".")[0] for name in names} == layers
+
+
+def test_an_expanded_buffer_is_reported_because_it_cannot_be_overwritten(tmp_path: Path) -> None:
+    def buffers(value: float) -> InitialBuffers:
+        model = nn.Linear(2, 2)
+        model.register_buffer("mean", torch.tensor([value]).expand(4))
+        return InitialBuffers(model, frozenset({"mean"}))
+
+    creator = buffers(1.0)
+    schema = schema_of(creator.model, ["weight", "bias"])
+    write_initial_weights(tmp_path, creator, schema, state_of(creator.model, ["weight", "bias"]))
+    assert not buffers(1.0).compare(tmp_path, schema).mismatched
+    found = buffers(2.0).compare(tmp_path, schema)
+    assert (found.mismatched, found.replacements) == (("mean",), {})
