@@ -12,11 +12,13 @@ from typing import Any
 COME_S = float(os.environ.get("COME_S", "120"))
 
 
-async def until(true: Callable[[], Any], what: str = "what this test waits for") -> None:
+async def until(
+    true: Callable[[], Any], what: str = "what this test waits for", *, timeout_s: float = COME_S
+) -> None:
     """Poll fifty times per second, inside a running event loop."""
-    end = time.monotonic() + COME_S
+    end = time.monotonic() + timeout_s
     while not true():  # nodes and transports must be polled
-        assert time.monotonic() < end, f"{what} has not come within {COME_S:.0f} s"
+        assert time.monotonic() < end, f"{what} has not come within {timeout_s:.0f} s"
         await asyncio.sleep(0.02)
 
 

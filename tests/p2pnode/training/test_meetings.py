@@ -45,6 +45,7 @@ def test_after_a_split_the_model_knows_the_classes_of_both_halves(
     swarm.heal()
     swarm.run_until(lambda: halves.have_met)
     swarm.run_rounds(together)
+    swarm.run_until(lambda: not any(member.status.on_probation for member in swarm.members))
     swarm.settle()
     assert min(halves.accuracies(0)) > accuracy
     for member in swarm.members:
