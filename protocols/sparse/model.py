@@ -22,16 +22,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Any
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from p2pnode.protocols.encoding.tensors import blocks
-from p2pnode.protocols.sparse.code import PLACE, SLICE, SparseCode, UpdateHeader
-from p2pnode.protocols.spsa.codes import Integers
+from p2pnode.protocols.sparse.code import SLICE, SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.decoding import decode
+from p2pnode.protocols.sparse.selection import ENTRIES_AT_ONCE, encode
 from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.spsa.sums import Sums
@@ -46,14 +44,7 @@ SUM_MAX = 1 << 48
 # parameter, so that a forged sum cannot leave huge values in the local model. Not tuned.
 KEPT_ENTRIES_MAX = 16
 
-# An entry above the threshold is scaled down to the target. Both are fractions of the size limit.
-# The margin allows for rounding to a level, which can add 9%.
-SHRINK_THRESHOLD = 0.99
-SHRINK_TARGET = 0.9
 PROBES_MAX = 1 << 16  # Norms and cosines are estimated from at most this many parameters.
-ENTRIES_AT_ONCE = 16  # Encoded together. Their temporary arrays take a few megabytes.
-
-Floats = NDArray[np.floating[Any]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -346,8 +337,7 @@ class SparseModel(EntrySum):
 
     def _decode(self, span: EntryRange) -> tuple[Tensor, Tensor]:
         """Return the indices and the integer changes of a range of entries."""
-        indices, values = self.code.integers(span.codes, span.first)
-        return torch.from_numpy(indices).to(self.device), torch.from_numpy(values).to(self.device)
+        return decode(self.code, span.codes, span.first, self.device)
 
     def publish(
         self, first: int, count: int, header: UpdateHeader, portion: Portion, size_max: int = 0
@@ -379,63 +369,12 @@ class SparseModel(EntrySum):
         code = self.code
         first = code.slice_of(step)[0]
         last = first + count * code.length
-        progress = (self.local[first:last] - self.applied_parameters(first, last)).cpu().numpy()
-        places, values = _largest(progress.reshape(count, -1), code, code.kept(header.density))
-        values *= portion.release * portion.share / UNIT
-        self.excess = max(self.excess, float(np.abs(values).max()) / code.value_max)
-        limit = code.value_limit(header.density)
-        values = values.clip(-limit, limit)
-
-        codes = self._encode(header, places, values)
-        if size_max:
-            sizes = np.array(code.sizes(codes))
-            is_too_large = sizes > SHRINK_THRESHOLD * size_max
-            scales = np.where(is_too_large, SHRINK_TARGET * size_max / sizes, 1.0)
-            codes = self._encode(header, places, values * scales[:, None, None])
-
-        entries = EntryRange(self.log, step, codes)
-        self.add(entries)
-        changed, published = self._decode(entries)
+        progress = self.local[first:last] - self.applied_parameters(first, last)
+        scale = portion.release * portion.share / UNIT
+        encoded = encode(code, header, progress, scale=scale, size_max=size_max)
+        self.excess = max(self.excess, encoded.excess)
+        self.add(EntryRange(self.log, step, encoded.codes))
         # What was not released remains local progress.
-        self.local.index_add_(0, changed, published.float() * (-UNIT / portion.share))
-        return codes
-
-    def _encode(self, header: UpdateHeader, places: Integers, values: Floats) -> bytes:
-        """Quantize `values`, in units of 2^-24. Both arrays are (entries, blocks, kept)."""
-        sizes = np.abs(values)
-        is_high = sizes > sizes.mean(-1, keepdims=True)
-        low = _level(sizes, ~is_high)
-        high = np.maximum(low, _level(sizes, is_high))
-        arrays = (places, low, high, is_high.astype(np.int64), (values < 0).astype(np.int64))
-        return b"".join(self.code.entry(header, *entry) for entry in zip(*arrays, strict=True))
-
-
-def _largest(progress: Floats, code: SparseCode, kept: int) -> tuple[Integers, Floats]:
-    """Return the ascending positions and the values of the `kept` largest changes in each block.
-
-    Non-negative floats sort like their bit patterns, so a magnitude and its position, in the lowest
-    12 bits, fit into one integer. Partitioning those is several times faster than `argpartition`.
-
-    Args:
-        progress: One row of float32 per slice.
-        code: The layout of entries.
-        kept: Number of values per block.
-
-    Returns:
-        Two arrays of shape (slices, blocks, kept).
-    """
-    shape = (len(progress), code.blocks, code.block)
-    keys = np.full((len(progress), code.blocks * code.block), -1, np.int32)  # Padding is negative.
-    np.bitwise_and(progress.view(np.int32), 0x7FFFFFFF - PLACE, out=keys[:, : code.length])
-    block_keys = keys.reshape(shape) | np.arange(code.block, dtype=np.int32)
-    places = np.sort(np.partition(block_keys, -kept)[..., -kept:] & PLACE).astype(np.int64)
-    indices = places + code.block * np.arange(code.blocks)[:, None]
-    values = np.take_along_axis(progress, indices.reshape(len(progress), -1), 1)
-    return places, values.reshape(places.shape)
-
-
-def _level(sizes: Floats, chosen: NDArray[np.bool_]) -> Integers:
-    """Return the level nearest to each block's mean `chosen` size, or 0 if none is chosen."""
-    mean = (sizes * chosen).sum(-1) / np.maximum(1, chosen.sum(-1))
-    levels: Integers = np.rint(8 * np.log2(np.maximum(1.0, mean))).astype(np.int64)
-    return levels
+        released = encoded.values.float() * (-UNIT / portion.share)
+        self.local[first:last].index_add_(0, encoded.indices, released)
+        return encoded.codes

@@ -10,7 +10,8 @@ import torch
 from torch import nn
 
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
-from p2pnode.protocols.sparse.model import UNIT, Portion, SparseModel, _largest
+from p2pnode.protocols.sparse.model import UNIT, Portion, SparseModel
+from p2pnode.protocols.sparse.selection import _largest
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
 
