@@ -27,6 +27,9 @@ UPDATES_IN_FLIGHT = 4  # Queues and bursts hold at least this many updates. Not 
 # Missing updates above which a node fetches a checkpoint instead. At a density of 64 they cost more
 # than the checkpoint. Denser updates do so sooner, but they imply fast links. Not tuned.
 SPARSE_CATCH_UP_MAX = 256
+# The intervals between hashes of the sum grow with models larger than this. A hash of this many
+# parameters takes 0.2 s on a CPU with SHA extensions, which is 0.3% of the default interval.
+FINGERPRINT_PARAMETERS = 60_000_000
 
 
 def entry_code(name: str) -> EntryCode:
@@ -41,8 +44,11 @@ def adapt_limits(code: EntryCode, limits: Limits) -> Limits:
     checkpoint_bytes = SUM_BYTES * code.parameters
     batches = code.update_batches(code.default_density)  # Each of them may take a frame.
     in_flight = UPDATES_IN_FLIGHT * batches
+    fingerprint_factor = max(1.0, code.parameters / FINGERPRINT_PARAMETERS)
     return replace(
         limits,
+        fingerprint_s=fingerprint_factor * limits.fingerprint_s,
+        fingerprint_paused_s=fingerprint_factor * limits.fingerprint_paused_s,
         batch_entries_max=code.batch_entries(code.densities[-1]),
         ledger_bytes_max=max(limits.ledger_bytes_max, LEDGER_CHECKPOINTS * checkpoint_bytes),
         early_bytes_max=max(limits.early_bytes_max, in_flight * PAYLOAD_BYTES_MAX),

@@ -217,6 +217,11 @@ class SparseCode:
         """Return the largest magnitude that an entry may hold, in units of 2^-24."""
         return int(LEVELS[self.levels(density) - 1])
 
+    def change_max(self, count: int) -> int:
+        """Return the most that `count` consecutive entries can add to one parameter."""
+        # A parameter is in one slice, or in two where the last slice overlaps.
+        return min(count, 2 * -(-count // self.slices)) * self.value_max
+
     def batch_entries(self, density: int) -> int:
         """Return the largest number of entries in a batch."""
         # In the worst case, all values are at the ends of their blocks.
@@ -264,11 +269,15 @@ class SparseCode:
             is_high: Whether each value uses the higher level, shape (blocks, kept).
             is_negative: Whether each value is negative, shape (blocks, kept).
         """
-        assert header.density in self.densities, "peers would reject the entry"
         rows = np.empty((self.blocks, 1 + self.kept(header.density)), "<u2")
         rows[:, 0] = low | high << 8
         rows[:, 1:] = places | is_high * HIGH | is_negative * NEGATIVE
-        return self._padded(header.pack(), rows)
+        return self.entries(header, rows[None])
+
+    def entries(self, header: UpdateHeader, rows: Words) -> bytes:
+        """Encode entries from their `rows`, shape (entries, blocks, 1 + kept)."""
+        assert header.density in self.densities, "peers would reject the entries"
+        return self._padded(header.pack(), rows.reshape(-1, rows.shape[2]))
 
     def header(self, codes: bytes) -> UpdateHeader:
         """Return the header of the last entry."""
@@ -305,37 +314,21 @@ class SparseCode:
             slices = (first % self.slices + np.arange(len(rows))) % self.slices
             starts = np.minimum(slices * self.length, self.parameters - self.length)
             begins = starts[:, None] + self._starts
-            words = rows[:, :, 1:]
-            indices.append(((words & PLACE) + begins[:, :, None]).reshape(-1))
-
-            magnitudes = _magnitudes(rows)
-            # Indexed by the two bits above a place: high is 1, negative 2.
-            signed = np.concatenate([magnitudes, -magnitudes], 2)
-            offsets = np.arange(0, signed.size, 4).reshape(len(rows), self.blocks, 1)
-            changes.append(signed.take((words >> 12) + offsets).reshape(-1))
+            indices.append(((rows[:, :, 1:] & PLACE) + begins[:, :, None]).reshape(-1))
+            changes.append(row_values(rows).reshape(-1))
             first += len(rows)
         return np.concatenate(indices), np.concatenate(changes)
 
     def sizes(self, codes: bytes) -> list[int]:
         """Return the sum of the absolute values of each entry."""
-        sizes: list[int] = []
-        for rows in self.rows(codes):
-            words = rows[:, :, 1:]
-            highs = (words & HIGH).sum(2, dtype=np.int64) // HIGH
-            lows = words.shape[2] - highs
-            magnitudes = _magnitudes(rows)
-            sizes += (lows * magnitudes[:, :, 0] + highs * magnitudes[:, :, 1]).sum(1).tolist()
-        return sizes
+        return [size for rows in self.rows(codes) for size in row_sizes(rows).tolist()]
 
     def norms(self, codes: bytes) -> NDArray[np.float64]:
         """Return the Euclidean norm of each entry."""
         squares = [np.empty(0)]
         for rows in self.rows(codes):
-            words = rows[:, :, 1:]
-            highs = np.count_nonzero(words & HIGH, axis=2)
-            lows = words.shape[2] - highs
             levels = np.square(_magnitudes(rows), dtype=np.float64)
-            squares.append((lows * levels[:, :, 0] + highs * levels[:, :, 1]).sum(1))
+            squares.append((_count_levels(rows) * levels).sum(2).sum(1))
         return np.sqrt(np.concatenate(squares))
 
     def _padded(self, header: bytes, rows: Words) -> bytes:
@@ -404,6 +397,29 @@ class SparseCode:
         rows[:, 1:] = places
         rows[:, 1:] |= flags.reshape(blocks, kept)
         return self._padded(payload[:HEADER_BYTES], rows)
+
+
+def row_values(rows: Words) -> NDArray[np.int32]:
+    """Return the values of `SparseCode.rows`, shape (entries, blocks, kept)."""
+    magnitudes = _magnitudes(rows)
+    # Indexed by the two bits above a place: high is 1, negative 2.
+    signed = np.concatenate([magnitudes, -magnitudes], 2)
+    offsets = np.arange(0, signed.size, 4).reshape(len(rows), -1, 1)
+    return signed.take((rows[:, :, 1:] >> 12) + offsets)
+
+
+def row_sizes(rows: Words) -> Integers:
+    """Return the sum of the absolute values of each entry in `SparseCode.rows`."""
+    sizes: Integers = (_count_levels(rows) * _magnitudes(rows)).sum((1, 2))
+    return sizes
+
+
+def _count_levels(rows: Words) -> Integers:
+    """Return each block's number of low and of high values, shape (entries, blocks, 2)."""
+    is_high = rows[:, :, 1:] >> 12
+    is_high &= 1
+    highs = is_high.sum(2, dtype=np.uint16).astype(np.int64)  # A wider sum is much slower.
+    return np.stack([is_high.shape[2] - highs, highs], 2)
 
 
 def _magnitudes(rows: Words) -> NDArray[np.int32]:

@@ -324,7 +324,7 @@ class SparseModel(EntrySum):
             changes = values.float() * (sign * UNIT)  # The default dtype is the user's to change.
             if sign > 0:
                 self.on_update(span, indices, changes)
-            self.sums.reserve(len(span.codes) // self.width * self.code.value_max)
+            self.sums.reserve(self.code.change_max(len(span.codes) // self.width))
             self.sums.values.index_add_(0, indices, (values * sign).to(self.sums.values.dtype))
             applied = len(indices)
             for exclusion in self.exclusions:

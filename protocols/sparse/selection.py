@@ -1,4 +1,14 @@
-"""Select the largest changes of some slices, and quantize them to entries."""
+"""Select the largest changes of some slices, and quantize them to entries.
+
+The work is done on the device that holds the changes, so only finished entries cross to the host.
+The CPU uses NumPy, which is several times faster there. Other devices use torch, without float64.
+Both select the same positions. A value on the border between two levels may be rounded either way,
+which is the author's choice and does not affect the exactness of the sum.
+
+Non-negative floats sort like their bit patterns. So a change's *key* is the integer of its
+magnitude, with its place in the lowest 12 bits. The keys of a block are distinct, so there are no
+ties, and the largest keys state their own places.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +16,38 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pnode.protocols.sparse.code import PLACE, SparseCode, UpdateHeader
-from p2pnode.protocols.sparse.decoding import decode
-from p2pnode.protocols.spsa.codes import Integers
+from p2pnode.protocols.sparse.code import (
+    BLOCK,
+    HIGH,
+    NEGATIVE,
+    PLACE,
+    SparseCode,
+    UpdateHeader,
+    Words,
+    row_sizes,
+    row_values,
+)
+from p2pnode.protocols.sparse.decoding import device_values
 
 # An entry above the threshold is scaled down to the target. Both are fractions of the size limit.
 # The margin allows for rounding to a level, which can add 9%.
 SHRINK_THRESHOLD = 0.99
 SHRINK_TARGET = 0.9
-ENTRIES_AT_ONCE = 16  # Encoded or decoded together. Their temporary arrays take a few megabytes.
+# Encoded or decoded together. Their temporary arrays take a few megabytes. On a CPU, 16 to 64 are
+# equally fast, and 8 are 15% slower. Not tuned on a GPU.
+ENTRIES_AT_ONCE = 32
+
+_MAGNITUDE = 0x7FFFFFFF - PLACE  # The bits of a float32 that a key keeps.
+_PADDING = -BLOCK  # Below every magnitude, also with a place in its lowest bits.
+_GROUP = 256  # NumPy sorts this many keys in vector registers, without partitioning.
+_CHUNK = 8  # Sorted keys that are discarded together; see `_largest_keys`.
 
 Floats = NDArray[np.floating[Any]]
+Keys = NDArray[np.int32]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,59 +80,153 @@ def encode(
         scale: Converts a change to the value to publish, in units of 2^-24.
         size_max: Each entry is scaled down to this size. 0 means no limit.
     """
-    rows = progress.cpu().numpy().reshape(-1, code.length)
-    places, values = _largest(rows, code, code.kept(header.density))
+    if progress.device.type == "cpu":
+        return _encode_on_host(code, header, progress.numpy(), scale=scale, size_max=size_max)
+    return _encode_on_device(code, header, progress, scale=scale, size_max=size_max)
+
+
+# With NumPy
+
+
+def _encode_on_host(
+    code: SparseCode, header: UpdateHeader, progress: Floats, *, scale: float, size_max: int
+) -> Encoded:
+    places = _select_on_host(code, progress, kept=code.kept(header.density))
+    entry_starts = code.length * np.arange(len(places))
+    block_starts = entry_starts[:, None] + code.block * np.arange(code.blocks)
+    indices = places + block_starts[:, :, None]
+    values = progress.take(indices)
     values *= scale
     excess = float(np.abs(values).max()) / code.value_max
     limit = code.value_limit(header.density)
-    values = values.clip(-limit, limit)
+    values.clip(-limit, limit, out=values)
 
-    codes = _quantize(code, header, places, values)
+    rows = _quantize_on_host(places, values)
     if size_max:
-        sizes = np.array(code.sizes(codes))
+        sizes = row_sizes(rows)
         is_too_large = sizes > SHRINK_THRESHOLD * size_max
         scales = np.where(is_too_large, SHRINK_TARGET * size_max / sizes, 1.0)
-        codes = _quantize(code, header, places, values * scales[:, None, None])
-    indices, integers = decode(code, codes, 0, progress.device)
-    return Encoded(codes=codes, excess=excess, indices=indices, values=integers)
+        rows = _quantize_on_host(places, values * scales[:, None, None])
+    return Encoded(
+        codes=code.entries(header, rows),
+        excess=excess,
+        indices=torch.from_numpy(indices.reshape(-1)),
+        values=torch.from_numpy(row_values(rows).reshape(-1)),
+    )
 
 
-def _quantize(code: SparseCode, header: UpdateHeader, places: Integers, values: Floats) -> bytes:
-    """Quantize `values`, in units of 2^-24. Both arrays are (entries, blocks, kept)."""
+def _select_on_host(code: SparseCode, progress: Floats, *, kept: int) -> Words:
+    """Return the ascending places of the largest changes, shape (entries, blocks, kept)."""
+    bits = progress.view(np.int32).reshape(-1, code.length)
+    width = -(-code.block // _GROUP) * _GROUP
+    keys = np.empty((len(bits), code.blocks, width), np.int32)
+    for block in range(code.blocks):
+        block_bits = bits[:, block * code.block : (block + 1) * code.block]
+        length = block_bits.shape[1]
+        np.bitwise_and(block_bits, _MAGNITUDE, out=keys[:, block, :length])
+        keys[:, block, length:] = _PADDING
+    keys |= np.arange(width, dtype=np.int32)
+
+    largest = _largest_keys(keys.reshape(-1, width), kept=kept)
+    largest &= PLACE
+    largest.sort()
+    return largest.astype(np.uint16).reshape(len(bits), code.blocks, kept)
+
+
+def _largest_keys(keys: Keys, *, kept: int) -> Keys:
+    """Return the `kept` largest of each row of distinct keys, in any order. This reorders `keys`.
+
+    Partitioning whole rows would do, but NumPy's takes 9 ns per key on AMD Zen 4, and this takes 3.
+    It sorts groups of keys, and divides them into chunks. In each group, at most one chunk holds
+    both wanted and unwanted keys. So the wanted keys are in the few chunks with the largest maxima,
+    and only those are partitioned.
+    """
+    count, width = keys.shape
+    needed = kept // _CHUNK + width // _GROUP
+    keys.reshape(-1, _GROUP).sort()
+    chunks = keys.reshape(-1, _CHUNK)
+    maxima = chunks[:, -1].reshape(count, -1).copy()
+    thresholds = np.sort(maxima)[:, -needed, None]
+    is_needed = (maxima >= thresholds).reshape(-1)
+    candidates: Keys = chunks.compress(is_needed, axis=0).reshape(count, -1)
+    candidates.partition(-kept)
+    return candidates[:, -kept:]
+
+
+def _quantize_on_host(places: Words, values: Floats) -> Words:
+    """Return the rows of entries, given places and values of shape (entries, blocks, kept)."""
     sizes = np.abs(values)
     is_high = sizes > sizes.mean(-1, keepdims=True)
-    low = _level(sizes, ~is_high)
-    high = np.maximum(low, _level(sizes, is_high))
-    arrays = (places, low, high, is_high.astype(np.int64), (values < 0).astype(np.int64))
-    return b"".join(code.entry(header, *entry) for entry in zip(*arrays, strict=True))
+    highs = is_high.sum(-1, dtype=np.int16).astype(np.int64)
+    high_sizes = sizes * is_high
+    low = _level_on_host((sizes - high_sizes).sum(-1), counts=places.shape[-1] - highs)
+    high = np.maximum(low, _level_on_host(high_sizes.sum(-1), counts=highs))
+
+    rows = np.empty((*places.shape[:2], 1 + places.shape[2]), np.uint16)
+    rows[:, :, 0] = low | high << 8
+    rows[:, :, 1:] = places | is_high * np.uint16(HIGH) | (values < 0) * np.uint16(NEGATIVE)
+    return rows
 
 
-def _largest(progress: Floats, code: SparseCode, kept: int) -> tuple[Integers, Floats]:
-    """Return the ascending positions and the values of the `kept` largest changes in each block.
-
-    Non-negative floats sort like their bit patterns, so a magnitude and its position, in the lowest
-    12 bits, fit into one integer. Partitioning those is several times faster than `argpartition`.
-
-    Args:
-        progress: One row of float32 per slice.
-        code: The layout of entries.
-        kept: Number of values per block.
-
-    Returns:
-        Two arrays of shape (slices, blocks, kept).
-    """
-    shape = (len(progress), code.blocks, code.block)
-    keys = np.full((len(progress), code.blocks * code.block), -1, np.int32)  # Padding is negative.
-    np.bitwise_and(progress.view(np.int32), 0x7FFFFFFF - PLACE, out=keys[:, : code.length])
-    block_keys = keys.reshape(shape) | np.arange(code.block, dtype=np.int32)
-    places = np.sort(np.partition(block_keys, -kept)[..., -kept:] & PLACE).astype(np.int64)
-    indices = places + code.block * np.arange(code.blocks)[:, None]
-    values = np.take_along_axis(progress, indices.reshape(len(progress), -1), 1)
-    return places, values.reshape(places.shape)
-
-
-def _level(sizes: Floats, chosen: NDArray[np.bool_]) -> Integers:
-    """Return the level nearest to each block's mean `chosen` size, or 0 if none is chosen."""
-    mean = (sizes * chosen).sum(-1) / np.maximum(1, chosen.sum(-1))
-    levels: Integers = np.rint(8 * np.log2(np.maximum(1.0, mean))).astype(np.int64)
+def _level_on_host(totals: Floats, *, counts: NDArray[np.int64]) -> Words:
+    """Return the level nearest to each mean, or 0 where the count is 0."""
+    means = totals / np.maximum(1, counts)
+    levels: Words = np.rint(8 * np.log2(np.maximum(1.0, means))).astype(np.uint16)
     return levels
+
+
+# With torch. The host waits twice: for the rows, and for the excess.
+
+
+def _encode_on_device(
+    code: SparseCode, header: UpdateHeader, progress: Tensor, *, scale: float, size_max: int
+) -> Encoded:
+    places = _select_on_device(code, progress, kept=code.kept(header.density))
+    entry_starts = code.length * torch.arange(len(places), device=progress.device)
+    block_offsets = code.block * torch.arange(code.blocks, device=progress.device)
+    indices = places + (entry_starts[:, None] + block_offsets)[:, :, None]
+    values = progress[indices].mul_(scale)
+    largest = values.abs().max()
+    limit = code.value_limit(header.density)
+    values.clamp_(-limit, limit)
+
+    rows = _quantize_on_device(places, values)
+    if size_max:
+        sizes = device_values(rows).abs().sum((1, 2)).float()
+        is_too_large = sizes > SHRINK_THRESHOLD * size_max
+        scales = torch.where(is_too_large, SHRINK_TARGET * size_max / sizes, 1.0)
+        rows = _quantize_on_device(places, values * scales[:, None, None])
+    return Encoded(
+        codes=code.entries(header, rows.cpu().numpy().view(np.uint16)),
+        excess=float(largest) / code.value_max,
+        indices=indices.reshape(-1),
+        values=device_values(rows).reshape(-1),
+    )
+
+
+def _select_on_device(code: SparseCode, progress: Tensor, *, kept: int) -> Tensor:
+    """Return the ascending places of the largest changes, shape (entries, blocks, kept)."""
+    bits = progress.view(torch.int32).reshape(-1, code.length)
+    keys = bits.new_full((len(bits), code.blocks * code.block), _PADDING)
+    keys[:, : code.length] = bits & _MAGNITUDE
+    keys = keys.view(len(bits), code.blocks, code.block)
+    keys |= torch.arange(code.block, dtype=torch.int32, device=progress.device)
+    largest = keys.topk(kept, sorted=False).values
+    return (largest & PLACE).sort().values
+
+
+def _quantize_on_device(places: Tensor, values: Tensor) -> Tensor:
+    """Return the rows of entries as int16, given tensors of shape (entries, blocks, kept)."""
+    sizes = values.abs()
+    is_high = sizes > sizes.mean(-1, keepdim=True)
+    low = _level_on_device(sizes, ~is_high)
+    high = torch.maximum(low, _level_on_device(sizes, is_high))
+    levels = low | high << 8
+    words = places | is_high.int() * HIGH | (values < 0).int() * NEGATIVE
+    return torch.cat([levels[:, :, None], words], 2).to(torch.int16)
+
+
+def _level_on_device(sizes: Tensor, is_chosen: Tensor) -> Tensor:
+    """Return the level nearest to each block's mean chosen size, or 0 if none is chosen."""
+    means = (sizes * is_chosen).sum(-1) / is_chosen.sum(-1).clamp_(min=1)
+    return means.clamp_(min=1.0).log2_().mul_(8).round_().int()

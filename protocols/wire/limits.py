@@ -219,7 +219,7 @@ class Limits:
     silence_s_max: float = 60.0
     # Wait for a peer's ledger after a start: twice the time to replace a link. Not tuned.
     startup_grace_s: float = 10.0
-    # Interval between hashes of the sum. Each is one pass over it, so far below 0.1% of the time.
+    # Interval between hashes of the sum. Each is one pass over it. It grows with large models.
     fingerprint_s: float = 60.0
     # The shortest such interval while training is paused, so that users can see that nodes agree.
     fingerprint_paused_s: float = 1.0

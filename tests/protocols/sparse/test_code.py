@@ -238,3 +238,14 @@ def test_byzantine_bound_allows_one_density(parameters: int, allowed: int) -> No
     for density in (allowed // 2, allowed * 2):
         with pytest.raises(ValueError, match="does not allow"):
             bounded.unpack(unbounded.pack(drawn(unbounded, density)), 1)
+
+
+@pytest.mark.parametrize("parameters", [100, 2 * SLICE, 2 * SLICE + 2, 100_003])
+def test_change_max_bounds_consecutive_entries_closely(parameters: int) -> None:
+    code = SparseCode(parameters)
+    for first in range(code.slices):
+        coverage = np.zeros(parameters, np.int64)
+        for count in range(1, 3 * code.slices + 1):
+            coverage[slice(*code.slice_of(first + count - 1))] += 1
+            worst = coverage.max() * code.value_max
+            assert worst <= code.change_max(count) <= 2 * worst

@@ -9,9 +9,8 @@ import pytest
 import torch
 from torch import nn
 
-from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import UNIT, Portion, SparseModel
-from p2pnode.protocols.sparse.selection import _largest
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
 
@@ -165,18 +164,3 @@ def test_sum_does_not_overflow() -> None:
     sparse_model.retract(far)
     sparse_model.retract(back)
     assert sparse_model.digest == start
-
-
-@pytest.mark.parametrize("density", [4, 64, 256])
-@pytest.mark.parametrize("parameters", [1, 7, 100, 4810, 10_001, 300_007])
-def test_selects_the_largest_scores_of_each_block(parameters: int, density: int) -> None:
-    code = SparseCode(parameters)
-    # Clear the bits that will hold the positions.
-    progress = (torch.randn(code.length) * (torch.rand(code.length) > 0.5)).half().float()
-    scores = progress.abs()
-    places = torch.from_numpy(_largest(progress.numpy()[None], code, code.kept(density))[0][0])
-    for block, chosen in zip(scores.split(code.block), places, strict=True):
-        assert (chosen.diff() > 0).all()
-        assert torch.equal(
-            block[chosen].sort().values, block.topk(code.kept(density)).values.flip(0)
-        )

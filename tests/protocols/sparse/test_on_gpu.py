@@ -1,0 +1,115 @@
+"""A GPU selects and decodes the same entries as a CPU, and only entries cross to and from it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+import torch
+from torch import nn
+
+from p2pnode.protocols.sparse.code import DENSITIES, SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.decoding import decode
+from p2pnode.protocols.sparse.model import Portion, SparseModel
+from p2pnode.protocols.sparse.selection import ENTRIES_AT_ONCE, encode
+from p2pnode.protocols.wire.identity import PeerId
+from tests.protocols.sparse.test_code import drawn
+from tests.support.emulated_cuda import CPU, GPU, Traffic
+from tests.support.gpu import GpuProcess, gpu_process, record_traffic
+
+HEADER = UpdateHeader(density=8)
+WIDTH = 1000  # Of a square layer.
+
+
+@pytest.fixture(scope="module")
+def gpu() -> Iterator[GpuProcess]:
+    with gpu_process(has_float64=False) as process:
+        yield process
+
+
+@pytest.fixture(scope="module")
+def emulated_gpu() -> Iterator[GpuProcess]:
+    with gpu_process(is_emulated=True) as process:
+        yield process
+
+
+def compare_encodings(parameters: int, size_max: int) -> None:
+    torch.manual_seed(parameters)
+    code = SparseCode(parameters)
+    count = max(1, code.slices - 1) * code.length
+    # Mostly zeros, so that dense entries have to break ties. The largest values are clipped.
+    progress = torch.randn(count) * (torch.rand(count) < 0.1)
+    scale = code.value_max / 2
+    for density in DENSITIES:
+        header = UpdateHeader(density=density)
+        expected = encode(code, header, progress, scale=scale, size_max=size_max)
+        encoded = encode(code, header, progress.to(GPU), scale=scale, size_max=size_max)
+        assert torch.equal(encoded.indices.cpu(), expected.indices)
+        assert encoded.excess == pytest.approx(expected.excess)
+        # Rounding may put a rare value on the other side of a border between levels.
+        assert (encoded.values.cpu() == expected.values).float().mean() > 0.98
+
+        indices, values = decode(code, encoded.codes, 0, CPU)
+        assert torch.equal(encoded.indices.cpu(), indices)
+        assert torch.equal(encoded.values.cpu(), values)
+
+
+@pytest.mark.parametrize("size_max", [0, 20_000])
+@pytest.mark.parametrize("parameters", [1, 100, 4810, 10_001, 300_007])
+def test_encodes_like_the_cpu(gpu: GpuProcess, parameters: int, size_max: int) -> None:
+    gpu.run(compare_encodings, parameters, size_max)
+
+
+def compare_decodings(parameters: int) -> None:
+    code = SparseCode(parameters)
+    densities = [8, 8, 8, *DENSITIES]
+    codes = b"".join(drawn(code, density, seed) for seed, density in enumerate(densities))
+    for entries in (b"", codes):
+        expected = decode(code, entries, 2**40 + 1, CPU)
+        decoded = decode(code, entries, 2**40 + 1, GPU)
+        for tensor, expected_tensor in zip(decoded, expected, strict=True):
+            assert tensor.device == GPU
+            torch.testing.assert_close(tensor.cpu(), expected_tensor, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("parameters", [1, 4097, 25_451, 100_003])
+def test_decodes_like_the_cpu(gpu: GpuProcess, parameters: int) -> None:
+    gpu.run(compare_decodings, parameters)
+
+
+def trained_model(author: bytes, device: torch.device) -> SparseModel:
+    torch.manual_seed(0)
+    model = SparseModel(nn.Linear(WIDTH, WIDTH, bias=False).to(device), PeerId(author * 32))
+    torch.manual_seed(author[0])
+    with torch.no_grad():
+        model.model.weight.add_(1e-3 * torch.randn(WIDTH, WIDTH).to(device))
+    return model
+
+
+def exchange_updates() -> tuple[Traffic, Traffic, bytes, bytes]:
+    """Return the traffic of publishing and of applying an update, and both members' digests."""
+    on_gpu = trained_model(b"a", GPU)
+    on_cpu = trained_model(b"b", CPU)
+    slices = on_gpu.code.slices
+    with record_traffic() as publishing:
+        own_update = on_gpu.publish(0, slices, HEADER, Portion(share=0.5))
+    peer_update = on_cpu.publish(0, slices, HEADER, Portion(share=0.5))
+    with record_traffic() as applying:
+        on_gpu.add(peer_update)
+    on_cpu.add(own_update)
+    assert torch.equal(on_gpu.shared_parameters().cpu(), on_cpu.shared_parameters())
+    return publishing, applying, on_gpu.digest, on_cpu.digest
+
+
+def test_a_round_moves_only_the_compressed_updates(emulated_gpu: GpuProcess) -> None:
+    publishing, applying, gpu_digest, cpu_digest = emulated_gpu.run(exchange_updates)
+    assert gpu_digest == cpu_digest
+
+    update_bytes = 2 * WIDTH**2 / HEADER.density  # One word per value: a sixteenth of the model.
+    assert publishing.down.total() == pytest.approx(update_bytes, rel=0.05), publishing
+    assert publishing.up.total() < 1.1 * update_bytes, publishing
+    assert applying.up.total() == pytest.approx(update_bytes, rel=0.05), applying
+    assert applying.down.total() == 0, applying
+
+    runs = 2 + SparseCode(WIDTH**2).slices // ENTRIES_AT_ONCE
+    assert publishing.waits.total() + applying.waits.total() <= 6 * runs
