@@ -60,7 +60,7 @@ class LoopCallback:
         self.swarm: Swarm | None = None
         self.outcome: Outcome | None = None
         # A backup of the local model while the merged weights are loaded.
-        self._local_state: dict[str, Tensor] | None = None
+        self._local_state: Mapping[str, Tensor] | None = None
         self._merged_checksums: list[float] = []  # To detect changes by other callbacks.
 
     def _join(self, model: nn.Module, loader: Any, *, resume: bool) -> None:

@@ -28,12 +28,14 @@ from p2pnode.loop.outcome import GUESSES, Outcome, OutcomeReason, compare_losses
 from p2pnode.loop.random_state import keeping_random_state
 from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.sparse_learner import SparseLoopLearner
-from p2pnode.loop.sparse_steps import is_finite
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.serialization import from_json
 from p2pnode.monitoring.status import FinishProgress
-from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.encoding.streamed import is_finite
+from p2pnode.protocols.encoding.tensors import Model
+from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.identity import author_of, peer_text
+from p2pnode.training.sparse_rounds import FINAL_UPDATES
 
 # The default wait for peers. Copies of one script end seconds apart, and nobody can tell such a
 # peer from one that trains for another hour. Not tuned.
@@ -44,6 +46,8 @@ POLL_INTERVAL_S = 0.05
 # The regression that a late peer may add before it finishes. A peer with other classes, which made
 # the model worse, added 0.07. Slower peers with similar data added 0.02 to 0.04.
 DRIFT_MAX = 0.05
+# Measuring that takes several copies of the model, and six forward passes. Not tuned.
+DRIFT_PARAMETERS_MAX = 8_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +61,8 @@ class Candidate:
     """
 
     outcome: Outcome
-    weights: State | None = None
-    later_weights: State | None = None
+    weights: Model | None = None
+    later_weights: Model | None = None
 
 
 def check_wait(wait_s: object) -> None:
@@ -72,7 +76,7 @@ def check_wait(wait_s: object) -> None:
 
 
 def find_candidate(
-    learner: LoopLearner, directory: Path, local: State, *, wait_s: float
+    learner: LoopLearner, directory: Path, local: Model, *, wait_s: float
 ) -> Candidate:
     """Finish the exchange with the peers, and assess the merged model without held-out data.
 
@@ -114,7 +118,7 @@ def publish_remainder(learner: LoopLearner, directory: Path) -> None:
             departure.deliver()
 
 
-def publish_final_model(learner: SparseLoopLearner, directory: Path, local: State) -> bool:
+def publish_final_model(learner: SparseLoopLearner, directory: Path, local: Model) -> bool:
     """Publish the remainder of a loop whose node stays, even if no peer has joined yet.
 
     Returns:
@@ -132,8 +136,8 @@ def choose_model(
     candidate: Candidate | None,
     *,
     evaluate: Evaluate | None,
-    holding: Callable[[State | None], AbstractContextManager[object]],
-) -> tuple[Outcome, State | None]:
+    holding: Callable[[Model | None], AbstractContextManager[object]],
+) -> tuple[Outcome, Model | None]:
     """Decide between the local model and the candidate. All ranks get the decision of rank 0.
 
     Args:
@@ -195,7 +199,7 @@ def _find_last_merge(learner: LoopLearner) -> Candidate:
 
 
 def _find_shared_model(
-    learner: SparseLoopLearner, directory: Path, local: State, wait_s: float
+    learner: SparseLoopLearner, directory: Path, local: Model, wait_s: float
 ) -> Candidate:
     departure = _Departure(learner, directory)
     weights = None
@@ -207,14 +211,18 @@ def _find_shared_model(
         early_counts = learner.entry_counts()
         unfinished = departure.wait_for_peers(wait_s)
         departure.deliver()
-        contributors = {
-            author_of(log) for log, _ in learner.entry_counts().items() - early_counts.items()
+        late_entries = {
+            log: count - early_counts.get(log, 0)
+            for log, count in learner.entry_counts().items() - early_counts.items()
         }
-        if contributors and early_weights is not None:
-            latest = learner.shared_weights()
-            trains_on = unfinished and contributors - learner.finished_peers
-            if trains_on or _has_drifted(learner, local, before=early_weights, after=latest):
-                weights, later_weights = early_weights, latest
+        if late_entries and early_weights is not None:
+            weights = learner.shared_weights()
+            trains_on = unfinished and set(map(author_of, late_entries)) - learner.finished_peers
+            if trains_on or (
+                _is_drift_check_worthwhile(learner.code, max(late_entries.values()))
+                and _has_drifted(learner, local, before=early_weights, after=weights)
+            ):
+                weights, later_weights = early_weights, weights
     if learner.is_alone:
         return Candidate(Outcome(reason=OutcomeReason.ALONE, unfinished_peers=unfinished))
     if learner.is_isolated:
@@ -232,7 +240,12 @@ def _find_shared_model(
     return Candidate(Outcome(reason=reason, unfinished_peers=unfinished), weights, later_weights)
 
 
-def _has_drifted(learner: SparseLoopLearner, local: State, *, before: State, after: State) -> bool:
+def _is_drift_check_worthwhile(code: SparseCode, late_entries: int) -> bool:
+    """Return False for a large model, unless a peer has added more than its remainder."""
+    return code.parameters <= DRIFT_PARAMETERS_MAX or late_entries > FINAL_UPDATES * code.slices
+
+
+def _has_drifted(learner: SparseLoopLearner, local: Model, *, before: Model, after: Model) -> bool:
     """Return True, and tell the user, if late peers have moved the model far from `local`."""
     if learner.regression(local, after) <= learner.regression(local, before) + DRIFT_MAX:
         return False
@@ -254,7 +267,7 @@ class _Departure:
         """Return True if there is another member to receive the last updates."""
         return not self._learner.is_alone or self._has_peers()
 
-    def publish(self, local: State | None) -> bool:
+    def publish(self, local: Model | None) -> bool:
         """Have the node publish the last updates. Return False if it can't."""
         self._learner.finish(local)
         entries = 0

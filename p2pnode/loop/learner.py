@@ -8,8 +8,8 @@ import math
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,10 +21,11 @@ from p2pnode.loop.model import LoopModel
 from p2pnode.loop.unshared import FrozenRecord
 from p2pnode.protocols.encoding import encoding_named, settled, tensors
 from p2pnode.protocols.encoding.outline import ENTRIES
-from p2pnode.protocols.encoding.tensors import Schema, State
+from p2pnode.protocols.encoding.streamed import Source, check_streamed, sources_of
+from p2pnode.protocols.encoding.tensors import Model, Schema, State
+from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.tasks.classes import names_in_config
-from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.training.initial_buffers import ORIGIN_KEY, InitialBuffers, copied_weights
 from p2pnode.training.initial_weights import read_initial_weights, write_initial_weights
@@ -42,14 +43,15 @@ class StartingPoint:
     """The state from which the loop continues.
 
     Attributes:
-        weights: The weights to load, or None if the loop keeps its own.
+        weights: The weights to load, or None if the loop keeps its own. A `StreamedModel` is valid
+            only until the node's next request.
         unshared: The other tensors to load: buffers, local layers and target networks.
         steps: Number of optimizer steps in earlier runs.
         saved_at: Unix time of the last model in the data directory, or None if there is none.
         notices: What the user must know about `unshared`.
     """
 
-    weights: State | None
+    weights: Model | None
     unshared: State
     steps: int
     saved_at: float | None
@@ -59,21 +61,31 @@ class StartingPoint:
 class LatestCopy:
     """The most recent copy of the loop's model, for peers and for checkpoints.
 
+    Args:
+        initial: The loop's weights at `join`, which need not be a copy.
+
     Attributes:
-        weights: The shared parameters.
+        weights: The shared parameters. Empty in `sparse` mode, which needs no copy of them.
         unshared: The tensors that peers never receive.
         steps: The loop's step count when the copy was made.
-        is_final: True if the loop has ended and this is its final model.
+        final: The loop's final weights, once it has ended. They need not be a copy.
     """
 
-    def __init__(self, loop: LoopModel, weights: State) -> None:
-        self.weights = weights
+    def __init__(self, loop: LoopModel, initial: Model) -> None:
+        self.weights = State()
         self.unshared = loop.unshared.copy()
         self.steps = loop.steps
-        self.is_final = False
+        self.final: Model | None = None
+        self._initial = initial
         self._loop = loop
         self._lock = threading.Lock()
         self._has_ended = False
+
+    def take_initial(self) -> Model:
+        """Return the loop's weights at `join`, once. The loop must still be waiting there."""
+        initial = self._initial
+        self._initial = {}
+        return initial
 
     def update(self, weights: State, steps: int) -> None:
         """Store a newer copy, unless the loop has ended in the meantime."""
@@ -82,14 +94,13 @@ class LatestCopy:
                 self.weights = weights
                 self.steps = steps
 
-    def finalize(self, schema: Schema, weights: State) -> None:
+    def finalize(self, schema: Schema, weights: Model) -> None:
         """Store the loop's final model. If it is invalid, keep the last valid copy."""
         with suppress(tensors.ModelError), self._lock:
-            tensors.check(schema, weights)
-            self.weights = weights
+            check_streamed(schema, weights)
             self.unshared = self._loop.unshared.copy()
             self.steps = self._loop.steps
-            self.is_final = True
+            self.final = weights
         self._has_ended = True
 
 
@@ -205,20 +216,26 @@ class LoopLearner(ABC):
         """Return the result of a request that is specific to this mode."""
 
     @abstractmethod
-    def merged_weights(self, max_age_s: float = 0.0) -> State | None:
+    def merged_weights(self, max_age_s: float = 0.0) -> Model | None:
         """Return the weights that include the peers' updates. Any thread may call this.
+
+        They are not a copy, so other threads must use them inside `reading`.
 
         Returns:
             None if there are none, or if they are more than two rounds behind the loop and older
             than `max_age_s`.
         """
 
+    def reading(self) -> AbstractContextManager[object]:
+        """Return a context in which the result of `merged_weights` does not change."""
+        return nullcontext()
+
     @abstractmethod
-    def exported_tensors(self) -> State:
+    def exported_tensors(self) -> dict[str, Source]:
         """Return the weights and buffers that `p2pnode export` writes."""
 
     @abstractmethod
-    def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
+    def _prepare_checkpoint(self) -> tuple[dict[str, Source], dict[str, Any]]:
         """Return the tensors and this mode's JSON state for a checkpoint; see `model_tensors`."""
 
     @property
@@ -244,19 +261,19 @@ class LoopLearner(ABC):
         digest, size = write_checkpoint(path, saved, state, metadata, self._context.beat)
         return CheckpointResult(digest, size, steps, time.perf_counter() - started)
 
-    def _make_ready(self, offered: OfferedModel, schema_digest: bytes, code: str = "") -> Ready:
+    def _make_ready(self, tree: Tree, size: int, schema_digest: bytes, code: str = "") -> Ready:
         schema = self._schema
         spent = self._budget.spent()
         return Ready(
             schema_digest=schema_digest,
-            size=offered.size,
+            size=size,
             size_max=self._encoding.size_max(schema),
             parameters=sum(spec.numel for spec in schema.tensors),
             samples=max(1, self._context.samples),
             batch_size=1,
             device=str(self._loop.device),
-            digest=offered.tree.digest,
-            leaves=offered.tree.levels[0],
+            digest=tree.digest,
+            leaves=tree.levels[0],
             steps=self._latest.steps,
             code=code,
             outline=(*schema.outline, f"{ENTRIES} {code}") if code else schema.outline,
@@ -266,16 +283,16 @@ class LoopLearner(ABC):
             traits=collect_traits(self._loop.model, schema, is_private=spent is not None),
         )
 
-    def _read_swarm_weights(self) -> State | None:
+    def _read_swarm_weights(self) -> Model | None:
         """Return the swarm's initial weights, if the node has fetched them from a peer."""
         return read_initial_weights(self._directory / SWARM_WEIGHTS_FILE, self._schema)
 
-    def _write_initial_weights(self, weights: State) -> None:
+    def _write_initial_weights(self, weights: Model) -> None:
         write_initial_weights(self._directory, self._context.buffers, self._schema, weights)
 
     def _start_from(
         self,
-        weights: State | None,
+        weights: Model | None,
         checkpoint: CheckpointFile | None,
         *,
         steps: int,
@@ -321,9 +338,9 @@ class LoopLearner(ABC):
         )
 
 
-def model_tensors(model: State) -> State:
+def model_tensors(model: Mapping[str, Source]) -> dict[str, Source]:
     """Return a model's tensors under the names that they have in a checkpoint."""
-    return {f"model.{name}": value for name, value in model.items()}
+    return {f"model.{name}": value for name, value in sources_of(model).items()}
 
 
 def last_save_time(start: Start) -> float | None:

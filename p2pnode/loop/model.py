@@ -30,6 +30,7 @@ from p2pnode.loop.recent_inputs import unwrapped
 from p2pnode.loop.running_statistics import RunningStatistics
 from p2pnode.loop.unshared import UnsharedTensors
 from p2pnode.protocols.encoding import tensors
+from p2pnode.protocols.encoding.streamed import copy_into, sources_of, widened
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.signals import deferring_handlers
 from p2pnode.tasks.evaluation import make_forward
@@ -165,11 +166,12 @@ class LoopModel:
         with deferring_handlers():
             self._run_job()
 
-    def end(self, *, collective: bool = True) -> State:
+    def end(self, *, collective: bool = True, copy: bool = True) -> Model:
         """Stop changing the model, and finish the waiting job.
 
         Args:
             collective: Whether all ranks make this call at the same step.
+            copy: If False, the result is that of `view`.
 
         Returns:
             The final weights. Empty if the layers have changed, or if the model is sharded and the
@@ -178,12 +180,25 @@ class LoopModel:
         self._capture.close()
         self._statistics.inputs.remove_hooks()
         is_lost = self._layers_changed() or (self.is_sharded and not collective)
-        self._gathered = State() if is_lost else self.copy()
+        if is_lost:
+            self._gathered = State()
+        elif copy or self.is_sharded:
+            self._gathered = self.copy()
         if not (is_lost or self.ended):
             self.unshared.gather()
         self.ended = True
         self._run_job()
-        return self._gathered
+        return self.view()
+
+    def view(self) -> Model:
+        """Return the shared parameters, with float32 in place of half precision.
+
+        The result follows later changes of the model. Only a sharded model is copied, which is a
+        collective call.
+        """
+        if self.is_sharded or self._gathered is not None:
+            return self.copy()
+        return widened(self._live())
 
     @contextmanager
     def closing(self) -> Iterator[None]:
@@ -207,7 +222,7 @@ class LoopModel:
         """Free the inputs of `recompute_statistics`, once the final weights are loaded."""
         self._statistics.inputs.clear()
 
-    def load(self, state: State | None, *, permanently: bool = True) -> bool:
+    def load(self, state: Model | None, *, permanently: bool = True) -> bool:
         """Load weights into the model. In a distributed job, all ranks load those of rank 0.
 
         Args:
@@ -220,31 +235,32 @@ class LoopModel:
         """
         if self._layers_changed():
             return False
-        values: Iterable[tuple[str, Tensor]]
-        if self.ranks is None and state is not None:
-            values = state.items()
-        elif self.ranks is not None and self.ranks.broadcast_int(int(state is not None)):
-            values = self.ranks.broadcast_state(state, self._live())
-        else:
+        has_state = state is not None
+        if not (has_state if self.ranks is None else self.ranks.broadcast_int(int(has_state))):
             return False
 
         live = self._live()
         masters = self._masters.find(live) if permanently else []
-        for name, value in values:
-            live[name].data.copy_(placed_like(value, live[name]))
+        if self.ranks is None:
+            for name, source in sources_of(state or {}).items():
+                copy_into(live[name].data, source)
+        else:
+            for name, value in self.ranks.broadcast_state(state, live):
+                live[name].data.copy_(placed_like(value, live[name]))
         for name, master in masters:
             master.copy_(live[name].detach())
         return True
 
-    def load_on_this_rank(self, state: State) -> None:
+    def load_on_this_rank(self, state: Model) -> None:
         """Temporarily load weights into a model that is not sharded, with no collective call.
 
         The running statistics are recomputed on this rank's inputs.
         """
         if self._layers_changed():
             return
+        sources = sources_of(state)
         for name, value in self._live().items():
-            value.data.copy_(state[name])
+            copy_into(value.data, sources[name])
         self.recompute_local_statistics()
 
     def recompute_statistics(self) -> None:
@@ -331,7 +347,7 @@ class LoopModel:
         for name, value in self._statistics.measure().items():
             live[name].data.copy_(value)
 
-    def statistics_of(self, state: State) -> State:
+    def statistics_of(self, state: Model) -> State:
         """Return the running statistics that the weights `state` would have, on the CPU.
 
         After the loop's end there are none, because another thread may be using the model.

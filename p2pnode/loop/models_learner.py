@@ -29,6 +29,7 @@ from p2pnode.loop.learner import (
     unsupported_mode,
 )
 from p2pnode.protocols.encoding import tensors, with_encoding
+from p2pnode.protocols.encoding.streamed import Source, copy_to_cpu, sources_of
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.base import MergeRule, ModelReader
@@ -75,20 +76,21 @@ class ModelsLoopLearner(LoopLearner):
         self._last_merge: _KeptMerge | None = None
         self._round_steps = 0  # Steps between the last two copies.
 
+        self._latest.weights = copy_to_cpu(self._latest.take_initial())
         try:
             point = self._find_starting_point(start)
             if point.weights is not None:
                 tensors.check(self._schema, point.weights)
         except tensors.ModelError:
             raise self._model_mismatch() from None
-        weights = point.weights or self._latest.weights
+        weights = dict(point.weights or self._latest.weights)
         self.offered = OfferedModel(self._schema, self._encoding, self._blobs, weights)
         self._latest.update(weights, point.steps)
         self.starting_point = point
 
     def ready(self) -> Ready:
         schema_digest = with_encoding(self._schema.digest, self._encoding.name)
-        return self._make_ready(self.offered, schema_digest)
+        return self._make_ready(self.offered.tree, self.offered.size, schema_digest)
 
     def answer(self, request: Request[Any]) -> Any:
         match request:
@@ -106,12 +108,16 @@ class ModelsLoopLearner(LoopLearner):
         is_recent = time.monotonic() - merge.monotonic_time < max_age_s
         return merge.weights if is_within_two_rounds or is_recent else None
 
-    def exported_tensors(self) -> State:
+    def exported_tensors(self) -> dict[str, Source]:
         """Prefer the last merge, without the local steps that followed it."""
-        return self._latest.weights | self._latest.unshared | (self.merged_weights() or {})
+        return self._latest_tensors() | (self.merged_weights() or {})
 
-    def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
-        return model_tensors(self._latest.weights | self._latest.unshared), {}
+    def _prepare_checkpoint(self) -> tuple[dict[str, Source], dict[str, Any]]:
+        return model_tensors(self._latest_tensors()), {}
+
+    def _latest_tensors(self) -> dict[str, Source]:
+        latest = self._latest
+        return sources_of(latest.final or latest.weights) | latest.unshared
 
     # Requests
 
@@ -125,7 +131,7 @@ class ModelsLoopLearner(LoopLearner):
         if self._settings.is_invited and saved_at is None:
             initial = swarm_weights or self._latest.weights
             self._write_initial_weights(initial)
-            weights = swarm_weights if resume else None
+            weights = copy_to_cpu(swarm_weights) if swarm_weights and resume else None
         path = self._settings.resume
         checkpoint = None if path is None else CheckpointFile(path)
         fits = checkpoint is not None and checkpoint.fits(self._schema, "model")

@@ -25,7 +25,8 @@ import torch.distributed as dist
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.notices import notify
-from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.encoding.streamed import copy_to_cpu
+from p2pnode.protocols.encoding.tensors import Model
 
 if TYPE_CHECKING:
     from torch._C._distributed_c10d import Store
@@ -78,18 +79,18 @@ class Rendezvous:
         self._call = ""
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
-        self._read_weights: Callable[[], State | None] = lambda: None
+        self._read_weights: Callable[[], Model | None] = lambda: None
         self._position_lock = threading.Lock()
         self._published: _Position | None = None
         self._weights_lock = threading.Lock()
-        self._weights: dict[int, State | None] = {}  # By the number of meetings; at most one.
+        self._weights: dict[int, Model | None] = {}  # By the number of meetings; at most one.
 
         self._meet_for_join()
         # The store may outlast this job, as when torchrun restarts it.
         self._prefix = f"p2pnode/{broadcast(secrets.randbits(62))}"
         self._collectives_before = self._count_collectives()
 
-    def start(self, read_weights: Callable[[], State | None]) -> None:
+    def start(self, read_weights: Callable[[], Model | None]) -> None:
         """Start the thread. On rank 0, it calls `read_weights` for the merged weights."""
         self._read_weights = read_weights
         self._thread = threading.Thread(target=self._serve, name="p2pnode-ranks", daemon=True)
@@ -134,7 +135,7 @@ class Rendezvous:
         self._num_meetings += 1
         self._weights = {}
 
-    def merged_weights(self) -> State | None:
+    def merged_weights(self) -> Model | None:
         """Return rank 0's merged weights. Between two meetings, all ranks get the same.
 
         Raises:
@@ -266,7 +267,7 @@ class Rendezvous:
         weights = self._current_weights()
         data = b""
         if weights is not None:
-            copies = {name: value.contiguous().clone() for name, value in weights.items()}
+            copies = copy_to_cpu(weights)
             data = safetensors.torch.save(copies)
         offer = f"{self._prefix}/offer/{meetings}"
         starts = range(0, len(data), CHUNK_BYTES)
@@ -282,7 +283,7 @@ class Rendezvous:
             for key in offers.pop(meetings):
                 self._store.delete_key(key)
 
-    def _current_weights(self) -> State | None:
+    def _current_weights(self) -> Model | None:
         with self._weights_lock:
             meetings = self._num_meetings
             cache = self._weights

@@ -10,8 +10,12 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any
+
+from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.evidence import LoopEvidence
@@ -24,13 +28,26 @@ from p2pnode.loop.learner import (
     unsupported_mode,
 )
 from p2pnode.loop.notices import notify
-from p2pnode.loop.sparse_steps import LoopSteps, flatten, is_finite, output_regression, unflatten
+from p2pnode.loop.sparse_steps import LoopSteps, flatten, output_regression
+from p2pnode.loop.stash import stash
 from p2pnode.loop.validation import LoopValidator
-from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.encoding.streamed import (
+    Source,
+    StreamedModel,
+    StreamedTensor,
+    converted,
+    copy_to_cpu,
+    is_finite,
+    sources_of,
+    split,
+    widened,
+)
+from p2pnode.protocols.encoding.tensors import Model, State
+from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.wire.identity import LogId, PeerId, log_id
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
-from p2pnode.training.blob_files import OfferedModel
+from p2pnode.training.blob_files import hash_blob
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.half_precision import parameter_container
 from p2pnode.training.initial_weights import read_initial_weights
@@ -74,16 +91,15 @@ class SparseLoopLearner(LoopLearner):
         settings = start.settings
         self._saved_at = last_save_time(start)
         initial = self._choose_initial_weights()
-        self._offered = OfferedModel(self._schema, self._encoding, self._blobs, initial)
+        # Peers only compare this digest, so the blob is never written.
+        self._tree, self._size = hash_blob(self._encoding.encode(self._schema, initial))
         self._checkpoint = None if settings.resume is None else CheckpointFile(settings.resume)
         self._loop.steps = self._checkpoint.steps if self._checkpoint else 0
         self._latest.steps = self._loop.steps
 
         self._model = self._build_sparse_model(initial)
         code = self._model.code.name.encode()
-        self._digest = compatibility_digest(
-            self._schema, code, self._model.live, self._offered.tree.digest
-        )
+        self._digest = compatibility_digest(self._schema, code, self._model.live, self._tree.digest)
         # Guards `_model`, because the loop may ask for the shared model at any time.
         self._lock = threading.Lock()
         self._steps = LoopSteps(
@@ -112,7 +128,7 @@ class SparseLoopLearner(LoopLearner):
         self._write_initial_weights(initial)
 
     def ready(self) -> Ready:
-        return self._make_ready(self._offered, self._digest, self._model.code.name)
+        return self._make_ready(self._tree, self._size, self._digest, self._model.code.name)
 
     def answer(self, request: Request[Any]) -> Any:
         started = time.thread_time()
@@ -148,30 +164,45 @@ class SparseLoopLearner(LoopLearner):
             self.starting_point = self._find_starting_point()
         return result
 
-    def shared_weights(self) -> State:
-        """Return a copy of the shared model's parameters."""
-        with self._lock:
-            return unflatten(self._model, self._model.shared_parameters())
+    def shared_weights(self) -> Model:
+        """Return a copy of the shared model's parameters, in the loop's precision; see `stash`."""
+        return self._stash(self._model.shared_parameters)
 
-    def merged_weights(self, max_age_s: float = 0.0) -> State | None:
+    def merged_weights(self, max_age_s: float = 0.0) -> Model | None:
         if self.is_alone or self._steps.is_stale(max_age_s):
             return None
-        return self.shared_weights()
+        return self._view(self._model.shared_parameters)
 
-    def exported_tensors(self) -> State:
+    def reading(self) -> AbstractContextManager[object]:
+        return self._lock
+
+    def exported_tensors(self) -> dict[str, Source]:
         """Prefer the loop's final model, then the shared model, then the latest local model."""
-        if self._latest.is_final:
-            return self._latest.weights | self._latest.unshared
+        if self._latest.final is not None:
+            return sources_of(self._latest.final) | self._latest.unshared
         weights = self.merged_weights()
         if weights is None:
-            with self._lock:
-                return unflatten(self._model, self._model.local) | self._steps.unshared
+            local = self._view(lambda first, last: self._model.local[first:last])
+            return sources_of(local) | self._steps.unshared
         statistics: State = {}
         if self._loop.can_measure_statistics:
             statistics = self._loop.between_steps(lambda: self._loop.statistics_of(weights))
-        return weights | self._steps.unshared | statistics
+        return sources_of(weights) | self._steps.unshared | statistics
 
-    def _prepare_checkpoint(self) -> tuple[State, dict[str, Any]]:
+    def _view(self, read: Callable[[int, int], Tensor]) -> StreamedModel:
+        """Return the named tensors of a flat model, which `read` computes in ranges."""
+        return split(self._store.layout.shapes, read)
+
+    def _stash(self, read: Callable[[int, int], Tensor]) -> Model:
+        dtypes = self._loop.half_dtypes
+        rounded = {
+            name: converted(source, dtypes.get(name, source.dtype))
+            for name, source in self._view(read).sources.items()
+        }
+        with self._lock:
+            return stash(rounded, self._directory)
+
+    def _prepare_checkpoint(self) -> tuple[dict[str, Source], dict[str, Any]]:
         self._latest.steps = self._loop.steps
         untrained_loss = self._losses.first
         state: dict[str, Any] = {
@@ -183,7 +214,9 @@ class SparseLoopLearner(LoopLearner):
         with self._lock:
             state["outliers"] = self._rounds.outliers.state_dict()
             if self._rounds.outliers.ignored is not None:
-                saved[FILTERED_MODEL] = self._model.shared_parameters()
+                saved[FILTERED_MODEL] = StreamedTensor(
+                    (len(self._model.base),), self._model.base.dtype, self._model.shared_parameters
+                )
         return saved, state
 
     @property
@@ -193,9 +226,9 @@ class SparseLoopLearner(LoopLearner):
 
     # The end of the loop. Its thread calls these after `LoopModel.end`.
 
-    def finish(self, weights: State | None) -> None:
+    def finish(self, weights: Model | None) -> None:
         """Make the next rounds publish what remains, including the final `weights` if finite."""
-        self._final_weights = weights if weights and is_finite(weights) else State()
+        self._final_weights = copy_to_cpu(weights) if weights and is_finite(weights) else State()
 
     def run_waiting_evaluation(self) -> bool:
         """See `LoopModel.run_waiting_evaluation`."""
@@ -228,22 +261,29 @@ class SparseLoopLearner(LoopLearner):
         """True if the shared model stems from a checkpoint that has not proved itself yet."""
         return self._rounds.is_on_probation
 
+    @property
+    def code(self) -> SparseCode:
+        """The layout of the ledger's entries."""
+        return self._model.code
+
     def entry_counts(self) -> dict[LogId, int]:
         """Return the number of entries of each log in the shared model."""
         with self._lock:
             return dict(self._model.counts)
 
-    def unfiltered_weights(self) -> State:
-        """Return a copy of the shared model's parameters, with the updates of ignored members."""
-        with self._lock:
-            return unflatten(self._model, self._model.unfiltered_parameters())
+    def unfiltered_weights(self) -> Model:
+        """Like `shared_weights`, but with the updates of ignored members."""
+        return self._stash(self._model.unfiltered_parameters)
 
-    def regression(self, local: State, merged: State) -> float:
+    def regression(self, local: Model, merged: Model) -> float:
         """Estimate the fraction of the progress of `local` that `merged` loses; 0 if unknown."""
         model = self._model
         with self._lock:
             outputs = self._steps.outputs(
-                [model.base, flatten(model, local), flatten(model, merged)]
+                [
+                    model.base,
+                    *(flatten(model, copy_to_cpu(widened(state))) for state in (local, merged)),
+                ]
             )
         if outputs is None:
             return 0.0
@@ -254,19 +294,19 @@ class SparseLoopLearner(LoopLearner):
 
     # Startup
 
-    def _choose_initial_weights(self) -> State:
+    def _choose_initial_weights(self) -> Model:
         """Prefer stored weights, because a later loop may be initialized differently."""
-        swarm_weights = self._read_swarm_weights()
+        own_weights = self._latest.take_initial()
         path = self._directory / INITIAL_WEIGHTS_FILE
         stored = read_initial_weights(path, self._schema)
         if stored is None and self._settings.resume is not None and path.exists():
             raise self._model_mismatch()
-        return swarm_weights or stored or self._latest.weights
+        return self._read_swarm_weights() or stored or own_weights
 
-    def _build_sparse_model(self, initial: State) -> SparseModel:
+    def _build_sparse_model(self, initial: Model) -> SparseModel:
         try:
             return SparseModel(
-                parameter_container(initial),
+                parameter_container(copy_to_cpu(initial)),
                 log_id(PeerId(self._settings.author), 0),
                 self._settings.byzantine_max,
             )
@@ -299,16 +339,16 @@ class SparseLoopLearner(LoopLearner):
         checkpoint = self._checkpoint
         if self._is_other_run or (checkpoint and not checkpoint.fits(self._schema, "model")):
             checkpoint = None
-        weights: State | None = None
+        weights: Model | None = None
         # Once peers have contributed, `resume=False` is ignored: an older model would undo their
         # work.
         if self._context.resume or not self.is_alone:
-            weights = self.shared_weights()
+            weights = self._view(self._model.shared_parameters)
             if checkpoint is not None:
                 self._losses.first = checkpoint.state.get("untrained_loss") or math.nan
                 # The ledger may have been rolled back since, which the saved model must not undo.
                 if self.is_alone and not checkpoint.state.get("merged"):
-                    weights = {name: checkpoint.tensor(f"model.{name}").clone() for name in weights}
+                    weights = checkpoint.model(self._schema)
         saved_at = None if self._is_other_run else self._saved_at
         point = self._start_from(weights, checkpoint, steps=self._latest.steps, saved_at=saved_at)
         self._steps.unshared = self._latest.unshared

@@ -8,6 +8,7 @@ that depend on the mode go to a `LoopLearner`, which is created when the node se
 from __future__ import annotations
 
 import logging
+import threading
 from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
@@ -28,7 +29,8 @@ from p2pnode.loop.models_learner import ModelsLoopLearner
 from p2pnode.loop.notices import notify
 from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.loop.unshared import FrozenRecord
-from p2pnode.protocols.encoding.tensors import Schema, State
+from p2pnode.protocols.encoding.streamed import StreamedModel
+from p2pnode.protocols.encoding.tensors import Model, Schema
 from p2pnode.storage.metadata import check_metadata
 from p2pnode.training.initial_buffers import InitialBuffers
 from p2pnode.training.messages import (
@@ -57,7 +59,7 @@ class LoopTrainer:
         connection: The connection to the node.
         loop: The loop's model.
         schema: The tensors that are shared with peers.
-        initial: A copy of the loop's current weights.
+        initial: The loop's current weights. They must not change until `restored` has completed.
         buffers: The buffers that travel with the initial weights. By default there are none.
         frozen: Records how the frozen parameters began that the loop changes.
         samples: Number of local training samples, or 0 if it is unknown.
@@ -71,6 +73,7 @@ class LoopTrainer:
         metrics: The results of the loop's evaluations, which the node shows in its status.
         started: Completes when the node's first request has been answered, or has failed.
         restored: Completes with the state from which the loop must continue.
+        loaded: The loop sets this once it has loaded that state.
     """
 
     def __init__(
@@ -79,7 +82,7 @@ class LoopTrainer:
         loop: LoopModel,
         *,
         schema: Schema,
-        initial: State,
+        initial: Model,
         buffers: InitialBuffers | None = None,
         frozen: FrozenRecord | None = None,
         samples: int = 0,
@@ -92,6 +95,7 @@ class LoopTrainer:
         self.metrics = ReportedMetrics()
         self.started: Future[None] = Future()
         self.restored: Future[StartingPoint] = Future()
+        self.loaded = threading.Event()
         self._connection = connection
         self._context = LoopContext(
             loop=loop,
@@ -117,6 +121,8 @@ class LoopTrainer:
         try:
             while (request := self._connection.next_request()) is not None:
                 self._serve_request(request)
+                if self._is_loading:  # The next request could change the weights meanwhile.
+                    self.loaded.wait()
         except OSError:  # The node is gone, which the connection reports.
             return
         finally:
@@ -154,21 +160,27 @@ class LoopTrainer:
         assert self._learner is not None, "the node sends Start first"
         return self._learner
 
-    def merged_weights(self, max_age_s: float = 0.0) -> State | None:
+    def merged_weights(self, max_age_s: float = 0.0) -> Model | None:
         """See `LoopLearner.merged_weights`."""
         return None if self._learner is None else self._learner.merged_weights(max_age_s)
 
-    def finish(self, weights: State) -> None:
+    def finish(self, weights: Model) -> None:
         """Use the loop's final `weights` for the last checkpoint, unless they are invalid."""
         self.latest.finalize(self._context.schema, weights)
 
     def close(self) -> None:
         """Close the connection, and stop counting private steps."""
+        self.loaded.set()
         self._connection.close()
         if self._budget is not None:
             self._budget.close()
 
     # Requests
+
+    @property
+    def _is_loading(self) -> bool:
+        point = None if self._learner is None else self._learner.starting_point
+        return point is not None and isinstance(point.weights, StreamedModel)
 
     def _serve_request(self, request: Request[Any]) -> None:
         try:

@@ -1,7 +1,7 @@
 """Write and read safetensors files in pieces, and hash the bytes that are written.
 
 The library's own writer needs all tensors in memory and returns no hash. This module holds at most
-one tensor, executes nothing from a file, and doesn't import torch, so the command line can extract
+one piece, executes nothing from a file, and doesn't import torch, so the command line can extract
 a model from a checkpoint quickly.
 
 The format (huggingface/safetensors) is an eight-byte length, a JSON header, and the buffers without
@@ -22,7 +22,7 @@ from p2pnode.storage.durable import Buffer, write_atomically
 
 LENGTH_BYTES = 8  # The header's length, with which a file begins.
 HEADER_BYTES_MAX = 100_000_000  # The library's limit.
-PIECE_BYTES = 1 << 23  # Written and hashed at a time. This takes 10 ms on a fast disk.
+PIECE_BYTES = 1 << 23  # Copied and hashed at a time. This takes 10 ms on a fast disk.
 COMPLEX = "complex"  # Metadata key for the space-separated names of complex tensors.
 ITEM_BYTES = {
     **dict.fromkeys(("F64", "I64", "U64", "C64"), 8),
@@ -38,13 +38,13 @@ class Entry:
 
     Attributes:
         dtype: The format's name for the element type, such as "F32".
-        data: Returns the tensor's bytes. It is called only when they are written.
+        data: Returns the tensor's bytes, in pieces. It is called only when they are written.
     """
 
     name: str
     dtype: str
     shape: tuple[int, ...]
-    data: Callable[[], Buffer] = bytes
+    data: Callable[[], Iterable[Buffer]] = tuple
 
     @property
     def size(self) -> int:
@@ -95,10 +95,11 @@ def encode_header(entries: Iterable[Entry], metadata: Mapping[str, str] | None =
 def _pieces(entries: Sequence[Entry], metadata: Mapping[str, str]) -> Iterator[Buffer]:
     yield encode_header(entries, metadata)
     for entry in entries:
-        data = memoryview(entry.data()).cast("B")
-        assert len(data) == entry.size, f"'{entry.name}' has the bytes of its shape"
-        for first in range(0, len(data), PIECE_BYTES):
-            yield data[first : first + PIECE_BYTES]
+        size = 0
+        for piece in entry.data():
+            size += memoryview(piece).nbytes
+            yield piece
+        assert size == entry.size, f"'{entry.name}' has the bytes of its shape"
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,10 +168,11 @@ def extract(
     pairs = header.metadata.get(COMPLEX, "").split()
 
     def entry(name: str, dtype: str, shape: tuple[int, ...], first: int, last: int) -> Entry:
-        def data() -> bytes:
+        def data() -> Iterator[bytes]:
             with source.open("rb") as file:
                 file.seek(first)
-                return file.read(last - first)
+                for offset in range(first, last, PIECE_BYTES):
+                    yield file.read(min(PIECE_BYTES, last - offset))
 
         if name in pairs and dtype == "F32":
             return Entry(name, "C64", shape[:-1], data)

@@ -6,7 +6,7 @@ A blob appears under its name only when it is complete, and is never held in mem
 from __future__ import annotations
 
 import mmap
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,7 +19,7 @@ from p2pnode.protocols.encoding.tensors import (
     Schema,
 )
 from p2pnode.protocols.merging.base import ModelReader
-from p2pnode.protocols.wire.merkle import Tree
+from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree, TreeBuilder
 from p2pnode.training.model_files import load_state
 
 
@@ -30,16 +30,34 @@ def write_blob(directory: Path, pieces: Iterable[Buffer]) -> Tree:
     """
     # Each directory has one writer, so this overwrites what a killed writer left behind.
     temporary = directory / ".trainer.tmp"
+    builder = TreeBuilder()
     try:
         with temporary.open("wb") as file:
-            file.writelines(pieces)
-        tree = Tree.of(map_blob(temporary))
+            for piece in pieces:
+                builder.update(piece)
+                file.write(piece)
+        tree = builder.finish()
         temporary.replace(directory / tree.digest.hex())
     except OSError:
         with suppress(OSError):
             temporary.unlink(missing_ok=True)  # A partial file takes up room on a full disk.
         raise
     return tree
+
+
+def hash_blob(pieces: Iterable[Buffer]) -> tuple[Tree, int]:
+    """Return the Merkle tree and the size of a blob, without writing it."""
+    builder = TreeBuilder()
+    for piece in pieces:
+        builder.update(piece)
+    return builder.finish(), builder.size
+
+
+def read_blob(path: Path) -> Iterator[bytes]:
+    """Yield the bytes of a file in pieces. Raises OSError."""
+    with path.open("rb", buffering=0) as file:
+        while piece := file.read(CHUNK_BYTES):
+            yield piece
 
 
 def map_blob(path: Path) -> memoryview:

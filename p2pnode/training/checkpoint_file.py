@@ -10,8 +10,8 @@ Writing is atomic and makes no second copy of the model. Reading cannot run code
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable, Mapping
-from itertools import starmap
 from pathlib import Path
 from typing import Any, cast
 
@@ -19,25 +19,28 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
+from p2pnode.protocols.encoding.streamed import Source, StreamedModel, StreamedTensor, copy_into
 from p2pnode.protocols.encoding.tensors import Schema
-from p2pnode.storage.safetensors import write_tensors
+from p2pnode.storage.safetensors import read_header, write_tensors
 from p2pnode.training.messages import TrainerSettings
-from p2pnode.training.packing import DTYPE_NAMES, Json, tensor_entry
+from p2pnode.training.packing import DTYPE_NAMES, Json, tensor_entries
+from p2pnode.training.tensor_reader import TensorReader
 
 CHECKPOINT_FORMAT = "p2pnode checkpoint 1"
+_DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 LEDGER_STATE_KEY = "probing"  # In `state`: what a learner needs besides the sum of entries.
 
 
 def write_checkpoint(
     path: Path,
-    tensors: Mapping[str, Tensor],
+    tensors: Mapping[str, Source],
     state: Mapping[str, Json],
     metadata: Mapping[str, str],
     beat: Callable[[], None],
 ) -> tuple[bytes, int]:
     """Write a durable checkpoint, and return its SHA-256 and its size in bytes.
 
-    Only a tensor that is on a GPU or not contiguous is copied, and only while it is written.
+    Only one piece of a tensor at a time is computed, or copied from a GPU.
 
     Raises:
         DiskError: The file could not be written. Nothing at `path` has changed.
@@ -45,7 +48,7 @@ def write_checkpoint(
     state_json = json.dumps(state, separators=(",", ":"))
     metadata = {**metadata, "form": CHECKPOINT_FORMAT, "state": state_json}
     try:
-        return write_tensors(path, starmap(tensor_entry, tensors.items()), metadata, beat)
+        return write_tensors(path, tensor_entries(tensors), metadata, beat)
     except OSError as error:
         raise DiskError(
             f"the checkpoint can't be written to {path.parent}: {error}; make room there.",
@@ -69,9 +72,12 @@ class CheckpointFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         try:
-            self._file = cast(Any, safe_open(path, framework="pt"))
-            metadata = self._file.metadata() or {}
-            self.names: frozenset[str] = frozenset(self._file.keys())
+            self._reader = TensorReader(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+            cast(Any, safe_open)(path, framework="numpy")  # It validates the header strictly.
+            header = read_header(path)
+            metadata = header.metadata
+            self._places = header.places
+            self.names: frozenset[str] = frozenset(header.places)
             if metadata.get("form") != CHECKPOINT_FORMAT:
                 raise ValueError("it is not a checkpoint")
             self.schema = metadata.get("schema", "")
@@ -92,11 +98,28 @@ class CheckpointFile:
 
     def tensor(self, name: str) -> Tensor:
         """Return a copy of a tensor that does not keep the file open. Raises ConfigError."""
-        try:
-            value: Tensor = self._file.get_tensor(name)
-        except (OSError, SafetensorError, RuntimeError) as error:
-            raise self.unreadable(error) from None
-        return value.clone()
+        source = self.source(name)
+        return source.read(0, source.numel()).view(source.shape)
+
+    def source(self, name: str) -> StreamedTensor:
+        """Return a tensor that is read when it is used. Both can raise ConfigError."""
+        if name not in self._places:
+            raise self.unreadable(f"it has no tensor '{name}'")
+        dtype_name, shape, offset, _ = self._places[name]
+        stored = self._reader.tensor(offset, shape, _DTYPES[dtype_name])
+
+        def read(first: int, last: int) -> Tensor:
+            try:
+                return stored.read(first, last)
+            except OSError as error:
+                raise self.unreadable(error) from None
+
+        return StreamedTensor(shape, stored.dtype, read)
+
+    def model(self, schema: Schema) -> StreamedModel:
+        """Return the tensors of `schema`, which `fits` the prefix "model", without reading them."""
+        names = (spec.name for spec in schema.tensors)
+        return StreamedModel({name: self.source(f"model.{name}") for name in names})
 
     def fits(self, schema: Schema, prefix: str) -> bool:
         """Return True if the tensors under `prefix` match `schema`. This reads no values."""
@@ -106,10 +129,8 @@ class CheckpointFile:
             name = f"{prefix}.{spec.name}"
             if name not in self.names:
                 return False
-            stored = self._file.get_slice(name)
-            if tuple(stored.get_shape()) != spec.shape:
-                return False
-            if stored.get_dtype() != DTYPE_NAMES[spec.dtype]:
+            dtype_name, shape, _, _ = self._places[name]
+            if shape != spec.shape or dtype_name != DTYPE_NAMES[spec.dtype]:
                 return False
         return True
 
@@ -117,7 +138,7 @@ class CheckpointFile:
         """Overwrite the tensors in `live` that the file has under `prefix`. Raises ConfigError."""
         for name, value in live.items():
             if f"{prefix}.{name}" in self.names:
-                value.copy_(self.tensor(f"{prefix}.{name}"))
+                copy_into(value, self.source(f"{prefix}.{name}"))
 
 
 def open_checkpoint(settings: TrainerSettings, schema: Schema) -> CheckpointFile | None:

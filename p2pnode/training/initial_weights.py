@@ -6,40 +6,48 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
-import torch
-
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.encoding.streamed import (
+    Source,
+    StreamedModel,
+    are_equal,
+    check_streamed,
+    sources_of,
+)
 from p2pnode.protocols.encoding.tensors import (
+    Model,
     ModelError,
     Schema,
-    State,
-    check,
 )
-from p2pnode.storage.directory import ADAPTER_FILE, INITIAL_WEIGHTS_FILE
-from p2pnode.storage.durable import write_atomically
+from p2pnode.storage import durable
+from p2pnode.storage.directory import ADAPTER_FILE, INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.storage.metadata import header_entries
 from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.training.initial_buffers import InitialBuffers
 
 
-def read_initial_weights(path: Path, schema: Schema) -> State | None:
-    """Return the weights in an untrusted file, or None unless they are valid for `schema`."""
+def read_initial_weights(path: Path, schema: Schema) -> StreamedModel | None:
+    """Return the weights in an untrusted file, or None unless they are valid for `schema`.
+
+    They stay in the file until they are used.
+    """
     with suppress(ConfigError, ModelError):
         file = CheckpointFile(path)
         if file.fits(schema, "model"):
-            state = {spec.name: file.tensor(f"model.{spec.name}") for spec in schema.tensors}
-            check(schema, state)
-            return state
+            weights = file.model(schema)
+            check_streamed(schema, weights)
+            return weights
     return None
 
 
 def write_initial_weights(
-    directory: Path, buffers: InitialBuffers, schema: Schema, state: State
+    directory: Path, buffers: InitialBuffers, schema: Schema, state: Model
 ) -> None:
     """Write this node's initial weights and buffers, and the config of its PEFT adapter if any.
 
     Equal weights give equal bytes, so a newcomer that already has them fetches nothing. Buffers
-    that were stored with the same weights are kept, because a later start may draw others.
+    that were stored with the same weights are kept, because a later start may draw others. If
+    the weights are the swarm's, the file becomes a hard link to that file.
 
     Raises:
         DiskError: The weights could not be written.
@@ -49,18 +57,47 @@ def write_initial_weights(
     if config is not None:
         adapter = json.dumps(config.to_dict(), indent=1, sort_keys=True, default=sorted)
     path = directory / INITIAL_WEIGHTS_FILE
-    stored = read_initial_weights(path, schema)
-    tensors = {f"model.{name}": value for name, value in state.items()} | buffers.file_tensors()
-    is_current = False
-    if stored is not None and all(torch.equal(stored[name], state[name].cpu()) for name in stored):
-        file = CheckpointFile(path)
-        is_current = file.names == tensors.keys()
-        if not is_current:  # Other buffers are shared now.
-            tensors |= {name: file.tensor(name) for name in file.names & tensors.keys()}
-    if not is_current:
+    if not _link_if_equal(directory / SWARM_WEIGHTS_FILE, path, schema, state):
         metadata = {"schema": schema.digest.hex(), "adapter": adapter}
-        metadata |= header_entries(schema.metadata)
-        write_checkpoint(path, tensors, state={}, metadata=metadata, beat=lambda: None)
+        _write_unless_current(path, buffers, schema, state, metadata)
     if adapter:
         with suppress(OSError):  # Only `p2pnode export` needs it.
-            write_atomically(directory / ADAPTER_FILE, adapter.encode())
+            durable.write_atomically(directory / ADAPTER_FILE, adapter.encode())
+
+
+def _write_unless_current(
+    path: Path, buffers: InitialBuffers, schema: Schema, state: Model, metadata: dict[str, str]
+) -> None:
+    tensors: dict[str, Source] = {
+        f"model.{name}": source for name, source in sources_of(state).items()
+    }
+    tensors |= buffers.file_tensors()
+    if (file := _open_if_equal(path, schema, state)) is not None:
+        if file.names == tensors.keys():
+            return
+        # Other buffers are shared now.
+        tensors |= {name: file.source(name) for name in file.names & tensors.keys()}
+    metadata = metadata | header_entries(schema.metadata)
+    write_checkpoint(path, tensors, state={}, metadata=metadata, beat=lambda: None)
+
+
+def _link_if_equal(source: Path, target: Path, schema: Schema, state: Model) -> bool:
+    """Make `target` a hard link to `source` if that has the weights `state`, and return True."""
+    if _open_if_equal(source, schema, state) is None:
+        return False
+    try:
+        if not (target.exists() and target.samefile(source)):
+            with durable.replacing(target) as temporary:
+                durable.unlink(temporary)
+                durable.link(source, temporary)
+    except OSError:  # The file system has no hard links.
+        return False
+    return True
+
+
+def _open_if_equal(path: Path, schema: Schema, state: Model) -> CheckpointFile | None:
+    with suppress(ConfigError):
+        file = CheckpointFile(path)
+        if file.fits(schema, "model") and are_equal(file.model(schema), state):
+            return file
+    return None

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from itertools import starmap
 from pathlib import Path
 
-from torch import Tensor, nn
+from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.encoding.streamed import Source, copy_into, sources_of
 from p2pnode.protocols.encoding.tensors import (
     Model,
     State,
@@ -17,7 +17,7 @@ from p2pnode.protocols.encoding.tensors import (
     state_of,
 )
 from p2pnode.storage.safetensors import write_tensors
-from p2pnode.training.packing import tensor_entry
+from p2pnode.training.packing import tensor_entries
 
 
 def save_model(model: nn.Module, path: Path, metadata: dict[str, str]) -> None:
@@ -27,10 +27,10 @@ def save_model(model: nn.Module, path: Path, metadata: dict[str, str]) -> None:
     write_model(state, path, metadata | partial_metadata(model, state))
 
 
-def write_model(state: Mapping[str, Tensor], path: Path, metadata: dict[str, str]) -> None:
+def write_model(state: Mapping[str, Source], path: Path, metadata: dict[str, str]) -> None:
     """Atomically write tensors as safetensors. Raises ConfigError."""
     try:
-        write_tensors(path, starmap(tensor_entry, state.items()), metadata)
+        write_tensors(path, tensor_entries(state), metadata)
     except OSError as error:
         raise ConfigError(
             f"the model can't be written to {path}: {error}; give a path that can be written.",
@@ -51,5 +51,6 @@ def copy_state(model: nn.Module) -> State:
 
 def load_state(model: nn.Module, state: Model) -> None:
     """Copy `state` into the live tensors of `model`."""
+    sources = sources_of(state)
     for name, live in state_of(model, state).items():
-        live.copy_(state[name])
+        copy_into(live, sources[name])

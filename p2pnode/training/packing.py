@@ -5,12 +5,14 @@ This replaces pickle, so that loading a checkpoint cannot run code.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from p2pnode.protocols.encoding.streamed import Source, pieces, sources_of
 from p2pnode.protocols.encoding.tensors import (
     raw_bytes,
 )
@@ -105,5 +107,12 @@ def unpack_value(tree: Json, tensor: Callable[[str], Tensor]) -> Any:
     raise ValueError(f"unknown value {str(tree)[:40]!r}")
 
 
-def tensor_entry(name: str, value: Tensor) -> Entry:
-    return Entry(name, DTYPE_NAMES[value.dtype], tuple(value.shape), lambda: raw_bytes(value))
+def tensor_entries(tensors: Mapping[str, Source]) -> Iterator[Entry]:
+    """Yield entries for `write_tensors` that copy or compute one piece at a time."""
+    for name, source in sources_of(tensors).items():
+        data = partial(_raw_pieces, source)
+        yield Entry(name, DTYPE_NAMES[source.dtype], tuple(source.shape), data)
+
+
+def _raw_pieces(source: Source) -> Iterator[memoryview]:
+    return map(raw_bytes, pieces(source))

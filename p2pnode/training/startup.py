@@ -13,7 +13,8 @@ from torch import nn
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.protocols.encoding.base import Encoding
 from p2pnode.protocols.encoding.frozen import find_copies, frozen_digest
-from p2pnode.protocols.encoding.tensors import Schema, State, state_of
+from p2pnode.protocols.encoding.streamed import StreamedModel, converted
+from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.tasks.evaluation import placed, resolve_device
@@ -81,15 +82,17 @@ def find_schema(
     return shared_schema(data.task, trial.learned, frozen)
 
 
-def shared_weights(model: nn.Module, schema: Schema) -> State:
-    """Return the tensors that peers receive, in the schema's dtypes. They may not be copies."""
+def shared_weights(model: nn.Module, schema: Schema) -> Model:
+    """Return the tensors that peers receive, in the schema's dtypes. They are not copies."""
     state = state_of(model, {spec.name for spec in schema.tensors})
-    return {spec.name: state[spec.name].to(spec.dtype) for spec in schema.tensors}
+    return StreamedModel(
+        {spec.name: converted(state[spec.name], spec.dtype) for spec in schema.tensors}
+    )
 
 
 def adopt_initial_weights(
     task: Task, schema: Schema, directory: Path, *, is_private: bool
-) -> tuple[State | None, SwarmBuffers]:
+) -> tuple[Model | None, SwarmBuffers]:
     """Load the swarm's initial weights if a member has sent them, and store them for newcomers.
 
     Returns:
@@ -98,7 +101,8 @@ def adopt_initial_weights(
     model = task.model
     weights = read_initial_weights(directory / SWARM_WEIGHTS_FILE, schema)
     if weights is not None:
-        load_state(model, weights | copied_weights(find_copies(model), weights))
+        load_state(model, weights)
+        load_state(model, copied_weights(find_copies(model), weights))
     buffers = InitialBuffers(model, shared_buffer_names(model, task.share, schema), is_private)
     with suppress(DiskError):  # A node keeps learning with a full disk.
         write_initial_weights(directory, buffers, schema, weights or shared_weights(model, schema))
@@ -177,7 +181,7 @@ def resume_model(
 
 
 def offer_model(
-    weights: State, schema: Schema, encoding: Encoding, blobs: Path, known: Tree | None
+    weights: Model, schema: Schema, encoding: Encoding, blobs: Path, known: Tree | None
 ) -> OfferedModel:
     """Write `weights` as a blob, unless `known` already holds them. Raises DiskError."""
     try:

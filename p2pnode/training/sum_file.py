@@ -25,14 +25,16 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from p2pnode.protocols.encoding.streamed import StreamedTensor
 from p2pnode.protocols.encoding.tensors import Schema
 from p2pnode.protocols.ledger.author_log import STEPS_MAX
 from p2pnode.protocols.spsa.sums import fits_int32
 from p2pnode.protocols.wire.entries import PrefixHash
-from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.protocols.wire.merkle import Digest, Tree, TreeBuilder
 from p2pnode.storage.durable import Buffer, write_atomically
 from p2pnode.storage.ledger_store import MARK, pack_vector, unpack_vector
 from p2pnode.storage.safetensors import Entry, encode_header
+from p2pnode.training.tensor_reader import TensorReader
 
 SCOPE_BYTES = 16
 MARK_BYTES = MARK.size
@@ -71,16 +73,32 @@ class SumLayout:
 
 @dataclass(frozen=True, slots=True)
 class SumFile:
-    """The validated content of a sum file. `values` is an int32 or int64 view of the file."""
+    """The validated content of a sum file.
+
+    Attributes:
+        values: The flat int32 or int64 sum, as a view of the mapped file. The parts that have been
+            read count as this process's memory.
+        source: The same values, for reading them piece by piece.
+    """
 
     prefixes: tuple[PrefixHash, ...]
     values: Tensor
+    source: StreamedTensor
 
 
 def write_sum(
     path: Path, layout: SumLayout, prefixes: Sequence[PrefixHash], values: Tensor
-) -> None:
-    """Atomically write the result of `Sums.narrow` and its version vector. Raises OSError."""
+) -> Tree:
+    """Atomically write the result of `Sums.narrow` and its version vector. Raises OSError.
+
+    Returns:
+        The file's Merkle tree.
+    """
+    builder = TreeBuilder()
+
+    def hashed(piece: Buffer) -> Buffer:
+        builder.update(piece)
+        return piece
 
     def pieces() -> Iterator[Buffer]:
         yield layout.header(len(prefixes), values.element_size())
@@ -89,7 +107,8 @@ def write_sum(
         yield layout.scope
         yield pack_vector(prefixes)
 
-    write_atomically(path, pieces())
+    write_atomically(path, map(hashed, pieces()))
+    return builder.finish()
 
 
 def read_sum(path: Path, layout: SumLayout) -> SumFile:
@@ -113,6 +132,7 @@ def read_sum(path: Path, layout: SumLayout) -> SumFile:
         else:
             raise SumFileError("it isn't a sum of this model")
         data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
+        reader = TensorReader(os.dup(file.fileno()))
     start = 8 + length
     end = 8 + length + sums_bytes
     if data[end : end + SCOPE_BYTES] != layout.scope:
@@ -126,7 +146,7 @@ def read_sum(path: Path, layout: SumLayout) -> SumFile:
     values = torch.frombuffer(data[start:end], dtype=dtype)
     if dtype == torch.int64 and fits_int32(values):
         raise SumFileError("its numbers would fit in half the bytes")
-    return SumFile(prefixes, values)
+    return SumFile(prefixes, values, reader.tensor(start, (layout.count,), dtype))
 
 
 DIGEST_BYTES = 16

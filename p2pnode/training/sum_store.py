@@ -13,12 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
+from p2pnode.protocols.encoding.streamed import copy_into
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.identity import LogId
-from p2pnode.protocols.wire.merkle import Digest, Tree
+from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.durable import rename, sync_directory
 from p2pnode.storage.ledger_store import LEDGER_CHECKPOINT_PREFIX, ledger_checkpoint_path
-from p2pnode.training.blob_files import map_blob, write_blob
+from p2pnode.training.blob_files import hash_blob, read_blob, write_blob
 from p2pnode.training.ledger_rounds import LedgerRounds, counts_of
 from p2pnode.training.messages import (
     Adopt,
@@ -107,6 +108,10 @@ class SumStore:
             file, description = self._open_ledger_checkpoint(ledger_checkpoint)
             counts = counts_of(file.prefixes)
             values = file.values
+            sums = self.model.sums.values
+            # `roll_back` still needs the previous sum.
+            if not discard_progress and values.dtype == sums.dtype:
+                values = copy_into(sums, file.source)
         if discard_progress:
             self.rounds.roll_back(counts, values)
         else:
@@ -123,8 +128,8 @@ class SumStore:
         self.rounds.set_vector(vector)
         new_path = self._directory / NEW_FILE
         try:
-            write_sum(new_path, self.layout, vector, self.model.sums.narrow())
-            description = _describe(new_path)
+            tree = write_sum(new_path, self.layout, vector, self.model.sums.narrow())
+            description = SumSaved(tree.digest, new_path.stat().st_size, leaves=tree.levels[0])
             rename(new_path, ledger_checkpoint_path(self._directory, description.digest))
             sync_directory(self._directory)
             self._share_as_blob(description.digest)
@@ -180,10 +185,9 @@ class SumStore:
         try:
             os.link(path, blob)
         except OSError:  # The file system differs, or has no hard links.
-            write_blob(self._blobs, [map_blob(path)])
+            write_blob(self._blobs, read_blob(path))
 
 
 def _describe(ledger_checkpoint: Path) -> SumSaved:
-    data = map_blob(ledger_checkpoint)
-    tree = Tree.of(data)
-    return SumSaved(tree.digest, len(data), leaves=tree.levels[0])
+    tree, size = hash_blob(read_blob(ledger_checkpoint))
+    return SumSaved(tree.digest, size, leaves=tree.levels[0])

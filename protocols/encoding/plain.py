@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from p2pnode.protocols.encoding.streamed import pieces
 from p2pnode.protocols.encoding.tensors import (
     Buffer,
     LazyModel,
@@ -50,7 +51,7 @@ class Plain:
         for spec in schema.tensors:
             value = model[spec.name]
             check_form(spec, value)
-            yield raw_bytes(value)
+            yield from map(raw_bytes, pieces(value))
             yield bytes(-spec.size % ALIGNMENT)
 
     def decode(self, schema: Schema, data: Buffer) -> State:

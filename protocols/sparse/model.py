@@ -145,10 +145,10 @@ class SparseModel(EntrySum):
         """Hash of the sum (16 bytes)."""
         return sha256(b"p2pnode/1 sparse" + self.sums.digest()).digest()[:STATE_BYTES]
 
-    def shared_parameters(self) -> Tensor:
-        """Return the flat shared model, without the updates of ignored members."""
+    def shared_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
+        """Return a range of the flat shared model, without the updates of ignored members."""
         hidden = [exclusion for exclusion in self.exclusions if not exclusion.is_shown]
-        return self._parameters(slice(None), hidden)
+        return self._parameters(slice(first, last), hidden)
 
     def applied_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
         """Return a range of the flat model with just those updates that the local model has."""

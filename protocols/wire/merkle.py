@@ -86,6 +86,35 @@ class Tree:
         return b"".join(level[at] for level, at in siblings if at < len(level))
 
 
+class TreeBuilder:
+    """Hashes a blob while it is written or read, without keeping its bytes.
+
+    Attributes:
+        size: Number of bytes so far.
+    """
+
+    def __init__(self) -> None:
+        self.size = 0
+        self._leaves: list[bytes] = []
+        self._hasher = sha256(b"\x00")
+
+    def update(self, piece: Buffer | bytearray) -> None:
+        """Append bytes to the blob."""
+        rest = memoryview(piece).cast("B")
+        while rest:
+            if self.size and not self.size % CHUNK_BYTES:
+                self._leaves.append(self._hasher.digest())
+                self._hasher = sha256(b"\x00")
+            part = rest[: CHUNK_BYTES - self.size % CHUNK_BYTES]
+            self._hasher.update(part)
+            self.size += len(part)
+            rest = rest[len(part) :]
+
+    def finish(self) -> Tree:
+        """Return the tree over the bytes so far."""
+        return Tree.of_leaves([*self._leaves, self._hasher.digest()])
+
+
 def verify_leaf(digest: Digest, size: int, index: int, node: bytes, proof: bytes) -> bool:
     """Return True if `node` is leaf hash `index` of the blob of `size` bytes named `digest`.
 

@@ -38,7 +38,9 @@ def alice(tmp_path: Path) -> Path:
     """The data directory of a node that doesn't run and has saved a model."""
     with closing(Store(tmp_path / "alice")) as store:
         number, path = store.checkpoints.next()
-        digest, size = write_tensors(path, [Entry("model.weight", "U8", (3,), lambda: b"abc")], {})
+        digest, size = write_tensors(
+            path, [Entry("model.weight", "U8", (3,), lambda: [b"abc"])], {}
+        )
         store.checkpoints.commit(
             Checkpoint(number, digest, size, sequence=1, age=9, steps=7, schema="ab", created=0.0)
         )

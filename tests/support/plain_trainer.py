@@ -92,7 +92,7 @@ def begin(start: Start, connection: Connection) -> Answer:
             return blob_of(model), f"the model can't be written to {start.blobs}: {error}"
 
     def write(path: Path, metadata: dict[str, str], prefix: str = "") -> tuple[bytes, int]:
-        entry = Entry(f"{prefix}weight", "U8", (SIZE,), lambda: model)
+        entry = Entry(f"{prefix}weight", "U8", (SIZE,), lambda: [model])
         return write_tensors(
             path, [entry], {**metadata, "steps": str(steps), "schema": schema.hex()}
         )

@@ -148,7 +148,8 @@ class Loop:
 
     @property
     def shared(self) -> Tensor:
-        return self.learner.shared_weights()["weight"]
+        """The shared model in float32, even if the loop has less precision."""
+        return self.learner._model.shared_parameters().view(self.model.weight.shape)
 
 
 class InlineLoop(Loop):
@@ -239,9 +240,9 @@ class TableLoop(InlineLoop):
         return cross_entropy(self.model(self._inputs[:500]), self._labels[:500])
 
     @torch.no_grad()
-    def accuracy(self, weights: tensors.State | None = None) -> float:
+    def accuracy(self, weights: tensors.Model | None = None) -> float:
         """Return the held-out accuracy of `weights`, or of the loop's model."""
-        outputs = torch.func.functional_call(self.model, weights or {}, (self._inputs[:500],))
+        outputs = torch.func.functional_call(self.model, dict(weights or {}), (self._inputs[:500],))
         return float((outputs.argmax(1) == self._labels[:500]).float().mean())
 
     def shared_accuracy(self) -> float:

@@ -31,7 +31,6 @@ from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask
-from p2pnode.protocols.encoding.tensors import State
 from p2pnode.recipes.tuning.examples import Example
 
 SHARED_DIRECTORY = "shared"
@@ -67,7 +66,7 @@ class TuningSwarm(Swarm):
         self.outcome = outcome
         return outcome
 
-    def _report_starting_point(self, point: StartingPoint, initial: State, *, resume: bool) -> None:
+    def _report_starting_point(self, point: StartingPoint, *, changed: bool, resume: bool) -> None:
         if self.steps:
             notify(
                 f"resuming from step {self.steps:,} in {self.directory.parent}; use another --out "
