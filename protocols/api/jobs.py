@@ -259,7 +259,8 @@ class TrainedLocally:
             no reason to ignore anybody.
         probation: `GOOD` or `BAD` in the round that ends a checkpoint's probation; see `Adopt`.
         is_partial: True if only a part of the round's steps were made, so that peers' updates can
-            be applied in between. There are no entries, and the next `TrainLocally` continues.
+            be applied in between. The next `TrainLocally` continues the round. `codes` may hold a
+            *fragment* of the round's update: fewer than `count` entries, published at once.
         pause_s: Time for which no early round should start, because rounds cost the trainer too
             much of its time.
     """
@@ -285,7 +286,9 @@ class TrainLocally(Request[TrainedLocally]):
 
     Attributes:
         first: Position of the first new entry in `log`.
-        count: Number of entries. With 0, only train, if the mode supports that.
+        count: Number of entries. With 0, only train, if the mode supports that. After a fragment,
+            it is what remains of the update, and `density` is unchanged. Any other job begins a
+            new update, also in the middle of a round, and at any `first`.
         size_max: Limit on an entry's size, in the units of its code; 0 for none.
         authors: Number of authors in the swarm, including this node.
         density: A sparse update holds one value in this many. 0 stands for the code's default.

@@ -12,6 +12,8 @@ includes all steps since the last. It does so:
   `density` has made updates as sparse as it may;
 * while entries are backlogged, or its last entry is still in transit, for at most `silence_s_max`.
 
+An update whose first fragment has been published is never withheld; see `sum_jobs`.
+
 Peers' claims are unverified, so none of these rules lets a peer stop a node indefinitely.
 """
 
@@ -135,22 +137,28 @@ class Pacer:
         if densities is None or self._publisher.published_at == NEVER:
             return False
         # The earliest update is that of the next job, and it is sent when that job has ended.
-        elapsed_s = self._now + self._jobs.last_job_s - self._publisher.published_at
+        elapsed_s = self._now + self._jobs.last_job_s - self._jobs.update_began_at
         capacity = elapsed_s * densities.bytes_per_s(self._now)
         return capacity < densities.round_bytes(self._jobs.authors, densities.density)
 
     def _has_backlog(self) -> bool:
-        """Return True if this node is behind its peers, or most peers are behind this node."""
+        """Return True if this node is behind its peers, or most peers are behind this node.
+
+        An update in fragments begins right after the last one has ended, so one fragment of each
+        author may still be on its way.
+        """
         missing_updates = self._repair.median_missing_entries / self._settings.local_steps
         if BACKLOG_DIVISOR * missing_updates > self._jobs.authors:
             return True
         tag = self._ledger.tag(self._ledger.own_log)
         own_count = self._ledger.count(self._ledger.own_log)
+        fragment = self._jobs.fragment_entries
         peers_behind = 0
         states = [state for state in self._peer_states.values() if state.is_compared]
         for state in states:
-            lacks_entries = tag in state.eager and state.counts.get(tag, 0) < own_count
-            if lacks_entries or state.outbox or state.window.is_late(self._now):
+            lacks_entries = tag in state.eager and state.counts.get(tag, 0) < own_count - fragment
+            is_queued = sum(batch.count for batch in state.outbox) > fragment * self._jobs.authors
+            if lacks_entries or is_queued or state.window.is_late(self._now):
                 peers_behind += 1
         return 2 * peers_behind > len(states)
 

@@ -9,6 +9,10 @@ The trainer may make a round in *parts*, so that entries are applied sooner. Any
 between two parts, and the next part follows without waiting for the schedule. Each part is told
 what to publish, because only the trainer knows which of them completes the round.
 
+A part may carry a *fragment* of the round's update, which is published at once. From the first
+fragment on, the update is under way: the remaining parts are asked for the rest of it at the same
+density, and nothing is withheld. If its log is abandoned, the next part begins a new update.
+
 Only one job runs at a time, and no step of a log is trained twice.
 """
 
@@ -16,6 +20,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import TypeVar
 
 from p2pnode.protocols.api.jobs import (
@@ -39,6 +44,7 @@ from p2pnode.protocols.ledger.packed_ranges import (
     decode_leading,
 )
 from p2pnode.protocols.ledger.participants import Participants
+from p2pnode.protocols.ledger.peer_state import NEVER
 from p2pnode.protocols.ledger.round_schedule import RoundSchedule
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
@@ -50,6 +56,14 @@ from p2pnode.protocols.wire.limits import Limits
 APPLY_ENTRIES_MAX = 1 << 14
 
 Job = TypeVar("Job", bound=LedgerJob)
+
+
+@dataclass(frozen=True, slots=True)
+class _OpenUpdate:
+    """An update of which fragments have been published. It ends before step `end` of `log`."""
+
+    log: LogId
+    end: int
 
 
 class SumJobs:
@@ -64,13 +78,15 @@ class SumJobs:
         is_paused: True if the user has paused training.
         is_blocked: True if training must wait for another reason.
         is_finishing: True if rounds only publish what remains, so that they need not wait.
-        has_finished: True once such a round has had no entries. No further round starts.
+        has_finished: True once no part of such a round has had entries. No further round starts.
         wants_save: True if the sum is to be saved next. All its entries must be signed by then.
         checkpoint_job: A job that goes before all but saving.
         authors: The number of participants at the start of the last round or part.
         rounds: The number of completed rounds.
         last_round_s: The duration of the last round, without the time between its parts.
         last_job_s: The duration of the last part, which may have been a whole round.
+        update_began_at: When the first entries of the last update were produced, or `NEVER`.
+        fragment_entries: The size of the last update's largest fragment, or 0 if it was whole.
         state: The last hash of the sum, or zeros.
         fingerprinted: The ledger's digest at the time of that hash, or zeros.
     """
@@ -116,6 +132,9 @@ class SumJobs:
         self._job_started_at = now
         self._is_in_round = False  # True between the parts of a round.
         self._round_s = 0.0  # Of the current round's parts so far.
+        self._open_update: _OpenUpdate | None = None
+        self.update_began_at = NEVER
+        self.fragment_entries = 0
 
         self.state = bytes(16)
         self.fingerprinted = bytes(16)
@@ -220,7 +239,7 @@ class SumJobs:
         return job
 
     def on_trained(self, result: TrainedLocally, now: float) -> bool:
-        """Finish a part, or a round whose entries are already in the sum.
+        """Finish a part or a round. Its entries are already in the sum.
 
         Returns:
             False if their log was abandoned meanwhile. They are then rolled back.
@@ -230,20 +249,19 @@ class SumJobs:
         self._is_in_round = result.is_partial
         self.last_job_s = now - self._job_started_at
         self._round_s += self.last_job_s
-        if result.is_partial:
-            assert not result.codes, "only a whole round has entries"
-            return True
-        self.rounds += 1
-        self.last_round_s = self._round_s
-        self._round_s = 0.0
-
         first = result.first
         codes = result.codes
+        if codes:
+            self._record_entries(job, result, now)
+        if not result.is_partial:
+            self.rounds += 1
+            self.last_round_s = self._round_s
+            self._round_s = 0.0
+            self.has_finished = self._is_final_round and not codes and self._open_update is None
+            self._open_update = None
+
         if not codes:
-            self.has_finished = self._is_final_round
             return True
-        if self._densities is not None:
-            self._densities.on_published(now)
         if job.log != self._ledger.own_log:
             entries = EntryRange(job.log, first, codes)
             self._to_retract.append(PackedRange.of(entries, self._entry_bytes))
@@ -251,6 +269,18 @@ class SumJobs:
         assert first == self._ledger.next_step, "one job at a time"
         self._applied[job.log] = first + len(codes) // self._entry_bytes
         return True
+
+    def _record_entries(self, job: TrainLocally, result: TrainedLocally, now: float) -> None:
+        count = len(result.codes) // self._entry_bytes
+        if self._open_update is None or self._open_update.log != job.log:
+            self.update_began_at = now
+            self.fragment_entries = 0
+            if self._densities is not None:
+                self._densities.on_published(now)
+        if result.is_partial:
+            self._open_update = _OpenUpdate(job.log, end=job.first + job.count)
+        if self._open_update is not None:
+            self.fragment_entries = max(self.fragment_entries, count)
 
     def on_fingerprinted(self, state: bytes, now: float) -> None:
         """Finish a `Fingerprint` job."""
@@ -309,12 +339,17 @@ class SumJobs:
         peers = self._participants.peers(turn.now)
         self.authors = 1 + len(peers)
         densities = self._densities
-        if densities is not None:
-            round_s = max(self.last_round_s, self._settings.cycle_s, self._limits.round_s_min)
-            densities.choose(peers, round_s=round_s, now=turn.now)
+        update = self._open_update
+        if update is not None and update.log == self._ledger.own_log:
+            wanted = update.end - self._ledger.next_step
+        else:
+            if densities is not None:
+                round_s = max(self.last_round_s, self._settings.cycle_s, self._limits.round_s_min)
+                densities.choose(peers, round_s=round_s, now=turn.now)
+            withhold = not self.is_finishing and should_withhold()
+            wanted = 0 if withhold else self._settings.local_steps
         allowed, total_size_max = self._ledger.allowance()
-        withhold = not self.is_finishing and should_withhold()
-        count = 0 if withhold else max(0, min(allowed, self._settings.local_steps))
+        count = max(0, min(allowed, wanted))
         if not count and not self._settings.trains_without_entries:
             return
         self._job_started_at = turn.now

@@ -67,12 +67,12 @@ class PublishingCheck:
         progress.round_s = max(progress.round_s, progress.current_round_s)
 
     def round_ended(self, node: int, result: TrainedLocally) -> None:
-        """Record the entries of a round. A part has none."""
+        """Record the entries of a round, or of a part of one."""
+        progress = self._nodes[node]
+        progress.produced += len(result.codes) // self._entry_bytes
         if result.is_partial:
             return
-        progress = self._nodes[node]
         progress.current_round_s = 0.0
-        progress.produced += len(result.codes) // self._entry_bytes
         is_isolated = result.ignored is not None and result.ignored.is_isolated
         progress.can_produce = math.isfinite(result.loss) and not is_isolated
 

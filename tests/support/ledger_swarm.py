@@ -191,6 +191,7 @@ class Trainer:
         crashes_in: It answers its next job of this kind with `RolledBack`.
         slowness: Factor on the duration of its rounds.
         parts: It makes each round of `sparse` mode in this many parts.
+        streams: Each part carries a fragment of the update.
     """
 
     def __init__(self, checkpoint: Checkpoint, width: int) -> None:
@@ -203,6 +204,7 @@ class Trainer:
         self.slowness = 1.0
         self.parts = 1
         self.parts_made = 0
+        self.streams = False
         self.written = Checkpoint()  # The result of the last `SaveSum`.
         self.load(checkpoint)
 
@@ -539,18 +541,22 @@ class LedgerSwarm(Swarm):
         trainer = self.trainers[number]
         if isinstance(self.code, SparseCode):
             duration_s = SPARSE_ROUND_S / trainer.parts
+            count = job.count // (trainer.parts - trainer.parts_made)
             trainer.parts_made = (trainer.parts_made + 1) % trainer.parts
-            if trainer.parts_made:
+            if trainer.parts_made and not trainer.streams:
                 part = ev.TrainedLocally(job.first, b"", 1.0, is_partial=True)
                 return trainer.slowness * duration_s, part
             density = job.density or self.code.default_density
             header = UpdateHeader(density=density, requested_density=job.requested_density)
             level = SPARSE_LEVEL + self.draw.randrange(8)
-            codes = job.count * sparse_entry(self.code, level, header)
+            codes = count * sparse_entry(self.code, level, header)
         else:
             codes = some_codes(job.count, (number, job.first, self.draw.random()))
             duration_s = job.count * PROBE_S
         trainer.add(EntryRange(job.log, job.first, codes))
+        if trainer.parts_made:
+            part = ev.TrainedLocally(job.first, codes, 1.0, is_partial=True)
+            return trainer.slowness * duration_s, part
         verdict = trainer.probation if trainer.is_on_probation else None
         trainer.is_on_probation &= verdict is None
         result = ev.TrainedLocally(job.first, codes, 1.0, probation=verdict)
