@@ -23,13 +23,12 @@ from p2pnode.loop.evidence import LoopEvidence
 from p2pnode.loop.learner import LossTracker
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.outcome import OutcomeReason, compare_losses
+from p2pnode.loop.sparse_model import LoopSparseModel
 from p2pnode.loop.sparse_steps import LoopSteps, unflatten
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
-from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.tasks.samples import Samples
-from p2pnode.training.half_precision import parameter_container
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.privacy.loop_budget import LoopBudget
@@ -121,7 +120,7 @@ class Loop(Member):
         self._evaluates = evaluates
         self._loop = _InlineLoop(site, seed, loads_checkpoint=loads_checkpoint)
         self._lock = threading.Lock()
-        model = SparseModel(parameter_container(self._loop.copy()), log)
+        model = LoopSparseModel.starting_from(self._loop.copy(), self._loop.device, log)
         settings = TrainerSettings(task="", author=PeerId(b""))
         self._steps = LoopSteps(
             self._loop,
@@ -130,6 +129,7 @@ class Loop(Member):
             lock=self._lock,
             budget=LoopBudget(None, site.task.model, settings, Path(), notify=print),
         )
+        self._steps.mark_synchronized()
         evaluate = partial(self._loss, site.task.model) if evaluates else None
         self.rounds = SparseRounds(
             model,

@@ -12,10 +12,10 @@ from torch.nn.functional import kl_div, mse_loss
 from p2pnode.loop.learner import Evaluate
 from p2pnode.loop.notices import notify
 from p2pnode.loop.random_state import keeping_random_state
-from p2pnode.loop.sparse_steps import LoopSteps, unflatten
+from p2pnode.loop.sparse_steps import LoopSteps
 from p2pnode.protocols.api.jobs import Figures, Measure
 from p2pnode.protocols.sparse.evidence import Comparison, Evidence
-from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.model import BaseSparseModel
 from p2pnode.training.output_offset import OutputMean, shifting_output
 
 EVALUATION_SHARE_MAX = 0.1  # Of the loop's time, for routine checks.
@@ -43,7 +43,7 @@ class LoopEvidence(Evidence):
 
     def __init__(
         self,
-        model: SparseModel,
+        model: BaseSparseModel,
         steps: LoopSteps,
         evaluate: Evaluate | None = None,
         *,
@@ -100,7 +100,7 @@ class LoopEvidence(Evidence):
         module = self._steps.loop.model
 
         def loss_of(parameters: Tensor, context: AbstractContextManager[object]) -> float:
-            state = unflatten(self._model, parameters)
+            state = self._model.split(parameters)
             # All models get the same random batches.
             with self._steps.loop.holding(state), keeping_random_state(module), context:
                 loss = evaluate()

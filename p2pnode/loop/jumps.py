@@ -40,7 +40,7 @@ class JumpDetector:
     """Compares each movement of a loop's weights with the earlier movements.
 
     Args:
-        initial: The flat initial weights of the swarm.
+        initial: The initial weights of the swarm. All flat vectors may be a sample of the weights.
     """
 
     def __init__(self, initial: Tensor) -> None:

@@ -12,6 +12,7 @@ import gc
 import weakref
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
@@ -80,15 +81,17 @@ class MasterWeights:
             master.copy_(backup[name])
         self._watched = None
 
-    def watch_change(self, *, before: State, live: State) -> None:
-        """Remember a sample of the change that was just applied, for `after_step`."""
-        largest = max(live, key=lambda name: live[name].numel())
-        if is_sharded(live[largest]) or not live[largest].is_contiguous():
+    @contextmanager
+    def watching(self, changed: State) -> Iterator[None]:
+        """Remember a sample of the change to these tensors in this context, for `after_step`."""
+        largest = max(changed.values(), key=Tensor.numel)
+        if is_sharded(largest) or not largest.is_contiguous():
+            yield
             return
-        current = _sample(live[largest])
-        self._watched = _WatchedChange(
-            before=_sample(before[largest]).clone(), after=current.clone(), current=current
-        )
+        current = _sample(largest)
+        before = current.clone()
+        yield
+        self._watched = _WatchedChange(before=before, after=current.clone(), current=current)
 
     def after_step(self) -> None:
         """Notify the user if optimizer steps keep undoing the changes."""

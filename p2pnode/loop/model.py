@@ -23,6 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.changes import Changes, add_in_place, broadcast_changes
 from p2pnode.loop.input_capture import InputCapture
 from p2pnode.loop.master_weights import MasterWeights
 from p2pnode.loop.ranks import Ranks, placed_like
@@ -49,6 +50,7 @@ class _Change(IntEnum):
     ADD = 1
     ROLL_BACK = 2
     REPLACE = 3
+    ADD_CHANGES = 4
 
 
 class LoopModel:
@@ -88,6 +90,7 @@ class LoopModel:
         self._job: tuple[Callable[[], Any], Future[Any]] | None = None
         self._job_step = math.inf
         self._pending_change: tuple[_Change, State | None] = (_Change.NONE, None)
+        self._pending_changes: Changes = {}  # For `_Change.ADD_CHANGES`.
         # What `copy` returns while a job runs on a sharded model, and after the loop has ended.
         self._gathered: State | None = None
         self._backup: State = {}  # The model before the last change.
@@ -341,6 +344,17 @@ class LoopModel:
                     state[name] = tensors.whole(value).to("cpu", dtype, copy=True)
         return state
 
+    def parameters(self) -> State:
+        """Return the shared parameters, whole but not copied. Don't modify them.
+
+        Raises:
+            RuntimeError: The layers have changed since the loop joined.
+        """
+        if self._layers_changed():
+            raise RuntimeError("the model's layers have changed")
+        self._warn_if_unfrozen()
+        return self._gathered or self._live()
+
     def recompute_local_statistics(self) -> None:
         """Like `recompute_statistics`, but only in this process."""
         live = self._statistics.live()
@@ -444,6 +458,18 @@ class LoopModel:
         elif not self.ended:
             self._add(delta.items(), backup or {})
 
+    def add_changes(self, changes: Changes) -> None:
+        """Add changes to some of the weights, without a backup.
+
+        Each parameter is removed from `changes` once it is done, so a failed call can be repeated.
+        """
+        if self.ranks is not None:
+            self._pending_change = (_Change.ADD_CHANGES, None)
+            self._pending_changes = dict(changes)
+            changes.clear()
+        elif changes and not self.ended:
+            self._add_changes(changes)
+
     def replace(self, state: State) -> None:
         """Replace the weights, and the unshared parameters that are not finite."""
         if self.ranks is not None:
@@ -533,6 +559,11 @@ class LoopModel:
         match _Change(ranks.broadcast_int(change)):
             case _Change.ADD:
                 self._add(ranks.broadcast_state(state, self._live()), {})
+            case _Change.ADD_CHANGES:
+                changes = self._pending_changes if ranks.is_leader else None
+                self._pending_changes = {}
+                if received := broadcast_changes(ranks, changes, like=self._live()):
+                    self._add_changes(received)
             case _Change.ROLL_BACK:
                 self._restore_backup()
             case _Change.REPLACE:
@@ -556,18 +587,27 @@ class LoopModel:
         }
         masters = self._masters.find(live)
         try:
-            for name, value in delta:
-                # Through `.data`, because the loop may hold a graph for another backward pass
-                # (GANs).
-                live[name].data.add_(placed_like(value, live[name]))
-            # Update the masters in their own precision: their last bits hold the smallest updates.
-            for name, master in masters:
-                master.add_(live[name].to(master)).sub_(self._backup[name].to(master))
-                live[name].data.copy_(master)
+            with self._masters.watching(live):
+                for name, value in delta:
+                    # Through `.data`, because the loop may hold a graph for another backward pass
+                    # (GANs).
+                    live[name].data.add_(placed_like(value, live[name]))
+                # In the masters' own precision, because their last bits hold the smallest updates.
+                for name, master in masters:
+                    master.add_(live[name].to(master)).sub_(self._backup[name].to(master))
+                    live[name].data.copy_(master)
         except BaseException:  # Apply all of the change or none of it.
             self._restore_backup()
             raise
-        self._masters.watch_change(before=self._backup, live=live)
+
+    @torch.no_grad()
+    def _add_changes(self, changes: Changes) -> None:
+        live = self._live()
+        masters = dict(self._masters.find(live))
+        with self._masters.watching({name: live[name] for name in changes}):
+            for name in list(changes):
+                add_in_place(live[name].data, changes[name], master=masters.get(name))
+                del changes[name]
 
     @torch.no_grad()
     def _restore_backup(self) -> None:

@@ -1,8 +1,8 @@
 """`sparse` mode for a training loop: publish its progress as ledger entries, and apply the peers'.
 
-The learner keeps a second copy of the shared parameters in a `SparseModel`, and drives it with the
-same `SparseRounds` as the daemon's training process. The shared model is the initial weights plus
-the sum of all entries, as on every other node; it is the model that is evaluated and saved.
+The learner keeps the initial weights and the sum of all entries in a `LoopSparseModel`, and drives
+it with the same `SparseRounds` as the daemon's training process. Together they give the shared
+model, as on every other node; it is the model that is evaluated and saved.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from p2pnode.loop.learner import (
     unsupported_mode,
 )
 from p2pnode.loop.notices import notify
-from p2pnode.loop.sparse_steps import LoopSteps, flatten, output_regression
+from p2pnode.loop.sparse_model import LoopSparseModel
+from p2pnode.loop.sparse_steps import LoopSteps, output_regression
 from p2pnode.loop.stash import stash
 from p2pnode.loop.validation import LoopValidator
 from p2pnode.protocols.encoding.streamed import (
@@ -36,20 +37,16 @@ from p2pnode.protocols.encoding.streamed import (
     StreamedModel,
     StreamedTensor,
     converted,
-    copy_to_cpu,
     is_finite,
     sources_of,
     split,
-    widened,
 )
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.wire.identity import LogId, PeerId, log_id
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.training.blob_files import hash_blob
 from p2pnode.training.checkpoint_file import CheckpointFile
-from p2pnode.training.half_precision import parameter_container
 from p2pnode.training.initial_weights import read_initial_weights
 from p2pnode.training.messages import (
     Adopted,
@@ -99,7 +96,9 @@ class SparseLoopLearner(LoopLearner):
 
         self._model = self._build_sparse_model(initial)
         code = self._model.code.name.encode()
-        self._digest = compatibility_digest(self._schema, code, self._model.live, self._tree.digest)
+        self._digest = compatibility_digest(
+            self._schema, code, self._model.shapes, self._tree.digest
+        )
         # Guards `_model`, because the loop may ask for the shared model at any time.
         self._lock = threading.Lock()
         self._steps = LoopSteps(
@@ -121,7 +120,8 @@ class SparseLoopLearner(LoopLearner):
         )
         self._exchange_s = 0.0  # CPU time of the requests since the last round.
         self._job_s = 0.0  # `LoopModel.job_s` at that time.
-        self._final_weights: State | None = None  # From `finish` until the next round.
+        # From `finish` until the next round. It is empty if there are no usable weights.
+        self._final_weights: Tensor | None = None
         self._is_final_model_stored = False
         scope = ledger_scope(settings.swarm, self._digest)
         self._store = SumStore(self._rounds, scope=scope, blobs=self._blobs, beat=context.beat)
@@ -182,7 +182,8 @@ class SparseLoopLearner(LoopLearner):
             return sources_of(self._latest.final) | self._latest.unshared
         weights = self.merged_weights()
         if weights is None:
-            local = self._view(lambda first, last: self._model.local[first:last])
+            with self._lock:
+                local = self._model.split(self._model.local_parameters())
             return sources_of(local) | self._steps.unshared
         statistics: State = {}
         if self._loop.can_measure_statistics:
@@ -228,7 +229,10 @@ class SparseLoopLearner(LoopLearner):
 
     def finish(self, weights: Model | None) -> None:
         """Make the next rounds publish what remains, including the final `weights` if finite."""
-        self._final_weights = copy_to_cpu(weights) if weights and is_finite(weights) else State()
+        if weights and is_finite(weights):
+            self._final_weights = self._model.flatten(weights)
+        else:
+            self._final_weights = self._model.base.new_empty(0)
 
     def run_waiting_evaluation(self) -> bool:
         """See `LoopModel.run_waiting_evaluation`."""
@@ -279,12 +283,7 @@ class SparseLoopLearner(LoopLearner):
         """Estimate the fraction of the progress of `local` that `merged` loses; 0 if unknown."""
         model = self._model
         with self._lock:
-            outputs = self._steps.outputs(
-                [
-                    model.base,
-                    *(flatten(model, copy_to_cpu(widened(state))) for state in (local, merged)),
-                ]
-            )
+            outputs = self._steps.outputs([model.base, model.flatten(local), model.flatten(merged)])
         if outputs is None:
             return 0.0
         # Outputs that are masked with infinities say nothing about the weights.
@@ -303,10 +302,11 @@ class SparseLoopLearner(LoopLearner):
             raise self._model_mismatch()
         return self._read_swarm_weights() or stored or own_weights
 
-    def _build_sparse_model(self, initial: Model) -> SparseModel:
+    def _build_sparse_model(self, initial: Model) -> LoopSparseModel:
         try:
-            return SparseModel(
-                parameter_container(copy_to_cpu(initial)),
+            return LoopSparseModel.starting_from(
+                initial,
+                self._loop.device,
                 log_id(PeerId(self._settings.author), 0),
                 self._settings.byzantine_max,
             )
@@ -329,7 +329,7 @@ class SparseLoopLearner(LoopLearner):
         if checkpoint is None or self._is_other_run:
             return
         state = checkpoint.state.get("outliers", {})
-        parameters = checkpoint.tensor(FILTERED_MODEL) if "ignored" in state else self._model.local
+        parameters = checkpoint.tensor(FILTERED_MODEL) if "ignored" in state else self._model.base
         self._rounds.outliers.load_state_dict(state, parameters)
 
     def _find_starting_point(self) -> StartingPoint:
@@ -361,9 +361,9 @@ class SparseLoopLearner(LoopLearner):
             if self._final_weights is not None:
                 self._start_finishing(self._final_weights)
             result = self._rounds.train(request, self._loop.interrupt)
+            if result.is_partial:  # The next job follows at once, and updates the loop.
+                return result
             self._update_loop()
-        if result.is_partial:
-            return result
         self._context.events.count_round(is_alone=self.is_alone)
         return replace(result, spent=self._budget.spent())
 
@@ -371,10 +371,9 @@ class SparseLoopLearner(LoopLearner):
         if not self._loop.ended:  # The model is the user's again.
             self._loop.recompute_local_statistics()
 
-    def _start_finishing(self, weights: State) -> None:
+    def _start_finishing(self, weights: Tensor) -> None:
         self._final_weights = None
-        if weights:
-            self._is_final_model_stored = self._steps.store_copy(weights, self._loop.steps)
+        self._is_final_model_stored = self._steps.store_final(weights)
         self._rounds.finish()
 
     def _take_exchange_s(self) -> float:

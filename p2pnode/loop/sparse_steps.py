@@ -1,8 +1,8 @@
 """Present a training loop to `SparseRounds` as the source of its local steps.
 
-The loop's model is copied into the `SparseModel` between two steps. The effect of ledger entries
-is added back between two later steps, so the loop's progress in the meantime is preserved. The
-lock on the `SparseModel` is always released while waiting for the loop, which may need it too.
+A window of the loop's model is copied between two steps. The effect of ledger entries is added back
+between two later steps, so the loop's progress in the meantime is preserved. The lock on the
+`LoopSparseModel` is always released while waiting for the loop, which may need it too.
 """
 
 from __future__ import annotations
@@ -13,17 +13,19 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pnode.loop.jumps import JumpDetector
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
+from p2pnode.loop.sparse_model import LoopSparseModel, Window
 from p2pnode.protocols.encoding.tensors import State
-from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.model import BaseSparseModel
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.training.privacy.loop_budget import LoopBudget
@@ -51,8 +53,16 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
+@dataclass(frozen=True, slots=True)
+class _Copy:
+    """A window, and the loop's step count when it was made."""
+
+    window: Window
+    steps: int
+
+
 class LoopSteps:
-    """Keeps the local model of a `SparseModel` in step with a training loop.
+    """Keeps the local model of a `LoopSparseModel` in step with a training loop.
 
     Args:
         loop: The loop's model.
@@ -71,7 +81,7 @@ class LoopSteps:
     def __init__(
         self,
         loop: LoopModel,
-        model: SparseModel,
+        model: LoopSparseModel,
         *,
         mean_loss: Callable[[], float],
         lock: threading.Lock,
@@ -79,7 +89,7 @@ class LoopSteps:
     ) -> None:
         self.unshared = loop.unshared.copy()
         self.loss = math.nan
-        self.model = model.model
+        self.model = nn.Module()  # For `Steps`. The loop keeps its buffers even if it diverges.
         self.loop = loop
         self._sparse = model
         self._mean_loss = mean_loss
@@ -88,15 +98,16 @@ class LoopSteps:
         self._copy_forward = budget.disclosure.signal(
             partial(loop.copy_forward, batch_statistics=True)
         )
-        self._synchronized = model.local.clone()  # The local model as the loop last had it.
-        self._jumps = JumpDetector(model.base)
+        self._jumps = JumpDetector(model.base[model.probes])
+        self._window_step = loop.steps  # Of the latest window. `_copied_step` counts only rounds.
         self._round_loss = 0.0
         self._copied_step = loop.steps
         self._is_budget_spent = False
         self._round_steps = 0  # Steps between the last two copies.
         self._copied_at = -math.inf
-        self._must_replace = False
+        self._has_diverged = False
         self._must_clear_losses = False
+        model.fetch = self._fetch
 
     @property
     def steps(self) -> int:
@@ -120,10 +131,13 @@ class LoopSteps:
 
     def advance(self, steps: int, age: int) -> None:
         """Wait until the loop has taken `steps` more steps, or has ended."""
-        self._after_steps(steps, lambda: None)
+        if not self._sparse.is_large:
+            self._after_steps(steps, lambda: None)
+        elif (copy := self._after_steps(steps, self._copy_for_round)) is not None:
+            self._store(copy)
 
     def learn(self, steps: int, age: int) -> float:
-        """Wait until the loop has taken `steps` more steps, and copy its model.
+        """Wait until the loop has taken `steps` more steps, and copy a window of its model.
 
         With 0, the copy is made after the current step. After the loop's end there is no copy.
 
@@ -133,8 +147,8 @@ class LoopSteps:
         """
         loop = self.loop
 
-        def copy_model() -> tuple[State, State, int, float] | None:
-            if loop.ended:
+        def copy_model() -> tuple[_Copy, State, float] | None:
+            if (copy := self._copy_for_round()) is None:
                 return None
             if loop.has_losses:
                 recent_loss = loop.mean_loss()
@@ -142,42 +156,40 @@ class LoopSteps:
             recent_loss = self._mean_loss()
             if loop.has_losses:
                 recent_loss = loop.mean_loss(last=max(1, loop.steps - self._copied_step))
-            return loop.copy(), loop.unshared.copy(), loop.steps, recent_loss
+            return copy, loop.unshared.copy(), recent_loss
 
-        if (copy := self._after_steps(steps, copy_model)) is not None:
-            weights, self.unshared, total_steps, loss = copy
-            is_stored = self.store_copy(weights, total_steps)
+        if (result := self._after_steps(steps, copy_model)) is not None:
+            copy, self.unshared, loss = result
+            is_stored = self._store(copy)
+            self._count_round(copy.steps)
             if is_stored or not self._round_loss:  # The loss after a jump is not the peers' fault.
                 self._round_loss = loss if math.isfinite(loss) else 0.0
         return self._round_loss
 
-    def store_copy(self, weights: State, total_steps: int) -> bool:
-        """Take over the loop's progress, unless it is a jump or the privacy budget forbids it.
+    def store_final(self, weights: Tensor) -> bool:
+        """Take over the progress in the loop's final weights.
+
+        Args:
+            weights: A flat copy of them, which becomes the window. Empty if there are none.
 
         Returns:
             True if the progress was taken over.
         """
-        self._is_budget_spent = not self._budget.allows()
-        if self._is_budget_spent:
-            return False
-        self._round_steps = total_steps - self._copied_step
-        self._copied_step = total_steps
-        self._copied_at = time.monotonic()
-        copied = flatten(self._sparse, weights)
-        if self._is_jump(copied) and not self.is_alone:
-            notify(FINAL_JUMP_NOT_PUBLISHED if self.loop.ended else JUMP_DISCARDED)
-            self.give_up_round()
-            self.forget_losses()
-            return False
-        # The loop lacks what half precision has rounded away, and entries from after its end.
-        residual = self._sparse.local - self._synchronized
-        self._synchronized = copied
-        torch.add(self._synchronized, residual, out=self._sparse.local)
-        return True
+        model = self._sparse
+        is_stored = False
+        if len(weights):
+            window = model.copy_window(model.split(weights), 0, len(weights), out=weights)
+            is_stored = self._store(_Copy(window, self.loop.steps), is_final=True)
+            self._count_round(self.loop.steps)
+        model.detach()
+        return is_stored
 
     def give_up_round(self) -> None:
-        """Replace the loop's model at the next `synchronize`, instead of adding a change to it."""
-        self._must_replace = True
+        """Replace the loop's model at the next `synchronize`, instead of adding changes to it."""
+        if self._sparse.has_whole_window:
+            self._sparse.detach()
+        else:
+            self._sparse.materialize()
 
     def forget_losses(self) -> None:
         """Disregard the losses that the loop has reported so far: its model is being replaced."""
@@ -197,7 +209,7 @@ class LoopSteps:
         """
         if self._copy_forward is None or not self.loop.has_inputs:
             return None
-        states = (unflatten(self._sparse, vector) for vector in vectors)
+        states = map(self._sparse.split, vectors)
         try:
             with self._unlocked():
                 forward = self.loop.between_steps(self._copy_forward)
@@ -215,42 +227,84 @@ class LoopSteps:
             RuntimeError: The loop could not apply the change.
         """
         loop = self.loop
-        if loop.ended:
+        model = self._sparse
+        if loop.ended or (model.is_attached and not model.queued):
             return
-        local = self._rounded_local_model()
-        if self._must_replace:
-            change = partial(loop.replace, unflatten(self._sparse, local))
-        elif not torch.equal(local, self._synchronized):
-            change = partial(loop.add, unflatten(self._sparse, local - self._synchronized))
-        else:
-            return
+        replacement = None if model.is_attached else unflatten(model, model.local_parameters())
 
         def apply() -> bool:
-            change()
-            return not loop.ended
+            if loop.ended:
+                return False
+            if replacement is None:
+                model.round_queued(loop.parameters())
+                loop.add_changes(model.queued)
+            else:
+                loop.replace(replacement)
+            return True
 
         with self._unlocked():
             is_applied = loop.between_steps(apply)
-        if not is_applied:
-            return
-        loop.commit()
-        if self._must_replace and not self._synchronized.isfinite().all():
-            notify("your model is no longer finite; continuing from the shared model")
-        self._must_replace = False
-        self._synchronized = local
+        if is_applied and replacement is not None:
+            self.mark_synchronized()
+            if self._has_diverged:
+                notify("your model is no longer finite; continuing from the shared model")
+            self._has_diverged = False
 
     def mark_synchronized(self) -> None:
         """Record that the loop holds the current local model."""
-        self._synchronized = self._rounded_local_model()
+        self._sparse.attach(self.loop.half_dtypes)
 
-    def _is_jump(self, copied: Tensor) -> bool:
-        return self._jumps.check(
-            self._synchronized,
-            copied,
-            steps=self._round_steps,
-            swarm_updates=sum(self._sparse.counts.values()) // self._sparse.code.slices,
-            is_final=self.loop.ended,
+    def _copy_for_round(self) -> _Copy | None:
+        """A large model's fragments are fetched later, one at a time."""
+        return self._copy(0, 0 if self._sparse.is_large else len(self._sparse.base))
+
+    def _copy(self, first: int, last: int) -> _Copy | None:
+        """Runs in the loop's thread."""
+        if self.loop.ended:
+            return None
+        return _Copy(self._sparse.copy_window(self.loop.parameters(), first, last), self.loop.steps)
+
+    def _fetch(self, first: int, last: int) -> None:
+        self.synchronize()
+        with self._unlocked():
+            copy = self.loop.between_steps(partial(self._copy, first, last))
+        if copy is not None and self._store(copy) and self._has_diverged:
+            self._sparse.materialize()
+
+    def _store(self, copy: _Copy, *, is_final: bool = False) -> bool:
+        """Take over the loop's progress, unless it is a jump or the privacy budget forbids it.
+
+        Returns:
+            True if the progress was taken over.
+        """
+        model = self._sparse
+        self._is_budget_spent = not self._budget.allows()
+        if self._is_budget_spent:
+            return False
+        is_jump = self._jumps.check(
+            model.window.probes,
+            copy.window.probes,
+            steps=copy.steps - self._window_step,
+            swarm_updates=sum(model.counts.values()) // model.code.slices,
+            is_final=is_final,
         )
+        self._window_step = copy.steps
+        if is_jump and not self.is_alone:
+            notify(FINAL_JUMP_NOT_PUBLISHED if is_final else JUMP_DISCARDED)
+            self.give_up_round()
+            self.forget_losses()
+            return False
+        if not model.is_attached:  # The loop has ended with weights that were given up.
+            return False
+        model.window = copy.window
+        self._has_diverged = not copy.window.is_finite
+        return True
+
+    def _count_round(self, total_steps: int) -> None:
+        if not self._is_budget_spent:
+            self._round_steps = total_steps - self._copied_step
+            self._copied_step = total_steps
+            self._copied_at = time.monotonic()
 
     def _after_steps(self, steps: int, job: Callable[[], T]) -> T:
         """Bring the loop's model up to date, and run `job` after `steps` more steps."""
@@ -262,15 +316,6 @@ class LoopSteps:
                 loop.between_steps(loop.clear_losses)
                 self._must_clear_losses = False
             return loop.between_steps(job, at_step=at_step)
-
-    def _rounded_local_model(self) -> Tensor:
-        """Return a flat copy of the local model, rounded to the loop's precision."""
-        dtypes = self.loop.half_dtypes
-        parts = [
-            value.to(dtypes.get(name)).float().reshape(-1)
-            for name, value in self._sparse.live.items()
-        ]
-        return torch.cat(parts)
 
     @contextmanager
     def _unlocked(self) -> Iterator[None]:
@@ -292,19 +337,9 @@ def is_finite(state: State) -> bool:
     return all(bool(value.isfinite().all()) for value in state.values())
 
 
-def flatten(model: SparseModel, state: State) -> Tensor:
-    """Join the named tensors of `model` into a flat parameter vector."""
-    return torch.cat([state[name].reshape(-1) for name in model.live])
-
-
-def unflatten(model: SparseModel, vector: Tensor) -> State:
+def unflatten(model: BaseSparseModel, vector: Tensor) -> State:
     """Split a flat parameter vector of `model` into copies of its named tensors."""
-    state = State()
-    offset = 0
-    for name, value in model.live.items():
-        state[name] = vector[offset : offset + value.numel()].view(value.shape).clone()
-        offset += value.numel()
-    return state
+    return {name: value.clone() for name, value in model.split(vector).items()}
 
 
 def _sample_outputs(outputs: object) -> Tensor:

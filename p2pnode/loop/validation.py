@@ -14,7 +14,7 @@ from torch import Tensor
 from p2pnode.loop.learner import LossTracker
 from p2pnode.loop.sparse_steps import LoopSteps, output_regression
 from p2pnode.protocols.sparse.evidence import progress_lost
-from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.model import BaseSparseModel
 from p2pnode.training.validation import Assessment, SumValidator, has_progress
 
 # Outputs are absurd above this multiple of those of this node's models, or of 1. Training makes
@@ -31,7 +31,7 @@ class LoopValidator(SumValidator):
         losses: Provides the loss of the untrained model.
     """
 
-    def __init__(self, model: SparseModel, steps: LoopSteps, losses: LossTracker) -> None:
+    def __init__(self, model: BaseSparseModel, steps: LoopSteps, losses: LossTracker) -> None:
         self._model = model
         self._steps = steps
         self._losses = losses

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from p2pnode.protocols.api.jobs import Verdict
 from p2pnode.protocols.encoding.tensors import blocks
-from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.model import BaseSparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId
@@ -55,7 +55,7 @@ class LedgerRounds:
         validator: Evaluates sums on local data.
     """
 
-    def __init__(self, model: SpsaModel | SparseModel, validator: SumValidator) -> None:
+    def __init__(self, model: SpsaModel | BaseSparseModel, validator: SumValidator) -> None:
         self.model = model
         self._validator = validator
         self._probation: _Probation | None = None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from threading import Event
 from typing import Any
 
@@ -18,7 +18,7 @@ from torch import Tensor
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally, Verdict
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.evidence import Evidence
-from p2pnode.protocols.sparse.model import Portion, SparseModel
+from p2pnode.protocols.sparse.model import BaseSparseModel, Portion
 from p2pnode.protocols.sparse.outer_step import OuterStep
 from p2pnode.protocols.sparse.outliers import OutlierFilter
 from p2pnode.protocols.sparse.pace import steps_per_round, swarm_age
@@ -55,6 +55,15 @@ NOT_NORMALIZED = (
 )
 
 
+@dataclass(slots=True, kw_only=True)
+class _Update:
+    """An update whose fragments are being published."""
+
+    header: UpdateHeader
+    portion: Portion
+    entries_left: int
+
+
 @dataclass(slots=True)
 class _Round:
     """A round that has begun.
@@ -64,12 +73,16 @@ class _Round:
         restore_buffers: Undoes the round's changes to the module's buffers.
         requested_steps: Steps that its parts have asked for. Some may have failed.
         seconds: The duration of its parts.
+        fragments: The number of fragments that were due so far, even if they were withheld.
+        update: What its fragments publish, if anything.
     """
 
     age: int
     restore_buffers: Callable[[], None]
     requested_steps: int = 0
     seconds: float = 0.0
+    fragments: int = 0
+    update: _Update | None = None
 
 
 class SparseRounds(LedgerRounds):
@@ -90,11 +103,11 @@ class SparseRounds(LedgerRounds):
             until which it keeps its weight.
     """
 
-    model: SparseModel
+    model: BaseSparseModel
 
     def __init__(
         self,
-        model: SparseModel,
+        model: BaseSparseModel,
         local: Steps,
         *,
         evidence: Evidence | None,
@@ -133,6 +146,8 @@ class SparseRounds(LedgerRounds):
     def finish(self) -> None:
         """Make no further steps, and publish the remainder in the next few rounds."""
         self._final_updates_left = FINAL_UPDATES
+        if self._round is not None:  # Its update may be one without entries.
+            self._round.fragments = 0
         self.outliers.finish()
 
     def apply(
@@ -164,14 +179,17 @@ class SparseRounds(LedgerRounds):
 
     def steps_for(self, job: TrainLocally) -> int:
         """Return the number of local steps that `train` would make now."""
-        return min(self._steps_left(job), self._part_steps(job))
+        if not self.model.is_large:
+            return min(self._steps_left(job), self._part_steps(job))
+        later_steps = self._round_steps(job) * self._later_fragments // self.model.fragments
+        return max(0, self._steps_left(job) - later_steps)
 
     def train(self, job: TrainLocally, interrupt: Event) -> TrainedLocally:
         """Make local steps, then the requested entries. Each entry is added to the sum at once.
 
         With peers, a call makes only a part of the round's steps, and the last part makes the
-        entries. There are none if training diverged. The model is trained even if no entry is
-        requested.
+        entries. A large model always makes its round in parts, each with a fragment of the entries.
+        There are none if training diverged. The model is trained even if no entry is requested.
         """
         started = time.perf_counter()
         self._resume(is_replayed=True)
@@ -180,13 +198,14 @@ class SparseRounds(LedgerRounds):
         current = self._round or self._begin_round(job)
         age = current.age + current.requested_steps
         steps = self.steps_for(job)
-        is_partial = steps < self._steps_left(job)
+        is_partial = steps < self._steps_left(job) or self._later_fragments > 0
         current.requested_steps += steps
         if is_partial:
             self.local.advance(steps, age)
             if self.model.is_finite:
+                codes = self._make_fragment(job, current) if self.model.is_large else b""
                 current.seconds += time.perf_counter() - started
-                return self._partial_result(job)
+                return self._partial_result(job, codes)
             steps = 0
 
         self._round = None
@@ -198,7 +217,7 @@ class SparseRounds(LedgerRounds):
             self.outliers.suspend(self.local.steps)
         elif math.isfinite(loss) and self._final_updates_left is None:  # A trial needs steps.
             self.check_outliers(loss, job.authors)
-        codes = self._make_update(job) if math.isfinite(loss) else b""
+        codes = self._make_fragment(job, current) if math.isfinite(loss) else b""
 
         seconds = current.seconds + time.perf_counter() - started
         self._step_s = seconds / max(1, current.requested_steps)
@@ -249,7 +268,7 @@ class SparseRounds(LedgerRounds):
     ) -> None:
         """See `LedgerRounds`. With a `saved_state`, the local model is that of the checkpoint."""
         if self.saved_state is not None:
-            self._resuming = (self.model.local.clone(), ends)
+            self._resuming = (self.model.local_parameters().clone(), ends)
         super().restore(counts, values, ends)
         self._resume(is_replayed=self._is_replayed)
 
@@ -301,7 +320,7 @@ class SparseRounds(LedgerRounds):
         has_published_since = ends.get(log, 0) > saved.get("published", 0)
         is_same_sum = saved.get("sum") == self.model.digest.hex() and not has_published_since
         if is_same_sum and not saved.get("has_exclusions"):
-            self.model.local.copy_(local_parameters)
+            self.model.jump_to(local_parameters)
         if is_same_sum or is_replayed:
             self.outliers.load_state_dict(saved, local_parameters)
             self._resuming = None
@@ -343,10 +362,15 @@ class SparseRounds(LedgerRounds):
         worthwhile = int(PART_S_MIN / self._step_s) if is_timed else 0
         return max(PART_STEPS_MIN, worthwhile, math.ceil(round_steps / ROUND_PARTS))
 
-    def _partial_result(self, job: TrainLocally) -> TrainedLocally:
+    @property
+    def _later_fragments(self) -> int:
+        """The number of fragments in this round after the next one."""
+        return self.model.fragments - 1 - (0 if self._round is None else self._round.fragments)
+
+    def _partial_result(self, job: TrainLocally, codes: bytes) -> TrainedLocally:
         return TrainedLocally(
             first=job.first,
-            codes=b"",
+            codes=codes,
             loss=math.nan,
             steps=self.local.steps,
             ignored=self.outliers.ignored,
@@ -373,13 +397,42 @@ class SparseRounds(LedgerRounds):
         weight = self._peer_weights.get(author, NEWCOMER_WEIGHT)
         return max(weight, 1 / (1 + len(self._peer_weights)))
 
-    def _make_update(self, job: TrainLocally) -> bytes:
+    def _make_fragment(self, job: TrainLocally, current: _Round) -> bytes:
+        """Publish the next fragment of the round's update. For a small model, that is all of it."""
+        is_first = current.fragments == 0
+        if is_first:
+            current.update = self._plan_update(job)
+        fragments_left = self.model.fragments - current.fragments
+        current.fragments += 1
+        update = current.update
+        if update is None or self.outliers.is_muted:
+            return b""
+
+        count = min(job.count, math.ceil(update.entries_left / fragments_left))
+        update.entries_left -= count
+        header = replace(
+            update.header,
+            density=job.density or update.header.density,
+            is_last=update.header.is_last and not update.entries_left,
+        )
+        if is_first:
+            codes = self.publish(replace(job, count=count), header, update.portion)
+            self.outer_step.begin_round()
+            self._update_step = self.local.steps
+        else:
+            with self.outer_step.continuing_update():
+                codes = self.publish(replace(job, count=count), header, update.portion)
+        if self._final_updates_left and fragments_left == 1:
+            self._final_updates_left -= 1
+        return codes
+
+    def _plan_update(self, job: TrainLocally) -> _Update | None:
         is_finishing = self._final_updates_left is not None
         if is_finishing and self.outliers.is_muted:
             self._final_updates_left = 0
         is_done = self.has_finished if is_finishing else (self._is_idle or self._is_late(job))
         if not job.count or is_done or self.outliers.is_muted:
-            return b""
+            return None
         header = UpdateHeader(
             density=job.density or self.model.code.default_density,
             samples=self._samples(),
@@ -393,12 +446,8 @@ class SparseRounds(LedgerRounds):
             peers = sorted({*job.peers, *self._just_finished} - self.model.excluded)
         is_counted = bool(peers or job.peers)
         authors = 1 + len(peers) if is_counted else job.authors - len(self.model.excluded)
-        codes = self.publish(job, header, self.outer_step.choose(header, peers, authors))
-        self.outer_step.begin_round()
-        self._update_step = self.local.steps
-        if self._final_updates_left:
-            self._final_updates_left -= 1
-        return codes
+        portion = self.outer_step.choose(header, peers, authors)
+        return _Update(header=header, portion=portion, entries_left=job.count)
 
     def _training_peers(self, job: TrainLocally) -> list[PeerId]:
         absent = self.model.excluded | self.finished_peers.keys()
@@ -423,5 +472,5 @@ class SparseRounds(LedgerRounds):
     def _changes_too_fast(self, job: TrainLocally) -> bool:
         if self.saved_state is not None or self._has_adopted or self.model.jumps:
             return False  # A node that has trained apart has a backlog to publish.
-        is_checked_round = job.first == EXCESS_ROUND * self.model.code.slices
+        is_checked_round = job.first // self.model.code.slices == EXCESS_ROUND
         return is_checked_round and self.model.excess > EXCESS_MAX

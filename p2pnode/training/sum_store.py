@@ -64,7 +64,7 @@ class SumStore:
         self.model = rounds.model
         self.model.beat = beat
         self.layout = SumLayout(
-            {name: tuple(value.shape) for name, value in self.model.live.items()}, scope
+            {name: tuple(shape) for name, shape in self.model.shapes.items()}, scope
         )
         self._blobs = blobs
         self._directory = blobs.parent

@@ -21,13 +21,14 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from torch import Tensor
 
 from p2pnode.protocols.api.jobs import Figures, Measure
 from p2pnode.protocols.sparse.evidence import Baseline, Comparison, Evidence, LossHistory, Period
-from p2pnode.protocols.sparse.model import Exclusion, SparseModel
+from p2pnode.protocols.sparse.model import BaseSparseModel, Exclusion
 from p2pnode.protocols.sparse.similarity import Similarities, find_suspects
 from p2pnode.protocols.wire.identity import PeerId
 
@@ -82,7 +83,7 @@ class _Trial:
     exclusion: Exclusion
     is_with_all: bool
     baseline: Baseline
-    start: Tensor | None
+    start: Callable[[], Tensor] | None
     periods: int = 0
 
 
@@ -99,7 +100,7 @@ class _Followup:
 
 @dataclass(slots=True)
 class _BestModel:
-    parameters: Tensor
+    parameters: Callable[[], Tensor]
     loss: float
     periods: int = 0
 
@@ -118,7 +119,9 @@ class ConflictDetector:
         untrained_loss: The training loss of the initial weights, if this node has seen it.
     """
 
-    def __init__(self, model: SparseModel, evidence: Evidence, similarities: Similarities) -> None:
+    def __init__(
+        self, model: BaseSparseModel, evidence: Evidence, similarities: Similarities
+    ) -> None:
         self.warning: Figures | None = None
         self.untrained_loss: float | None = None
         self._model = model
@@ -157,14 +160,14 @@ class ConflictDetector:
             return self._follow_up(self._followup, period)
         return self._look_for_conflict(cosines)
 
-    def best_model(self) -> Tensor:
-        """Return the local model, or a recent one whose training loss was clearly lower."""
+    def better_model(self) -> Tensor | None:
+        """Return a recent model whose training loss was clearly lower than the local model's."""
         best = self._best
         latest = self._latest
         if best is None or latest is None:
-            return self._model.local
+            return None
         has_setback = latest.loss - best.loss > SETBACK_MIN * self._loss_scale(latest.loss)
-        return best.parameters.to(self._model.device) if has_setback else self._model.local
+        return best.parameters() if has_setback else None
 
     def cancel(self) -> None:
         """End a trial without a result, and apply the updates that it has held back."""
@@ -189,7 +192,8 @@ class ConflictDetector:
         if not self._similarities.has_peers:
             return  # A node without peers needs no copy of its model.
         if best is None or period.loss < best.loss or best.periods >= BEST_MODEL_PERIODS:
-            self._best = _BestModel(self._model.local.to("cpu", copy=True), period.loss)
+            best = self._best = None  # Free its memory first.
+            self._best = _BestModel(self._model.remember(), period.loss)
         else:
             best.periods += 1
 
@@ -217,7 +221,7 @@ class ConflictDetector:
                 exclusion=self._model.exclude(suspects, is_shown=True),
                 is_with_all=is_with_all,
                 baseline=baseline,
-                start=None if can_compare else self._model.local.to("cpu", copy=True),
+                start=None if can_compare else self._model.remember(),
             )
         return None
 
@@ -239,7 +243,10 @@ class ConflictDetector:
 
     def _check(self) -> Comparison | None:
         """Compare the shared model with the best own model, and update `warning`."""
-        comparison = self._evidence.compare(self.best_model(), self._model.shared_parameters())
+        own = self.better_model()
+        if own is None:
+            own = self._model.local_parameters()
+        comparison = self._evidence.compare(own, self._model.shared_parameters())
         if comparison is None or comparison.harm < HARM_MIN:
             self._failed_checks.clear()
             self.warning = None
@@ -268,7 +275,7 @@ class ConflictDetector:
         needs_followup = (
             has_gained
             and trial.start is not None
-            and not self._evidence.differ_by_offset(trial.start, self._model.local)
+            and not self._evidence.differ_by_offset(trial.start(), self._model.local_parameters())
         )
         self.cancel()
         if needs_followup:

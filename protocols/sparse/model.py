@@ -12,22 +12,27 @@ summed.
 A released change leaves the local progress, and only the rest remains. So nothing is learned twice,
 and late updates don't pile up. `outer_step` decides how much is released.
 
-Sources: ALGORITHM.md; Sarfi et al. 2025 (SparseLoCo), arXiv 2508.15706.
+A large model publishes each update in *fragments*, at different steps of a round. Publishing and
+applying entries never copy the whole model.
+
+Sources: ALGORITHM.md; Sarfi et al. 2025 (SparseLoCo), arXiv 2508.15706; Douillard et al. 2025
+(Streaming DiLoCo), arXiv 2501.18512.
 """
 
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from hashlib import sha256
 
 import torch
 from torch import Tensor, nn
 
-from p2pnode.protocols.encoding.tensors import blocks
-from p2pnode.protocols.sparse.code import SLICE, SparseCode, UpdateHeader
+from p2pnode.protocols.encoding.tensors import State, blocks
+from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.decoding import decode
 from p2pnode.protocols.sparse.selection import ENTRIES_AT_ONCE, encode
 from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
@@ -45,6 +50,9 @@ SUM_MAX = 1 << 48
 KEPT_ENTRIES_MAX = 16
 
 PROBES_MAX = 1 << 16  # Norms and cosines are estimated from at most this many parameters.
+# Above this many parameters, a model is large: a copy of it takes more than 10 ms. Not tuned.
+SMALL_PARAMETERS_MAX = 1 << 23
+FRAGMENTS = 5  # Per update of a large model. Each takes a temporary copy of its parameters.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,69 +89,97 @@ class Exclusion:
         return self.total.to(torch.float32).mul_(UNIT)
 
 
-class SparseModel(EntrySum):
-    """The local model, the sum of entries and the initial weights of one node. Not thread-safe.
+class BaseSparseModel(EntrySum, ABC):
+    """The sum of entries and the initial weights of one node. Not thread-safe.
+
+    A subclass gives access to the local model. All vectors are flat and float32, and hold the
+    tensors of `shapes` in that order.
 
     Args:
-        model: Its current weights become the base. Its trainable parameters become views of
-            `local`.
+        base: The initial weights. They are not copied, and all work is done on their device.
+        shapes: The shape of each trainable parameter.
         log: The log to which this node's entries belong.
         byzantine_max: See `SparseCode`.
 
-    Raises:
-        ValueError: The model has no trainable parameters, or they are not float32.
+    Attributes:
+        fragments: The number of parts in which an update is published.
+        probes: Ascending indices of the parameters from which norms and cosines are estimated.
+        on_update: Called before a range of entries is added, with its changes and the local
+            progress at the same indices. For a large model, these are only the probes.
     """
 
     unit = UNIT
 
-    def __init__(self, model: nn.Module, log: LogId, byzantine_max: int = 0) -> None:
-        self.live = trainable(model)
-        if not self.live:
-            raise ValueError("the model has no parameters to train")
-        if other := next(
-            (name for name, value in self.live.items() if value.dtype != torch.float32), None
-        ):
-            raise ValueError(
-                f"'{other}' is {self.live[other].dtype}; sparse updates are of float32 parameters"
-            )
-        parameters = sum(value.numel() for value in self.live.values())
+    def __init__(
+        self, base: Tensor, shapes: Mapping[str, torch.Size], log: LogId, byzantine_max: int = 0
+    ) -> None:
+        parameters = len(base)
         self.code = SparseCode(parameters, byzantine_max)
         super().__init__(self.code.entry_bytes)
-        self.model = model
+        self.base = base
+        self.shapes = dict(shapes)
         self.log = log
-        self.device = next(iter(self.live.values())).device
+        self.device = base.device
+        self.fragments = 1 if parameters <= SMALL_PARAMETERS_MAX else FRAGMENTS
         # The last update's largest value before clipping, relative to `code.value_max`.
         self.excess = 0.0
-        self.sums = Sums(self.code.parameters, self.device)
-        self.local = torch.cat([value.reshape(-1) for value in self.live.values()])
-        self.base = self.local.clone()
+        self.sums = Sums(parameters, self.device)
         # An odd stride does not hit the same few columns of each matrix.
-        stride = (parameters // PROBES_MAX + 1) | 1
-        self.probes = torch.arange(0, parameters, stride, device=self.device)
+        self.probe_stride = (parameters // PROBES_MAX + 1) | 1
+        self.probes = torch.arange(0, parameters, self.probe_stride, device=self.device)
         self.exclusions: list[Exclusion] = []
         self.jumps = 0  # Counts the changes of the local model by `include` and `jump_to`.
         self.on_update: Callable[[EntryRange, Tensor, Tensor], None] = (
-            lambda entries, indices, changes: None
+            lambda entries, changes, progress: None
         )
-        self._share_memory(model)
 
-    def _share_memory(self, model: nn.Module) -> None:
-        """Make each parameter, including tied ones, a view of `local`."""
-        offset = 0
-        views: dict[int, Tensor] = {}
-        for name, value in self.live.items():
-            view = self.local[offset : offset + value.numel()].view(value.shape)
-            views[value.data_ptr()] = view
-            self.live[name] = view
-            offset += value.numel()
-        for parameter in model.parameters():
-            if parameter.requires_grad and parameter.numel():
-                parameter.data = views[parameter.data_ptr()]
+    # The local model
+
+    @abstractmethod
+    def local_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
+        """Return a view of a range of the local model. Don't modify it.
+
+        The view follows changes until another range is requested.
+        """
+
+    @abstractmethod
+    def local_probes(self) -> Tensor:
+        """Return a copy of the local model's values at `probes`."""
+
+    @property
+    @abstractmethod
+    def is_finite(self) -> bool:
+        """True if no parameter of the local model is known to be infinite or NaN."""
+
+    @abstractmethod
+    def materialize(self) -> None:
+        """Reset the local model to `applied_parameters`, discarding local progress."""
+
+    @abstractmethod
+    def _add_to_local(self, indices: Tensor, *changes: Tensor) -> None:
+        """Add each of `changes` to the local model at `indices`, which `_runs` describes."""
+
+    @abstractmethod
+    def _changing_local(self) -> AbstractContextManager[Tensor]:
+        """Return a context in which the whole local model may be changed in place."""
+
+    # The shared model
+
+    @property
+    def is_large(self) -> bool:
+        """True if updates are published in several fragments."""
+        return self.fragments > 1
 
     @property
     def digest(self) -> bytes:
         """Hash of the sum (16 bytes)."""
         return sha256(b"p2pnode/1 sparse" + self.sums.digest()).digest()[:STATE_BYTES]
+
+    def split(self, vector: Tensor) -> State:
+        """Return views of a flat vector, one for each parameter."""
+        parts = torch.split(vector, [shape.numel() for shape in self.shapes.values()])
+        named_parts = zip(self.shapes.items(), parts, strict=True)
+        return {name: part.view(shape) for (name, shape), part in named_parts}
 
     def shared_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
         """Return a range of the flat shared model, without the updates of ignored members."""
@@ -172,26 +208,43 @@ class SparseModel(EntrySum):
         """Return the values of `applied_parameters` at these indices."""
         return self._parameters(indices, self.exclusions)
 
-    def local_progress(self, indices: Tensor) -> Tensor:
-        """Return the part of the local model that is not published yet, at these indices."""
-        return self.local[indices] - self.applied_at(indices)
+    def probed_progress(self) -> Tensor:
+        """Return the part of the local model that is not published yet, at `probes`."""
+        return self.local_probes() - self.applied_at(self.probes)
 
     def estimate_distances(self) -> tuple[float, float]:
         """Return the norms of the local progress, and of all change since the initial weights."""
-        local = self.local[self.probes]
-        scale = math.sqrt(len(self.local) / len(self.probes))
-        progress = (local - self.applied_at(self.probes)).norm()
-        learned = (local - self.base[self.probes]).norm()
+        scale = math.sqrt(len(self.base) / len(self.probes))
+        progress = self.probed_progress().norm()
+        learned = (self.local_probes() - self.base[self.probes]).norm()
         return scale * float(progress), scale * float(learned)
+
+    def remember(self) -> Callable[[], Tensor]:
+        """Return a function that gives the local model as it is now.
+
+        A large model is approximated in half the memory: without the local progress, and with its
+        change since the initial weights in bfloat16.
+        """
+        if not self.is_large:
+            parameters = self.local_parameters().to("cpu", copy=True)
+            return lambda: parameters.to(self.device)
+        total = torch.empty_like(self.base, dtype=torch.bfloat16)
+        vectors = [total, self.sums.values, *(exclusion.total for exclusion in self.exclusions)]
+        for block, values, *excluded in zip(*map(blocks, vectors), strict=True):
+            block.copy_(values - sum(excluded) if excluded else values)
+        return lambda: self.parameters_of(total)
 
     def sum_of(self, spans: Sequence[EntryRange]) -> Tensor:
         """Return what some entries would add to the parameters, without adding them."""
-        total = torch.zeros_like(self.local)
+        total = torch.zeros_like(self.base)
         for span in spans:
-            indices, values = self._decode(span)
-            total.index_add_(0, indices, values.float())
+            for run in self._runs(span):
+                indices, values = self._decode(run)
+                total.index_add_(0, indices, values.float())
             self.beat()
         return total.mul_(UNIT)
+
+    # Exclusions
 
     @property
     def excluded(self) -> set[PeerId]:
@@ -202,7 +255,7 @@ class SparseModel(EntrySum):
         """Keep further updates of `members`, who are in no exclusion yet, out of the local
         model.
         """
-        exclusion = Exclusion({}, torch.zeros_like(self.local, dtype=torch.int64), is_shown)
+        exclusion = Exclusion({}, torch.zeros_like(self.base, dtype=torch.int64), is_shown)
         self.extend_exclusion(exclusion, members)
         self.exclusions.append(exclusion)
         return exclusion
@@ -230,15 +283,16 @@ class SparseModel(EntrySum):
 
     def include(self, exclusion: Exclusion) -> None:
         """End an exclusion: apply its updates, and keep the local progress."""
-        self.local.add_(exclusion.change)
+        with self._changing_local() as local:
+            local.add_(exclusion.change)
         self.exclusions.remove(exclusion)
         self.jumps += 1
 
     def jump_to(self, parameters: Tensor) -> None:
         """Replace the local model. The difference becomes local progress."""
-        if parameters is not self.local:
-            self.local.copy_(parameters)
-            self.jumps += 1
+        with self._changing_local() as local:
+            local.copy_(parameters)
+        self.jumps += 1
 
     def isolate(self) -> None:
         """Make `shared_parameters` equal the local model. There must be exactly one exclusion.
@@ -247,46 +301,12 @@ class SparseModel(EntrySum):
         leaves the local model unchanged.
         """
         [exclusion] = self.exclusions
+        own_sum = (self.local_parameters() - self.base).div_(UNIT).round_()
+        own_sum.clamp_(-SUM_MAX, SUM_MAX)
         exclusion.members = {member: {} for member in exclusion.members}
-        own_sum = (self.local - self.base).div_(UNIT).round_().clamp_(-SUM_MAX, SUM_MAX)
         exclusion.total = own_sum.to(torch.int64).neg_().add_(self.sums.values)
 
-    @property
-    def is_finite(self) -> bool:
-        """Return True if every parameter of the local model is a finite number."""
-        return bool(torch.stack(self.local.aminmax()).isfinite().all())
-
-    def materialize(self) -> None:
-        """Reset the local model to the shared model, discarding local progress."""
-        for first in range(0, len(self.local), SLICE):
-            self.local[first : first + SLICE] = self.applied_parameters(first, first + SLICE)
-
-    @contextmanager
-    def shown(self, values: Tensor | None = None) -> Iterator[None]:
-        """Temporarily load the shared model, or `values`, into the module.
-
-        Inside the context, `values` holds the local model.
-        """
-        other = self.shared_parameters() if values is None else values
-        if other is self.local:
-            yield
-            return
-        self._swap(other)
-        try:
-            yield
-        finally:
-            self._swap(other)
-
-    def showing_sum(self, values: Tensor) -> AbstractContextManager[None]:
-        """Temporarily load the model that a sum stands for into the module."""
-        return self.shown(self.parameters_of(values))
-
-    def _swap(self, other: Tensor) -> None:
-        """Exchange the values of the local model and `other`, without a third copy."""
-        for local_block, other_block in zip(blocks(self.local), blocks(other), strict=True):
-            before = local_block.clone()
-            local_block.copy_(other_block)
-            other_block.copy_(before)
+    # Changes of the sum
 
     def can_hold(self, values: Tensor) -> bool:
         """Return True if a peer's sum is in range."""
@@ -307,33 +327,83 @@ class SparseModel(EntrySum):
             keep: This fraction of the previous shared model minus the new shared model is added to
                 the local progress.
         """
-        if self.exclusions:
+        with self._changing_local() as local:
+            if self.exclusions:
+                self.load_sum(counts, values)
+                self.isolate()
+                return
+            previous = self.shared_parameters()
             self.load_sum(counts, values)
-            self.isolate()
-            return
-        previous = self.shared_parameters()
-        self.load_sum(counts, values)
-        shared = self.shared_parameters()
-        self.local.sub_(previous).add_(shared)
-        limit = KEPT_ENTRIES_MAX * self.code.value_max * UNIT
-        self.local.add_(previous.sub_(shared).mul_(keep).clamp_(-limit, limit))
+            shared = self.shared_parameters()
+            local.sub_(previous).add_(shared)
+            limit = KEPT_ENTRIES_MAX * self.code.value_max * UNIT
+            local.add_(previous.sub_(shared).mul_(keep).clamp_(-limit, limit))
 
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         for span in spans:
-            indices, values = self._decode(span)
-            changes = values.float() * (sign * UNIT)  # The default dtype is the user's to change.
-            if sign > 0:
-                self.on_update(span, indices, changes)
-            self.sums.reserve(self.code.change_max(len(span.codes) // self.width))
-            self.sums.values.index_add_(0, indices, (values * sign).to(self.sums.values.dtype))
-            applied = len(indices)
-            for exclusion in self.exclusions:
-                if (counts := exclusion.members.get(author_of(span.log))) is not None:
-                    entries = max(0, counts.get(span.log, 0) - span.first)
-                    applied = self.code.count_values(span.codes[: entries * self.width])
-                    exclusion.total.index_add_(0, indices[applied:], sign * values[applied:].long())
-            self.local.index_add_(0, indices[:applied], changes[:applied])
+            for run in self._runs(span):
+                self._change_run(run, sign)
             self.beat()
+
+    def _change_run(self, run: EntryRange, sign: int) -> None:
+        indices, values = self._decode(run)
+        changes = values.float() * (sign * UNIT)  # The default dtype is the user's to change.
+        if sign > 0:
+            self.on_update(run, *self._compare_with_progress(indices, changes))
+        self._add_to_sum(indices, values if sign > 0 else -values, len(run.codes) // self.width)
+        applied = len(indices)
+        for exclusion in self.exclusions:
+            if (counts := exclusion.members.get(author_of(run.log))) is not None:
+                entries = max(0, counts.get(run.log, 0) - run.first)
+                applied = self.code.count_values(run.codes[: entries * self.width])
+                exclusion.total.index_add_(0, indices[applied:], sign * values[applied:].long())
+        if applied:
+            self._add_to_local(indices[:applied], changes[:applied])
+
+    def _add_to_sum(self, indices: Tensor, values: Tensor, entries: int) -> None:
+        self.sums.reserve(self.code.change_max(entries))
+        self.sums.values.index_add_(0, indices, values.to(self.sums.values.dtype))
+
+    def _runs(self, span: EntryRange) -> Iterator[EntryRange]:
+        """Split a range into the parts that are decoded together.
+
+        The indices of a large model's part are strictly ascending. A small model's range stays
+        whole, so its indices may repeat.
+        """
+        if not self.is_large:
+            yield span
+            return
+        for step, count in self._adjacent(span.first, len(span.codes) // self.width):
+            start = (step - span.first) * self.width
+            yield EntryRange(span.log, step, span.codes[start : start + count * self.width])
+
+    def _adjacent(self, first: int, count: int) -> Iterator[tuple[int, int]]:
+        """Yield the first step and the length of each group of entries with adjacent slices."""
+        slices = self.code.slices
+        step = first
+        while step < first + count:
+            # The last slice overlaps the one before it, so it forms a group of its own.
+            adjacent = max(1, slices - 1 - step % slices)
+            entries = min(first + count - step, adjacent, ENTRIES_AT_ONCE)
+            yield step, entries
+            step += entries
+
+    def _compare_with_progress(self, indices: Tensor, changes: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the arguments of `on_update`."""
+        if not self.is_large:
+            return changes, self.local_parameters()[indices] - self.applied_at(indices)
+        numbers, positions = self._find_probes(indices)
+        progress = self.local_probes()[numbers] - self.applied_at(self.probes[numbers])
+        return changes[positions], progress
+
+    def _find_probes(self, indices: Tensor) -> tuple[Tensor, Tensor]:
+        """Return which probes are among strictly ascending `indices`, and their positions there."""
+        lowest, highest = indices[[0, -1]].tolist()
+        first = -(-lowest // self.probe_stride)
+        probes = self.probes[first : highest // self.probe_stride + 1]
+        positions = torch.searchsorted(indices, probes.to(indices.dtype))
+        [found] = (indices[positions] == probes).nonzero(as_tuple=True)
+        return first + found, positions[found]
 
     def _decode(self, span: EntryRange) -> tuple[Tensor, Tensor]:
         """Return the indices and the integer changes of a range of entries."""
@@ -350,31 +420,142 @@ class SparseModel(EntrySum):
             header: States the density.
             portion: How much of the changes is published.
             size_max: Each entry is scaled down to this size. 0 means no limit.
+
+        Raises:
+            ValueError: `first` is not the next step of this node's log.
         """
-        slices = self.code.slices
+        if first != self.counts.get(self.log, 0):
+            raise ValueError(f"entry {first} is not the next one of this node's log")
+        code = self.code
         parts = []
-        step = first
         self.excess = 0.0
+        step = first
         while step < first + count:
-            # The last slice overlaps the one before it, so it is encoded on its own.
-            adjacent = max(1, slices - 1 - step % slices)
-            entries = min(first + count - step, adjacent, ENTRIES_AT_ONCE)
-            parts.append(self._publish_adjacent(step, entries, header, portion, size_max))
+            # The local model is read once for each pass over the parameters.
+            entries = min(first + count - step, code.slices - step % code.slices)
+            start = code.slice_of(step)[0]
+            local = self.local_parameters(start, code.slice_of(step + entries - 1)[1])
+            for adjacent_step, adjacent in self._adjacent(step, entries):
+                offset = code.slice_of(adjacent_step)[0] - start
+                values = local[offset : offset + adjacent * code.length]
+                parts.append(self._publish_adjacent(values, header, portion, size_max))
             step += entries
         return EntryRange(self.log, first, b"".join(parts))
 
     def _publish_adjacent(
-        self, step: int, count: int, header: UpdateHeader, portion: Portion, size_max: int
+        self, local: Tensor, header: UpdateHeader, portion: Portion, size_max: int
     ) -> bytes:
-        code = self.code
-        first = code.slice_of(step)[0]
-        last = first + count * code.length
-        progress = self.local[first:last] - self.applied_parameters(first, last)
+        """Make the log's next entries, from the local model's values in their slices."""
+        step = self.counts.get(self.log, 0)
+        first = self.code.slice_of(step)[0]
+        progress = self.applied_parameters(first, first + len(local)).neg_().add_(local)
         scale = portion.release * portion.share / UNIT
-        encoded = encode(code, header, progress, scale=scale, size_max=size_max)
+        encoded = encode(self.code, header, progress, scale=scale, size_max=size_max)
         self.excess = max(self.excess, encoded.excess)
-        self.add(EntryRange(self.log, step, encoded.codes))
+
+        entries = len(local) // self.code.length
+        indices = encoded.indices + first
+        self._add_to_sum(indices, encoded.values, entries)
+        self.counts = self.counts | {self.log: step + entries}
         # What was not released remains local progress.
-        released = encoded.values.float() * (-UNIT / portion.share)
-        self.local[first:last].index_add_(0, encoded.indices, released)
+        published = encoded.values.float()
+        self._add_to_local(indices, published * UNIT, published * (-UNIT / portion.share))
+        self.beat()
         return encoded.codes
+
+
+class SparseModel(BaseSparseModel):
+    """A `BaseSparseModel` that owns a module, whose parameters are its local model.
+
+    Args:
+        model: Its current weights become the base. Its trainable parameters become views of
+            `local`.
+        log: The log to which this node's entries belong.
+        byzantine_max: See `SparseCode`.
+
+    Attributes:
+        local: The flat local model.
+        live: The module's trainable parameters.
+
+    Raises:
+        ValueError: The model has no trainable parameters, or they are not float32.
+    """
+
+    def __init__(self, model: nn.Module, log: LogId, byzantine_max: int = 0) -> None:
+        parameters = trainable(model)
+        check_parameters({name: value.dtype for name, value in parameters.items()})
+        base = torch.cat([value.reshape(-1) for value in parameters.values()])
+        shapes = {name: value.shape for name, value in parameters.items()}
+        super().__init__(base, shapes, log, byzantine_max)
+        self.model = model
+        self.local = base.clone()
+        self.live = self.split(self.local)
+        # By address, so that tied parameters stay tied.
+        views = {value.data_ptr(): self.live[name] for name, value in parameters.items()}
+        for parameter in model.parameters():
+            if parameter.requires_grad and parameter.numel():
+                parameter.data = views[parameter.data_ptr()]
+
+    def local_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
+        return self.local[first:last]
+
+    def local_probes(self) -> Tensor:
+        return self.local[self.probes]
+
+    @property
+    def is_finite(self) -> bool:
+        return is_finite(self.local)
+
+    def materialize(self) -> None:
+        first = 0
+        for block in blocks(self.local):
+            block.copy_(self.applied_parameters(first, first + len(block)))
+            first += len(block)
+
+    def _add_to_local(self, indices: Tensor, *changes: Tensor) -> None:
+        for change in changes:
+            self.local.index_add_(0, indices, change)
+
+    def _changing_local(self) -> AbstractContextManager[Tensor]:
+        return nullcontext(self.local)
+
+    @contextmanager
+    def shown(self, values: Tensor | None = None) -> Iterator[None]:
+        """Temporarily load the shared model, or `values`, into the module.
+
+        Inside the context, `values` holds the local model.
+        """
+        other = self.shared_parameters() if values is None else values
+        if other.data_ptr() == self.local.data_ptr():
+            yield
+            return
+        self._swap(other)
+        try:
+            yield
+        finally:
+            self._swap(other)
+
+    def showing_sum(self, values: Tensor) -> AbstractContextManager[None]:
+        """Temporarily load the model that a sum stands for into the module."""
+        return self.shown(self.parameters_of(values))
+
+    def _swap(self, other: Tensor) -> None:
+        """Exchange the values of the local model and `other`, without a third copy."""
+        for local_block, other_block in zip(blocks(self.local), blocks(other), strict=True):
+            before = local_block.clone()
+            local_block.copy_(other_block)
+            other_block.copy_(before)
+
+
+def check_parameters(dtypes: Mapping[str, torch.dtype]) -> None:
+    """Raise `ValueError` unless there are trainable parameters, and all of them are float32."""
+    if not dtypes:
+        raise ValueError("the model has no parameters to train")
+    for name, dtype in dtypes.items():
+        if dtype != torch.float32:
+            raise ValueError(f"'{name}' is {dtype}; sparse updates are of float32 parameters")
+
+
+def is_finite(values: Tensor) -> bool:
+    """Return True if all values are finite. This needs no temporary tensor."""
+    return not values.numel() or bool(torch.stack(values.aminmax()).isfinite().all())

@@ -26,14 +26,15 @@ Sources: Douillard et al. 2023 (DiLoCo), arXiv 2311.08105; McMahan et al. 2017 (
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from statistics import median
 
 from torch import Tensor
 
 from p2pnode.protocols.sparse.code import UpdateHeader
-from p2pnode.protocols.sparse.model import Portion, SparseModel
+from p2pnode.protocols.sparse.model import BaseSparseModel, Portion
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
 
@@ -100,7 +101,7 @@ class OuterStep:
             outer_step.begin_round()
     """
 
-    def __init__(self, model: SparseModel) -> None:
+    def __init__(self, model: BaseSparseModel) -> None:
         self._model = model
         self._probes = model.probes
         self._peers: dict[PeerId, _Peer] = {}
@@ -113,7 +114,16 @@ class OuterStep:
     def begin_round(self) -> None:
         """Take the model as the baseline of the next cosines. Also call this if it was replaced."""
         self._last_shared = self._model.applied_at(self._probes)
-        self._last_progress = self._model.local[self._probes] - self._last_shared
+        self._last_progress = self._model.local_probes() - self._last_shared
+
+    @contextmanager
+    def continuing_update(self) -> Iterator[None]:
+        """Keep the fragment that is published in this context out of the next cosines."""
+        shared = self._model.applied_at(self._probes)
+        progress = self._model.probed_progress()
+        yield
+        self._last_shared += self._model.applied_at(self._probes) - shared
+        self._last_progress += self._model.probed_progress() - progress
 
     def restart(self) -> None:
         """Publish cautiously again, because the local model has jumped or has trained apart."""
@@ -176,7 +186,7 @@ class OuterStep:
     def _control_gain(self, limit: float) -> float:
         """Update the gain from this round's cosines, and return its ceiling."""
         shared = self._model.applied_at(self._probes)
-        progress = self._model.local[self._probes] - shared
+        progress = self._model.local_probes() - shared
         peers_change = shared - self._last_shared
         overshoot = 0.0
         if peers_change.any():

@@ -31,7 +31,7 @@ from torch import Tensor
 from p2pnode.protocols.api.jobs import Figures, Ignored, Measure
 from p2pnode.protocols.sparse.conflict import Conflict, ConflictDetector
 from p2pnode.protocols.sparse.evidence import Comparison, Evidence
-from p2pnode.protocols.sparse.model import Exclusion, SparseModel
+from p2pnode.protocols.sparse.model import BaseSparseModel, Exclusion
 from p2pnode.protocols.sparse.similarity import Similarities
 from p2pnode.protocols.sparse.size_limit import SIZE_FACTOR, SizeLimit
 from p2pnode.protocols.wire.entries import EntryRange
@@ -90,7 +90,7 @@ class _Case:
 
 
 class OutlierFilter:
-    """Decides which members' updates a `SparseModel` leaves out.
+    """Decides which members' updates a `BaseSparseModel` leaves out.
 
     Args:
         model: The model to protect.
@@ -110,7 +110,10 @@ class OutlierFilter:
     """
 
     def __init__(
-        self, model: SparseModel, evidence: Evidence | None, weight_of: Callable[[PeerId], float]
+        self,
+        model: BaseSparseModel,
+        evidence: Evidence | None,
+        weight_of: Callable[[PeerId], float],
     ) -> None:
         self._model = model
         self._uses_losses = evidence is not None
@@ -232,7 +235,7 @@ class OutlierFilter:
         self._follow_local_model()
 
     def prepare_for_new_sum(self, steps: int) -> None:
-        """Like `suspend`, and leave at most one exclusion, as `SparseModel.replace_sum` needs."""
+        """Like `suspend`, and leave at most one exclusion, as the model's `replace_sum` needs."""
         self.suspend(steps)
         self.finish()
         self._merge_cases(self._cases)
@@ -359,7 +362,7 @@ class OutlierFilter:
         case.next_step = self._steps + HOLD_STEPS
         comparison = self._compare(case)
         if comparison is None:
-            local = self._model.local
+            local = self._model.local_parameters()
             if self._evidence.differ_by_offset(local, local + case.exclusion.change):
                 self._accept_size(case, RAISE_FACTOR)
             else:
@@ -376,7 +379,7 @@ class OutlierFilter:
         if self._is_harmless(case):
             self._release(case)
         elif self._must_break_silence(case):
-            local_parameters = self._model.local.clone()
+            local_parameters = self._model.local_parameters().clone()
             self._release(case)
             self._model.jump_to(local_parameters)
 
@@ -391,7 +394,8 @@ class OutlierFilter:
         """Record the evidence, and undo the recent damage."""
         case.figures = figures
         case.next_step = self._steps + case.retry_delay
-        self._model.jump_to(self._conflicts.best_model())
+        if (better := self._conflicts.better_model()) is not None:
+            self._model.jump_to(better)
         self._conflicts.reset()
 
     def _accept_size(self, case: _Case, factor: float) -> None:
@@ -415,7 +419,7 @@ class OutlierFilter:
         """Compare the local model with what it would be with the held updates."""
         if not self._evidence.can_compare:
             return None
-        local = self._model.local
+        local = self._model.local_parameters()
         comparison = self._evidence.compare(local, local + case.exclusion.change)
         return comparison if comparison is not None and comparison.is_meaningful else None
 

@@ -12,7 +12,7 @@ from statistics import median
 
 from torch import Tensor
 
-from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.model import BaseSparseModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import remember
@@ -56,7 +56,7 @@ class _Similarity:
 class Similarities:
     """Observes the updates that are added to `model`, as its `on_update` callback."""
 
-    def __init__(self, model: SparseModel) -> None:
+    def __init__(self, model: BaseSparseModel) -> None:
         self._model = model
         self._similarities: dict[PeerId, _Similarity] = {}
         self._recent: set[PeerId] = set()
@@ -80,12 +80,11 @@ class Similarities:
         self._recent = set()
         return {peer: self._similarities[peer].cosine for peer in recent}
 
-    def _record(self, entries: EntryRange, indices: Tensor, values: Tensor) -> None:
+    def _record(self, entries: EntryRange, values: Tensor, progress: Tensor) -> None:
         peer = author_of(entries.log)
         if peer == author_of(self._model.log):
             return
         similarity = self._similarities.get(peer, _Similarity())
-        progress = self._model.local_progress(indices)
         updates = len(entries.codes) / (self._model.width * self._model.code.slices)
         decay = DECAY**updates
         similarity.dot_product = decay * similarity.dot_product + float(progress @ values)

@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pnode.protocols.sparse.model import UNIT, SparseModel
+from p2pnode.protocols.sparse.model import UNIT, BaseSparseModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
@@ -52,7 +52,7 @@ class SizeLimit:
         own_size: The largest norm of this node's unpublished progress so far.
     """
 
-    def __init__(self, model: SparseModel, weight_of: Callable[[PeerId], float]) -> None:
+    def __init__(self, model: BaseSparseModel, weight_of: Callable[[PeerId], float]) -> None:
         self.own_size = 0.0
         self._model = model
         self._weight_of = weight_of
@@ -135,7 +135,7 @@ class SizeLimit:
         largest = float(change.abs().max()) / self._factors.get(author, 1.0)
         if largest <= PARAMETER_CHANGE_MAX:
             return 0.0
-        own_largest = float((self._model.local - self._model.base).abs_().max())
+        own_largest = float((self._model.local_parameters() - self._model.base).abs_().max())
         return largest / max(PARAMETER_CHANGE_MAX, SIZE_FACTOR * own_largest)
 
     def _count_updates(self, spans: Sequence[EntryRange]) -> float:

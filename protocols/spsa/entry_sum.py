@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from torch import Tensor
+from torch import Size, Tensor
 
 from p2pnode.protocols.spsa.sums import Sums
 from p2pnode.protocols.wire.entries import EntryRange
@@ -21,6 +21,7 @@ class EntrySum:
 
     Attributes:
         width: Bytes per entry.
+        shapes: The shape of each trainable parameter, in the order of `sums`.
         sums: The sum for each parameter.
         unit: The change of a parameter that 1 in its sum stands for.
         counts: Number of entries of each log that are in the sum. After a checkpoint was loaded or
@@ -28,6 +29,7 @@ class EntrySum:
         beat: Called periodically while entries are added, to feed a watchdog.
     """
 
+    shapes: dict[str, Size]
     sums: Sums
     unit: float
 

@@ -88,6 +88,7 @@ class SpsaModel(EntrySum):
         self.live = trainable(model)
         if not self.live:
             raise ValueError("the model has no parameters to train")
+        self.shapes = {name: value.shape for name, value in self.live.items()}
         self.device = next(iter(self.live.values())).device
         self.sums = Sums(sum(value.numel() for value in self.live.values()), self.device)
         self.rebase(

@@ -45,6 +45,8 @@ from p2pnode.training.watchdog import Heartbeat
 class _AttackerRounds(SparseRounds):
     """Publishes a distorted version of its progress, and ignores nobody."""
 
+    model: SparseModel
+
     def __init__(
         self,
         model: SparseModel,

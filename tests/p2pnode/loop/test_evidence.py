@@ -175,7 +175,7 @@ def test_only_another_bias_counts_as_an_offset(tmp_path: Path) -> None:
         learner = ours.learner
         ours.loop.end()
         evidence = LoopEvidence(learner._model, learner._steps)
-        local = learner._model.local
+        local = learner._model.local_parameters()
         biased = local.clone()
         biased[-4:] += torch.tensor([3.0, 3.0, -3.0, -3.0])
         with learner._lock:
@@ -195,6 +195,6 @@ def test_a_tiny_site_cannot_prove_harm(samples: int, is_significant: bool, tmp_p
             learner._model, learner._steps, lambda: next(losses), samples=samples
         )
         with learner._lock:
-            comparison = evidence.compare(learner._model.local, learner._model.base)
+            comparison = evidence.compare(learner._model.local_parameters(), learner._model.base)
     assert comparison is not None
     assert (comparison.harm > 0) == is_significant

@@ -1,0 +1,275 @@
+"""The sum of entries for a training loop, whose own parameters are the local model.
+
+Only the loop's thread may touch those parameters, between two steps. So the background thread reads
+a *window*, which is a copy of one range of them, and queues its changes until the loop takes them::
+
+    local model = the loop's parameters + what their precision has rounded away + queued changes
+
+A small model's window is the whole model. A large model's window is usually one fragment, so that
+the loop needs little more than two copies of its model: the initial weights and the sum.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import accumulate
+
+import torch
+from torch import Tensor
+
+from p2pnode.loop.changes import Change, Changes, combine, extent
+from p2pnode.protocols.encoding.streamed import copy_into, sources_of
+from p2pnode.protocols.encoding.tensors import Model
+from p2pnode.protocols.sparse.model import BaseSparseModel, check_parameters, is_finite
+from p2pnode.protocols.wire.identity import LogId
+from p2pnode.training.half_precision import HALF_DTYPES
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Window:
+    """A copy of a part of the local model, in float32 and on the sum's device.
+
+    Attributes:
+        first: The position of `values` in the flat model.
+        values: A range of the model. It may be empty.
+        probes: The model's values at all probes.
+    """
+
+    first: int
+    values: Tensor
+    probes: Tensor
+
+    @property
+    def last(self) -> int:
+        return self.first + len(self.values)
+
+    @property
+    def is_finite(self) -> bool:
+        return is_finite(self.values) and is_finite(self.probes)
+
+
+class LoopSparseModel(BaseSparseModel):
+    """A `BaseSparseModel` whose local model belongs to a training loop.
+
+    Attributes:
+        window: The latest copy, with all changes since then.
+        queued: The changes that the loop's parameters lack.
+        is_attached: False while changes are not queued, because the loop's parameters are going to
+            be replaced, or because the loop has ended.
+        fetch: Asks for a window with a range of a large model. If it stores none, that range
+            counts as having no local progress.
+    """
+
+    window: Window
+
+    def __init__(
+        self, base: Tensor, shapes: Mapping[str, torch.Size], log: LogId, byzantine_max: int = 0
+    ) -> None:
+        super().__init__(base, shapes, log, byzantine_max)
+        self.queued: Changes = {}
+        self.is_attached = False
+        self.fetch: Callable[[int, int], None] = lambda first, last: None
+        self._names = list(shapes)
+        self._offsets = [0, *accumulate(shape.numel() for shape in shapes.values())]
+        self._residuals: dict[str, Tensor] = {}  # Flat, for each half-precision parameter.
+        self.materialize()
+
+    @classmethod
+    def starting_from(
+        cls, initial: Model, device: torch.device, log: LogId, byzantine_max: int = 0
+    ) -> LoopSparseModel:
+        """Return the model whose base is a copy of the named `initial` weights on `device`.
+
+        Raises:
+            ValueError: There are no weights, or they are not float32.
+        """
+        sources = {name: each for name, each in sources_of(initial).items() if each.numel()}
+        check_parameters({name: source.dtype for name, source in sources.items()})
+        shapes = {name: torch.Size(source.shape) for name, source in sources.items()}
+        return cls(_flatten(initial, shapes, device), shapes, log, byzantine_max)
+
+    def flatten(self, weights: Model) -> Tensor:
+        """Return a flat float32 copy of named weights, on the sum's device."""
+        return _flatten(weights, self.shapes, self.device)
+
+    def local_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
+        last = len(self.base) if last is None else last
+        if not self._holds(first, last) and self.is_large and self.is_attached:
+            self.drop_window()
+            self.fetch(first, last)
+        if not self._holds(first, last):
+            values = self.applied_parameters(first, last)
+            self.window = Window(first=first, values=values, probes=self.window.probes)
+        return self.window.values[first - self.window.first : last - self.window.first]
+
+    def local_probes(self) -> Tensor:
+        return self.window.probes.clone()
+
+    @property
+    def is_finite(self) -> bool:
+        return self.window.is_finite
+
+    @property
+    def has_whole_window(self) -> bool:
+        """True if the window holds the whole local model."""
+        return self._holds(0, len(self.base))
+
+    def materialize(self) -> None:
+        """See `BaseSparseModel`. The loop's parameters must then be replaced."""
+        self.detach()
+        probes = self.applied_at(self.probes)
+        self.window = Window(first=0, values=self.base.new_empty(0), probes=probes)
+
+    def drop_window(self) -> None:
+        """Free the window's range, so that it is fetched again when it is needed."""
+        self.window = Window(first=0, values=self.base.new_empty(0), probes=self.window.probes)
+
+    def detach(self) -> None:
+        """Forget the queued changes, and queue no further ones."""
+        self.is_attached = False
+        self.queued = {}
+
+    def attach(self, half_dtypes: Mapping[str, torch.dtype]) -> None:
+        """Record that the loop has loaded the local model, rounded to these dtypes."""
+        self._residuals = {}
+        for name, first, last in self._parameters_in(0, len(self.base)):
+            if name in half_dtypes:
+                if self._holds(first, last):
+                    values = self.local_parameters(first, last)
+                else:
+                    values = self.applied_parameters(first, last)
+                self._residuals[name] = values - values.to(half_dtypes[name])
+        self.is_attached = True
+
+    # Called in the loop's thread, with its parameters
+
+    def copy_window(
+        self, parameters: Model, first: int, last: int, out: Tensor | None = None
+    ) -> Window:
+        """Return a new window with a range of the local model. It does not become `window`.
+
+        Its values are written to `out`, if that is given. It may be the memory of `parameters`.
+        """
+        values = self.base.new_empty(last - first) if out is None else out
+        probes = []
+        for name, start, end in self._parameters_in(0, len(self.base)):
+            flat = parameters[name].reshape(-1)
+            hidden = self._hidden_from_loop(name, end - start)
+            sample = slice(-start % self.probe_stride, None, self.probe_stride)
+            probed = flat[sample].to(self.device, torch.float32)
+            probes.append(probed if hidden is None else probed + hidden[sample])
+            if start < last and first < end:
+                part = slice(max(first, start) - start, min(last, end) - start)
+                target = values[start + part.start - first : start + part.stop - first]
+                target.copy_(flat[part])
+                if hidden is not None:
+                    target.add_(hidden[part])
+        return Window(first=first, values=values, probes=torch.cat(probes))
+
+    def round_queued(self, parameters: Model) -> None:
+        """Reduce the queued changes of half-precision parameters to what these can hold.
+
+        The rest is kept until it adds up, because an update is often smaller than their last bit.
+        """
+        for name, changes in self.queued.items():
+            dtype = parameters[name].dtype
+            if dtype not in HALF_DTYPES or not changes:
+                continue
+            if name not in self._residuals:
+                self._residuals[name] = self.base.new_zeros(parameters[name].numel())
+            first, last = extent(changes)
+            residual = self._residuals[name][first:last]
+            current = parameters[name].reshape(-1)[first:last].to(residual)
+            total = residual.clone()
+            for change in changes:
+                change.add_to(total, first)
+            rounded = (current + total).to(dtype).float().sub_(current)
+            torch.sub(total, rounded, out=residual)
+            changes[:] = [Change(values=rounded, first=first, last=last)]
+
+    def _hidden_from_loop(self, name: str, length: int) -> Tensor | None:
+        """Return what the local model has beyond one of the loop's parameters, if anything."""
+        residual = self._residuals.get(name)
+        if not self.queued.get(name):
+            return residual
+        hidden = self.base.new_zeros(length) if residual is None else residual.clone()
+        for change in self.queued[name]:
+            change.add_to(hidden)
+        return hidden
+
+    # Changes
+
+    def _add_to_local(self, indices: Tensor, *changes: Tensor) -> None:
+        values = sum(changes[1:], changes[0])
+        if not self.is_large:
+            indices, inverse = torch.unique(indices, return_inverse=True)
+            values = values.new_zeros(len(indices)).index_add_(0, inverse, values)
+        numbers, positions = self._find_probes(indices)
+        self.window.probes[numbers] += values[positions]
+
+        window = self.window
+        bounds = indices.new_tensor([window.first, window.last])
+        start, end = torch.searchsorted(indices, bounds).tolist()
+        if start < end:
+            window.values.index_add_(0, indices[start:end] - window.first, values[start:end])
+        if self.is_attached:
+            self._queue(indices, values)
+
+    def _queue(self, indices: Tensor, values: Tensor) -> None:
+        """Split a change at strictly ascending indices by parameter."""
+        lowest, highest = indices[[0, -1]].tolist()
+        parameters = list(self._parameters_in(lowest, highest + 1))
+        ends = torch.searchsorted(indices, indices.new_tensor([last for *_, last in parameters]))
+        start = 0
+        for (name, first, last), end in zip(parameters, ends.tolist(), strict=True):
+            if start < end:
+                change = Change(
+                    values=values[start:end],
+                    first=max(lowest, first) - first,
+                    last=min(highest + 1, last) - first,
+                    indices=(indices[start:end] - first).int(),
+                )
+                self._append(name, change)
+            start = end
+
+    def _append(self, name: str, change: Change) -> None:
+        """The queue stays bounded, even if the loop does not take its changes."""
+        changes = self.queued.setdefault(name, [])
+        changes.append(change)
+        if sum(len(each.values) for each in changes) > 2 * self.shapes[name].numel():
+            changes[:] = [combine(changes)]
+
+    @contextmanager
+    def _changing_local(self) -> Iterator[Tensor]:
+        local = self.local_parameters()
+        before = local.clone() if self.is_attached else None
+        yield local
+        self.window.probes.copy_(local[self.probes])
+        if before is None:
+            return
+        for name, difference in self.split(before.neg_().add_(local)).items():
+            if difference.any():
+                self._append(
+                    name, Change(values=difference.view(-1), first=0, last=difference.numel())
+                )
+
+    def _holds(self, first: int, last: int) -> bool:
+        return self.window.first <= first and last <= self.window.last
+
+    def _parameters_in(self, first: int, last: int) -> Iterator[tuple[str, int, int]]:
+        """Yield the name and the whole range of each parameter that overlaps a range."""
+        offsets = self._offsets
+        for index in range(bisect_right(offsets, first) - 1, bisect_left(offsets, last)):
+            yield self._names[index], offsets[index], offsets[index + 1]
+
+
+def _flatten(weights: Model, shapes: Mapping[str, torch.Size], device: torch.device) -> Tensor:
+    lengths = [shape.numel() for shape in shapes.values()]
+    vector = torch.empty(sum(lengths), dtype=torch.float32, device=device)
+    sources = sources_of(weights)
+    for (name, shape), part in zip(shapes.items(), torch.split(vector, lengths), strict=True):
+        copy_into(part.view(shape), sources[name])
+    return vector

@@ -1,0 +1,241 @@
+"""A large model is published in fragments, and a loop never copies all of it for that."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from p2pnode.loop.sparse_model import LoopSparseModel, Window
+from p2pnode.protocols.sparse import model as sparse_model
+from p2pnode.protocols.sparse.code import SLICE
+from p2pnode.protocols.sparse.model import FRAGMENTS, SparseModel
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import author_of
+from p2pnode.training.messages import Apply, TrainedLocally, TrainLocally
+from tests.support.sparse_loop import InlineLoop, disable_outlier_filter
+
+SLICES = 11
+
+
+class Member(InlineLoop):
+    """A loop whose weights follow a noisy path toward a target that all members share."""
+
+    def __init__(
+        self, author: int, directory: Path, stack: ExitStack, dtype: torch.dtype = torch.float32
+    ) -> None:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(301, 333), nn.Conv2d(33, 251, 3), nn.Linear(7, 5))
+        model.to(dtype, memory_format=torch.channels_last)  # type: ignore[call-overload]
+        self.targets = [
+            value.detach() + 0.1 * torch.randn(value.shape) for value in model.parameters()
+        ]
+        super().__init__(author, 0.0, directory, stack, model=model)
+        self.restore()
+        self.sparse = self.learner._model
+        assert self.sparse.code.slices == SLICES
+        assert self.sparse.code.parameters % SLICE
+        self.rate = 0.02
+        self.entries: list[EntryRange] = []
+        self.peer: Member | None = None
+        self._generator = torch.Generator().manual_seed(author)
+
+    @torch.no_grad()
+    def step(self) -> None:
+        for value, target in zip(self.model.parameters(), self.targets, strict=True):
+            noise = 0.05 * torch.randn(value.shape, generator=self._generator)
+            value += (self.rate * (target + noise - value)).to(value.dtype)
+        self.loop.step(self.distance(self.weights))
+
+    @property
+    def weights(self) -> Tensor:
+        return torch.cat([value.detach().float().flatten() for value in self.model.parameters()])
+
+    def distance(self, weights: Tensor) -> float:
+        return float(weights.dist(torch.cat([target.flatten() for target in self.targets])))
+
+    def part(self, **changes: Any) -> TrainedLocally:
+        """Make one part of a round, and pass its entries on."""
+        first = self.sparse.counts.get(self.log, 0)
+        peers = () if self.peer is None else (author_of(self.peer.log),)
+        job = TrainLocally(first, SLICES, authors=1 + len(peers), peers=peers)
+        result: TrainedLocally = self.ask(replace(job, **changes))
+        if result.codes:
+            self.entries.append(EntryRange(self.log, first, result.codes))
+            if self.peer is not None:
+                self.peer.ask(Apply((self.entries[-1],)))
+        return result
+
+    def round(self) -> list[TrainedLocally]:
+        return [self.part() for _ in range(FRAGMENTS)]
+
+
+@pytest.fixture(autouse=True)
+def every_model_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sparse_model, "SMALL_PARAMETERS_MAX", 0)
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+def make_pair(
+    directory: Path, stack: ExitStack, dtype: torch.dtype = torch.float32
+) -> tuple[Member, Member]:
+    ann, bob = (Member(author, directory, stack, dtype) for author in (1, 2))
+    ann.peer, bob.peer = bob, ann
+    return ann, bob
+
+
+def train(*members: Member, rounds: int) -> None:
+    for _ in range(rounds * FRAGMENTS):
+        for member in members:
+            member.part()
+
+
+def test_the_fragments_of_a_round_are_one_update_at_different_steps(
+    tmp_path: Path, stack: ExitStack
+) -> None:
+    ann = Member(1, tmp_path, stack)
+
+    parts = ann.round()
+
+    assert [part.is_partial for part in parts] == [True] * (FRAGMENTS - 1) + [False]
+    assert [len(part.codes) // ann.entry_bytes for part in parts] == [3, 2, 2, 2, 2]
+    assert len({part.steps for part in parts}) == FRAGMENTS
+
+
+def test_members_learn_together_and_never_copy_more_than_a_fragment(
+    tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lengths = []
+    copy_window = LoopSparseModel.copy_window
+
+    def recording(model: LoopSparseModel, *arguments: Any) -> Window:
+        window = copy_window(model, *arguments)
+        lengths.append(len(window.values))
+        return window
+
+    monkeypatch.setattr(LoopSparseModel, "copy_window", recording)
+    ann, bob = make_pair(tmp_path, stack)
+    untrained = ann.distance(ann.weights)
+
+    train(ann, bob, rounds=30)
+
+    assert max(lengths) == 3 * ann.sparse.code.length
+    assert ann.distance(ann.sparse.shared_parameters()) < 0.1 * untrained
+    # A daemon gets the same bits from the same entries, in another order.
+    daemon = SparseModel(Member(3, tmp_path, stack).model, ann.log)
+    daemon.add(*bob.entries, *ann.entries)
+    assert daemon.digest == ann.sparse.digest == bob.sparse.digest
+    assert torch.equal(daemon.shared_parameters(), bob.sparse.shared_parameters())
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_loop_that_does_not_train_follows_its_peer_and_publishes_nothing_of_it(
+    tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype
+) -> None:
+    disable_outlier_filter(monkeypatch)
+    ann, bob = make_pair(tmp_path, stack, dtype)
+    bob.rate = 0.0
+
+    train(ann, bob, rounds=6)
+
+    shared = bob.sparse.shared_parameters()
+    assert shared.dist(bob.sparse.base) > 5
+    assert torch.allclose(bob.weights, shared, atol=1e-5, rtol=2 * torch.finfo(dtype).eps)
+    assert bob.sparse.sum_of(bob.entries).abs().max() < 1e-5
+
+
+def test_a_peers_update_changes_only_the_indices_that_it_names(
+    tmp_path: Path, stack: ExitStack
+) -> None:
+    ann, bob = make_pair(tmp_path, stack)
+    before = bob.weights
+
+    ann.part()
+
+    change = bob.sparse.sum_of(ann.entries)
+    assert 0 < change.count_nonzero() < len(change) / 20
+    assert torch.equal(bob.weights, before + change)
+
+
+def test_only_the_last_fragment_says_that_a_member_has_finished(
+    tmp_path: Path, stack: ExitStack
+) -> None:
+    ann, bob = make_pair(tmp_path, stack)
+    train(ann, bob, rounds=3)
+    ann.part(count=0)  # The loop ends in the middle of a round whose update is withheld.
+    published = len(ann.entries)
+    final = ann.weights
+    remainder = ann.sparse.shared_parameters().dist(final)
+
+    ann.learner.finish(ann.loop.end())
+    while not ann.learner.has_published_everything:
+        assert not bob.learner.finished_peers
+        assert ann.part().codes
+
+    assert bob.learner.finished_peers == {author_of(ann.log)}
+    assert (len(ann.entries) - published) % FRAGMENTS == 0
+    assert ann.sparse.shared_parameters().dist(final) < remainder
+    assert torch.equal(ann.weights, final)
+
+
+def test_a_value_that_is_not_finite_is_never_published(
+    tmp_path: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ann, bob = make_pair(tmp_path, stack)
+    train(ann, bob, rounds=2)
+    ann.model[0].weight.data.view(-1)[4 * ann.sparse.code.length + 1] = torch.nan
+    assert (4 * ann.sparse.code.length + 1) % ann.sparse.probe_stride
+
+    train(ann, bob, rounds=2)
+
+    assert "no longer finite" in capsys.readouterr().err
+    assert ann.weights.isfinite().all()
+    assert bob.sparse.shared_parameters().abs().max() < 2
+
+
+def test_an_old_checkpoint_in_the_middle_of_a_round_is_not_published(
+    tmp_path: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ann, bob = make_pair(tmp_path, stack)
+    old = {name: value.clone() for name, value in ann.model.state_dict().items()}
+    train(ann, bob, rounds=25)
+    reached = ann.distance(bob.sparse.shared_parameters())
+    ann.part()
+
+    ann.model.load_state_dict(old)
+    train(ann, bob, rounds=1)
+
+    assert "this round was discarded" in capsys.readouterr().err
+    assert ann.distance(bob.sparse.shared_parameters()) < 1.2 * reached
+    assert ann.distance(ann.weights) < 1.2 * reached
+
+
+def test_held_updates_reach_the_loop_when_they_are_released(
+    tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disable_outlier_filter(monkeypatch)
+    ann, bob = make_pair(tmp_path, stack)
+    exclusion = bob.sparse.exclude([author_of(ann.log)])
+    earlier = bob.sparse.remember()
+    ann.round()
+    assert torch.equal(bob.weights, bob.sparse.base)
+    assert torch.equal(bob.sparse.remember()(), earlier())
+
+    with bob.learner._lock:
+        bob.sparse.include(exclusion)
+    bob.ask(Apply(()))
+
+    shared = bob.sparse.shared_parameters()
+    assert torch.allclose(bob.weights, shared, atol=1e-6)
+    assert bob.sparse.remember()().dist(shared) < 0.01 * earlier().dist(shared)
