@@ -16,6 +16,7 @@ from p2pnode.cli.status_view import score
 from p2pnode.config.privacy import SAMPLES_MIN, few_samples_warning, parse_private
 
 if TYPE_CHECKING:
+    from p2pnode.training.costs import Costs
     from p2pnode.training.inspection import Findings, PrivateTrial
 
 SHOWN_MAX = 8  # Tensor names per list.
@@ -44,8 +45,8 @@ def check(
 ) -> None:
     """Try a task: one training step and one evaluation, without a network.
 
-    Prints which tensors would be sent, their size, and how long a step takes. Exit status 2 when
-    a node would refuse the task.
+    Prints which tensors would be sent, how long a step takes, and the expected memory, disk space
+    and bytes per round. Exit status 2 when a node would refuse the task.
     """
     from p2pnode.tasks.task import Shard
     from p2pnode.training.inspection import inspect_task
@@ -70,6 +71,7 @@ def _rows(task: str, report: Findings) -> Iterator[tuple[str, str]]:
         yield "local", _abbreviate(report.local_tensors)
     yield "step", f"{step} for the first, which is slow"
     yield "memory", f"{size(report.memory)} at most, torch included"
+    yield from _cost_rows(report.costs)
     yield "untrained", f"loss {number(report.loss)}{metric}"
     if report.private:
         yield from _privacy_rows(report.private)
@@ -77,6 +79,19 @@ def _rows(task: str, report: Findings) -> Iterator[tuple[str, str]]:
         yield "DATA", few_samples_warning(report.samples, is_private=bool(report.private))
     if report.trouble:
         yield "DATA", report.trouble
+
+
+def _cost_rows(costs: Costs) -> Iterator[tuple[str, str]]:
+    memory = size(costs.memory_bytes)
+    disk = size(costs.disk_bytes)
+    yield "node", f"in {costs.mode} mode, about {memory} more memory and up to {disk} of disk"
+    if costs.round_bytes is None:
+        yield "round", "a byte for each gradient"
+    elif costs.density is None:
+        yield "round", f"{size(costs.round_bytes)} for each peer that fetches the model"
+    else:
+        values = f"one value in {costs.density}; fewer on a slow link"
+        yield "round", f"{size(costs.round_bytes)} from each member ({values})"
 
 
 def _privacy_rows(report: PrivateTrial) -> list[tuple[str, str]]:

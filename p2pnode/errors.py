@@ -86,6 +86,7 @@ class ErrorCode(StrEnum):
     DOWNLOAD_FAILED = "download-failed"
     DAMAGED_DOWNLOAD = "damaged-download"  # A data set's or a model's file has a wrong checksum.
     DEVICE_UNAVAILABLE = "device-unavailable"
+    NOT_ENOUGH_MEMORY = "not-enough-memory"  # For the copies of the model that the mode needs.
 
     # Training
     TRIAL_FAILED = "trial-failed"  # The task's first training step or evaluation failed.

@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from p2pnode.node.scheduling import DISK_BYTES_PER_S
 from p2pnode.config.privacy import parse_private
 from p2pnode.config.template import toml_value
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
@@ -121,14 +122,15 @@ class NodeProcess:
             log_path = self._directory / LOG_FILE
             notify(f"the node has stopped (see {log_path}); your loop continues alone")
 
-    def stop(self) -> None:
+    def stop(self, *, model_bytes: int = 0) -> None:
         """Have the node save a checkpoint. A child process then leaves the swarm and exits."""
+        timeout_s = STOP_TIMEOUT_S + 2 * model_bytes / DISK_BYTES_PER_S  # The model and the sum.
         if self._process is None:
             with suppress(NotRunning, ControlError, TimeoutError):
-                ask(self._directory, {"do": "checkpoint"}, STOP_TIMEOUT_S)
+                ask(self._directory, {"do": "checkpoint"}, timeout_s)
             return
         self._process.send_signal(PARENT_SIGNAL)
-        _reap(self._process)
+        _reap(self._process, timeout_s)
 
     def kill(self) -> None:
         """Kill a child process that never became ready."""
@@ -199,10 +201,10 @@ class NodeProcess:
         return ConfigError(message, code=ErrorCode.NODE_START_FAILED)
 
 
-def _reap(process: subprocess.Popen[bytes]) -> None:
-    """Wait for the process to exit, and kill it after `STOP_TIMEOUT_S`."""
+def _reap(process: subprocess.Popen[bytes], timeout_s: float = STOP_TIMEOUT_S) -> None:
+    """Wait for the process to exit, and kill it after `timeout_s`."""
     try:
-        process.wait(STOP_TIMEOUT_S)
+        process.wait(timeout_s)
     except subprocess.TimeoutExpired:
         process.kill()
     with process:  # Closes its pipes.

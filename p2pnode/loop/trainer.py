@@ -7,12 +7,15 @@ that depend on the mode go to a `LoopLearner`, which is created when the node se
 
 from __future__ import annotations
 
+from pathlib import Path
 import logging
 import threading
 from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
 
+from p2pnode.training.costs import check_memory, describe_disk_shortage, estimate_costs
+from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
 from p2pnode.loop.learner import (
     Evaluate,
@@ -227,9 +230,19 @@ class LoopTrainer:
         )
         if settings.mode not in LEARNERS:
             raise unsupported_mode()
+        self._check_room(settings.mode, request.blobs.parent)
         learner_class = LEARNERS[settings.mode]
         self._learner = learner_class(context, replace(request, settings=settings), self._budget)
         return self._learner.ready()
+
+    def _check_room(self, mode: str, directory: Path) -> None:
+        """A lack of disk space is only reported, because training can go on without checkpoints."""
+        loop = self._context.loop
+        costs = estimate_costs(state_of(loop.model, loop.names).values(), mode, is_loop=True)
+        if shortage := describe_disk_shortage(costs, directory):
+            notify(f"warning: {shortage}")
+        if mode == "sparse":  # The estimate for `models` is too rough to refuse a model by it.
+            check_memory(costs, loop.device)
 
     def _dispatch(self, request: Request[Any]) -> Any:
         assert self._learner is not None, "the node sends Start first"

@@ -14,6 +14,7 @@ from p2pnode.node.scheduling import (
     RETRY_S_MIN,
     SAVE_TIME_SHARE_MAX,
     checkpoint_interval_s,
+    first_checkpoint_s,
     next_due_time,
 )
 from p2pnode.training.messages import WriteCheckpoint
@@ -34,7 +35,7 @@ class CheckpointScheduler:
         self._writer = writer
         self._progress = progress
         self._not_before = time.monotonic()  # Also holds for checkpoints that are due by steps.
-        self._due_at = self._not_before + checkpoint_interval_s(config, size=0)
+        self._due_at = self._not_before + first_checkpoint_s(config, progress.model_size)
         self._retry_delay_s = RETRY_S_MIN
         self._model_failure: str | None = None
         self._model_s = 0.0

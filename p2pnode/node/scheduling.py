@@ -11,6 +11,8 @@ RETRY_S_MIN = 2.0
 RETRY_S_MAX = 60.0
 
 SAVE_TIME_SHARE_MAX = 0.1  # For checkpoints, and again for the best model. Not tuned.
+# The first checkpoint comes sooner than the limit on wear allows, but rounds wait for it.
+FIRST_SAVE_TIME_SHARE = 0.03
 DISK_BYTES_PER_S = 50e6  # A slow disk, assumed until a write has been timed. Not tuned.
 
 # Limits on disk wear. With the ledger checkpoints that peers ask for (0.11 GB per hour; see
@@ -47,6 +49,12 @@ def wear_interval_s(config: Config, size: int, *, bytes_per_s: float) -> float:
     """Return how long to wait after writing `size` bytes, to limit disk wear."""
     factor = EDGE_WEAR_FACTOR if config.limits == "edge" else 1
     return min(CHECKPOINT_S_MAX, size / bytes_per_s * factor)
+
+
+def first_checkpoint_s(config: Config, model_size: int) -> float:
+    """Return the time from the start until the first checkpoint, of a model and its sum."""
+    interval_s = 2 * model_size / DISK_BYTES_PER_S / FIRST_SAVE_TIME_SHARE
+    return config.checkpoint_every_s or min(CHECKPOINT_S_MAX, max(CHECKPOINT_S_MIN, interval_s))
 
 
 def checkpoint_interval_s(config: Config, size: int) -> float:

@@ -10,6 +10,7 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
+from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.config.config import DEFAULT_TRAINER, Config
 from p2pnode.config.privacy import few_samples_warning
 from p2pnode.config.swarm_mode import AUTO
@@ -128,9 +129,12 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
     if not is_loop and ready.samples < config.samples_min:
         log.warning("%s", few_samples_warning(ready.samples, is_private=ready.spent is not None))
     if (size := ready.size_max) > config.bounds.model_bytes_max:
+        advice = "train fewer parameters, for example with LoRA"
+        if size <= LAPTOP.model_bytes_max:
+            advice = f"set limits to laptop, or {advice}"
         raise ConfigError(
-            f"the model has {size:,} bytes, and limits '{config.limits}' allow "
-            f"{config.bounds.model_bytes_max:,}; train a smaller one or set limits to laptop",
+            f"the shared parameters take {format_size(size)}, and limits '{config.limits}' allow "
+            f"{format_size(config.bounds.model_bytes_max)}; {advice}",
             code=ErrorCode.MODEL_EXCEEDS_LIMITS,
             subject="limits",
         )

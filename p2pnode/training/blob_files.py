@@ -108,6 +108,20 @@ class OfferedModel:
         return lambda: self._encoding.decode(self._schema, blob)
 
 
+class StoredModel(OfferedModel):
+    """Initial weights of which peers only compare the digest, and which are on disk already.
+
+    No blob is written.
+    """
+
+    def write(self, model: Model, known: Tree | None = None) -> None:
+        self.tree, self.size = hash_blob(self._encoding.encode(self._schema, model))
+        self._model = model
+
+    def reader(self) -> ModelReader:
+        return lambda: self._model
+
+
 def load_blob(
     model: nn.Module, schema: Schema, encoding: Encoding, last: tuple[Path, int] | None
 ) -> Tree | None:

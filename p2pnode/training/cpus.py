@@ -52,7 +52,7 @@ def _count_in(*variables: str) -> int | None:
 
 def _quotas() -> Iterator[int]:
     """Yield the quota, in whole CPUs, of each cgroup that limits this process."""
-    for directory in _cgroup_directories():
+    for directory in cgroup_directories("cpu"):
         # Version 2 has both numbers in one file. Without a limit, the quota is "max" or -1.
         for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
             with suppress(OSError, ValueError):
@@ -62,8 +62,8 @@ def _quotas() -> Iterator[int]:
                     yield math.ceil(quota_us / period_us)
 
 
-def _cgroup_directories() -> Iterator[Path]:
-    """Yield the directories of this process's CPU cgroups and of their ancestors.
+def cgroup_directories(controller: str) -> Iterator[Path]:
+    """Yield the directories of this process's cgroups for `controller`, and of their ancestors.
 
     Some may not exist: a container has its own cgroup mounted as the root.
     """
@@ -75,8 +75,8 @@ def _cgroup_directories() -> Iterator[Path]:
         controllers, _, path = line.partition(":")[2].partition(":")
         if not controllers:
             mounts = {CGROUP_ROOT}
-        elif "cpu" in controllers.split(","):
-            mounts = {CGROUP_ROOT / "cpu", CGROUP_ROOT / controllers}
+        elif controller in controllers.split(","):
+            mounts = {CGROUP_ROOT / controller, CGROUP_ROOT / controllers}
         else:
             continue
         group = PurePosixPath(path.lstrip("/"))

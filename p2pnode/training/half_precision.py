@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pnode.protocols.encoding.tensors import Model
+from p2pnode.protocols.encoding.tensors import LazyModel, Model
 from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.spsa.parameters import trainable
@@ -42,10 +42,10 @@ class HalfSparseModel(SparseModel):
         self, model: nn.Module, log: LogId, byzantine_max: int = 0, initial: Model | None = None
     ) -> None:
         self._rounded = trainable(model)
-        base = {
-            name: (initial or self._rounded)[name].to(value.device, torch.float32)
-            for name, value in self._rounded.items()
-        }
+        weights = initial or self._rounded
+        base = LazyModel(
+            self._rounded, lambda name: weights[name].to(self._rounded[name].device, torch.float32)
+        )
         super().__init__(parameter_container(base), log, byzantine_max)
         self.model = model
 

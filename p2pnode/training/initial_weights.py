@@ -72,7 +72,7 @@ def _write_unless_current(
         f"model.{name}": source for name, source in sources_of(state).items()
     }
     tensors |= buffers.file_tensors()
-    if (file := _open_if_equal(path, schema, state)) is not None:
+    if (file := open_if_equal(path, schema, state)) is not None:
         if file.names == tensors.keys():
             return
         # Other buffers are shared now.
@@ -83,7 +83,7 @@ def _write_unless_current(
 
 def _link_if_equal(source: Path, target: Path, schema: Schema, state: Model) -> bool:
     """Make `target` a hard link to `source` if that has the weights `state`, and return True."""
-    if _open_if_equal(source, schema, state) is None:
+    if open_if_equal(source, schema, state) is None:
         return False
     try:
         if not (target.exists() and target.samefile(source)):
@@ -95,7 +95,8 @@ def _link_if_equal(source: Path, target: Path, schema: Schema, state: Model) -> 
     return True
 
 
-def _open_if_equal(path: Path, schema: Schema, state: Model) -> CheckpointFile | None:
+def open_if_equal(path: Path, schema: Schema, state: Model) -> CheckpointFile | None:
+    """Open a file of initial weights, or return None unless it has the weights `state`."""
     with suppress(ConfigError):
         file = CheckpointFile(path)
         if file.fits(schema, "model") and are_equal(file.model(schema), state):

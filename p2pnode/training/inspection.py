@@ -10,6 +10,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from p2pnode.tasks.sharing import shares_all_parameters
+from p2pnode.training.costs import Costs, estimate_costs
+from p2pnode.training.mode import resolve_mode
 from p2pnode.config.privacy import Private, parse_private
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT
 from p2pnode.protocols.encoding import encoding_named, settled
@@ -82,6 +85,7 @@ class Findings:
         loss: The untrained model's loss on one batch.
         metric: Its metric on one batch.
         memory: Peak memory of this process including torch, in bytes.
+        costs: What a daemon needs in addition, in the mode that it would choose for the task.
     """
 
     samples: int
@@ -97,6 +101,7 @@ class Findings:
     metric_name: str
     metric: float | None
     memory: int
+    costs: Costs
     trouble: str
     private: PrivateTrial | None
 
@@ -176,13 +181,18 @@ def inspect_task(
         if value.requires_grad and id(value) not in sent_ids
     ]
     trained = {id(value): value for value in parameters.values() if value.requires_grad}
+    size = encoding_named(settled(encoding, "models")).size_max(schema)
+    mode = resolve_mode(
+        "auto", task.model, has_reward=bool(task.reward), shares_all=shares_all_parameters(task)
+    )
+    shared = [value for key, value in trained.items() if key in sent_ids]
     return Findings(
         samples=len(samples),
         tests=len(tests),
         batch_size=task.batch_size,
         parameters=sum(value.numel() for value in trained.values()),
         frozen=sum(value.numel() for value in task.model.parameters() if not value.requires_grad),
-        size=encoding_named(settled(encoding, "models")).size_max(schema),
+        size=size,
         travels=schema.outline,
         local_tensors=tuple(
             f"{key} {'x'.join(map(str, parameters[key].shape))}" for key in local_tensors
@@ -192,6 +202,7 @@ def inspect_task(
         metric_name=resolve_metric(task).name,
         metric=trial.metric,
         memory=_peak_memory_bytes(),
+        costs=estimate_costs(shared, mode, is_loop=False, encoded_bytes=size),
         private=_try_private(task, private, samples, tests) if private else None,
         trouble=samples.trouble or tests.trouble,
     )

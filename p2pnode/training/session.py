@@ -100,12 +100,14 @@ class TrainingSession:
         schema = startup.find_schema(self.data, settings, heartbeat, uses_gradients=uses_gradients)
         if learner_type.shares_float32:
             schema = schema.widened()
+        needs_blob = learner_type.needs_blob or not settings.is_invited
+        self._restarts_without_blob = last is not None and not needs_blob
         swarm_weights = None
         swarm_buffers = SwarmBuffers()
         if settings.is_invited:
             check_metadata(schema.metadata, blobs.parent, has_checkpoint=bool(settings.resume))
             swarm_weights, swarm_buffers = startup.adopt_initial_weights(
-                task, schema, blobs.parent, is_private=self._policy.disclosure.is_private
+                task, schema, blobs.parent, is_private=self._policy.disclosure.is_private, prefers_stored=self._restarts_without_blob
             )
 
         # These need the untrained model, so they come before it is resumed.
@@ -143,7 +145,7 @@ class TrainingSession:
             schema=schema,
             shares_all=shares_all_parameters(task),
             encoding=encoding,
-            offered=startup.offer_model(weights, schema, encoding, blobs, resumed.blob),
+            offered=startup.offer_model(weights, schema, encoding, blobs, resumed.blob, needs_blob=needs_blob),
             local=steps,
             signals=signals,
             merge_rule=merge_rule,
@@ -151,6 +153,7 @@ class TrainingSession:
             interrupt=interrupt,
             beat=heartbeat.beat,
         )
+        del weights  # A view of parameters that the learner may replace.
         self.learner = learner_type(self.context)
         self._evaluator = ModelEvaluator(
             self.learner, self.data, settings=settings, baseline=self.baseline, heartbeat=heartbeat
@@ -269,7 +272,7 @@ class TrainingSession:
         try:
             self._checkpointer.restore(resumed.checkpoint, self.warnings)
         except ConfigError as error:
-            if resumed.blob is None:
+            if resumed.blob is None and not self._restarts_without_blob:
                 raise
             self.warnings.append(str(error))
 

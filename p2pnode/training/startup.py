@@ -16,16 +16,16 @@ from p2pnode.protocols.encoding.frozen import find_copies, frozen_digest
 from p2pnode.protocols.encoding.streamed import StreamedModel, converted
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.protocols.wire.merkle import Tree
-from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.tasks.evaluation import placed, resolve_device
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_buffer_names, shared_schema
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.blob_files import OfferedModel, load_blob
+from p2pnode.training.blob_files import OfferedModel, StoredModel, load_blob
 from p2pnode.training.checkpoint_file import CheckpointFile, open_checkpoint
 from p2pnode.training.initial_buffers import InitialBuffers, SwarmBuffers, copied_weights
-from p2pnode.training.initial_weights import read_initial_weights, write_initial_weights
+from p2pnode.training.initial_weights import open_if_equal, read_initial_weights, write_initial_weights
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.messages import TrainerSettings
@@ -91,15 +91,21 @@ def shared_weights(model: nn.Module, schema: Schema) -> Model:
 
 
 def adopt_initial_weights(
-    task: Task, schema: Schema, directory: Path, *, is_private: bool
+    task: Task, schema: Schema, directory: Path, *, is_private: bool, prefers_stored: bool = False
 ) -> tuple[Model | None, SwarmBuffers]:
     """Load the swarm's initial weights if a member has sent them, and store them for newcomers.
 
+    Args:
+        prefers_stored: Whether to load this node's stored weights otherwise. A process that
+            replaces a crashed one must have the same, even if the task now returns others.
+
     Returns:
-        The weights that a member has sent, if any, and the swarm's buffers. Both are loaded.
+        The weights from either file, if any, and the swarm's buffers. Both are loaded.
     """
     model = task.model
     weights = read_initial_weights(directory / SWARM_WEIGHTS_FILE, schema)
+    if weights is None and prefers_stored:
+        weights = read_initial_weights(directory / INITIAL_WEIGHTS_FILE, schema)
     if weights is not None:
         load_state(model, weights)
         load_state(model, copied_weights(find_copies(model), weights))
@@ -181,9 +187,15 @@ def resume_model(
 
 
 def offer_model(
-    weights: Model, schema: Schema, encoding: Encoding, blobs: Path, known: Tree | None
+    weights: Model, schema: Schema, encoding: Encoding, blobs: Path, known: Tree | None, *, needs_blob: bool
 ) -> OfferedModel:
-    """Write `weights` as a blob, unless `known` already holds them. Raises DiskError."""
+    """Write `weights` as a blob, unless `known` already holds them. Raises DiskError.
+
+    Without `needs_blob`, the file of the initial weights will do.
+    """
+    path = blobs.parent / INITIAL_WEIGHTS_FILE
+    if not needs_blob and (file := open_if_equal(path, schema, weights)) is not None:
+        return StoredModel(schema, encoding, blobs, file.model(schema))
     try:
         return OfferedModel(schema, encoding, blobs, weights, known)
     except OSError as error:

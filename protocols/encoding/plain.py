@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from p2pnode.protocols.encoding.streamed import pieces
+from p2pnode.protocols.encoding.streamed import check_source, pieces, source_of
 from p2pnode.protocols.encoding.tensors import (
     Buffer,
     LazyModel,
@@ -25,7 +25,6 @@ from p2pnode.protocols.encoding.tensors import (
     Schema,
     State,
     TensorSpec,
-    check_form,
     check_forms,
     check_names,
     raw_bytes,
@@ -49,9 +48,9 @@ class Plain:
         """See `Encoding.encode`."""
         check_names(schema, model)
         for spec in schema.tensors:
-            value = model[spec.name]
-            check_form(spec, value)
-            yield from map(raw_bytes, pieces(value))
+            source = source_of(model, spec.name)
+            check_source(spec, source)
+            yield from map(raw_bytes, pieces(source))
             yield bytes(-spec.size % ALIGNMENT)
 
     def decode(self, schema: Schema, data: Buffer) -> State:

@@ -17,6 +17,7 @@ from p2pnode.protocols.encoding.tensors import (
     Model,
     Schema,
     State,
+    TensorSpec,
     check_form,
     check_names,
     check_values,
@@ -72,6 +73,11 @@ class StreamedModel(Mapping[str, Tensor]):
 def sources_of(model: Mapping[str, Source]) -> dict[str, Source]:
     """Return the tensors of a model by name, without building the streamed ones."""
     return dict(model.sources if isinstance(model, StreamedModel) else model)
+
+
+def source_of(model: Model, name: str) -> Source:
+    """Return one tensor of a model, without building it if it is streamed."""
+    return model.sources[name] if isinstance(model, StreamedModel) else model[name]
 
 
 def pieces(source: Source) -> Iterator[Tensor]:
@@ -159,15 +165,18 @@ def are_equal(model: Model, other: Model) -> bool:
 def check_streamed(schema: Schema, model: Model) -> None:
     """Like `tensors.check`, but piece by piece."""
     check_names(schema, model)
-    sources = sources_of(model)
     for spec in schema.tensors:
-        source = sources[spec.name]
-        if isinstance(source, Tensor):
-            check_form(spec, source)
-        else:
-            check_form(spec, torch.empty((), dtype=source.dtype, device="cpu").expand(source.shape))
+        source = source_of(model, spec.name)
+        check_source(spec, source)
         for piece in pieces(source):
             check_values(spec, piece)
+
+
+def check_source(spec: TensorSpec, source: Source) -> None:
+    """Like `tensors.check_form`. Reads no element."""
+    if isinstance(source, StreamedTensor):
+        source = torch.empty((), dtype=source.dtype, device="cpu").expand(source.shape)
+    check_form(spec, source)
 
 
 def _reader(source: Source) -> Callable[[int, int], Tensor]:

@@ -107,7 +107,8 @@ class Limits:
     presence_s_min: float = 5.0  # The minimum, so that a small swarm's status stays current.
 
     # offers and transfers
-    model_bytes_max: int = 2 << 30  # A cap on one model. The schema determines its actual size.
+    # A cap on one model or sum: 10^9 parameters in int64. The schema determines the actual size.
+    model_bytes_max: int = 8 << 30
     offers_max: int = 64  # Offers that wait for a fetch: the newest of each author.
     authors_max: int = 4096  # Authors whose last merged sequence number is remembered.
     age_max: int = 1 << 48  # A higher claimed age is false, and could overflow ours.
@@ -127,7 +128,7 @@ class Limits:
     # Longest duration of a fetch that still makes progress: 170 MB at 64 kbit/s. Not tuned.
     fetch_s_max: float = 21_600.0
     fetches_max: int = 4  # Concurrent fetches. Memory is reserved only for these.
-    fetch_bytes_max: int = 4 << 30  # Total size of all fetches.
+    fetch_bytes_max: int = 16 << 30  # Total size of all fetches.
     # Partly fetched models that wait for a source; they count in fetch_bytes_max. Not tuned.
     parked_fetches_max: int = 4
     window_chunks: int = 16  # Chunks requested at a time: 4 MiB in flight per transfer and source.

@@ -13,6 +13,7 @@ training process validates its content like any model from a peer.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import os
 from collections.abc import Iterator, Sequence
@@ -48,6 +49,8 @@ from p2pnode.storage.safetensors import HEADER_BYTES_MAX, LENGTH_BYTES
 
 PIECE_BYTES = 16 * 1024
 PIECE_S_MAX = 60.0  # About 2 kbit/s.
+BLOCK_BYTES = 1 << 20  # Read or written at a time, because each call passes to another thread.
+HASHED_BYTES_PER_S = 50e6  # From a slow disk. Not tuned.
 HEADER_ONLY = 1
 
 
@@ -98,12 +101,14 @@ async def serve_initial_weights(engine: Engine, admission: AdmissionCheck, direc
 
 async def _send_file(stream: NetStream, path: Path, size: int, meter: ByteMeter) -> None:
     async with await trio.open_file(path, "rb") as file:
-        while piece := await file.read(min(PIECE_BYTES, size)):
-            size -= len(piece)
-            with trio.fail_after(PIECE_S_MAX) as scope:
-                await meter.wait_for_bulk(meter.counter.up, len(piece), scope)
-                await stream.write(piece)
-                meter.counter.up.refund(len(piece))  # The socket has counted these bytes.
+        while block := await file.read(min(BLOCK_BYTES, size)):
+            size -= len(block)
+            for first in range(0, len(block), PIECE_BYTES):
+                piece = block[first : first + PIECE_BYTES]
+                with trio.fail_after(PIECE_S_MAX) as scope:
+                    await meter.wait_for_bulk(meter.counter.up, len(piece), scope)
+                    await stream.write(piece)
+                    meter.counter.up.refund(len(piece))  # The socket has counted these bytes.
 
 
 async def fetch_initial_weights(
@@ -116,7 +121,9 @@ async def fetch_initial_weights(
         the same weights.
     """
     fetched: list[bool] = []
-    fetch = partial(_fetch, identity, directory, trio.Lock(), fetched)
+    # Before the dial, because a member closes a connection that stays silent for long.
+    local = await asyncio.to_thread(_digest_and_size, directory / INITIAL_WEIGHTS_FILE)
+    fetch = partial(_fetch, identity, directory, local, trio.Lock(), fetched)
     await diagnose_dials(replace(identity, instead_of_link=fetch), addresses)
     return any(fetched)
 
@@ -124,17 +131,17 @@ async def fetch_initial_weights(
 async def _fetch(
     identity: DialIdentity,
     directory: Path,
+    local: tuple[bytes, int],
     lock: trio.Lock,
     fetched: list[bool],
     connection: SwarmConn,
 ) -> bool:
     peer = peer_from_text(str(connection.muxed_conn.peer_id))
     admission = identity.admission
+    local_digest, local_size = local
     async with lock:  # Several addresses may respond.
-        with trio.fail_after(PIECE_S_MAX):
-            local_digest, _ = await trio.to_thread.run_sync(
-                _digest_and_size, directory / INITIAL_WEIGHTS_FILE
-            )
+        # The member hashes a file of about the same size before it answers.
+        with trio.fail_after(PIECE_S_MAX + local_size / HASHED_BYTES_PER_S):
             stream = await open_stream(
                 connection, side_protocol(admission.tag, "first"), ANSWER_S_MAX
             )
@@ -206,12 +213,15 @@ def _receive_pieces(reader: FrameReader, announced: LinkHello) -> Iterator[bytes
     """Yield the announced file in a worker thread. Raises `ValueError` if its digest is wrong."""
 
     async def read(size: int) -> bytes:
-        with trio.fail_after(PIECE_S_MAX):
-            return bytes(await reader.exactly(size))
+        block = bytearray()
+        while missing := size - len(block):
+            with trio.fail_after(PIECE_S_MAX):
+                block += await reader.exactly(min(PIECE_BYTES, missing))
+        return bytes(block)
 
     hasher = hashlib.sha256()
-    for offset in range(0, announced.number, PIECE_BYTES):
-        piece = trio.from_thread.run(read, min(PIECE_BYTES, announced.number - offset))
+    for offset in range(0, announced.number, BLOCK_BYTES):
+        piece = trio.from_thread.run(read, min(BLOCK_BYTES, announced.number - offset))
         hasher.update(piece)
         yield piece
     if hasher.digest()[:INSTANCE_BYTES] != announced.instance:

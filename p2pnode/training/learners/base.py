@@ -62,6 +62,7 @@ class Learner(ABC):
             learner always starts from the initial weights, and can do without a checkpoint.
         has_local_model: Whether the model in training permanently differs from the shared one.
         shares_float32: Whether half-precision tensors are shared and saved in float32.
+        needs_blob: Whether the learner or its peers read the initial weights from their blob.
         digest: Equal on all nodes that can learn together.
         code: Name of the format of ledger entries, or empty without a ledger.
         samples: The number of training samples as peers may know it. The session keeps it current.
@@ -71,6 +72,7 @@ class Learner(ABC):
     has_ledger: ClassVar[bool] = False
     has_local_model: ClassVar[bool] = False
     shares_float32: ClassVar[bool] = False
+    needs_blob: ClassVar[bool] = True
 
     digest: bytes
     code: str = ""

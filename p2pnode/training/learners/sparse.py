@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
+from p2pnode.training.costs import check_memory, estimate_costs
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.protocols.sparse.model import SparseModel
@@ -29,6 +30,7 @@ class SparseLearner(Learner):
     has_ledger = True
     has_local_model = True
     shares_float32 = True
+    needs_blob = False
 
     def __init__(self, context: LearnerContext) -> None:
         settings = context.settings
@@ -99,6 +101,9 @@ def _make_sparse_model(context: LearnerContext) -> SparseModel:
             subject="share",
         )
     log = log_id(PeerId(settings.author), 0)
+    parameters = [value for value in context.local.model.parameters() if value.requires_grad]
+    if parameters:
+        check_memory(estimate_costs(parameters, "sparse", is_loop=False), parameters[0].device)
     try:
         initial = context.offered.reader()
         return make_sparse_model(context.local.model, log, settings.byzantine_max, initial)
