@@ -13,7 +13,6 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from p2pnode.node.scheduling import DISK_BYTES_PER_S
 from p2pnode.config.privacy import parse_private
 from p2pnode.config.template import toml_value
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
@@ -22,6 +21,7 @@ from p2pnode.loop.node_log import NodeLog
 from p2pnode.loop.notices import notify
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.status import NodeStatus
+from p2pnode.node.scheduling import DISK_BYTES_PER_S
 from p2pnode.signals import PARENT_SIGNAL, starting_helper
 from p2pnode.storage.directory import LOG_FILE, prepare_directory, socket_address
 from p2pnode.storage.listener import CHECK_INTERVAL_S

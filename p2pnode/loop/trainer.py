@@ -7,15 +7,13 @@ that depend on the mode go to a `LoopLearner`, which is created when the node se
 
 from __future__ import annotations
 
-from pathlib import Path
 import logging
 import threading
 from concurrent.futures import Future
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
-from p2pnode.training.costs import check_memory, describe_disk_shortage, estimate_costs
-from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
 from p2pnode.loop.learner import (
     Evaluate,
@@ -33,8 +31,9 @@ from p2pnode.loop.notices import notify
 from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.loop.unshared import FrozenRecord
 from p2pnode.protocols.encoding.streamed import StreamedModel
-from p2pnode.protocols.encoding.tensors import Model, Schema
+from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.storage.metadata import check_metadata
+from p2pnode.training.costs import check_memory, describe_disk_shortage, estimate_costs
 from p2pnode.training.initial_buffers import InitialBuffers
 from p2pnode.training.messages import (
     AccountPrivacy,

@@ -10,7 +10,6 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
-from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.config.config import DEFAULT_TRAINER, Config
 from p2pnode.config.privacy import few_samples_warning
 from p2pnode.config.swarm_mode import AUTO
@@ -22,6 +21,7 @@ from p2pnode.node.background_import import import_in_thread
 from p2pnode.node.start_number import START_NOTE
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.wire.identity import Identity
+from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.storage.store import Store
 from p2pnode.tasks.loading import split_task_spec

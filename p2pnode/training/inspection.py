@@ -10,9 +10,6 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pnode.tasks.sharing import shares_all_parameters
-from p2pnode.training.costs import Costs, estimate_costs
-from p2pnode.training.mode import resolve_mode
 from p2pnode.config.privacy import Private, parse_private
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT
 from p2pnode.protocols.encoding import encoding_named, settled
@@ -26,9 +23,11 @@ from p2pnode.tasks.evaluation import (
 )
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
-from p2pnode.tasks.sharing import shared_schema
+from p2pnode.tasks.sharing import shared_schema, shares_all_parameters
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.training.costs import Costs, estimate_costs
 from p2pnode.training.local_steps import LocalSteps
+from p2pnode.training.mode import resolve_mode
 from p2pnode.training.privacy.budget import Budget
 from p2pnode.training.privacy.dp_sgd import DpSgdSteps, check_private
 from p2pnode.training.trial import Trial, preserving_model, try_evaluation, try_task

@@ -107,7 +107,11 @@ class TrainingSession:
         if settings.is_invited:
             check_metadata(schema.metadata, blobs.parent, has_checkpoint=bool(settings.resume))
             swarm_weights, swarm_buffers = startup.adopt_initial_weights(
-                task, schema, blobs.parent, is_private=self._policy.disclosure.is_private, prefers_stored=self._restarts_without_blob
+                task,
+                schema,
+                blobs.parent,
+                is_private=self._policy.disclosure.is_private,
+                prefers_stored=self._restarts_without_blob,
             )
 
         # These need the untrained model, so they come before it is resumed.
@@ -145,7 +149,9 @@ class TrainingSession:
             schema=schema,
             shares_all=shares_all_parameters(task),
             encoding=encoding,
-            offered=startup.offer_model(weights, schema, encoding, blobs, resumed.blob, needs_blob=needs_blob),
+            offered=startup.offer_model(
+                weights, schema, encoding, blobs, resumed.blob, needs_blob=needs_blob
+            ),
             local=steps,
             signals=signals,
             merge_rule=merge_rule,

@@ -25,7 +25,11 @@ from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.blob_files import OfferedModel, StoredModel, load_blob
 from p2pnode.training.checkpoint_file import CheckpointFile, open_checkpoint
 from p2pnode.training.initial_buffers import InitialBuffers, SwarmBuffers, copied_weights
-from p2pnode.training.initial_weights import open_if_equal, read_initial_weights, write_initial_weights
+from p2pnode.training.initial_weights import (
+    open_if_equal,
+    read_initial_weights,
+    write_initial_weights,
+)
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.messages import TrainerSettings
@@ -187,7 +191,13 @@ def resume_model(
 
 
 def offer_model(
-    weights: Model, schema: Schema, encoding: Encoding, blobs: Path, known: Tree | None, *, needs_blob: bool
+    weights: Model,
+    schema: Schema,
+    encoding: Encoding,
+    blobs: Path,
+    known: Tree | None,
+    *,
+    needs_blob: bool,
 ) -> OfferedModel:
     """Write `weights` as a blob, unless `known` already holds them. Raises DiskError.
 

@@ -8,13 +8,13 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pnode.training.costs import check_memory, estimate_costs
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.running_statistics import remember, tracked_statistics
 from p2pnode.training.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
+from p2pnode.training.costs import check_memory, estimate_costs
 from p2pnode.training.half_precision import HalfSparseModel, make_sparse_model, steps_for_model
 from p2pnode.training.learners.base import Learner, LearnerContext
 from p2pnode.training.messages import Request, TrainLocally

@@ -43,7 +43,12 @@ def test_half_precision_costs_more_memory_and_a_sparser_update_fewer_bytes() -> 
     ("line", "directory", "files", "prefix"),
     [
         ("0::/job/step", "job", ("memory.max", "memory.current"), ""),
-        ("4:memory:/job", "memory/job", ("memory.limit_in_bytes", "memory.usage_in_bytes"), "total_"),
+        (
+            "4:memory:/job",
+            "memory/job",
+            ("memory.limit_in_bytes", "memory.usage_in_bytes"),
+            "total_",
+        ),
     ],
 )
 def test_available_memory_respects_a_cgroup_and_counts_its_page_cache(

@@ -1,0 +1,80 @@
+"""What a large model costs a training loop before its first step, in `merged` and in `close`."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import p2pnode
+from p2pnode.loop import stash
+from p2pnode.loop.joining import JOIN_VARIABLE
+from p2pnode.protocols.encoding.streamed import StreamedModel
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
+from tests.p2pnode.loop.test_swarm import ALONE
+from tests.support.large_loop import MODEL_BYTES, large_model
+from tests.support.processes import environment
+
+
+@pytest.mark.long
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("has_same_weights", [True, False])
+def test_a_newcomer_needs_three_copies_at_most_and_fetches_only_weights_that_it_lacks(
+    has_same_weights: bool, tmp_path: Path
+) -> None:
+    directory = tmp_path / "newcomer"
+    seed = 0 if has_same_weights else 1
+    with p2pnode.join(large_model(0), data_dir=tmp_path / "creator", config=ALONE) as creator:
+        done = subprocess.run(
+            [sys.executable, "-m", "tests.support.large_loop", directory, str(seed)],
+            env={**environment(), JOIN_VARIABLE: creator.invite()},
+            cwd=Path(__file__).parents[3],
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        sent_copies = creator.status().bytes_sent / MODEL_BYTES
+        creator.close(keep=True)
+
+    copies = {name: size / MODEL_BYTES for name, size in json.loads(done.stdout).items()}
+    assert sent_copies < 0.1 if has_same_weights else 1 < sent_copies < 1.2
+    assert 0.9 < copies["written_in_join"] < 1.1
+    assert (directory / INITIAL_WEIGHTS_FILE).samefile(directory / SWARM_WEIGHTS_FILE)
+    assert 2 < copies["peak_in_join"] <= copies["peak_in_merged"] < 3, copies
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_a_stash_keeps_the_values_of_its_time(
+    has_room: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stash, "IN_MEMORY_BYTES_MAX", 0)
+    model = {"weight": torch.randn(3, 5).bfloat16().T, "bias": torch.randn(7)}
+    expected = {name: value.clone() for name, value in model.items()}
+    copy = stash.stash(model, tmp_path if has_room else tmp_path / "missing")
+    for value in model.values():
+        value.zero_()
+    torch.testing.assert_close(dict(copy), expected, rtol=0, atol=0)
+    assert isinstance(copy, StreamedModel) == has_room
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.long
+def test_merged_restores_tied_weights_from_a_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stash, "IN_MEMORY_BYTES_MAX", 0)
+    words = nn.Embedding(9, 4)
+    head = nn.Linear(4, 9)
+    head.weight = words.weight
+    model = nn.Sequential(words, head, nn.BatchNorm1d(9))
+    expected = {name: value.clone() for name, value in model.state_dict().items()}
+    with p2pnode.join(model, data_dir=tmp_path, config=ALONE) as swarm, swarm.merged():
+        for value in model.state_dict().values():
+            value.add_(1)
+    torch.testing.assert_close(dict(model.state_dict()), expected, rtol=0, atol=0)
