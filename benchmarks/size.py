@@ -247,15 +247,14 @@ def wait_for(path: Path) -> str:
     return path.read_text("utf-8")
 
 
-def join_pair(model: nn.Module, name: str, directory: Path, **options: Any) -> p2pnode.Swarm:
+def join_pair(model: nn.Module, name: str, directory: Path, **settings: str) -> p2pnode.Swarm:
     """Create a swarm, or join it with the invitation that its creator leaves in `directory`."""
     is_creator = name == MEMBERS[0]
     swarm = p2pnode.join(
         model,
         invitation=None if is_creator else wait_for(directory / "invitation"),
         data_dir=directory / name,
-        config=LOOPBACK | {"name": name},
-        **options,
+        config=LOOPBACK | {"name": name} | settings,
     )
     if is_creator:
         write_atomically(directory / "invitation", swarm.invite())
@@ -271,7 +270,7 @@ def start_together(name: str, directory: Path) -> None:
 class Meter:
     """Measures what a member's steps cost from now on. Use it in the loop's thread."""
 
-    def __init__(self, swarm: p2pnode.Swarm, profile: cProfile.Profile | None) -> None:
+    def __init__(self, swarm: p2pnode.Swarm, profile: cProfile.Profile | None = None) -> None:
         self.watch = StatusWatch(swarm)
         self._requests = RequestLog(swarm, profile)
         self._swarm = swarm
@@ -279,6 +278,11 @@ class Meter:
         self._pauses_cpu_s: list[float] = []
         self._pauses_wall_s: list[float] = []
         self._start = self._counters()
+
+    @property
+    def paused_s(self) -> float:
+        """The CPU time of all calls of `Swarm.step`."""
+        return sum(self._pauses_cpu_s)
 
     def step(self, loss: float) -> None:
         """Call `Swarm.step`, and record the pause."""
@@ -288,25 +292,25 @@ class Meter:
         self._pauses_cpu_s.append(time.thread_time() - cpu_s)
         self._pauses_wall_s.append(time.monotonic() - wall_s)
 
-    def figures(self, step_s: float) -> Figures:
+    def figures(self, training_s: float) -> Figures:
+        """Return the figures so far. `training_s` is what the steps take without p2pnode."""
         used = {key: value - self._start[key] for key, value in self._counters().items()}
         round_steps = list(self._requests.round_steps)
         rounds = max(1, len(round_steps))
-        steps = len(self._pauses_cpu_s)
         ledger = self.watch.latest.ledger
         figures = {
             "mode": self.watch.latest.mode,
             "density": ledger and ledger.density,
-            "steps": steps,
+            "steps": len(self._pauses_cpu_s),
             "steps: wall s": used["wall_s"],
             "rounds": len(round_steps),
             "first peer update: step": next(iter(self._requests.applied_steps), None),
             "per round: thread beside the loop, s": used["thread_s"] / rounds,
             "per round: node, s": used["node_s"] / rounds,
-            "per round: pause of the loop, s": sum(self._pauses_cpu_s) / rounds,
+            "per round: pause of the loop, s": self.paused_s / rounds,
             "per round: sent, MB": used["sent"] / rounds / MB,
-            "pauses: % of training time": 100 * sum(self._pauses_cpu_s) / (steps * step_s),
-            "pauses: % of training time, wall": 100 * sum(self._pauses_wall_s) / (steps * step_s),
+            "pauses: % of training time": 100 * self.paused_s / training_s,
+            "pauses: % of training time, wall": 100 * sum(self._pauses_wall_s) / training_s,
             "pauses: longest, wall s": max(self._pauses_wall_s),
             "sent: MB": used["sent"] / MB,
             "written before the first step: MB": self._start["written"] / MB,
@@ -351,7 +355,8 @@ def run_member(args: argparse.Namespace, name: str, directory: Path) -> None:
         wait_for(directory / "invitation")
     started = time.monotonic()
     cpu_s = time.process_time()
-    swarm = join_pair(gpu.model, name, directory)
+    settings = {"mode": args.mode} if args.mode else {}
+    swarm = join_pair(gpu.model, name, directory, **settings)
     cpu_s = time.process_time() - cpu_s + cpu_seconds(psutil.Process(swarm.status().pid))
     save("after join", {"join: s": cpu_s, "join: wall s": time.monotonic() - started})
     start_together(name, directory)
@@ -364,9 +369,9 @@ def run_member(args: argparse.Namespace, name: str, directory: Path) -> None:
         time.sleep(max(0.0, due_at - time.monotonic()))
         meter.step(loss=1 / (1 + step / 100))
         if step % SAVE_INTERVAL_STEPS == 0:
-            save("after the steps", meter.figures(args.step_s))
+            save("after the steps", meter.figures(step * args.step_s))
     meter.watch.stop()
-    save("after the steps", meter.figures(args.step_s))
+    save("after the steps", meter.figures(args.steps * args.step_s))
 
     started = time.monotonic()
     cpu_s = time.process_time()
@@ -468,6 +473,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("model")
     parser.add_argument("--steps", type=int, default=750)
     parser.add_argument("--step-s", type=float, default=0.2, help="duration of an imitated step")
+    parser.add_argument("--mode", choices=("sparse", "models"), help="instead of the default")
     parser.add_argument(
         "--source",
         type=Path,
