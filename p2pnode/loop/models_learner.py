@@ -32,8 +32,9 @@ from p2pnode.protocols.encoding import tensors, with_encoding
 from p2pnode.protocols.encoding.streamed import Source, copy_to_cpu, sources_of
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.merging import rule_named
-from p2pnode.protocols.merging.base import MergeRule, ModelReader
-from p2pnode.protocols.merging.merger import Merger, adapt_rule, without_alignment
+from p2pnode.protocols.merging.base import ModelReader
+from p2pnode.protocols.merging.merger import Merger, adapt_rule
+from p2pnode.protocols.merging.permutation import is_permutation_invariant
 from p2pnode.training.blob_files import OfferedModel, map_blob
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.merging import merge_files, resolve_inputs
@@ -208,7 +209,7 @@ class ModelsLoopLearner(LoopLearner):
         if self._merger is None:
             untrained_loss = self._losses.first
             self._merger = Merger(
-                self._choose_rule(),
+                adapt_rule(rule_named(self._settings.merge), self._is_invariant),
                 self._schema,
                 untrained_loss=untrained_loss,
                 tolerance=self._settings.merge_tolerance,
@@ -225,19 +226,18 @@ class ModelsLoopLearner(LoopLearner):
             judged=request.judged,
         )
 
-    def _choose_rule(self) -> MergeRule:
-        """Return the merge rule. It aligns hidden units only if a copy of the model can be run."""
-        rule = rule_named(self._settings.merge)
+    def _is_invariant(self) -> bool:
+        """Return True if a copy of the model shows that its hidden units may be permuted."""
         copy_forward = self._budget.disclosure.signal(self._loop.copy_forward)
         if copy_forward is None:
-            return without_alignment(rule)
+            return False
         try:
             forward = self._loop.between_steps(copy_forward)
             if forward is not None:
-                return adapt_rule(rule, self._schema, self._latest.weights, forward)
+                return is_permutation_invariant(self._schema, self._latest.weights, forward)
         except Exception:  # A copy of a user's model may not work by itself.
             log.debug("merging the loop's model without aligning hidden units", exc_info=True)
-        return without_alignment(rule)
+        return False
 
     # The `ModelHost` interface
 

@@ -27,7 +27,7 @@ correlation is undefined, and it has nothing to contribute.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -62,7 +62,14 @@ from p2pnode.protocols.merging.comparison import (
     sample,
 )
 from p2pnode.protocols.merging.mean import move_to_mean
-from p2pnode.protocols.merging.permutation import Chain, Order, find_chain, moves, reordered
+from p2pnode.protocols.merging.permutation import (
+    Chain,
+    Order,
+    assume_invariant,
+    find_chain,
+    moves,
+    reordered,
+)
 from p2pnode.protocols.merging.variance_corrected import (
     VarianceCorrected,
     WeightedVariances,
@@ -98,9 +105,11 @@ class Adaptive:
 
     Attributes:
         aligning: Whether hidden units may be permuted; see `merger.without_alignment`.
+        is_invariant: Asked before any units are matched; see `merger.adapt_rule`.
     """
 
     aligning: bool = True
+    is_invariant: Callable[[], bool] = assume_invariant
     name = "Adaptive"
 
     def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
@@ -158,6 +167,8 @@ class Adaptive:
             if agreement < MIN_AGREEMENT
         }
         chain = find_chain(schema) if far and self.aligning else None
+        if chain is not None and not self.is_invariant():
+            chain = None
         orders: list[Sequence[Order]] = []  # Of the models that agree after matching.
         if chain is not None:
             # For each group of distant models that agree: its first model's matching.

@@ -15,7 +15,7 @@ not a plain chain, no unit moves.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -37,6 +37,7 @@ from p2pnode.protocols.merging.permutation import (
     Axis,
     Chain,
     Order,
+    assume_invariant,
     find_chain,
     moves,
     reordered,
@@ -50,9 +51,15 @@ PASSES_MAX = 4  # The first pass and three sweeps (papers.md, section 13.5).
 
 @dataclass(frozen=True, slots=True)
 class Aligned:
-    """Applies `inner` after matching each received model's units to the local model's."""
+    """Applies `inner` after matching each received model's units to the local model's.
+
+    Attributes:
+        inner: Merges the matched models.
+        is_invariant: Asked before any units are matched; see `merger.adapt_rule`.
+    """
 
     inner: MergeRule = VarianceCorrected()
+    is_invariant: Callable[[], bool] = assume_invariant
 
     @property
     def name(self) -> str:
@@ -61,6 +68,8 @@ class Aligned:
 
     def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
         """See `MergeRule.merge`."""
+        if find_chain(schema) is None or not self.is_invariant():
+            return self.inner.merge(schema, local, local_weight, received)
         aligned = align(schema, local, [model for _, model in received])
         return self.inner.merge(
             schema,

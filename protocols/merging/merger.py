@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Protocol
 
 from p2pnode.protocols.encoding.tensors import Model, ModelError, Schema, State, check
@@ -22,20 +23,21 @@ from p2pnode.protocols.merging.base import (
 from p2pnode.protocols.merging.distance_weighting import DistanceWeighting
 from p2pnode.protocols.merging.loss_weighting import LossWeighting
 from p2pnode.protocols.merging.momentum import apply_momentum, effective_momentum
-from p2pnode.protocols.merging.permutation import is_permutation_invariant
 from p2pnode.protocols.merging.validation import MergeResult, ValidationCheck, merge_with_retries
 
 
-def adapt_rule(
-    rule: MergeRule, schema: Schema, model: Model, outputs: Callable[[Model], object]
-) -> MergeRule:
-    """Return `rule`, without alignment if that would change what this architecture computes.
+def adapt_rule(rule: MergeRule, is_invariant: Callable[[], bool]) -> MergeRule:
+    """Return a variant of `rule` that aligns units only if that suits the architecture.
 
-    `outputs` returns a model's outputs for fixed inputs, in evaluation mode. It is called at most
-    `NUM_PERMUTATION_CHECKS + 2` times.
+    Args:
+        rule: The merge rule.
+        is_invariant: Returns True if permuting hidden units preserves the model's outputs; see
+            `is_permutation_invariant`. That test copies and runs the model several times, so it is
+            called at most once, in the first merge that would align two models.
     """
-    without = without_alignment(rule)
-    return rule if without == rule or is_permutation_invariant(schema, model, outputs) else without
+    if isinstance(rule, Adaptive | Aligned):
+        return replace(rule, is_invariant=cache(is_invariant))
+    return rule
 
 
 def without_alignment(rule: MergeRule) -> MergeRule:

@@ -111,6 +111,11 @@ def reordered(chain: Chain, model: Model, orders: Sequence[Order]) -> Model:
     return LazyModel(model, make)
 
 
+def assume_invariant() -> bool:
+    """Stand in for `is_permutation_invariant` where there is only a schema, and no module."""
+    return True
+
+
 def is_permutation_invariant(
     schema: Schema, model: Model, outputs: Callable[[Model], object]
 ) -> bool:

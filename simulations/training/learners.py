@@ -29,7 +29,8 @@ from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.protocols.merging.mean import FedAvg
-from p2pnode.protocols.merging.merger import Merger, adapt_rule, is_sound
+from p2pnode.protocols.merging.merger import Merger, is_sound, without_alignment
+from p2pnode.protocols.merging.permutation import is_permutation_invariant
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.spsa.model import SpsaModel
@@ -215,12 +216,14 @@ class Learners:
         if self.code is None:
             inputs = self._validation_batch(0).inputs
             first_model = self.fleet.row(0)
-            self._rule = adapt_rule(
-                self._rule,
+            unaligned = without_alignment(self._rule)
+            # All nodes share the rule, so the test is made now, before a fault can spoil a model.
+            if unaligned != self._rule and not is_permutation_invariant(
                 self.schema,
                 self.shared(0),
                 lambda model: next(self.fleet.outputs([first_model | dict(model)], inputs)),
-            )
+            ):
+                self._rule = unaligned
         self.metric = self._choose_metric(tasks[0])
         if scenario.target_accuracy and not self.metric.percent:
             raise ConfigError(

@@ -39,7 +39,7 @@ def may_use_gradients(mode: str) -> bool:
 
 
 def make_merge_rule(settings: TrainerSettings, schema: Schema, signals: DataSignals) -> MergeRule:
-    """Return the configured merge rule, fitted to the untrained model if the mode merges models.
+    """Return the configured merge rule, fitted to the task's model if the mode merges models.
 
     Raises:
         ConfigError: There is no such rule.

@@ -42,6 +42,7 @@ class TaskModel:
 
     def keep(self) -> None:
         self.offered.write(self.shared())
+        self._undo_merge = ExitStack()  # Frees the model from before the merge.
         self._unshared_parameters = self._copy_unshared_parameters()
 
     def replace(self, merged: State) -> tuple[float, float]:

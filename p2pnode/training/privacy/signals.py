@@ -14,23 +14,26 @@ from contextlib import AbstractContextManager
 from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.protocols.encoding.tensors import Schema, state_of
+from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.merger import adapt_rule, without_alignment
+from p2pnode.protocols.merging.permutation import is_permutation_invariant
 from p2pnode.protocols.sparse.evidence import Evidence
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import (
+    evaluating,
     evaluation_batch,
     find_nonfinite_samples,
-    make_forward,
+    holding,
     mean_loss,
     validation_indices,
 )
-from p2pnode.tasks.running_statistics import measure_statistics
-from p2pnode.tasks.samples import Batch
+from p2pnode.tasks.running_statistics import measure_statistics, remember, tracked_statistics
+from p2pnode.tasks.samples import Batch, call_model
 from p2pnode.training.local_data import LocalData
+from p2pnode.training.merging import HeartbeatModel
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.rng_state import RandomStream, make_rng
 from p2pnode.training.validation import SumValidator, TaskEvidence, TaskValidator, ValidationSet
@@ -107,6 +110,7 @@ class RawSignals(DataSignals):
         self._task = data.task
         self._model = data.task.model
         self._settings = settings
+        self._beat = beat
         self.batches, self._untrained_loss = self._choose_batches(beat)
 
     def can_validate(self) -> bool:
@@ -125,9 +129,12 @@ class RawSignals(DataSignals):
         return class_names(self._task)
 
     def fit_merge_rule(self, rule: MergeRule, schema: Schema) -> MergeRule:
-        outputs = make_forward(self._model, self.batches[0].inputs)
-        shared = state_of(self._model, {spec.name for spec in schema.tensors})
-        return adapt_rule(rule, schema, shared, outputs)
+        def is_invariant() -> bool:
+            shared = state_of(self._model, {spec.name for spec in schema.tensors})
+            model = HeartbeatModel(shared, self._beat)
+            return is_permutation_invariant(schema, model, self._outputs_of)
+
+        return adapt_rule(rule, is_invariant)
 
     def make_evidence(self, showing: Showing) -> Evidence | None:
         rng = make_rng(self._settings, RandomStream.OUTLIER_VALIDATION)
@@ -139,6 +146,17 @@ class RawSignals(DataSignals):
 
     def raw_data(self) -> LocalData:
         return self._data
+
+    def _outputs_of(self, weights: Model) -> object:
+        """Return the outputs for one batch, with running statistics that fit `weights`."""
+        restore_statistics = remember(tracked_statistics(self._model))
+        try:
+            with holding(self._model, weights):
+                measure_statistics(self._model, self.batches[:1])
+                with evaluating(self._model):
+                    return call_model(self._model, self.batches[0].inputs)
+        finally:
+            restore_statistics()
 
     def _choose_batches(self, beat: Callable[[], None]) -> tuple[list[Batch], float]:
         """Return validation batches without faulty samples, and the model's loss on them."""

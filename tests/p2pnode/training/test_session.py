@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -15,10 +16,12 @@ from torch.utils.data import TensorDataset
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import tensors
+from p2pnode.protocols.merging.permutation import chain_of, is_permutation_invariant, reordered
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.storage.safetensors import extract
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.privacy import signals
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.watchdog import Heartbeat
 from tests.support.errors import raises
@@ -604,3 +607,39 @@ def test_merge_momentum_extrapolates_before_local_steps(
             )
     first.save(tmp_path / "shown", {})
     assert same(load_file(tmp_path / "shown"), merged[-1])
+
+
+def normalized_chain(shard: Shard) -> Task:
+    model = nn.Sequential(nn.Linear(4, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Linear(32, 4))
+    inputs = torch.from_numpy(shard.rng.normal(size=(64, 4))).float()
+    data = (inputs, inputs.flip(1))
+    return Task(model, data, data, mse_loss, lambda parameters: torch.optim.Adam(parameters, 0.01))
+
+
+def test_alignment_is_tested_once_and_only_when_two_models_need_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """By then, the running statistics differ from unit to unit, and peers don't share them."""
+    verdicts = []
+
+    def recording_test(*arguments: Any) -> bool:
+        verdicts.append(is_permutation_invariant(*arguments))
+        return verdicts[-1]
+
+    monkeypatch.setattr(signals, "is_permutation_invariant", recording_test)
+    node = make_session(tmp_path, task_name(normalized_chain))
+    schema = node.context.schema
+    node.learner.train(50, 0)
+
+    def merge_own_model(order: Tensor) -> None:
+        own = tensors.state_of(node.local.model, {spec.name for spec in schema.tensors})
+        content = plain_bytes(schema, dict(reordered(chain_of(schema), own, [order])))
+        assert node.learner.merge(1.0, [(*write_peer_blob(tmp_path, content), 1.0)]).kept
+
+    merge_own_model(torch.arange(32))
+    assert verdicts == []
+    loss = node.context.signals.validation_loss()
+    for shift in (5, 11):
+        merge_own_model(torch.arange(32).roll(shift))
+    assert verdicts == [True]
+    assert node.context.signals.validation_loss() == pytest.approx(loss, rel=0.01)

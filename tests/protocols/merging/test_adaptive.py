@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import pytest
 import torch
@@ -26,7 +27,13 @@ from p2pnode.protocols.merging.comparison import SAMPLE_SIZE, compare, sample
 from p2pnode.protocols.merging.decdiff import DecDiff
 from p2pnode.protocols.merging.mean import FedAvg
 from p2pnode.protocols.merging.merger import adapt_rule, without_alignment
-from p2pnode.protocols.merging.permutation import Chain, Order, chain_of, reordered
+from p2pnode.protocols.merging.permutation import (
+    Chain,
+    Order,
+    chain_of,
+    is_permutation_invariant,
+    reordered,
+)
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
 from tests.support.merging import refuses
 from tests.support.networks import Residual, made, make_forward, mlp, network
@@ -323,26 +330,21 @@ def test_agreement_is_the_correlation_of_layers() -> None:
 
 def test_alignment_is_disabled_for_unsuitable_architectures() -> None:
     inputs = torch.randn(4, 6, dtype=torch.float64)
-    for module, sound in ((mlp(6, 6, 6, 3), True), (Residual(), False)):
+    rules = (Adaptive(), Aligned(), Aligned(DecDiff()), VarianceCorrected())
+    without = [Adaptive(aligning=False), VarianceCorrected(), DecDiff(), VarianceCorrected()]
+    assert [without_alignment(rule) for rule in rules] == without
+    for module, is_sound in ((mlp(6, 6, 6, 3), True), (Residual(), False)):
         made(module, 1)
         schema = schema_of(module)
         local = state_of(module)
-        rules = (Adaptive(), Aligned(), Aligned(DecDiff()), VarianceCorrected())
-        found = [
-            adapt_rule(
-                rule,
-                schema,
-                local,
-                lambda state, module=module: make_forward(module, inputs, state),
-            )
-            for rule in rules
-        ]
-        without = [Adaptive(aligning=False), VarianceCorrected(), DecDiff(), VarianceCorrected()]
-        assert found == (list(rules) if sound else without)
-        assert [without_alignment(rule) for rule in rules] == without
-        assert adapt_rule(Adaptive(), schema, local, lambda state: (torch.zeros(3),)) == Adaptive(
-            aligning=False
-        )
+        received = [(1.0, mixed(schema, local, 2))]
+        outputs = partial(make_forward, module, inputs)
+        is_invariant = partial(is_permutation_invariant, schema, local, outputs)
+        for rule, expected_rule in zip(rules, rules if is_sound else without, strict=True):
+            merged = adapt_rule(rule, is_invariant).merge(schema, local, 1, received)
+            expected = expected_rule.merge(schema, local, 1, received)
+            assert all(torch.equal(merged[name], expected[name]) for name in local)
+        assert not is_permutation_invariant(schema, local, lambda state: (torch.zeros(3),))
 
 
 @examples
