@@ -290,6 +290,7 @@ class ModelsLoopLearner(LoopLearner):
         return losses
 
     def roll_back(self) -> None:
+        self._candidate = {}
         if self._is_candidate_applied:
             self._loop.between_steps(self._loop.roll_back)
             self._context.events.queue_merge(kept=False)
@@ -315,7 +316,7 @@ class ModelsLoopLearner(LoopLearner):
 
 def _preallocate(like: State) -> State:
     """Allocate and touch the memory for a copy in this thread, so that the loop need not."""
-    return {name: torch.zeros_like(value).fill_(0) for name, value in like.items()}
+    return {name: torch.empty_like(value).fill_(0) for name, value in like.items()}
 
 
 def _norm(state: State) -> float:
