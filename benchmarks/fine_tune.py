@@ -37,13 +37,15 @@ ROOT = Path(__file__).resolve().parents[1]
 RESULTS_FILE = Path(__file__).with_suffix(".jsonl")
 MODEL = "distilbert/distilgpt2"
 TINY = "tiny"  # A random GPT-2 on bytes, for testing this program.
-# These are small, so that a run takes about two minutes of CPU time per member.
+# These are small, so that a run takes two to three minutes of CPU time per member.
 STEPS = 120
 CONTEXT = 24  # Tokens per sample.
 BATCH_SIZE = 2
 HELD_OUT_SAMPLES = 64
 EVALUATION_BATCH = 8
-RATE = 1e-4  # The best for the lone member on seed 0. It falls linearly to zero.
+# It falls linearly to zero. Alone, after 40 steps on seed 0, the loss was 4.86 with half this rate,
+# 4.78 with this rate, and 4.77 with twice this rate. Longer runs favor the lower of equal rates.
+RATE = 1e-4
 PASSAGE_SAMPLES = 10  # The text is dealt to the members in passages of this many samples.
 RESERVE_GB = 1.0
 SETTING_KEYS = ("model", "text", "steps", "rate")  # Only runs that share these are compared.
