@@ -57,11 +57,12 @@ NOT_NORMALIZED = (
 
 @dataclass(slots=True, kw_only=True)
 class _Update:
-    """An update whose fragments are being published."""
+    """An update whose fragments are being published. It `is_final` if training had ended."""
 
     header: UpdateHeader
     portion: Portion
     entries_left: int
+    is_final: bool
 
 
 @dataclass(slots=True)
@@ -146,8 +147,8 @@ class SparseRounds(LedgerRounds):
     def finish(self) -> None:
         """Make no further steps, and publish the remainder in the next few rounds."""
         self._final_updates_left = FINAL_UPDATES
-        if self._round is not None:  # Its update may be one without entries.
-            self._round.fragments = 0
+        if self._round is not None and self._round.update is None:
+            self._round.fragments = 0  # A round without entries would look like the last one.
         self.outliers.finish()
 
     def apply(
@@ -422,7 +423,7 @@ class SparseRounds(LedgerRounds):
         else:
             with self.outer_step.continuing_update():
                 codes = self.publish(replace(job, count=count), header, update.portion)
-        if self._final_updates_left and fragments_left == 1:
+        if self._final_updates_left and update.is_final and fragments_left == 1:
             self._final_updates_left -= 1
         return codes
 
@@ -447,7 +448,9 @@ class SparseRounds(LedgerRounds):
         is_counted = bool(peers or job.peers)
         authors = 1 + len(peers) if is_counted else job.authors - len(self.model.excluded)
         portion = self.outer_step.choose(header, peers, authors)
-        return _Update(header=header, portion=portion, entries_left=job.count)
+        return _Update(
+            header=header, portion=portion, entries_left=job.count, is_final=is_finishing
+        )
 
     def _training_peers(self, job: TrainLocally) -> list[PeerId]:
         absent = self.model.excluded | self.finished_peers.keys()

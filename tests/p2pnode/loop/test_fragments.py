@@ -168,13 +168,14 @@ def test_a_peers_update_changes_only_the_indices_that_it_names(
     assert torch.equal(bob.weights, before + change)
 
 
+@pytest.mark.parametrize("count", [0, SLICES], ids=["withheld", "begun"])
 def test_only_the_last_fragment_says_that_a_member_has_finished(
-    tmp_path: Path, stack: ExitStack
+    tmp_path: Path, stack: ExitStack, count: int
 ) -> None:
     ann, bob = make_pair(tmp_path, stack)
     train(ann, bob, rounds=3)
-    ann.part(count=0)  # The loop ends in the middle of a round whose update is withheld.
     published = len(ann.entries)
+    ann.part(count=count)  # The loop ends in the middle of a round.
     final = ann.weights
     remainder = ann.sparse.shared_parameters().dist(final)
 

@@ -25,7 +25,7 @@ from p2pnode.training.messages import (
     WriteCheckpoint,
 )
 from tests.support.errors import raises
-from tests.support.sparse_loop import WEIGHTS, Loop, TableLoop, disable_outlier_filter
+from tests.support.sparse_loop import WEIGHTS, InlineLoop, Loop, TableLoop, disable_outlier_filter
 
 
 @pytest.fixture
@@ -33,6 +33,14 @@ def two(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
     """Two loops, with targets 2 and 3."""
     with ExitStack() as stack:
         yield Loop(1, 2.0, tmp_path, stack).restore(), Loop(2, 3.0, tmp_path, stack).restore()
+
+
+@pytest.fixture
+def two_inline(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
+    """Like `two`, but they make no steps while a request is being answered."""
+    with ExitStack() as stack:
+        first = InlineLoop(1, 2.0, tmp_path, stack).restore()
+        yield first, InlineLoop(2, 3.0, tmp_path, stack).restore()
 
 
 def test_two_loops_publish_what_they_learn_and_share_one_model(
@@ -150,9 +158,9 @@ def test_a_loop_that_ends_with_a_broken_model_leaves_the_last_good_one(
 
 
 def test_saves_and_resumes_the_shared_model_once_peers_contributed(
-    two: tuple[Loop, Loop], tmp_path: Path
+    two_inline: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
-    first, second = two
+    first, second = two_inline
     peer_entries = EntryRange(second.log, 0, second.ask(TrainLocally(0, 1)).codes)
     local_entries = EntryRange(first.log, 0, first.ask(TrainLocally(0, 1)).codes)
     first.ask(Apply((peer_entries,)))
