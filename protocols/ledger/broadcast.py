@@ -144,6 +144,12 @@ class Broadcast:
             turn.send(state.link.peer, Ping(token))
 
     def _send_outbox(self, state: PeerLedgerState, turn: Turn) -> None:
+        # This runs after every event, and thousands of batches may be waiting for the window.
+        head = state.outbox[0]
+        is_bounded = len(state.outbox) <= self._limits.waiting_batches_max
+        is_waiting = is_bounded and self._lacks(state, head)
+        if is_waiting and not state.window.count_sendable([batch_bytes(head)]):
+            return
         batches = [batch for batch in state.outbox if self._lacks(state, batch)]
         count = state.window.count_sendable(map(batch_bytes, batches))
         state.outbox = batches[count : count + self._limits.waiting_batches_max]

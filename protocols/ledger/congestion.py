@@ -17,7 +17,6 @@ from collections.abc import Iterable
 INITIAL_WINDOW = 1 << 10  # One second at 8 kbit/s.
 WINDOW_MIN = 1 << 9
 WINDOW_MAX = 2 << 20  # About 200 frames. A driver queues 256.
-WINDOW_STEP = 1 << 9
 
 # A longer round trip implies a queue; two satellite hops take 1.2 s. Not tuned.
 ROUND_TRIP_S_MAX = 3.0
@@ -31,6 +30,9 @@ TOKEN_MODULUS = 1 << 32
 class CongestionWindow:
     """Limits the bytes in flight to one peer. Times are in seconds on the driver's clock.
 
+    Args:
+        step: The additive increase, in bytes.
+
     Attributes:
         size: The window, in bytes.
         round_trip_s: The latest round-trip time, or 0 before the first pong.
@@ -38,7 +40,8 @@ class CongestionWindow:
         was_blocked: True if a batch has had to wait since the last pong.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, step: int = WINDOW_MIN) -> None:
+        self._step = step
         self.size = INITIAL_WINDOW
         self.round_trip_s = 0.0
         self.queue_seen_at = -math.inf
@@ -151,7 +154,7 @@ class CongestionWindow:
             self.size = max(WINDOW_MIN, reduced, int(delivered * on_time))
             self.queue_seen_at = now
         elif self.was_blocked:
-            self.size += WINDOW_STEP if self.has_seen_queue else max(self.size, delivered)
+            self.size += self._step if self.has_seen_queue else max(self.size, delivered)
         self.size = min(WINDOW_MAX, self.size)
 
     def _finish_ping(self) -> None:

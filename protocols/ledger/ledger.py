@@ -41,7 +41,7 @@ from p2pnode.protocols.ledger.equivocation import (
     unpack_batch,
 )
 from p2pnode.protocols.ledger.log_table import AUTHOR_BYTES, DIGEST_BYTES, LogTable
-from p2pnode.protocols.ledger.packed_ranges import PackedRange, packed_ranges
+from p2pnode.protocols.ledger.packed_ranges import PackedRange, Unpacker, packed_ranges
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.entries import (
     FORGOTTEN_LOGS,
@@ -146,6 +146,7 @@ class Ledger(LogTable):
             NEW_LOGS_PER_S_MAX, NEW_LOGS_BURST_MAX, limits.ledger_logs_max
         )
         self._early = EarlyBatches(limits.early_bytes_max)
+        self._unpacker = Unpacker(code, bytes_max=limits.apply_bytes_max)
 
         try:
             self._restore(saved)
@@ -262,7 +263,7 @@ class Ledger(LogTable):
 
     def ranges_of(self, batches: Sequence[SignedBatch]) -> tuple[PackedRange, ...]:
         """Return the entries of consecutive batches."""
-        return packed_ranges(batches, self._code)
+        return packed_ranges(batches, self._unpacker)
 
     def ranges_after(self, counts: Mapping[LogId, int]) -> tuple[PackedRange, ...]:
         """Return the uncompacted entries that belong in the sum, above `counts` (default 0)."""
@@ -344,6 +345,7 @@ class Ledger(LogTable):
         self._verifier.check(batch)
         if not self._reserve(batch, now):
             return NO_CHANGE
+        self._unpacker.keep(batch, codes)
         return LedgerChange(batches=(batch,), retract=self._store(batch, codes))
 
     def _has_room(self, batch: SignedBatch) -> bool:
@@ -426,24 +428,23 @@ class Ledger(LogTable):
         A batch has `batch_entries` entries, or fewer if the limits or the code require that.
         """
         width = self._code.entry_bytes
-        batch_bytes = width * min(batch_entries, self._limits.batch_entries_max)
+        length_max = min(batch_entries, self._limits.batch_entries_max)
         codes = self._unpublished[: count * width]
         self._unpublished = self._unpublished[count * width :]
 
         first = self.count(self.own_log)
         unsigned = []
-        sizes = []
         offset = 0
         while offset < len(codes):
-            length = self._code.count_batchable(codes[offset : offset + batch_bytes])
+            length = min(length_max, self._code.count_batchable(codes, offset))
             part = codes[offset : offset + length * width]
             step = first + offset // width
             unsigned.append(SignedBatch(self.own_log, step, length, self._code.pack(part), b""))
-            sizes.append(sum(self._code.sizes(part)))
             offset += len(part)
         batches = sign_update(identity, self._scope, unsigned) if unsigned else ()
-        for batch, size in zip(batches, sizes, strict=True):
-            self._append(batch, size)
+        sizes = self._code.sizes(codes)
+        for batch in batches:
+            self._append(batch, sum(sizes[batch.first - first : batch.end - first]))
         return batches
 
     def _unpublished_range(self) -> tuple[PackedRange, ...]:

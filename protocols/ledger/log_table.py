@@ -200,17 +200,23 @@ class LogTable:
 
     # Compaction
 
-    def compact(self, applied: Mapping[LogId, int], keep: LogId) -> list[LogId]:
+    def compact(
+        self, applied: Mapping[LogId, int], keep: LogId, *, is_lean: bool = False
+    ) -> list[LogId]:
         """Drop old entries and idle logs, if there are too many.
 
         Args:
             applied: How many entries of each log are in the sum. No others are dropped.
             keep: A log that must not be forgotten.
+            is_lean: True if no peer is likely to need old entries.
 
         Returns:
             The logs that have been forgotten.
         """
-        bytes_high, bytes_low = (level * self._limits.ledger_bytes_max for level in MEMORY_LEVELS)
+        bytes_max = self._limits.ledger_bytes_max
+        if is_lean:
+            bytes_max = min(bytes_max, self._limits.ledger_lean_bytes_max)
+        bytes_high, bytes_low = (level * bytes_max for level in MEMORY_LEVELS)
         live_high, live_low = (level * self._limits.ledger_logs_max for level in LIVE_LOG_LEVELS)
         if self.memory_bytes > bytes_high or len(self.live) > live_high:
             self._drop_oldest(applied, bytes_max=bytes_low, live_max=live_low)

@@ -261,6 +261,7 @@ class LedgerMode(LearningMode):
                 del self.peer_states[peer]
                 self.broadcast.on_peer_lost(state)
                 self.repair.abandon_request(state)
+                self.jobs.keep_history(self._now)
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         """Process a peer's message.
@@ -350,6 +351,8 @@ class LedgerMode(LearningMode):
             self._roster_changes = self._context.members.changes
             self._changes.dispatch(self.ledger.apply_membership(), turn)
             self.anti_entropy.on_members_changed()
+        if any(state.conflict for state in self.peer_states.values()):
+            self.jobs.keep_history(turn.now)
         self.adoption.step(turn)
         # A checkpoint can hold only signed entries, and adopting one discards the others.
         must_flush = self.jobs.wants_save or self.jobs.checkpoint_job is not None

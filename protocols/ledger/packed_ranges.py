@@ -11,10 +11,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Self
 
+from p2pnode.protocols.ledger.author_log import BATCH_BYTES
 from p2pnode.protocols.wire.entries import EntryCode, EntryRange, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 
-# Of one piece, and of one `Apply` job: 1,000 sparse entries, or 2 million values by default.
+# Of one piece: 1,000 sparse entries, or 2 million values by default.
 DECODED_BYTES_MAX = 8 << 20
 
 
@@ -68,9 +69,45 @@ class DecodingView:
         return (packed.decode() for packed in self.ranges)
 
 
-def packed_ranges(batches: Sequence[SignedBatch], code: EntryCode) -> tuple[PackedRange, ...]:
+class Unpacker:
+    """Decodes valid batches. Those that were just decoded to be verified are not decoded again.
+
+    Args:
+        code: The encoding of entries.
+        bytes_max: Limit on the decoded entries that are kept. The oldest are dropped first.
+    """
+
+    def __init__(self, code: EntryCode, *, bytes_max: int) -> None:
+        self.entry_bytes = code.entry_bytes
+        self.memory_bytes = 0
+        self._code = code
+        self._bytes_max = bytes_max
+        self._kept: dict[SignedBatch, bytes] = {}
+
+    def keep(self, batch: SignedBatch, codes: bytes) -> None:
+        """Keep a batch's decoded entries until `unpack` takes them."""
+        self._take(batch)
+        self._kept[batch] = codes
+        self.memory_bytes += len(codes) + BATCH_BYTES
+        while self.memory_bytes > self._bytes_max:
+            self._take(next(iter(self._kept)))
+
+    def unpack(self, batches: Iterable[SignedBatch]) -> bytes:
+        """Return the entries of these batches in canonical form."""
+        return b"".join(
+            self._take(batch) or self._code.unpack(batch.payload, batch.count) for batch in batches
+        )
+
+    def _take(self, batch: SignedBatch) -> bytes | None:
+        codes = self._kept.pop(batch, None)
+        if codes is not None:
+            self.memory_bytes -= len(codes) + BATCH_BYTES
+        return codes
+
+
+def packed_ranges(batches: Sequence[SignedBatch], unpacker: Unpacker) -> tuple[PackedRange, ...]:
     """Return the entries of consecutive valid batches, in pieces within `DECODED_BYTES_MAX`."""
-    entries_max = DECODED_BYTES_MAX // code.entry_bytes
+    entries_max = DECODED_BYTES_MAX // unpacker.entry_bytes
     pieces: list[list[SignedBatch]] = []
     for batch in batches:
         if not pieces or batch.end - pieces[-1][0].first > entries_max:
@@ -81,8 +118,8 @@ def packed_ranges(batches: Sequence[SignedBatch], code: EntryCode) -> tuple[Pack
             log=piece[0].log,
             first=piece[0].first,
             end=piece[-1].end,
-            entry_bytes=code.entry_bytes,
-            unpack=partial(_unpack, piece, code),
+            entry_bytes=unpacker.entry_bytes,
+            unpack=partial(unpacker.unpack, piece),
         )
         for piece in pieces
     )
@@ -99,7 +136,3 @@ def decode_leading(ranges: list[PackedRange]) -> tuple[EntryRange, ...]:
         decoded.append(packed.decode())
     del ranges[: len(decoded)]
     return tuple(decoded)
-
-
-def _unpack(batches: Iterable[SignedBatch], code: EntryCode) -> bytes:
-    return b"".join(code.unpack(batch.payload, batch.count) for batch in batches)

@@ -110,6 +110,7 @@ class PeerLedgerState:
         return cls(
             link=link,
             handshake_s=now - link.since,
+            window=CongestionWindow(limits.window_step_bytes),
             compare_at=now + COMPARE_RETRY_S,
             push_bucket=TokenBucket(limits.pushes_per_s_max, limits.pushes_burst_max),
             receive_bucket=TokenBucket(

@@ -23,6 +23,18 @@ MERGE_ROUNDS_MAX = 1
 # The ledger's memory, in checkpoints. At least one checkpoint's worth of entries is then retained,
 # which is what the swarm can produce while a peer with a sufficient link fetches a checkpoint.
 LEDGER_CHECKPOINTS = 3
+# The same while no peer is absent or fetches a checkpoint. At the default density, 5 to 10 updates
+# are then retained.
+LEAN_LEDGER_CHECKPOINTS = 0.5
+# An `Apply` job holds this fraction of an update: a fragment of a fifth, with room to catch up.
+APPLY_FRACTION = 1 / 4
+# A congestion window regains the size of an update in this many round trips, but grows by at most a
+# frame in each. Not tuned.
+WINDOW_STEPS_PER_UPDATE = 512
+# An answer has a frame for this many batches of an update. Ten answers per second then outpace the
+# authors. It must leave room in the driver's queue of 256 frames.
+BATCHES_PER_ANSWER_FRAME = 8
+ANSWER_FRAMES_MAX = 128
 UPDATES_IN_FLIGHT = 4  # Queues and bursts hold at least this many updates. Not tuned.
 # Missing updates above which a node fetches a checkpoint instead. At a density of 64 they cost more
 # than the checkpoint. Denser updates do so sooner, but they imply fast links. Not tuned.
@@ -45,8 +57,17 @@ def adapt_limits(code: EntryCode, limits: Limits) -> Limits:
     batches = code.update_batches(code.default_density)  # Each of them may take a frame.
     in_flight = UPDATES_IN_FLIGHT * batches
     fingerprint_factor = max(1.0, code.parameters / FINGERPRINT_PARAMETERS)
+    lean_bytes = int(LEAN_LEDGER_CHECKPOINTS * checkpoint_bytes)
+    apply_bytes = math.ceil(APPLY_FRACTION * code.slices) * code.entry_bytes
+    update_bytes = code.update_bytes(code.default_density)
+    window_step = min(limits.frame_bytes_max, update_bytes // WINDOW_STEPS_PER_UPDATE)
+    answer_frames = min(ANSWER_FRAMES_MAX, batches // BATCHES_PER_ANSWER_FRAME)
     return replace(
         limits,
+        ledger_lean_bytes_max=max(limits.ledger_lean_bytes_max, lean_bytes),
+        apply_bytes_max=max(limits.apply_bytes_max, apply_bytes),
+        window_step_bytes=max(limits.window_step_bytes, window_step),
+        answer_frames_max=max(limits.answer_frames_max, answer_frames),
         fingerprint_s=fingerprint_factor * limits.fingerprint_s,
         fingerprint_paused_s=fingerprint_factor * limits.fingerprint_paused_s,
         batch_entries_max=code.batch_entries(code.densities[-1]),

@@ -38,7 +38,6 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.density import DensityControl
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.packed_ranges import (
-    DECODED_BYTES_MAX,
     DecodingView,
     PackedRange,
     decode_leading,
@@ -51,8 +50,7 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import Limits
 
-# Per `Apply` job, like `DECODED_BYTES_MAX`, so that it is quick, and the sum can be saved in
-# between.
+# Per `Apply` job, like `apply_bytes_max`, so that it is quick, and the sum can be saved in between.
 APPLY_ENTRIES_MAX = 1 << 14
 
 Job = TypeVar("Job", bound=LedgerJob)
@@ -135,6 +133,7 @@ class SumJobs:
         self._open_update: _OpenUpdate | None = None
         self.update_began_at = NEVER
         self.fragment_entries = 0
+        self._full_history_until = NEVER
 
         self.state = bytes(16)
         self.fingerprinted = bytes(16)
@@ -180,6 +179,10 @@ class SumJobs:
         """Record that a log has grown."""
         self._unapplied[log] = None
 
+    def keep_history(self, now: float) -> None:
+        """Compact as little as possible for a while, because a peer will have to catch up."""
+        self._full_history_until = now + self._limits.full_history_s
+
     def retract(self, ranges: Iterable[PackedRange]) -> None:
         """Schedule the rollback of void entries, as far as they are in the sum."""
         for entries in self._applied_parts(ranges):
@@ -197,7 +200,7 @@ class SumJobs:
         if self._restored:
             self._start(Apply(decode_leading(self._restored)), turn)
             return
-        self._compact()
+        self._compact(turn.now)
         can_train = self._is_training_allowed and turn.now >= self._train_at
         has_applied_backlog = self._backlog is not None and self._backlog <= 0
 
@@ -296,8 +299,9 @@ class SumJobs:
         self._job = job
         turn.add(job)
 
-    def _compact(self) -> None:
-        for log in self._ledger.compact(self._applied, keep=self._ledger.own_log):
+    def _compact(self, now: float) -> None:
+        is_lean = now >= self._full_history_until
+        for log in self._ledger.compact(self._applied, keep=self._ledger.own_log, is_lean=is_lean):
             del self._applied[log]
             self._to_forget.append(log)
 
@@ -305,13 +309,14 @@ class SumJobs:
         if self._backlog is None:
             self._backlog = self.pending
         ranges: list[EntryRange] = []
-        room = min(APPLY_ENTRIES_MAX, DECODED_BYTES_MAX // self._entry_bytes)
+        bytes_max = self._limits.apply_bytes_max
+        room = min(APPLY_ENTRIES_MAX, bytes_max // self._entry_bytes)
         for log in list(self._unapplied):
             if room <= 0:
                 break
             first = self._applied.get(log, 0)
             last = min(self._ledger.admitted(log), first + room)
-            if batches := self._ledger.batches_from(log, first, DECODED_BYTES_MAX, last):
+            if batches := self._ledger.batches_from(log, first, bytes_max, last):
                 ranges += DecodingView(self._ledger.ranges_of(batches))
                 self._applied[log] = batches[-1].end
                 room -= batches[-1].end - first

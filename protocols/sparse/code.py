@@ -182,6 +182,7 @@ class SparseCode:
 
         self.value_max = self.value_limit(self.densities[-1])
         self.entry_bytes = HEADER_BYTES + 2 * self.blocks * (1 + self.kept(self.densities[0]))
+        self._batch_entries = [self.batch_entries(density) for density in DENSITIES]
         self.log_block = min(LOG_BLOCK_MAX, LOG_BLOCK_ROUNDS * self.slices)
         self.count_min = ROUNDS_MIN * self.slices
         self.size_min = math.ceil(MOVED_MIN * (1 << 24) * min(parameters, MOVED_PARAMETERS_MAX))
@@ -342,28 +343,25 @@ class SparseCode:
 
     # Wire format
 
-    def count_batchable(self, codes: bytes) -> int:
-        """Return how many leading entries have the same header and fit into one batch."""
-        header = codes[:HEADER_BYTES]
-        count_max = self.batch_entries(UpdateHeader.unpack(header).density)
+    def count_batchable(self, codes: bytes, offset: int = 0) -> int:
+        """Return how many entries from byte `offset` on have one header and fit into one batch."""
+        header = codes[offset : offset + HEADER_BYTES]
+        count_max = self._batch_entries[header[0] & ~_IS_LAST]
         count = 1
-        while count < count_max and codes.startswith(header, count * self.entry_bytes):
+        while count < count_max and codes.startswith(header, offset + count * self.entry_bytes):
             count += 1
         return count
 
     def pack(self, codes: bytes) -> bytes:
         """Encode entries for the wire. `count_batchable` must allow all of them."""
         assert self.count_batchable(codes) * self.entry_bytes == len(codes), "not one batch"
-        rice = self._rice(self.header(codes).density)
         (rows,) = self.rows(codes)
-        words = rows[:, :, 1:].astype(np.int32)
-        gaps = (np.diff(words & PLACE, prepend=-1) - 1).reshape(-1)
-        ends = np.cumsum((gaps >> rice) + 1) - 1
-        unary = np.ones(ends[-1] + 1, np.uint8)
-        unary[ends] = 0
-        remainders = gaps[:, None] >> np.arange(rice)[::-1] & 1
-        flags = np.stack([(words & NEGATIVE) > 0, (words & HIGH) > 0], -1)
-        bits = np.concatenate([unary, remainders.reshape(-1).astype(np.uint8), flags.reshape(-1)])
+        words = rows[:, :, 1:].copy()
+        places = words & PLACE
+        gaps = places.copy()
+        gaps[:, :, 1:] -= places[:, :, :-1] + 1
+        rice = self._rice(DENSITIES[codes[0] & ~_IS_LAST])
+        bits = _write_values(gaps.reshape(-1), words.reshape(-1), rice=rice)
         return codes[:HEADER_BYTES] + rows[:, :, 0].tobytes() + np.packbits(bits).tobytes()
 
     def unpack(self, payload: bytes, count: int) -> bytes:
@@ -389,13 +387,13 @@ class SparseCode:
         kept = self.kept(density)
         bits = np.unpackbits(np.frombuffer(payload, np.uint8, offset=bits_offset))
         gaps, flags = _read_values(bits, count=blocks * kept, rice=self._rice(density))
-        places = np.cumsum(gaps.reshape(blocks, kept) + 1, axis=1) - 1
-        if (places[:, -1].reshape(count, self.blocks) >= self._lengths).any():
+        gaps += 1
+        ends = gaps.reshape(blocks, kept).cumsum(axis=1)  # Each is one more than its place.
+        if (ends[:, -1].reshape(count, self.blocks) > self._lengths).any():
             raise ValueError("a place outside its block")
         rows = np.empty((blocks, 1 + kept), "<u2")
         rows[:, 0] = levels.view("<u2")
-        rows[:, 1:] = places
-        rows[:, 1:] |= flags.reshape(blocks, kept)
+        rows[:, 1:] = ends.astype(np.uint16) - 1 | flags.reshape(blocks, kept)
         return self._padded(payload[:HEADER_BYTES], rows)
 
 
@@ -428,13 +426,30 @@ def _magnitudes(rows: Words) -> NDArray[np.int32]:
     return LEVELS.take(np.stack([levels & 0xFF, levels >> 8], 2))
 
 
+def _write_values(gaps: Words, words: Words, *, rice: int) -> NDArray[np.uint8]:
+    """Return the bit stream of values with these gaps, and with the flags of these words."""
+    lengths = (gaps >> rice) + 1
+    ends = lengths.astype(np.intp).cumsum()
+    remainders_start = int(ends[-1])
+    flags_start = remainders_start + rice * len(gaps)
+    bits = np.ones(flags_start + 2 * len(gaps), np.uint8)
+    ends -= 1
+    bits[ends] = 0
+    for bit in range(rice):
+        bits[remainders_start + bit : flags_start : rice] = gaps >> (rice - 1 - bit) & 1
+    # The two flags of a value are adjacent bytes, so they are written as one little-endian word.
+    bits[flags_start:].view("<u2")[:] = words // NEGATIVE | (words & HIGH) >> 4
+    return bits
+
+
 def _read_values(bits: NDArray[np.uint8], *, count: int, rice: int) -> tuple[Integers, Words]:
     """Return the gaps in a bit stream, and the flags as they are in a word.
 
     Raises:
         ValueError: The stream does not hold exactly `count` values.
     """
-    ends = np.flatnonzero(bits == 0)[:count]
+    unary_bits_max = max(0, len(bits) - (rice + 2) * count)
+    ends = (bits[:unary_bits_max] == 0).nonzero()[0][:count]
     if len(ends) < count:
         raise ValueError("fewer places than there must be")
     remainders_start = int(ends[-1]) + 1
@@ -445,8 +460,11 @@ def _read_values(bits: NDArray[np.uint8], *, count: int, rice: int) -> tuple[Int
 
     gaps = ends.copy()
     gaps[1:] -= ends[:-1] + 1
+    remainders = np.zeros(count, np.uint8)  # `rice` is at most 8.
     for bit in range(rice):
-        gaps <<= 1
-        gaps |= bits[remainders_start + bit : flags_start : rice]
-    flags = bits[flags_start:end].astype(np.uint16)
-    return gaps, flags[::2] * NEGATIVE | flags[1::2] * HIGH
+        remainders += remainders
+        remainders += bits[remainders_start + bit : flags_start : rice]
+    gaps <<= rice
+    gaps += remainders
+    pairs = bits[flags_start:end].view("<u2")  # The negative bit is 1, and the high bit 256.
+    return gaps, (pairs & 1) * NEGATIVE | (pairs >> 8) * HIGH

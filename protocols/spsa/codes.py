@@ -72,9 +72,9 @@ class Code(EntryCode):
         `codes` are valid entries, as `encode` and `unpack` return them.
         """
 
-    def count_batchable(self, codes: bytes) -> int:
-        """Return the number of entries, because any of them can share a batch."""
-        return len(codes) // self.entry_bytes
+    def count_batchable(self, codes: bytes, offset: int = 0) -> int:
+        """Return the number of entries from byte `offset` on, because all can share a batch."""
+        return (len(codes) - offset) // self.entry_bytes
 
     def pack(self, codes: bytes) -> bytes:
         """Encode entries for the wire. Only `sign` changes them."""

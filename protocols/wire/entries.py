@@ -40,8 +40,8 @@ class EntryCode(Protocol):
     def sizes(self, codes: bytes) -> Sequence[int]:
         """Return the magnitude of each entry's effect on the model, in the code's units."""
 
-    def count_batchable(self, codes: bytes) -> int:
-        """Return how many leading entries of `codes` can share a batch: at least one."""
+    def count_batchable(self, codes: bytes, offset: int = 0) -> int:
+        """Return how many entries from byte `offset` on can share a batch: at least one."""
 
     def pack(self, codes: bytes) -> bytes:
         """Encode entries for the wire."""

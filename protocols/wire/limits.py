@@ -182,6 +182,14 @@ class Limits:
     # Memory for uncompacted batches. The ledger is compacted each time that a third of it has
     # arrived. `sparse` raises it for large models. Not tuned.
     ledger_bytes_max: int = 8 << 20
+    # Replaces `ledger_bytes_max` for compaction, if it is lower and no peer is likely to need older
+    # entries. `sparse` raises it for large models. Not tuned.
+    ledger_lean_bytes_max: int = 64 << 20
+    # How long a peer may need them after its link was lost, or after a conflict. Not tuned.
+    full_history_s: float = 600.0
+    # Decoded entries in one `Apply` job, which take memory in the training process. `sparse` raises
+    # it for large models.
+    apply_bytes_max: int = 8 << 20
     # Total size of batches that arrived before their predecessor. `sparse` raises it for large
     # models. Not tuned.
     early_bytes_max: int = 1 << 18
@@ -210,6 +218,9 @@ class Limits:
     # the rest.
     pushes_per_s_max: float = 40.0
     pushes_burst_max: float = 200.0
+    # Growth of a congestion window per round trip, once the link has had a queue. `sparse` raises
+    # it for large models.
+    window_step_bytes: int = 1 << 9
     # New batches queued for the link to a peer. The peer requests the rest. Not tuned.
     waiting_batches_max: int = 1024
     # A node that lacks more entries than this, a few rounds' worth, catches up before it trains.

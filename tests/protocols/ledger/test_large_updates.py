@@ -1,0 +1,80 @@
+"""The limits follow the model's size, so that large updates flow within bounded memory."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import create_autospec
+
+import pytest
+
+from p2pnode.protocols.api import effects as fx
+from p2pnode.protocols.ledger.ledger import Ledger
+from p2pnode.protocols.ledger.log_table import MEMORY_LEVELS
+from p2pnode.protocols.ledger.settings import adapt_limits
+from p2pnode.protocols.sparse.code import SLICE, SparseCode
+from p2pnode.protocols.wire.limits import LAPTOP
+from tests.support.core import SCOPE, identity
+from tests.support.ledger_swarm import TINY, LedgerSwarm, sparse_entry
+
+PARTS = 5
+
+
+@pytest.mark.parametrize("parameters", [82_000_000, 300_000_000, 1_000_000_000])
+def test_limits_of_a_large_model(parameters: int) -> None:
+    code = SparseCode(parameters)
+    limits = adapt_limits(code, LAPTOP)
+    copy_bytes = 4 * parameters
+    update_bytes = code.update_bytes(code.default_density)
+
+    assert 1 / PARTS < limits.apply_bytes_max / (code.slices * code.entry_bytes) < 1 / 3
+    most, least = (level * limits.ledger_lean_bytes_max for level in MEMORY_LEVELS)
+    assert most < 0.35 * copy_bytes
+    assert least > 4 * update_bytes
+    assert limits.frame_bytes_max == LAPTOP.frame_bytes_max
+
+
+def test_a_small_model_keeps_the_default_limits() -> None:
+    limits = adapt_limits(SparseCode(300_000), LAPTOP)
+    assert limits.ledger_lean_bytes_max > limits.ledger_bytes_max
+    assert limits.apply_bytes_max == LAPTOP.apply_bytes_max
+    assert limits.window_step_bytes == LAPTOP.window_step_bytes
+    assert limits.answer_frames_max == LAPTOP.answer_frames_max
+
+
+def test_history_is_kept_only_while_a_peer_is_absent() -> None:
+    lean_bytes = 30_000
+    limits = replace(LAPTOP, ledger_lean_bytes_max=lean_bytes, full_history_s=60.0)
+    swarm = LedgerSwarm.of(3, sparse=TINY, cycle_s=0.5, limits=limits)
+    swarm.run(20)
+    assert swarm.status(0).compactions
+    assert swarm.status(0).memory_bytes < lean_bytes
+
+    swarm.pause()
+    swarm.settle(20)
+    swarm.part([0, 1], [2])
+    swarm.pause(False)
+    swarm.frozen.add(2)
+    swarm.run(40)
+    assert swarm.status(0).memory_bytes > 2 * lean_bytes
+    swarm.run(40)
+    assert swarm.status(0).memory_bytes < lean_bytes
+    assert not swarm.effects(fx.SaveSum), "compaction writes nothing"
+
+
+@pytest.mark.parametrize(("kept_entries", "decodings"), [(100, 10), (11, 15)])
+def test_a_batch_is_decoded_once_if_memory_allows(
+    kept_entries: int, decodings: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    code = SparseCode(20 * SLICE)
+    limits = replace(adapt_limits(code, LAPTOP), apply_bytes_max=kept_entries * code.entry_bytes)
+    codes = b"".join(sparse_entry(code, level) for level in range(80, 100))
+    author = Ledger(identity(1).peer, SCOPE, code, limits)
+    author.append_own(codes)
+    unpack = create_autospec(SparseCode.unpack, side_effect=SparseCode.unpack)
+    monkeypatch.setattr(SparseCode, "unpack", unpack)
+
+    receiver = Ledger(identity(2).peer, SCOPE, code, limits)
+    for batch in author.sign(identity(1), code.slices, 2):
+        receiver.add(batch, 0.0)
+    assert b"".join(packed.decode().codes for packed in receiver.ranges_after({})) == codes
+    assert unpack.call_count == decodings
