@@ -162,6 +162,8 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
     yield "entries" if status.mode == "sparse" else "gradients", counts
     if ledger.density:
         yield "density", f"1 value in {ledger.density}"
+    if ledger.slow_rounds is not None:
+        yield "updates", ledger.slow_rounds.text
 
     progress = "paused" if ledger.paused else "learning"
     if ledger.adoptions:

@@ -44,6 +44,7 @@ class AlertCode(StrEnum):
     HARMFUL_PEER = "harmful-peer"
     PEER_FAULTS = "peer-faults"
     PUBLISHING_HELD_BACK = "publishing-held-back"
+    SLOW_ROUNDS = "slow-rounds"
     LEDGER_CONFLICT = "ledger-conflict"
     CHECKPOINT_ON_PROBATION = "checkpoint-on-probation"
     CHECKPOINT_SOURCE_DISTRUSTED = "checkpoint-source-distrusted"

@@ -36,6 +36,19 @@ class TrainerState(StrEnum):
     NO_LOOP = "no-loop"  # The node waits for a custom training loop to attach.
 
 
+class DelayCause(StrEnum):
+    """What makes updates rarer than intended."""
+
+    CPU = "cpu"
+    LINK = "link"
+    DISK = "disk"
+
+    @property
+    def text(self) -> str:
+        """The cause, as the subject of a sentence."""
+        return "the CPU" if self is DelayCause.CPU else f"the {self.value}"
+
+
 class StoragePart(StrEnum):
     """Something that a node writes to its data directory."""
 
@@ -337,6 +350,31 @@ class CheckpointEvent:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SlowRounds:
+    """This node's sparse updates are rarer than intended. Times are averages over some minutes.
+
+    Attributes:
+        cause: What has caused the largest part of the delay.
+        interval_s: The time between two updates.
+        intended_s: What that time would be without the delay.
+        since_s: For how long updates have been rare.
+    """
+
+    cause: DelayCause
+    interval_s: float
+    intended_s: float
+    since_s: float
+
+    @property
+    def text(self) -> str:
+        """A description for the user."""
+        return (
+            f"one every {self.interval_s:.1f} s instead of {self.intended_s:.1f} s, "
+            f"because {self.cause.text} can't keep up"
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LedgerProgress:
     """The ledger of `sparse` and `scalars` mode. Counts are of entries unless noted.
 
@@ -348,6 +386,7 @@ class LedgerProgress:
         pending: Accepted, but not applied yet.
         waiting: Held back by the Byzantine bound.
         held_back: Why this node does not publish, if it doesn't.
+        slow_rounds: Why this node's updates are rarer than intended, if they are.
         missing: Reported by peers, but not received yet.
         held: Approximate memory use, in bytes.
         compacted: In the shared model, but no longer in memory.
@@ -376,6 +415,7 @@ class LedgerProgress:
     pending: int = 0
     waiting: int = 0
     held_back: str | None = None
+    slow_rounds: SlowRounds | None = None
     missing: int = 0
     held: int = 0
     compacted: int = 0

@@ -17,6 +17,7 @@ from p2pnode.node.checkpoint_scheduler import CheckpointScheduler
 from p2pnode.node.ledger_jobs import LedgerJobs, describe_failed_rounds
 from p2pnode.node.privacy_summary import describe_privacy_spent
 from p2pnode.node.progress import FailureKind, TrainingProgress, finite_or_none
+from p2pnode.node.round_delays import RoundTimer
 from p2pnode.node.round_length import RoundLength
 from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
 from p2pnode.protocols.api.effects import (
@@ -62,6 +63,7 @@ class JobRunner:
         blobs: Blobs,
         ledger_jobs: LedgerJobs,
         checkpoints: CheckpointScheduler,
+        round_timer: RoundTimer,
         progress: TrainingProgress,
         post_event: Callable[[Event], None],
     ) -> None:
@@ -69,6 +71,7 @@ class JobRunner:
         self._blobs = blobs
         self._ledger_jobs = ledger_jobs
         self._checkpoints = checkpoints
+        self._round_timer = round_timer
         self._progress = progress
         self._post_event = post_event
         self._batch_size = ready.batch_size
@@ -196,6 +199,7 @@ class JobRunner:
     async def _train_locally(self, job: TrainLocally) -> None:
         progress = self._progress
         steps_before = self._ledger_jobs.steps
+        self._round_timer.before_training(job)
         started = time.monotonic()
         progress.set_failure(FailureKind.DIVERGENCE, await self._ledger_jobs.run(job))
         duration_s = time.monotonic() - started
@@ -204,9 +208,11 @@ class JobRunner:
         self._ledger_step_s = duration_s / max(1, steps_taken)
         progress.spent_s["learning"] += duration_s
         progress.unsaved_steps += steps_taken
+        self._round_timer.add_training(duration_s)
         if self._ledger_jobs.is_in_round:
             return
         result = self._ledger_jobs.last_round
+        self._round_timer.end_round(job, result, now=time.monotonic())
         progress.metrics.train_loss = finite_or_none(result.loss)
         progress.metrics.samples = result.samples or progress.metrics.samples
         progress.record_data_problem(result.trouble)
@@ -220,3 +226,5 @@ class JobRunner:
             saved = self._ledger_jobs.ledger_checkpoint
             size = saved[1] if saved else 0
             self._checkpoints.record_sum(size=size, duration_s=duration_s, failure=failure)
+        else:
+            self._round_timer.add_exchange(duration_s)

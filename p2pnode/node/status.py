@@ -204,6 +204,7 @@ def _with_ledger(
         pending=ledger.pending,
         waiting=ledger.waiting,
         held_back=ledger.held_back.value if ledger.held_back else None,
+        slow_rounds=parts.jobs.round_timer.delays.status(),
         missing=ledger.missing,
         held=ledger.memory_bytes,
         compacted=ledger.compacted_entries,

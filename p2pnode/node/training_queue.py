@@ -30,6 +30,7 @@ from p2pnode.node.evaluator import Evaluator
 from p2pnode.node.job_runner import CoreJob, Job, JobRunner, RestoreLedger
 from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.progress import FailureKind, TrainingProgress
+from p2pnode.node.round_delays import RoundTimer
 from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
 from p2pnode.protocols.api.effects import Merge, SaveSum, Train, TrainLocally
 from p2pnode.protocols.api.events import Event, SaveRequested
@@ -96,6 +97,7 @@ class TrainingQueue:
         self.best = best
         self.progress = TrainingProgress(ready, snapshot)
         self.checkpoints = CheckpointScheduler(config, trainer, checkpoint_writer, self.progress)
+        self.round_timer = RoundTimer(config, ready, self.checkpoints, snapshot)
         self._runner = JobRunner(
             config,
             trainer,
@@ -103,6 +105,7 @@ class TrainingQueue:
             blobs=blobs,
             ledger_jobs=ledger_jobs,
             checkpoints=self.checkpoints,
+            round_timer=self.round_timer,
             progress=self.progress,
             post_event=post_event,
         )

@@ -440,6 +440,7 @@ class LedgerMode(LearningMode):
             batches=self.broadcast.new_batches,
             copies=self.broadcast.duplicates,
             departure=self._departure.status(self._now),
+            waits_for_links=self._pacer.waits_for_links,
         )
 
 

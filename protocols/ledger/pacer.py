@@ -40,7 +40,11 @@ BACKLOG_DIVISOR = 4  # Missing updates of this fraction of the authors count as 
 
 
 class Pacer:
-    """Applies the rules in the module docstring."""
+    """Applies the rules in the module docstring.
+
+    Attributes:
+        waits_for_links: True if `should_withhold` last returned True because of the links.
+    """
 
     def __init__(
         self,
@@ -70,6 +74,7 @@ class Pacer:
         self._catch_up_until: float | None = None  # None while the node is not lagging.
         self._next_catch_up_at = now
         self._is_catching_up = False
+        self.waits_for_links = False
 
     def update(self, now: float) -> None:
         """Advance the clock, and start or end a period of catching up."""
@@ -104,9 +109,10 @@ class Pacer:
         """Return True if training should continue without producing entries."""
         if not self._settings.trains_without_entries:
             return False
-        if self._are_links_saturated() or self._awaits_first_comparison():
-            return True
-        return not self._is_overdue() and (self._has_backlog() or self._is_last_entry_in_transit())
+        self.waits_for_links = self._are_links_saturated() or (
+            not self._is_overdue() and (self._has_backlog() or self._is_last_entry_in_transit())
+        )
+        return self.waits_for_links or self._awaits_first_comparison()
 
     def hold_reason(self) -> HoldReason | None:
         """Return why this node is not publishing. Short, routine delays are not reported."""

@@ -71,6 +71,7 @@ class LedgerStatus:
         batches: Number of new batches, received or produced.
         copies: Number of batches that were pushed to this node a second time.
         departure: None until `Finish`.
+        waits_for_links: True if the current update is withheld because of the links, even briefly.
     """
 
     ledger: str
@@ -104,3 +105,4 @@ class LedgerStatus:
     batches: int
     copies: int
     departure: DepartureStatus | None = None
+    waits_for_links: bool = False

@@ -358,7 +358,7 @@ class SparseCode:
         (rows,) = self.rows(codes)
         words = rows[:, :, 1:].copy()
         places = words & PLACE
-        gaps = places.copy()
+        gaps = places.astype(np.uint16)
         gaps[:, :, 1:] -= places[:, :, :-1] + 1
         rice = self._rice(DENSITIES[codes[0] & ~_IS_LAST])
         bits = _write_values(gaps.reshape(-1), words.reshape(-1), rice=rice)
@@ -467,4 +467,5 @@ def _read_values(bits: NDArray[np.uint8], *, count: int, rice: int) -> tuple[Int
     gaps <<= rice
     gaps += remainders
     pairs = bits[flags_start:end].view("<u2")  # The negative bit is 1, and the high bit 256.
-    return gaps, (pairs & 1) * NEGATIVE | (pairs >> 8) * HIGH
+    flags = (pairs & 1) * NEGATIVE | (pairs >> 8) * HIGH
+    return gaps, flags.astype(np.uint16, copy=False)

@@ -306,6 +306,12 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
         assert f"[{code}]" in text
 
 
+def test_rare_updates_are_shown_with_their_cause() -> None:
+    slow = {"cause": "cpu", "interval_s": 12, "intended_s": 6, "since_s": 30}
+    text = "\n".join(shown(document(2, mode="sparse", ledger={"slow_rounds": slow})))
+    assert re.search(r"updates +one every 12.0 s instead of 6.0 s, because the CPU", text)
+
+
 def test_a_node_in_conflict_is_not_shown_as_in_sync() -> None:
     ledger = {"settled": True, "adoptions": 2, "conflicts": [{"peer_id": "bob", "since_s": 1}]}
     text = "\n".join(shown(document(2, mode="sparse", ledger=ledger)))

@@ -158,6 +158,7 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
         "asked of all": (len(mode.repair._sources), limits.ask_items_max * limits.active_view_max),
         "lacked": (len(mode.repair._missing_since), logs_max),
         "early bytes": (mode.ledger._early.memory_bytes, limits.early_bytes_max),
+        "decoded bytes": (mode.ledger._unpacker.memory_bytes, limits.apply_bytes_max),
         "parents": (len(mode.broadcast._parents), logs_max),
         "heard": (len(mode.participants._activity), logs_max),
         "waiting for a checkpoint": (len(mode.checkpoints._waiting), limits.links_max),

@@ -1,6 +1,6 @@
 """Join a swarm with a large model, and print what that has cost, in bytes. Linux only.
 
-    python -m tests.support.large_loop DATA_DIR SEED
+python -m tests.support.large_loop DATA_DIR SEED
 """
 
 from __future__ import annotations

@@ -35,6 +35,7 @@ _CHECKS = {
     AlertCode.HARMFUL_PEER: "members",
     AlertCode.PEER_FAULTS: "faults",
     AlertCode.PUBLISHING_HELD_BACK: "ledger",
+    AlertCode.SLOW_ROUNDS: "ledger",
     AlertCode.LEDGER_CONFLICT: "ledger",
     AlertCode.CHECKPOINT_ON_PROBATION: "ledger",
     AlertCode.CHECKPOINT_SOURCE_DISTRUSTED: "ledger",

@@ -70,6 +70,14 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     AlertCode.HARMFUL_PEER: ({"harmful": ["eve"]}, "eve"),
     AlertCode.PEER_FAULTS: ({"faults": {"forged offer": 2}}, "forged offer"),
     AlertCode.PUBLISHING_HELD_BACK: ({"ledger": {"held_back": "slow links"}}, "slow links"),
+    AlertCode.SLOW_ROUNDS: (
+        {
+            "ledger": {
+                "slow_rounds": {"cause": "disk", "interval_s": 20, "intended_s": 6, "since_s": 400}
+            }
+        },
+        "the disk",
+    ),
     AlertCode.LEDGER_CONFLICT: (
         {"ledger": {"conflicts": [{"peer_id": "bob", "since_s": 300}]}},
         "bob",
@@ -161,6 +169,12 @@ def test_the_doctor_also_reports_the_parts_that_work() -> None:
 def test_the_doctor_never_calls_a_split_ledger_ok(ledger: dict[str, Any], level: Level) -> None:
     findings = check_running(status_with(ledger=ledger))
     assert [finding.level for finding in findings if finding.id == "ledger"] == [level]
+
+
+@pytest.mark.parametrize(("interval_s", "since_s"), [(12, 400), (20, 100)])
+def test_slow_rounds_are_no_alert_unless_severe_and_lasting(interval_s: int, since_s: int) -> None:
+    slow = {"cause": "cpu", "interval_s": interval_s, "intended_s": 6, "since_s": since_s}
+    assert not status_with(ledger={"slow_rounds": slow}).alerts
 
 
 def test_each_reason_for_holding_back_is_a_new_alert() -> None:

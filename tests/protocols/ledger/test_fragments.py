@@ -52,6 +52,7 @@ def test_an_update_under_way_is_neither_withheld_nor_made_sparser() -> None:
     swarm = streaming(2)
     run_to_third_part(swarm)
     density = swarm.status(0).density
+    assert not swarm.status(0).waits_for_links
     since = swarm.now
     swarm.at(swarm.now, 0, ev.BandwidthAllowed(1.0))
     swarm.run(ROUND_S)
@@ -59,6 +60,7 @@ def test_an_update_under_way_is_neither_withheld_nor_made_sparser() -> None:
     fourth, fifth, following, *_ = swarm.effects(fx.TrainLocally, 0, since=since)
     assert [(job.count, job.density) for job in (fourth, fifth)] == [(4, density), (2, density)]
     assert (following.count, following.density) == (0, CODE.densities[-1])
+    assert swarm.status(0).waits_for_links
 
 
 def test_a_final_round_with_entries_only_in_its_fragments_is_not_the_last() -> None:
