@@ -11,11 +11,12 @@ the loop needs little more than two copies of its model: the initial weights and
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
-from itertools import accumulate
+from dataclasses import dataclass, replace
+from itertools import accumulate, pairwise
 
 import torch
 from torch import Tensor
@@ -23,7 +24,13 @@ from torch import Tensor
 from p2pnode.loop.changes import Change, Changes, combine, extent
 from p2pnode.protocols.encoding.streamed import copy_into, sources_of
 from p2pnode.protocols.encoding.tensors import Model
-from p2pnode.protocols.sparse.model import BaseSparseModel, check_parameters, is_finite
+from p2pnode.protocols.sparse.model import (
+    ALL,
+    BaseSparseModel,
+    Positions,
+    check_parameters,
+    is_finite,
+)
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.training.half_precision import HALF_DTYPES
 
@@ -75,6 +82,9 @@ class LoopSparseModel(BaseSparseModel):
         self._names = list(shapes)
         self._offsets = [0, *accumulate(shape.numel() for shape in shapes.values())]
         self._residuals: dict[str, Tensor] = {}  # Flat, for each half-precision parameter.
+        # Reused, because the first write to new memory would pause the loop five times as long.
+        fragment = math.ceil(self.code.slices / self.fragments) * self.code.length
+        self._fragment_memory = base.new_empty(fragment if self.is_large else 0)
         self.materialize()
 
     @classmethod
@@ -105,8 +115,8 @@ class LoopSparseModel(BaseSparseModel):
             self.window = Window(first=first, values=values, probes=self.window.probes)
         return self.window.values[first - self.window.first : last - self.window.first]
 
-    def local_probes(self) -> Tensor:
-        return self.window.probes.clone()
+    def local_probes(self, which: slice = ALL) -> Tensor:
+        return self.window.probes[which].clone()
 
     @property
     def is_finite(self) -> bool:
@@ -152,8 +162,9 @@ class LoopSparseModel(BaseSparseModel):
         """Return a new window with a range of the local model. It does not become `window`.
 
         Its values are written to `out`, if that is given. It may be the memory of `parameters`.
+        A fragment's window overwrites the previous one, so call `drop_window` first.
         """
-        values = self.base.new_empty(last - first) if out is None else out
+        values = self._allocate(last - first) if out is None else out
         probes = []
         for name, start, end in self._parameters_in(0, len(self.base)):
             flat = parameters[name].reshape(-1)
@@ -190,6 +201,11 @@ class LoopSparseModel(BaseSparseModel):
             torch.sub(total, rounded, out=residual)
             changes[:] = [Change(values=rounded, first=first, last=last)]
 
+    def _allocate(self, length: int) -> Tensor:
+        if length <= len(self._fragment_memory):
+            return self._fragment_memory[:length]
+        return self.base.new_empty(length)
+
     def _hidden_from_loop(self, name: str, length: int) -> Tensor | None:
         """Return what the local model has beyond one of the loop's parameters, if anything."""
         residual = self._residuals.get(name)
@@ -202,38 +218,21 @@ class LoopSparseModel(BaseSparseModel):
 
     # Changes
 
-    def _add_to_local(self, indices: Tensor, *changes: Tensor) -> None:
+    def _add_to_local(self, positions: Positions, *changes: Tensor) -> None:
         values = sum(changes[1:], changes[0])
         if not self.is_large:
-            indices, inverse = torch.unique(indices, return_inverse=True)
+            indices, inverse = torch.unique(positions.indices, return_inverse=True)
             values = values.new_zeros(len(indices)).index_add_(0, inverse, values)
-        numbers, positions = self._find_probes(indices)
-        self.window.probes[numbers] += values[positions]
+            positions = replace(positions, indices=indices)
+        which, probed = self._at_probes(positions, values)
+        self.window.probes[which] += probed
 
         window = self.window
-        bounds = indices.new_tensor([window.first, window.last])
-        start, end = torch.searchsorted(indices, bounds).tolist()
-        if start < end:
-            window.values.index_add_(0, indices[start:end] - window.first, values[start:end])
+        for _, change in _cut(positions, values, [window.first, window.last]):
+            change.add_to(window.values)
         if self.is_attached:
-            self._queue(indices, values)
-
-    def _queue(self, indices: Tensor, values: Tensor) -> None:
-        """Split a change at strictly ascending indices by parameter."""
-        lowest, highest = indices[[0, -1]].tolist()
-        parameters = list(self._parameters_in(lowest, highest + 1))
-        ends = torch.searchsorted(indices, indices.new_tensor([last for *_, last in parameters]))
-        start = 0
-        for (name, first, last), end in zip(parameters, ends.tolist(), strict=True):
-            if start < end:
-                change = Change(
-                    values=values[start:end],
-                    first=max(lowest, first) - first,
-                    last=min(highest + 1, last) - first,
-                    indices=(indices[start:end] - first).int(),
-                )
-                self._append(name, change)
-            start = end
+            for index, change in _cut(positions, values, self._offsets):
+                self._append(self._names[index], change)
 
     def _append(self, name: str, change: Change) -> None:
         """The queue stays bounded, even if the loop does not take its changes."""
@@ -264,6 +263,39 @@ class LoopSparseModel(BaseSparseModel):
         offsets = self._offsets
         for index in range(bisect_right(offsets, first) - 1, bisect_left(offsets, last)):
             yield self._names[index], offsets[index], offsets[index + 1]
+
+
+def _cut(
+    positions: Positions, values: Tensor, bounds: Sequence[int]
+) -> Iterator[tuple[int, Change]]:
+    """Split a change at strictly ascending positions into the ranges between ascending `bounds`.
+
+    Yields:
+        The number of each range that changes, and the change relative to the range's start.
+    """
+    numbers = range(
+        max(0, bisect_right(bounds, positions.first) - 1),
+        min(len(bounds) - 1, bisect_left(bounds, positions.last)),
+    )
+    if not numbers:
+        return
+    edges = bounds[numbers.start : numbers.stop + 1]
+    indices = positions.indices
+    if len(numbers) == 1 and edges[0] <= positions.first and positions.last <= edges[1]:
+        ends = [0, len(values)]  # The usual case for a large model needs no result of the device.
+    else:
+        ends = torch.searchsorted(indices, indices.new_tensor(edges)).tolist()
+    for number, (first, last), (start, end) in zip(
+        numbers, pairwise(edges), pairwise(ends), strict=True
+    ):
+        if start < end:
+            change = Change(
+                values=values[start:end],
+                first=max(positions.first, first) - first,
+                last=min(positions.last, last) - first,
+                indices=indices[start:end] - first,
+            )
+            yield number, change
 
 
 def _flatten(weights: Model, shapes: Mapping[str, torch.Size], device: torch.device) -> Tensor:

@@ -52,6 +52,7 @@ KEPT_ENTRIES_MAX = 16
 PROBES_MAX = 1 << 16  # Norms and cosines are estimated from at most this many parameters.
 # Above this many parameters, a model is large: a copy of it takes more than 10 ms. Not tuned.
 SMALL_PARAMETERS_MAX = 1 << 23
+ALL = slice(None)
 FRAGMENTS = 5  # Per update of a large model. Each takes a temporary copy of its parameters.
 
 
@@ -66,6 +67,22 @@ class Portion:
 
     release: float = 1.0
     share: float = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Positions:
+    """The parameters that some entries change.
+
+    Attributes:
+        indices: Flat indices. For a large model they are strictly ascending; otherwise they may
+            repeat.
+        first: No index is lower. The bounds spare the host from waiting for the device.
+        last: All indices are lower.
+    """
+
+    indices: Tensor
+    first: int
+    last: int
 
 
 @dataclass(slots=True, eq=False)
@@ -143,8 +160,8 @@ class BaseSparseModel(EntrySum, ABC):
         """
 
     @abstractmethod
-    def local_probes(self) -> Tensor:
-        """Return a copy of the local model's values at `probes`."""
+    def local_probes(self, which: slice = ALL) -> Tensor:
+        """Return a copy of the local model's values at `probes[which]`."""
 
     @property
     @abstractmethod
@@ -156,8 +173,8 @@ class BaseSparseModel(EntrySum, ABC):
         """Reset the local model to `applied_parameters`, discarding local progress."""
 
     @abstractmethod
-    def _add_to_local(self, indices: Tensor, *changes: Tensor) -> None:
-        """Add each of `changes` to the local model at `indices`, which `_runs` describes."""
+    def _add_to_local(self, positions: Positions, *changes: Tensor) -> None:
+        """Add each of `changes` to the local model."""
 
     @abstractmethod
     def _changing_local(self) -> AbstractContextManager[Tensor]:
@@ -226,8 +243,8 @@ class BaseSparseModel(EntrySum, ABC):
         change since the initial weights in bfloat16.
         """
         if not self.is_large:
-            parameters = self.local_parameters().to("cpu", copy=True)
-            return lambda: parameters.to(self.device)
+            parameters = self.local_parameters().clone()
+            return lambda: parameters
         total = torch.empty_like(self.base, dtype=torch.bfloat16)
         vectors = [total, self.sums.values, *(exclusion.total for exclusion in self.exclusions)]
         for block, values, *excluded in zip(*map(blocks, vectors), strict=True):
@@ -347,10 +364,16 @@ class BaseSparseModel(EntrySum, ABC):
 
     def _change_run(self, run: EntryRange, sign: int) -> None:
         indices, values = self._decode(run)
-        changes = values.float() * (sign * UNIT)  # The default dtype is the user's to change.
+        count = len(run.codes) // self.width
+        first, last = 0, len(self.base)
+        if self.is_large:
+            first = self.code.slice_of(run.first)[0]
+            last = first + count * self.code.length
+        changes = values.float().mul_(sign * UNIT)  # The default dtype is the user's to change.
         if sign > 0:
-            self.on_update(run, *self._compare_with_progress(indices, changes))
-        self._add_to_sum(indices, values if sign > 0 else -values, len(run.codes) // self.width)
+            positions = Positions(indices, first, last)
+            self.on_update(run, *self._compare_with_progress(positions, changes))
+        self._add_to_sum(indices, values if sign > 0 else -values, count)
         applied = len(indices)
         for exclusion in self.exclusions:
             if (counts := exclusion.members.get(author_of(run.log))) is not None:
@@ -358,18 +381,14 @@ class BaseSparseModel(EntrySum, ABC):
                 applied = self.code.count_values(run.codes[: entries * self.width])
                 exclusion.total.index_add_(0, indices[applied:], sign * values[applied:].long())
         if applied:
-            self._add_to_local(indices[:applied], changes[:applied])
+            self._add_to_local(Positions(indices[:applied], first, last), changes[:applied])
 
     def _add_to_sum(self, indices: Tensor, values: Tensor, entries: int) -> None:
         self.sums.reserve(self.code.change_max(entries))
         self.sums.values.index_add_(0, indices, values.to(self.sums.values.dtype))
 
     def _runs(self, span: EntryRange) -> Iterator[EntryRange]:
-        """Split a range into the parts that are decoded together.
-
-        The indices of a large model's part are strictly ascending. A small model's range stays
-        whole, so its indices may repeat.
-        """
+        """Split a range into the parts that are decoded together. A small model's stays whole."""
         if not self.is_large:
             yield span
             return
@@ -388,22 +407,24 @@ class BaseSparseModel(EntrySum, ABC):
             yield step, entries
             step += entries
 
-    def _compare_with_progress(self, indices: Tensor, changes: Tensor) -> tuple[Tensor, Tensor]:
+    def _compare_with_progress(
+        self, positions: Positions, changes: Tensor
+    ) -> tuple[Tensor, Tensor]:
         """Return the arguments of `on_update`."""
         if not self.is_large:
+            indices = positions.indices
             return changes, self.local_parameters()[indices] - self.applied_at(indices)
-        numbers, positions = self._find_probes(indices)
-        progress = self.local_probes()[numbers] - self.applied_at(self.probes[numbers])
-        return changes[positions], progress
+        which, probed = self._at_probes(positions, changes)
+        progress = self.local_probes(which) - self.applied_at(self.probes[which])
+        return probed, progress.where(probed != 0, 0.0)
 
-    def _find_probes(self, indices: Tensor) -> tuple[Tensor, Tensor]:
-        """Return which probes are among strictly ascending `indices`, and their positions there."""
-        lowest, highest = indices[[0, -1]].tolist()
-        first = -(-lowest // self.probe_stride)
-        probes = self.probes[first : highest // self.probe_stride + 1]
-        positions = torch.searchsorted(indices, probes.to(indices.dtype))
-        [found] = (indices[positions] == probes).nonzero(as_tuple=True)
-        return first + found, positions[found]
+    def _at_probes(self, positions: Positions, changes: Tensor) -> tuple[slice, Tensor]:
+        """Return the probes within strictly ascending positions, and the change of each."""
+        stride = self.probe_stride
+        which = slice(-(-positions.first // stride), -(-positions.last // stride))
+        probes = self.probes[which]
+        nearest = torch.searchsorted(positions.indices, probes).clamp_(max=len(changes) - 1)
+        return which, changes[nearest].where(positions.indices[nearest] == probes, 0.0)
 
     def _decode(self, span: EntryRange) -> tuple[Tensor, Tensor]:
         """Return the indices and the integer changes of a range of entries."""
@@ -448,18 +469,20 @@ class BaseSparseModel(EntrySum, ABC):
         """Make the log's next entries, from the local model's values in their slices."""
         step = self.counts.get(self.log, 0)
         first = self.code.slice_of(step)[0]
-        progress = self.applied_parameters(first, first + len(local)).neg_().add_(local)
+        last = first + len(local)
+        applied = self.applied_parameters(first, last)
+        progress = torch.sub(local, applied, out=applied)
         scale = portion.release * portion.share / UNIT
         encoded = encode(self.code, header, progress, scale=scale, size_max=size_max)
         self.excess = max(self.excess, encoded.excess)
 
         entries = len(local) // self.code.length
-        indices = encoded.indices + first
-        self._add_to_sum(indices, encoded.values, entries)
+        positions = Positions(encoded.indices + first, first, last)
+        self._add_to_sum(positions.indices, encoded.values, entries)
         self.counts = self.counts | {self.log: step + entries}
         # What was not released remains local progress.
         published = encoded.values.float()
-        self._add_to_local(indices, published * UNIT, published * (-UNIT / portion.share))
+        self._add_to_local(positions, published * UNIT, published * (-UNIT / portion.share))
         self.beat()
         return encoded.codes
 
@@ -499,8 +522,8 @@ class SparseModel(BaseSparseModel):
     def local_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
         return self.local[first:last]
 
-    def local_probes(self) -> Tensor:
-        return self.local[self.probes]
+    def local_probes(self, which: slice = ALL) -> Tensor:
+        return self.local[self.probes[which]]
 
     @property
     def is_finite(self) -> bool:
@@ -512,9 +535,9 @@ class SparseModel(BaseSparseModel):
             block.copy_(self.applied_parameters(first, first + len(block)))
             first += len(block)
 
-    def _add_to_local(self, indices: Tensor, *changes: Tensor) -> None:
+    def _add_to_local(self, positions: Positions, *changes: Tensor) -> None:
         for change in changes:
-            self.local.index_add_(0, indices, change)
+            self.local.index_add_(0, positions.indices, change)
 
     def _changing_local(self) -> AbstractContextManager[Tensor]:
         return nullcontext(self.local)
