@@ -270,6 +270,12 @@ class _Departure:
     def publish(self, local: Model | None) -> bool:
         """Have the node publish the last updates. Return False if it can't."""
         self._learner.finish(local)
+        try:
+            return self._wait_until_published()
+        finally:
+            self._learner.release_final_weights()
+
+    def _wait_until_published(self) -> bool:
         entries = 0
         deadline = time.monotonic() + STALL_S_MAX
         while (progress := self._poll()) is not None:

@@ -174,7 +174,7 @@ class LoopModel:
 
         Args:
             collective: Whether all ranks make this call at the same step.
-            copy: If False, the result is that of `view`.
+            copy: If False, the result may be the parameters themselves, in their own dtypes.
 
         Returns:
             The final weights. Empty if the layers have changed, or if the model is sharded and the
@@ -191,7 +191,7 @@ class LoopModel:
             self.unshared.gather()
         self.ended = True
         self._run_job()
-        return self.view()
+        return self._live() if self._gathered is None else self._gathered
 
     def view(self) -> Model:
         """Return the shared parameters, with float32 in place of half precision.
@@ -199,9 +199,7 @@ class LoopModel:
         The result follows later changes of the model. Only a sharded model is copied, which is a
         collective call.
         """
-        if self.is_sharded or self._gathered is not None:
-            return self.copy()
-        return widened(self._live())
+        return self.copy() if self.is_sharded else widened(self._live())
 
     @contextmanager
     def closing(self) -> Iterator[None]:

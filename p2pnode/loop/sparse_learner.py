@@ -121,7 +121,7 @@ class SparseLoopLearner(LoopLearner):
         self._exchange_s = 0.0  # CPU time of the requests since the last round.
         self._job_s = 0.0  # `LoopModel.job_s` at that time.
         # From `finish` until the next round. It is empty if there are no usable weights.
-        self._final_weights: Tensor | None = None
+        self._final_weights: Model | None = None
         self._is_final_model_stored = False
         scope = ledger_scope(settings.swarm, self._digest)
         self._store = SumStore(self._rounds, scope=scope, blobs=self._blobs, beat=context.beat)
@@ -182,13 +182,16 @@ class SparseLoopLearner(LoopLearner):
             return sources_of(self._latest.final) | self._latest.unshared
         weights = self.merged_weights()
         if weights is None:
-            with self._lock:
-                local = self._model.split(self._model.local_parameters())
-            return sources_of(local) | self._steps.unshared
+            return sources_of(self._view(self._read_local)) | self._steps.unshared
         statistics: State = {}
         if self._loop.can_measure_statistics:
             statistics = self._loop.between_steps(lambda: self._loop.statistics_of(weights))
         return sources_of(weights) | self._steps.unshared | statistics
+
+    def _read_local(self, first: int, last: int) -> Tensor:
+        """The fragments of a large model come from consecutive steps."""
+        with self._lock:
+            return self._model.read_ahead(first, last)
 
     def _view(self, read: Callable[[int, int], Tensor]) -> StreamedModel:
         """Return the named tensors of a flat model, which `read` computes in ranges."""
@@ -228,11 +231,17 @@ class SparseLoopLearner(LoopLearner):
     # The end of the loop. Its thread calls these after `LoopModel.end`.
 
     def finish(self, weights: Model | None) -> None:
-        """Make the next rounds publish what remains, including the final `weights` if finite."""
-        if weights and is_finite(weights):
-            self._final_weights = self._model.flatten(weights)
-        else:
-            self._final_weights = self._model.base.new_empty(0)
+        """Make the next rounds publish what remains, including the final `weights` if finite.
+
+        They are not copied, so call `release_final_weights` before they change.
+        """
+        self._final_weights = weights if weights and is_finite(weights) else {}
+
+    def release_final_weights(self) -> None:
+        """Do without the weights of `finish`, unless a round has read them already."""
+        with self._lock:
+            if self._final_weights:
+                self._final_weights = {}
 
     def run_waiting_evaluation(self) -> bool:
         """See `LoopModel.run_waiting_evaluation`."""
@@ -371,7 +380,7 @@ class SparseLoopLearner(LoopLearner):
         if not self._loop.ended:  # The model is the user's again.
             self._loop.recompute_local_statistics()
 
-    def _start_finishing(self, weights: Tensor) -> None:
+    def _start_finishing(self, weights: Model) -> None:
         self._final_weights = None
         self._is_final_model_stored = self._steps.store_final(weights)
         self._rounds.finish()

@@ -22,8 +22,8 @@ import torch
 from torch import Tensor
 
 from p2pnode.loop.changes import Change, Changes, combine, extent
-from p2pnode.protocols.encoding.streamed import copy_into, sources_of
-from p2pnode.protocols.encoding.tensors import Model
+from p2pnode.protocols.encoding.streamed import copy_into, pieces, sources_of
+from p2pnode.protocols.encoding.tensors import Model, blocks
 from p2pnode.protocols.sparse.model import (
     ALL,
     BaseSparseModel,
@@ -85,6 +85,7 @@ class LoopSparseModel(BaseSparseModel):
         # Reused, because the first write to new memory would pause the loop five times as long.
         fragment = math.ceil(self.code.slices / self.fragments) * self.code.length
         self._fragment_memory = base.new_empty(fragment if self.is_large else 0)
+        self._remainder: Tensor | None = None  # See `keep_remainder`.
         self.materialize()
 
     @classmethod
@@ -111,9 +112,54 @@ class LoopSparseModel(BaseSparseModel):
             self.drop_window()
             self.fetch(first, last)
         if not self._holds(first, last):
+            self._put_back_remainder()
+            self.drop_window()
             values = self.applied_parameters(first, last)
+            if self._remainder is not None:
+                remainder = self._remainder[first:last]
+                for piece, progress in zip(blocks(values), blocks(remainder), strict=True):
+                    piece.add_(progress)
             self.window = Window(first=first, values=values, probes=self.window.probes)
         return self.window.values[first - self.window.first : last - self.window.first]
+
+    def read_ahead(self, first: int, last: int) -> Tensor:
+        """Like `local_parameters`, but a new window extends to the length of a fragment."""
+        if not self._holds(first, last):
+            fragment_end = min(len(self.base), first + math.ceil(len(self.base) / self.fragments))
+            self.local_parameters(first, max(last, fragment_end))
+        return self.local_parameters(first, last)
+
+    def keep_remainder(self, parameters: Model) -> None:
+        """Store the local progress in the final `parameters`, from which later windows are made.
+
+        It takes half of a copy: bfloat16 is far more precise than an entry.
+        """
+        self.drop_window()
+        self._fragment_memory = self.base.new_empty(0)
+        remainder = self.base.new_empty(len(self.base), dtype=torch.bfloat16)
+        for name, start, end in self._parameters_in(0, len(self.base)):
+            residual = self._residuals.pop(name, None)
+            first = start
+            for piece in pieces(parameters[name]):
+                last = first + len(piece)
+                progress = self.applied_parameters(first, last).neg_().add_(piece.to(self.device))
+                if residual is not None:
+                    progress.add_(residual[first - start : last - start])
+                remainder[first:last] = progress
+                first = last
+            for change in self.queued.get(name, ()):
+                replace(change, values=change.values.to(remainder)).add_to(remainder[start:end])
+        self._remainder = remainder
+
+    def _put_back_remainder(self) -> None:
+        """Record how much progress is left in the window's range."""
+        if self._remainder is None:
+            return
+        first = self.window.first
+        for local in pieces(self.window.values):
+            last = first + len(local)
+            self._remainder[first:last] = self.applied_parameters(first, last).neg_().add_(local)
+            first = last
 
     def local_probes(self, which: slice = ALL) -> Tensor:
         return self.window.probes[which].clone()
@@ -130,6 +176,7 @@ class LoopSparseModel(BaseSparseModel):
     def materialize(self) -> None:
         """See `BaseSparseModel`. The loop's parameters must then be replaced."""
         self.detach()
+        self._remainder = None
         probes = self.applied_at(self.probes)
         self.window = Window(first=0, values=self.base.new_empty(0), probes=probes)
 
@@ -156,15 +203,12 @@ class LoopSparseModel(BaseSparseModel):
 
     # Called in the loop's thread, with its parameters
 
-    def copy_window(
-        self, parameters: Model, first: int, last: int, out: Tensor | None = None
-    ) -> Window:
+    def copy_window(self, parameters: Model, first: int, last: int) -> Window:
         """Return a new window with a range of the local model. It does not become `window`.
 
-        Its values are written to `out`, if that is given. It may be the memory of `parameters`.
         A fragment's window overwrites the previous one, so call `drop_window` first.
         """
-        values = self._allocate(last - first) if out is None else out
+        values = self._allocate(last - first)
         probes = []
         for name, start, end in self._parameters_in(0, len(self.base)):
             flat = parameters[name].reshape(-1)

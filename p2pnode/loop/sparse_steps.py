@@ -24,7 +24,7 @@ from p2pnode.loop.jumps import JumpDetector
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
 from p2pnode.loop.sparse_model import LoopSparseModel, Window
-from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.sparse.model import BaseSparseModel
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import author_of
@@ -166,20 +166,22 @@ class LoopSteps:
                 self._round_loss = loss if math.isfinite(loss) else 0.0
         return self._round_loss
 
-    def store_final(self, weights: Tensor) -> bool:
+    def store_final(self, weights: Model) -> bool:
         """Take over the progress in the loop's final weights.
 
         Args:
-            weights: A flat copy of them, which becomes the window. Empty if there are none.
+            weights: Empty if there are none.
 
         Returns:
             True if the progress was taken over.
         """
         model = self._sparse
         is_stored = False
-        if len(weights):
-            window = model.copy_window(model.split(weights), 0, len(weights), out=weights)
+        if weights:
+            window = model.copy_window(weights, 0, 0 if model.is_large else len(model.base))
             is_stored = self._store(_Copy(window, self.loop.steps), is_final=True)
+            if is_stored and model.is_large:
+                model.keep_remainder(weights)
             self._count_round(self.loop.steps)
         model.detach()
         return is_stored

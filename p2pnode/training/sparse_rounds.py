@@ -38,6 +38,8 @@ EXCESS_ROUND = 8
 # tuned.
 MAX_IDLE_PASSES = 2
 FINAL_UPDATES = 4  # At the default density, they carry nine tenths of the remainder's energy.
+# A large model makes fewer, but at least one: each takes about 2 s per 100 M parameters.
+FINAL_PARAMETERS_MAX = 200_000_000
 # A peer that has finished keeps its weight until this node has trained for this fraction longer,
 # because the two may be finishing together. Not tuned.
 LATE_FRACTION = 0.15
@@ -146,7 +148,8 @@ class SparseRounds(LedgerRounds):
 
     def finish(self) -> None:
         """Make no further steps, and publish the remainder in the next few rounds."""
-        self._final_updates_left = FINAL_UPDATES
+        affordable = FINAL_PARAMETERS_MAX // self.model.code.parameters
+        self._final_updates_left = max(1, min(FINAL_UPDATES, affordable))
         if self._round is not None and self._round.update is None:
             self._round.fragments = 0  # A round without entries would look like the last one.
         self.outliers.finish()

@@ -9,6 +9,7 @@ import json
 import sys
 from pathlib import Path
 
+import psutil
 import torch
 from torch import nn
 
@@ -42,6 +43,8 @@ def main() -> None:
 
     with p2pnode.join(model, data_dir=sys.argv[1], config=LOOPBACK) as swarm:
         costs = {"written_in_join": read_counter("io", "wchar") - written, "peak_in_join": peak()}
+        [node] = psutil.Process().children()
+        costs["written_by_node"] = node.io_counters().write_chars  # It stores what it downloads.
         with swarm.merged():
             pass
         costs["peak_in_merged"] = peak()

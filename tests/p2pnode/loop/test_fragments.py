@@ -190,6 +190,27 @@ def test_only_the_last_fragment_says_that_a_member_has_finished(
     assert torch.equal(ann.weights, final)
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_the_remainder_follows_updates_as_a_whole_copy_would(
+    dtype: torch.dtype, tmp_path: Path, stack: ExitStack
+) -> None:
+    ann, bob = make_pair(tmp_path, stack, dtype)
+    train(ann, bob, rounds=3)
+    final = ann.loop.end(copy=False)
+    bob.part()  # Its changes stay queued.
+    sparse = ann.sparse
+    local = sparse.copy_window(final, 0, len(sparse.base)).values
+    progress = local - sparse.applied_parameters()
+
+    ann.learner.finish(final)
+    ann.part(count=0)
+    bob.part()
+    sparse.read_ahead(0, 1)
+    bob.round()
+    remainder = sparse.local_parameters() - sparse.applied_parameters()
+    assert remainder.dist(progress) < 0.02 * progress.norm()
+
+
 def test_a_value_that_is_not_finite_is_never_published(
     tmp_path: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -39,14 +39,14 @@ def test_a_newcomer_needs_three_copies_at_most_and_fetches_only_weights_that_it_
             check=False,
         )
         assert done.returncode == 0, done.stderr
-        sent_copies = creator.status().bytes_sent / MODEL_BYTES
         creator.close(keep=True)
 
     copies = {name: size / MODEL_BYTES for name, size in json.loads(done.stdout).items()}
-    assert sent_copies < 0.1 if has_same_weights else 1 < sent_copies < 1.2
+    assert copies["written_by_node"] == pytest.approx(0 if has_same_weights else 1, abs=0.1)
     assert 0.9 < copies["written_in_join"] < 1.1
     assert (directory / INITIAL_WEIGHTS_FILE).samefile(directory / SWARM_WEIGHTS_FILE)
     assert 2 < copies["peak_in_join"] <= copies["peak_in_merged"] < 3, copies
+    assert copies["peak_in_close"] < 4, copies  # Constant costs are large at this size.
 
 
 @pytest.mark.parametrize("has_room", [True, False])
