@@ -114,10 +114,12 @@ def test_detects_a_forgotten_log_that_is_applied_again(monkeypatch: pytest.Monke
     compact = LogTable.compact
     reported: list[LogId] = []
 
-    def lose_a_log(table: LogTable, applied: Mapping[LogId, int], keep: LogId) -> list[LogId]:
+    def lose_a_log(
+        table: LogTable, applied: Mapping[LogId, int], keep: LogId, *, is_lean: bool
+    ) -> list[LogId]:
         others = [log for log in applied if log != keep and log in table.live]
         if reported or not others:
-            return compact(table, applied, keep)
+            return compact(table, applied, keep, is_lean=is_lean)
         reported.append(others[0])  # It is still listed, so its entries seem to be new.
         return list(reported)
 
