@@ -344,8 +344,10 @@ def run_member(args: argparse.Namespace, name: str, directory: Path) -> None:
     plain_bytes = reset_peak_memory()
     figures: Figures = {"parameters: M": gpu.parameters / 1e6, "plain loop: MB": plain_bytes / MB}
 
+    join_peak = 0
+
     def save(phase: str, more: Figures) -> None:
-        extra_bytes = peak_memory(process) - plain_bytes
+        extra_bytes = max(join_peak, peak_memory(process)) - plain_bytes
         figures[f"extra peak memory {phase}: MB"] = extra_bytes / MB
         figures[f"extra peak memory {phase}: copies"] = extra_bytes / gpu.bytes
         figures.update(more)
@@ -359,6 +361,7 @@ def run_member(args: argparse.Namespace, name: str, directory: Path) -> None:
     swarm = join_pair(gpu.model, name, directory, **settings)
     cpu_s = time.process_time() - cpu_s + cpu_seconds(psutil.Process(swarm.status().pid))
     save("after join", {"join: s": cpu_s, "join: wall s": time.monotonic() - started})
+    join_peak = peak_memory(process)
     start_together(name, directory)
 
     profile = cProfile.Profile(time.thread_time) if args.profile else None
@@ -366,6 +369,8 @@ def run_member(args: argparse.Namespace, name: str, directory: Path) -> None:
     for step in range(1, args.steps + 1):
         due_at = time.monotonic() + args.step_s
         gpu.step(step)
+        if step == REAL_STEPS:  # The gradients of the real steps are not p2pnode's memory.
+            reset_peak_memory()
         time.sleep(max(0.0, due_at - time.monotonic()))
         meter.step(loss=1 / (1 + step / 100))
         if step % SAVE_INTERVAL_STEPS == 0:

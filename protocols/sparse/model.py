@@ -26,13 +26,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
 
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import pad
 
 from p2pnode.protocols.encoding.tensors import State, blocks
-from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.code import BLOCK, SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.decoding import decode
 from p2pnode.protocols.sparse.selection import ENTRIES_AT_ONCE, encode
 from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
@@ -52,6 +54,7 @@ KEPT_ENTRIES_MAX = 16
 PROBES_MAX = 1 << 16  # Norms and cosines are estimated from at most this many parameters.
 # Above this many parameters, a model is large: a copy of it takes more than 10 ms. Not tuned.
 SMALL_PARAMETERS_MAX = 1 << 23
+BLOCKS_AT_ONCE = 128  # Quantized together by `remember`: 2 MB of float32.
 ALL = slice(None)
 FRAGMENTS = 5  # Per update of a large model. Each takes a temporary copy of its parameters.
 
@@ -239,17 +242,18 @@ class BaseSparseModel(EntrySum, ABC):
     def remember(self) -> Callable[[], Tensor]:
         """Return a function that gives the local model as it is now.
 
-        A large model is approximated in half the memory: without the local progress, and with its
-        change since the initial weights in bfloat16.
+        A large model is approximated in a quarter of the memory: without the local progress, and
+        with its change since the initial weights in 8 bits, which is within about 1%.
         """
         if not self.is_large:
             parameters = self.local_parameters().clone()
             return lambda: parameters
-        total = torch.empty_like(self.base, dtype=torch.bfloat16)
-        vectors = [total, self.sums.values, *(exclusion.total for exclusion in self.exclusions)]
-        for block, values, *excluded in zip(*map(blocks, vectors), strict=True):
-            block.copy_(values - sum(excluded) if excluded else values)
-        return lambda: self.parameters_of(total)
+        totals = [exclusion.total for exclusion in self.exclusions]
+        return partial(self._approximate_parameters, *_quantize(self.sums.values, without=totals))
+
+    def _approximate_parameters(self, levels: Tensor, scales: Tensor) -> Tensor:
+        values = levels.float().mul_(scales).view(-1)[: len(self.base)]
+        return values.mul_(UNIT).add_(self.base)
 
     def sum_of(self, spans: Sequence[EntryRange]) -> Tensor:
         """Return what some entries would add to the parameters, without adding them."""
@@ -568,6 +572,23 @@ class SparseModel(BaseSparseModel):
             before = local_block.clone()
             local_block.copy_(other_block)
             other_block.copy_(before)
+
+
+def _quantize(values: Tensor, *, without: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
+    """Round a flat sum, minus some others, to int8 levels (n, BLOCK) and their scales (n, 1)."""
+    count = math.ceil(len(values) / BLOCK)
+    levels = values.new_empty((count, BLOCK), dtype=torch.int8)
+    scales = values.new_empty((count, 1), dtype=torch.float32)
+    for first in range(0, count, BLOCKS_AT_ONCE):
+        rows = slice(first, first + BLOCKS_AT_ONCE)
+        where = slice(rows.start * BLOCK, rows.stop * BLOCK)
+        part = values[where]
+        for total in without:
+            part = part - total[where]
+        padded = pad(part.float(), (0, -len(part) % BLOCK)).view(-1, BLOCK)
+        scales[rows] = padded.abs().amax(1, keepdim=True).clamp_(min=1.0) / 127
+        levels[rows] = padded.div_(scales[rows]).round_()
+    return levels, scales
 
 
 def check_parameters(dtypes: Mapping[str, torch.dtype]) -> None:

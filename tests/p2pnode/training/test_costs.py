@@ -34,7 +34,7 @@ def test_a_billion_parameters_are_within_the_limits() -> None:
 def test_half_precision_costs_more_memory_and_a_sparser_update_fewer_bytes() -> None:
     full = estimate_costs(parameters(BILLION), "sparse", is_loop=True, density=8)
     half = estimate_costs(parameters(BILLION, torch.bfloat16), "sparse", is_loop=True, density=64)
-    assert (full.memory_bytes, half.memory_bytes) == (8 * BILLION, 12 * BILLION)
+    assert (full.memory_bytes, half.memory_bytes) == (12 * BILLION, 16 * BILLION)
     assert (full.round_bytes or 0) > 4 * (half.round_bytes or 0) > 0
 
 
@@ -78,9 +78,9 @@ def test_a_loop_is_refused_only_if_its_copies_do_not_fit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with ExitStack() as stack:
-        monkeypatch.setattr(costs, "available_memory", lambda device: 8 * WEIGHTS)
+        monkeypatch.setattr(costs, "available_memory", lambda device: 12 * WEIGHTS)
         Loop(1, 1.0, tmp_path, stack)
-        monkeypatch.setattr(costs, "available_memory", lambda device: 8 * WEIGHTS - 1)
+        monkeypatch.setattr(costs, "available_memory", lambda device: 12 * WEIGHTS - 1)
         with raises(ErrorCode.NOT_ENOUGH_MEMORY, "model"):
             Loop(2, 1.0, tmp_path, stack)
 
