@@ -74,6 +74,7 @@ class ModelsLoopLearner(LoopLearner):
         self._merger: Merger | None = None  # Created at the first merge.
         self._candidate: State = {}  # The result of the merge that is on trial.
         self._is_candidate_applied = False
+        self._trial_end_step = 0  # The loop goes on while a kept merge is being written.
         self._last_merge: _KeptMerge | None = None
         self._round_steps = 0  # Steps between the last two copies.
 
@@ -280,7 +281,9 @@ class ModelsLoopLearner(LoopLearner):
             return loss, loop.steps
 
         loss_before, step = loop.between_steps(apply)
-        loss_after = loop.between_steps(loop.mean_loss, at_step=step + TRIAL_STEPS)
+        loss_after, self._trial_end_step = loop.between_steps(
+            lambda: (loop.mean_loss(), loop.steps), at_step=step + TRIAL_STEPS
+        )
         if loop.ended:
             return math.nan, math.nan
         self._is_candidate_applied = True
@@ -300,7 +303,7 @@ class ModelsLoopLearner(LoopLearner):
         self._loop.commit()
         self._latest.update(self._candidate, self._latest.steps)
         self._last_merge = _KeptMerge(
-            weights=self._candidate, step=self._loop.steps, monotonic_time=time.monotonic()
+            weights=self._candidate, step=self._trial_end_step, monotonic_time=time.monotonic()
         )
         self._context.events.queue_merge(kept=True)
 
