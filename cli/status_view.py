@@ -256,7 +256,8 @@ def _format_checkpoint(status: NodeStatus) -> str:
         seconds = number(last.seconds, digits=2)
         parts.append(f"took {seconds} s, all of them {percent(last.share)} of the time")
     if status.bytes_written:
-        parts.append(f"{size(status.bytes_written)} written to disk since the start")
+        caveat = ", without the loop's own writes" if status.is_custom_loop else ""
+        parts.append(f"{size(status.bytes_written)} written to disk since the start{caveat}")
     return "; ".join(parts)
 
 

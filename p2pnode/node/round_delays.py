@@ -23,13 +23,16 @@ from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.sparse.code import PREFIX, SparseCode
-from p2pnode.protocols.sparse.pace import steps_per_round
+from p2pnode.protocols.sparse.pace import FRAGMENTS, SMALL_PARAMETERS_MAX, steps_per_round
 from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.messages import Ready
 
 MEMORY_S = 120.0  # The time constant with which earlier rounds lose their weight. Not tuned.
 OBSERVED_S_MIN = 20.0  # The first rounds of a process are always slow. Not tuned.
 SLOW_FACTOR_MIN = 1.5  # Not tuned.
+# A loop exchanges a fragment in several turns between its steps, however fast the CPU is. Measured
+# with two members: 4.4 steps per fragment, also when the schedule asked for one.
+LOOP_STEPS_PER_FRAGMENT = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -161,10 +164,16 @@ class RoundTimer:
                 stepping_s=max(0.0, elapsed_s - disk_s) if self._is_loop else self._training_s,
                 disk_s=disk_s,
                 steps=result.steps - previous.steps,
-                scheduled_steps=steps_per_round(self._code, job.authors, job.first),
+                scheduled_steps=self._scheduled_steps(self._code, job),
                 waits_for_links=self._waits_for_links,
             )
             self.delays.record(times)
         self._previous = _RoundEnd(now, result.steps, result.pause_s, writing_s)
         self._training_s = 0.0
         self._exchange_s = 0.0
+
+    def _scheduled_steps(self, code: SparseCode, job: TrainLocally) -> int:
+        steps = steps_per_round(code, job.authors, job.first)
+        if self._is_loop and code.parameters > SMALL_PARAMETERS_MAX:
+            return max(steps, FRAGMENTS * LOOP_STEPS_PER_FRAGMENT)
+        return steps

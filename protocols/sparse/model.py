@@ -36,6 +36,7 @@ from torch.nn.functional import pad
 from p2pnode.protocols.encoding.tensors import State, blocks
 from p2pnode.protocols.sparse.code import BLOCK, SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.decoding import decode
+from p2pnode.protocols.sparse.pace import FRAGMENTS, SMALL_PARAMETERS_MAX
 from p2pnode.protocols.sparse.selection import ENTRIES_AT_ONCE, encode
 from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
 from p2pnode.protocols.spsa.parameters import trainable
@@ -52,11 +53,8 @@ SUM_MAX = 1 << 48
 KEPT_ENTRIES_MAX = 16
 
 PROBES_MAX = 1 << 16  # Norms and cosines are estimated from at most this many parameters.
-# Above this many parameters, a model is large: a copy of it takes more than 10 ms. Not tuned.
-SMALL_PARAMETERS_MAX = 1 << 23
 BLOCKS_AT_ONCE = 128  # Quantized together by `remember`: 2 MB of float32.
 ALL = slice(None)
-FRAGMENTS = 5  # Per update of a large model. Each takes a temporary copy of its parameters.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,6 +26,9 @@ VALUES_PER_PARAMETER_MAX = 2
 # Steps in an author's first round. Every second round adds a step, up to the usual number.
 FIRST_STEPS = 5
 AGE_AUTHORS_MIN = 3  # The smallest number whose median one attacker does not control.
+# Above this many parameters, a model is large: a copy of it takes more than 10 ms. Not tuned.
+SMALL_PARAMETERS_MAX = 1 << 23
+FRAGMENTS = 5  # Per update of a large model. Each takes a temporary copy of its parameters.
 
 
 def swarm_density(code: SparseCode, authors: int) -> int:

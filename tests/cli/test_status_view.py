@@ -312,6 +312,13 @@ def test_rare_updates_are_shown_with_their_cause() -> None:
     assert re.search(r"updates +one every 12.0 s instead of 6.0 s, because the CPU", text)
 
 
+@pytest.mark.parametrize("is_loop", [False, True])
+def test_bytes_written_do_not_claim_to_cover_a_loop(is_loop: bool) -> None:
+    text = "\n".join(shown(document(2, bytes_written=270_000, is_custom_loop=is_loop)))
+    assert "270 kB written to disk" in text
+    assert ("without the loop's own writes" in text) == is_loop
+
+
 def test_a_node_in_conflict_is_not_shown_as_in_sync() -> None:
     ledger = {"settled": True, "adoptions": 2, "conflicts": [{"peer_id": "bob", "since_s": 1}]}
     text = "\n".join(shown(document(2, mode="sparse", ledger=ledger)))

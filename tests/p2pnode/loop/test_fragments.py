@@ -15,7 +15,8 @@ from torch import Tensor, nn
 from p2pnode.loop.sparse_model import LoopSparseModel, Window
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.code import SLICE
-from p2pnode.protocols.sparse.model import FRAGMENTS, SparseModel
+from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.pace import FRAGMENTS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.training.messages import Apply, TrainedLocally, TrainLocally

@@ -43,6 +43,7 @@ class TimedTrainer:
 
     def __init__(self, *, is_loop: bool) -> None:
         self.now = 0.0
+        self.round_steps = STEPS
         self.apply_s = 0.1
         self.write_s = 0.0
         self.pause_s = 0.0
@@ -60,7 +61,7 @@ class TimedTrainer:
             self.wait(self.apply_s)
             return Applied()
         if isinstance(request, TrainLocally):
-            steps = max(0.0, self._round_end_step + STEPS - self._steps)
+            steps = max(0.0, self._round_end_step + self.round_steps - self._steps)
             self.now += steps * STEP_S
             self._steps += steps
             self._round_end_step = self._steps
@@ -106,9 +107,11 @@ class Rounds:
             post_event=lambda event: None,
         )
 
-    async def run(self, rounds: int, *, count: int = CODE.slices) -> SlowRounds | None:
+    async def run(
+        self, rounds: int, *, first: int = FIRST, count: int = CODE.slices
+    ) -> SlowRounds | None:
         for _ in range(rounds):
-            for job in (Apply(()), SaveSum(()), TrainLocally(FIRST, count, authors=2)):
+            for job in (Apply(()), SaveSum(()), TrainLocally(first, count, authors=2)):
                 await self._runner.run(job, back_off=asyncio.sleep)
             await self._checkpoints.write()
             self.trainer.wait(self.trainer.pause_s)
@@ -151,6 +154,19 @@ async def test_a_pause_that_the_trainer_requests_blames_the_cpu(
     rounds = make()
     rounds.trainer.pause_s = 100.0
     assert_slow(await rounds.run(10), DelayCause.CPU, 103.0)
+
+
+@pytest.mark.parametrize("make", ["loop"], indirect=True)
+async def test_steps_that_a_loop_needs_for_fragments_are_no_delay(
+    make: Callable[..., Rounds],
+) -> None:
+    rounds = make()
+    rounds.trainer.round_steps = 22  # As in a real loop. A log's first rounds ask for five.
+    assert await rounds.run(10, first=0) is None
+    rounds.trainer.apply_s = 20.0
+    slow = await rounds.run(10, first=0)
+    assert slow is not None
+    assert slow.cause is DelayCause.CPU
 
 
 async def test_slow_checkpoints_blame_the_disk(make: Callable[..., Rounds]) -> None:
