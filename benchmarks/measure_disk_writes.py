@@ -30,6 +30,8 @@ from typing import Any
 from benchmarks.real_daemon import ROOT, TASKS_FILE, RealDaemon, wait_for
 from p2pnode.config.config import Config
 from p2pnode.node.scheduling import BEST_MODEL_BYTES_PER_S, checkpoint_interval_s, wear_interval_s
+from p2pnode.protocols.ledger.settings import adapt_limits
+from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.storage.best_model import BEST_FILE
 
 TASKS = {"digits": "digits", "large": f"{TASKS_FILE}:large"}
@@ -59,11 +61,13 @@ def periodic_writes(daemons: Sequence[RealDaemon]) -> dict[str, tuple[float, flo
     checkpoint_bytes = written_bytes(daemons) - before
     best_bytes = (daemons[0].directory / BEST_FILE).stat().st_size
     best_s = wear_interval_s(config, best_bytes, bytes_per_s=BEST_MODEL_BYTES_PER_S)
-    sum_bytes = SUM_BYTES * daemons[0].status()["parameters"]
+    parameters = daemons[0].status()["parameters"]
+    sum_bytes = SUM_BYTES * parameters
+    limits = adapt_limits(SparseCode(parameters), config.bounds)
     return {
         "checkpoint": (checkpoint_bytes, checkpoint_interval_s(config, int(checkpoint_bytes))),
         "best_model": (best_bytes, best_s),
-        "sum_for_peers": (sum_bytes, sum_bytes / config.bounds.checkpoint_bytes_per_s_max),
+        "sum_for_peers": (sum_bytes, sum_bytes / limits.checkpoint_bytes_per_s_max),
     }
 
 

@@ -15,8 +15,8 @@ SAVE_TIME_SHARE_MAX = 0.1  # For checkpoints, and again for the best model. Not 
 FIRST_SAVE_TIME_SHARE = 0.03
 DISK_BYTES_PER_S = 50e6  # A slow disk, assumed until a write has been timed. Not tuned.
 
-# Limits on disk wear. With the ledger checkpoints that peers ask for (0.11 GB per hour; see
-# `Limits`), they keep a model of 25 M parameters below 1 GB per hour, which a laptop's disk
+# Limits on disk wear. With the ledger checkpoints that peers ask for (up to 0.4 GB per hour; see
+# `adapt_limits`), they keep a model of 25 M parameters below 1 GB per hour, which a laptop's disk
 # tolerates for years. benchmarks/measure_disk_writes.py measures the total.
 CHECKPOINT_BYTES_PER_S = 100e3  # 0.36 GB per hour, including the sum.
 BEST_MODEL_BYTES_PER_S = 50e3  # 0.18 GB per hour.

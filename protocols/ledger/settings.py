@@ -26,6 +26,10 @@ LEDGER_CHECKPOINTS = 3
 # The same while no peer is absent or fetches a checkpoint. At the default density, 5 to 10 updates
 # are then retained.
 LEAN_LEDGER_CHECKPOINTS = 0.5
+# A large ledger outruns its checkpoint within minutes, so most late joiners need a new one. The
+# rate limit on such writes allows one in this interval, and a longer burst. Not tuned.
+PEER_CHECKPOINT_INTERVAL_S_MAX = 900.0
+LARGE_CHECKPOINTS_BURST_MAX = 6
 # An `Apply` job holds this fraction of an update: a fragment of a fifth, with room to catch up.
 APPLY_FRACTION = 1 / 4
 # A congestion window regains the size of an update in this many round trips, but grows by at most a
@@ -62,6 +66,13 @@ def adapt_limits(code: EntryCode, limits: Limits) -> Limits:
     update_bytes = code.update_bytes(code.default_density)
     window_step = min(limits.frame_bytes_max, update_bytes // WINDOW_STEPS_PER_UPDATE)
     answer_frames = min(ANSWER_FRAMES_MAX, batches // BATCHES_PER_ANSWER_FRAME)
+    write_bytes_per_s = checkpoint_bytes / PEER_CHECKPOINT_INTERVAL_S_MAX
+    if write_bytes_per_s > limits.checkpoint_bytes_per_s_max:
+        limits = replace(
+            limits,
+            checkpoint_bytes_per_s_max=write_bytes_per_s,
+            checkpoints_burst_max=max(limits.checkpoints_burst_max, LARGE_CHECKPOINTS_BURST_MAX),
+        )
     return replace(
         limits,
         ledger_lean_bytes_max=max(limits.ledger_lean_bytes_max, lean_bytes),

@@ -243,7 +243,8 @@ class Limits:
     # How long two histories must conflict before a node gives up its own, and how long it waits for
     # an offer. Meanwhile other peers may deliver what is missing. Not tuned.
     checkpoint_wait_s: float = 4.0
-    # Rate limit on checkpoints that are written because a peer asks: 0.1 GB per hour. Not tuned.
+    # Rate limit on checkpoints that are written because a peer asks: 0.1 GB per hour. `sparse`
+    # raises it and the burst for large models. Not tuned.
     checkpoint_bytes_per_s_max: float = 30e3
     checkpoints_burst_max: int = 2
     # Longest duration of a checkpoint fetch, the same as for a model (`fetch_s_max`).

@@ -6,6 +6,8 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.checkpoint_server import OLD_CHECKPOINTS_MAX, WRITE_OVERHEAD_BYTES
 from p2pnode.protocols.ledger.messages import LedgerCheckpointRequest
+from p2pnode.protocols.ledger.settings import SUM_BYTES, adapt_limits
+from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
@@ -53,6 +55,31 @@ def test_writes_for_peers_are_rate_limited_but_the_drivers_are_not() -> None:
         swarm.run(1)
     assert len(swarm.effects(fx.SaveSum, 0)) == writes + 3
     assert len(swarm.blobs[0]) <= 1 + OLD_CHECKPOINTS_MAX + 1, "with the initial model"
+
+
+def test_late_joiners_of_a_large_model_wait_minutes_at_most_and_wear_stays_bounded() -> None:
+    """Regression test: after two writes, the next took three hours."""
+    code = SparseCode(82_000_000)
+    limits = adapt_limits(code, LAPTOP)
+    # The tiny model's checkpoints take the same share of the rate as those of the large one.
+    scale = WRITE_OVERHEAD_BYTES / (SUM_BYTES * code.parameters)
+    scaled = small(
+        checkpoint_bytes_per_s_max=scale * limits.checkpoint_bytes_per_s_max,
+        checkpoints_burst_max=limits.checkpoints_burst_max,
+    )
+    swarm = LedgerSwarm.of(2, sparse=TINY, cycle_s=30.0, limits=scaled)
+    swarm.checkpoint_bytes = 1000
+
+    def count_writes(*, minutes: int) -> int:
+        before = len(swarm.effects(fx.SaveSum, 0))
+        for _ in range(minutes):
+            swarm.run(60)
+            ask(swarm, 1 << 40)
+        swarm.run(1)
+        return len(swarm.effects(fx.SaveSum, 0)) - before
+
+    assert count_writes(minutes=6) == 6
+    assert count_writes(minutes=16) == 1
 
 
 def test_failed_first_writes_are_repeated_later() -> None:
