@@ -182,7 +182,10 @@ class SparseLoopLearner(LoopLearner):
             return sources_of(self._latest.final) | self._latest.unshared
         weights = self.merged_weights()
         if weights is None:
-            return sources_of(self._view(self._read_local)) | self._steps.unshared
+            local: Model = self._view(self._read_local)
+            if self._budget.budget is not None:  # Its steps are counted before the file is written.
+                local = stash(local, self._directory)
+            return sources_of(local) | self._steps.unshared
         statistics: State = {}
         if self._loop.can_measure_statistics:
             statistics = self._loop.between_steps(lambda: self._loop.statistics_of(weights))
@@ -371,7 +374,7 @@ class SparseLoopLearner(LoopLearner):
                 self._start_finishing(self._final_weights)
             result = self._rounds.train(request, self._loop.interrupt)
             if result.is_partial:  # The next job follows at once, and updates the loop.
-                return result
+                return replace(result, spent=self._budget.spent()) if result.codes else result
             self._update_loop()
         self._context.events.count_round(is_alone=self.is_alone)
         return replace(result, spent=self._budget.spent())

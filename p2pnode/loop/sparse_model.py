@@ -224,13 +224,14 @@ class LoopSparseModel(BaseSparseModel):
                     target.add_(hidden[part])
         return Window(first=first, values=values, probes=torch.cat(probes))
 
-    def round_queued(self, parameters: Model) -> None:
+    def round_queued(self, parameters: Model, half_dtypes: Mapping[str, torch.dtype]) -> None:
         """Reduce the queued changes of half-precision parameters to what these can hold.
 
         The rest is kept until it adds up, because an update is often smaller than their last bit.
+        `half_dtypes` are the loop's own, because a sharded model's `parameters` are a float32 copy.
         """
         for name, changes in self.queued.items():
-            dtype = parameters[name].dtype
+            dtype = half_dtypes.get(name, parameters[name].dtype)
             if dtype not in HALF_DTYPES or not changes:
                 continue
             if name not in self._residuals:
@@ -289,10 +290,14 @@ class LoopSparseModel(BaseSparseModel):
     def _changing_local(self) -> Iterator[Tensor]:
         local = self.local_parameters()
         before = local.clone() if self.is_attached else None
+        # If the fetch has stored nothing, only the probes still have the loop's progress.
+        unfetched = (self.window.probes - local[self.probes]).nan_to_num_(0.0, 0.0, 0.0)
         yield local
         self.window.probes.copy_(local[self.probes])
         if before is None:
             return
+        if self.is_large:
+            self.window.probes.add_(unfetched)
         for name, difference in self.split(before.neg_().add_(local)).items():
             if difference.any():
                 self._append(

@@ -238,7 +238,7 @@ class LoopSteps:
             if loop.ended:
                 return False
             if replacement is None:
-                model.round_queued(loop.parameters())
+                model.round_queued(loop.parameters(), loop.half_dtypes)
                 loop.add_changes(model.queued)
             else:
                 loop.replace(replacement)

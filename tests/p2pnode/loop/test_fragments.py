@@ -5,21 +5,30 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn
 
+from p2pnode.loop.model import LoopModel
 from p2pnode.loop.sparse_model import LoopSparseModel, Window
+from p2pnode.loop.trainer import LoopTrainer
+from p2pnode.protocols.api.jobs import count_steps
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.pace import FRAGMENTS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
-from p2pnode.training.messages import Apply, TrainedLocally, TrainLocally
+from p2pnode.training.checkpoint_file import CheckpointFile
+from p2pnode.training.messages import Apply, TrainedLocally, TrainLocally, WriteCheckpoint
+from p2pnode.training.privacy.budget import CHECKPOINT_KEY
+from p2pnode.training.privacy.loop_budget import StepCounter
+from tests.support import sparse_loop
 from tests.support.sparse_loop import InlineLoop, disable_outlier_filter
 
 SLICES = 11
@@ -262,3 +271,80 @@ def test_held_updates_reach_the_loop_when_they_are_released(
     shared = bob.sparse.shared_parameters()
     assert torch.allclose(bob.weights, shared, atol=1e-6)
     assert bob.sparse.remember()().dist(shared) < 0.01 * earlier().dist(shared)
+
+
+def test_a_sharded_loop_in_half_precision_does_not_publish_its_rounding_errors(
+    tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression test: the jobs of a sharded model see a gathered copy, which is float32."""
+    disable_outlier_filter(monkeypatch)
+    monkeypatch.setattr(LoopModel, "parameters", LoopModel.copy)
+    ann, bob = make_pair(tmp_path, stack, torch.bfloat16)
+    bob.rate = 0.0
+
+    train(ann, bob, rounds=3)
+
+    assert bob.sparse.sum_of(bob.entries).abs().max() < 1e-5
+
+
+def test_a_release_just_after_the_last_step_does_not_make_the_final_weights_a_jump(
+    tmp_path: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ann, bob = make_pair(tmp_path, stack)
+    ann.rate = bob.rate = 0.002
+    train(ann, bob, rounds=4)
+    exclusion = ann.sparse.exclude([author_of(bob.log)])
+    final = ann.loop.end(copy=False)
+    with ann.learner._lock:
+        ann.sparse.include(exclusion)
+
+    ann.learner.finish(final)
+    while ann.part().codes:
+        pass
+
+    assert "not published" not in capsys.readouterr().err
+    assert ann.learner.has_published_everything
+
+
+@pytest.fixture
+def private_member(tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> Member:
+    """A member whose steps count toward a privacy budget."""
+    counter = StepCounter(None, SimpleNamespace(history=[]))
+    monkeypatch.setattr(sparse_loop, "LoopTrainer", partial(LoopTrainer, counter=counter))
+
+    class PrivateMember(Member):
+        def step(self) -> None:
+            counter.count(noise=2.0, rate=0.001)
+            super().step()
+
+    member = PrivateMember(1, tmp_path, stack)
+    stack.callback(member.trainer.close)
+    return member
+
+
+def test_each_fragment_of_a_private_loop_reports_the_steps_behind_it(
+    private_member: Member,
+) -> None:
+    for part in private_member.round():
+        assert part.codes
+        assert part.spent is not None
+        assert count_steps(part.spent.history) == part.steps
+
+
+def test_a_private_checkpoint_counts_the_steps_that_its_fragments_have_seen(
+    private_member: Member, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ann = private_member
+    ann.round()
+
+    def after_next_step(job: Any) -> Any:
+        ann.step()
+        return job()
+
+    monkeypatch.setattr(ann.loop, "between_steps", after_next_step)
+    before = ann.loop.steps
+    ann.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
+
+    assert ann.loop.steps > before
+    saved = CheckpointFile(tmp_path / "checkpoint").state
+    assert saved[CHECKPOINT_KEY] == ann.learner._budget.checkpoint()[CHECKPOINT_KEY]
