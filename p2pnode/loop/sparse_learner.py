@@ -68,6 +68,9 @@ from p2pnode.training.sum_store import SumStore
 # The fraction of a loop's time that exchanging updates may take. Work in the background thread
 # counts in full, because for a small model most of it holds the GIL.
 EXCHANGE_SHARE_MAX = 0.1
+# A large model's rounds get longer, up to `pace.STEPS`, if they pause the loop for more than this
+# fraction of its time.
+PAUSE_SHARE_MAX = 0.03
 # In a checkpoint, the flat shared model without the ignored members. The checkpoint's own model
 # may be one that the user has loaded or chosen, which must not affect a private loop's updates.
 FILTERED_MODEL = "outliers.model"
@@ -137,6 +140,8 @@ class SparseLoopLearner(LoopLearner):
         )
         self._exchange_s += time.thread_time() - started
         if isinstance(result, TrainedLocally) and not result.is_partial:
+            if self._model.is_large:
+                self._rounds.interval_s = (self._loop.job_s - self._job_s) / PAUSE_SHARE_MAX
             return replace(result, pause_s=self._take_exchange_s() / EXCHANGE_SHARE_MAX)
         return result
 

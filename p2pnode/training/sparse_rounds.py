@@ -101,6 +101,7 @@ class SparseRounds(LedgerRounds):
         steps_per_interval: Replaces that measurement, for callers that run in virtual time.
 
     Attributes:
+        interval_s: The argument of that name. It may be changed between two rounds.
         saved_state: The result of `state_dict` in a previous process, if there was one.
         finished_peers: The authors whose latest update was their last, each with the local step
             until which it keeps its weight.
@@ -130,7 +131,7 @@ class SparseRounds(LedgerRounds):
         # The step counts at the end of the last round and at the last update, once there is one.
         self._round_end_step: int | None = None
         self._update_step = 0
-        self._interval_s = interval_s
+        self.interval_s = interval_s
         self._steps_per_interval = steps_per_interval
         self._step_s = math.inf
         self._idle_entries = 0  # Requested since the last step, such as after a loop has ended.
@@ -224,7 +225,9 @@ class SparseRounds(LedgerRounds):
         codes = self._make_fragment(job, current) if math.isfinite(loss) else b""
 
         seconds = current.seconds + time.perf_counter() - started
-        self._step_s = seconds / max(1, current.requested_steps)
+        # A loop goes on while a fragment is made, so it takes many more steps than are requested.
+        timed_steps = new_steps if self.model.is_large else current.requested_steps
+        self._step_s = seconds / max(1, timed_steps)
         verdict = self._advance_probation()
         if verdict is Verdict.GOOD:
             self._follows_unproven_sum = False
@@ -345,7 +348,7 @@ class SparseRounds(LedgerRounds):
     def _round_steps(self, job: TrainLocally) -> int:
         available = self._steps_per_interval
         if available is None:
-            available = int(self._interval_s / self._step_s)
+            available = int(self.interval_s / self._step_s)
         code = self.model.code
         authors = max(1, job.authors - len(self.model.excluded))
         return steps_per_round(code, authors, job.first, available)

@@ -21,7 +21,7 @@ from p2pnode.protocols.api.jobs import count_steps
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.pace import FRAGMENTS
+from p2pnode.protocols.sparse.pace import FIRST_STEPS, FRAGMENTS, STEPS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.training.checkpoint_file import CheckpointFile
@@ -121,6 +121,21 @@ def test_the_fragments_of_a_round_are_one_update_at_different_steps(
     assert [part.is_partial for part in parts] == [True] * (FRAGMENTS - 1) + [False]
     assert [len(part.codes) // ann.entry_bytes for part in parts] == [3, 2, 2, 2, 2]
     assert len({part.steps for part in parts}) == FRAGMENTS
+
+
+def test_rounds_get_longer_if_they_pause_the_loop_too_much(
+    tmp_path: Path, stack: ExitStack
+) -> None:
+    ann = Member(1, tmp_path, stack)
+    ann.round()
+    assert ann.loop.steps == FIRST_STEPS
+
+    ann.loop.job_s += 1000.0
+    ann.round()
+    before = ann.loop.steps
+    ann.round()
+
+    assert ann.loop.steps - before == STEPS
 
 
 def test_members_learn_together_and_never_copy_more_than_a_fragment(
