@@ -416,11 +416,15 @@ class SparseRounds(LedgerRounds):
             return b""
 
         count = min(job.count, math.ceil(update.entries_left / fragments_left))
+        if self.model.is_large:
+            # A second window might fail to arrive when the first one's entries are in the sum.
+            slices = self.model.code.slices
+            count = min(count, slices - job.first % slices)
         update.entries_left -= count
         header = replace(
             update.header,
             density=job.density or update.header.density,
-            is_last=update.header.is_last and not update.entries_left,
+            is_last=update.header.is_last and (fragments_left == 1 or not update.entries_left),
         )
         if is_first:
             codes = self.publish(replace(job, count=count), header, update.portion)

@@ -123,6 +123,16 @@ def test_the_fragments_of_a_round_are_one_update_at_different_steps(
     assert len({part.steps for part in parts}) == FRAGMENTS
 
 
+def test_a_fragment_ends_at_the_last_slice(tmp_path: Path, stack: ExitStack) -> None:
+    ann = Member(1, tmp_path, stack)
+    for _ in range(FRAGMENTS):
+        ann.part(count=SLICES - 1)
+
+    parts = ann.round()
+
+    assert [len(part.codes) // ann.entry_bytes for part in parts] == [1, 3, 3, 2, 2]
+
+
 def test_rounds_get_longer_if_they_pause_the_loop_too_much(
     tmp_path: Path, stack: ExitStack
 ) -> None:
