@@ -87,8 +87,9 @@ def estimate_costs(
         code = SparseCode(max(1, count))
         density = density or code.default_density
         round_bytes = code.update_bytes(density)
-        # What half precision rounds away is kept in float32.
-        memory_bytes += VALUE_BYTES * sum(numel for numel, dtype in sizes if dtype in HALF_DTYPES)
+        # What half precision rounds away is kept in float32, and rounding takes most of a copy.
+        half_values = sum(numel for numel, dtype in sizes if dtype in HALF_DTYPES)
+        memory_bytes += 2 * VALUE_BYTES * half_values
         if not is_loop:  # It sets the local model aside while it evaluates the shared model.
             memory_bytes += model_bytes
     checkpoint_copies = 1 if is_loop or mode == "scalars" else 1 + ADAM_COPIES

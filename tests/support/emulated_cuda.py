@@ -168,6 +168,9 @@ def _patch_cuda_module() -> None:
         "is_bf16_supported": True,
         "is_current_stream_capturing": False,
         "device": nullcontext(),
+        "mem_get_info": (16 << 30, 16 << 30),  # Free and total bytes.
+        "memory_reserved": 0,
+        "memory_allocated": 0,
         "set_device": None,
         "set_rng_state": None,
         "_lazy_init": None,

@@ -38,7 +38,12 @@ class Member(InlineLoop):
     """A loop whose weights follow a noisy path toward a target that all members share."""
 
     def __init__(
-        self, author: int, directory: Path, stack: ExitStack, dtype: torch.dtype = torch.float32
+        self,
+        author: int,
+        directory: Path,
+        stack: ExitStack,
+        dtype: torch.dtype = torch.float32,
+        device: str = "cpu",
     ) -> None:
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(301, 333), nn.Conv2d(33, 251, 3), nn.Linear(7, 5))
@@ -46,6 +51,8 @@ class Member(InlineLoop):
         self.targets = [
             value.detach() + 0.1 * torch.randn(value.shape) for value in model.parameters()
         ]
+        model.to(device)
+        self.targets = [target.to(device) for target in self.targets]
         super().__init__(author, 0.0, directory, stack, model=model)
         self.restore()
         self.sparse = self.learner._model
@@ -59,7 +66,7 @@ class Member(InlineLoop):
     @torch.no_grad()
     def step(self) -> None:
         for value, target in zip(self.model.parameters(), self.targets, strict=True):
-            noise = 0.05 * torch.randn(value.shape, generator=self._generator)
+            noise = 0.05 * torch.randn(value.shape, generator=self._generator).to(value.device)
             value += (self.rate * (target + noise - value)).to(value.dtype)
         self.loop.step(self.distance(self.weights))
 

@@ -1,0 +1,57 @@
+"""A loop on a GPU keeps its sum there, and shares one model with a loop on a CPU."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import torch
+
+from p2pnode.protocols.encoding.streamed import are_equal
+from p2pnode.protocols.sparse import model as sparse_model
+from p2pnode.training.messages import Fingerprint, SaveModel
+from tests.p2pnode.loop.test_fragments import Member, train
+from tests.support.gpu import GpuProcess, gpu_process, record_traffic
+
+ROUNDS = 3
+
+
+@pytest.fixture(scope="module")
+def emulated_gpu() -> Iterator[GpuProcess]:
+    with gpu_process(is_emulated=True) as process:
+        yield process
+
+
+def exchange(directory: Path, dtype: torch.dtype, *, is_large: bool) -> float:
+    """Train and finish. Return what leaves the device per round, in copies of the model."""
+    with ExitStack() as stack:
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        if is_large:
+            patch.setattr(sparse_model, "SMALL_PARAMETERS_MAX", 0)
+        ann = Member(1, directory, stack, dtype, device="cuda")
+        bob = Member(2, directory, stack, dtype)
+        ann.peer, bob.peer = bob, ann
+        with record_traffic() as traffic:
+            train(ann, bob, rounds=ROUNDS)
+        assert ann.sparse.sums.values.is_cuda
+        assert ann.distance(ann.weights) < ann.distance(ann.sparse.base)
+
+        ann.ask(SaveModel(directory / "model.safetensors", {}))
+        ann.learner.finish(ann.loop.end(copy=False))
+        while not ann.learner.has_published_everything:
+            ann.part()
+        assert ann.ask(Fingerprint()) == bob.ask(Fingerprint())
+        assert are_equal(ann.learner.shared_weights(), bob.learner.shared_weights())
+        return traffic.down.total() / ROUNDS / ann.sparse.base.nbytes
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("dtype", "is_large"), [(torch.float32, False), (torch.bfloat16, True)])
+def test_only_updates_leave_the_device(
+    emulated_gpu: GpuProcess, tmp_path: Path, dtype: torch.dtype, is_large: bool
+) -> None:
+    copies = emulated_gpu.run(exchange, tmp_path, dtype, is_large=is_large)
+
+    assert 0 < copies < 0.15  # An update has 16 bits for an eighth of the parameters: 0.06.
