@@ -24,7 +24,7 @@ from p2pnode.loop.learner import LossTracker
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.outcome import OutcomeReason, compare_losses
 from p2pnode.loop.sparse_model import LoopSparseModel
-from p2pnode.loop.sparse_steps import LoopSteps, unflatten
+from p2pnode.loop.sparse_steps import LoopSteps
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.simulations.training.sparse import SparseLedgerModel
@@ -164,7 +164,7 @@ class Loop(Member):
     def _shared_module(self) -> nn.Module:
         model = self.rounds.model
         module = copy.deepcopy(self._loop.model)
-        module.load_state_dict(unflatten(model, model.shared_parameters()))
+        module.load_state_dict(model.split(model.shared_parameters()))
         return module
 
     @torch.no_grad()

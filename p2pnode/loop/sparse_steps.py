@@ -25,7 +25,6 @@ from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
 from p2pnode.loop.sparse_model import LoopSparseModel, Window
 from p2pnode.protocols.encoding.tensors import Model, State
-from p2pnode.protocols.sparse.model import BaseSparseModel
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.training.privacy.loop_budget import LoopBudget
@@ -232,7 +231,7 @@ class LoopSteps:
         model = self._sparse
         if loop.ended or (model.is_attached and not model.queued):
             return
-        replacement = None if model.is_attached else unflatten(model, model.local_parameters())
+        replacement = None if model.is_attached else model.split(model.local_parameters().clone())
 
         def apply() -> bool:
             if loop.ended:
@@ -337,11 +336,6 @@ def output_regression(initial: Tensor, own: Tensor, other: Tensor) -> float:
 def is_finite(state: State) -> bool:
     """Return True if all values are finite."""
     return all(bool(value.isfinite().all()) for value in state.values())
-
-
-def unflatten(model: BaseSparseModel, vector: Tensor) -> State:
-    """Split a flat parameter vector of `model` into copies of its named tensors."""
-    return {name: value.clone() for name, value in model.split(vector).items()}
 
 
 def _sample_outputs(outputs: object) -> Tensor:
