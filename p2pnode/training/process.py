@@ -6,7 +6,8 @@ from p2pnode.training.messages import Start
 from p2pnode.training.service import Answer, Connection, serve
 
 
-def _start_session(start: Start, connection: Connection) -> Answer:
+def start_session(start: Start, connection: Connection) -> Answer:
+    """Load the task, and return the function that answers the node's requests."""
     # Importing torch takes seconds. By now, the connection notices if the node ends meanwhile.
     from p2pnode.training.session import TrainingSession
 
@@ -21,4 +22,4 @@ def _start_session(start: Start, connection: Connection) -> Answer:
 
 
 if __name__ == "__main__":
-    serve(_start_session)
+    serve(start_session)

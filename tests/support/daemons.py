@@ -43,6 +43,7 @@ from p2pnode.node.daemon import run_daemon
 from p2pnode.training import PROGRAMS
 logging.basicConfig(stream=sys.stderr, level=logging.INFO)
 PROGRAMS["plain"] = "tests.support.plain_trainer"  # without torch, where nothing need be learned
+PROGRAMS["emulated-gpu"] = "tests.support.emulated_trainer"
 try:
     def ready(node):
         sys.addaudithook(audit)

@@ -125,6 +125,11 @@ def install(*, has_float64: bool = True) -> None:
     _patch_cuda_module()
 
 
+def clear_assert() -> None:
+    """Make the device usable again after a device-side assert, which a real GPU cannot do."""
+    _device.has_asserted = False
+
+
 def _compile() -> Path:
     """Return the library of `_SOURCE`. Compiling it takes seconds, once per version of torch."""
     path = Path(__file__).parent / "__pycache__" / f"emulated-cuda-{torch.__version__}.so"
@@ -179,6 +184,8 @@ def _patch_cuda_module() -> None:
         setattr(torch.cuda, name, lambda *args, answer=answer, **kwargs: answer)
     torch.cuda.get_rng_state = lambda device=None: torch.get_rng_state()
     torch.cuda.synchronize = lambda device=None: _record()
+    torch.accelerator.synchronize = lambda device=None: _record()
+    torch.accelerator.set_device_index = lambda device: None
     torch.UntypedStorage.clone = _clone_storage
 
 

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from multiprocessing import get_context
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import pytest
 import torch
@@ -46,7 +46,7 @@ class GpuProcess:
 
         Arguments and results are pickled, and must not hold tensors on the device.
         """
-        return self._executor.submit(work, *args, **kwargs).result()
+        return self._executor.submit(_run_isolated, work, *args, **kwargs).result()
 
 
 @contextmanager
@@ -66,6 +66,23 @@ def gpu_process(*, is_emulated: bool = False, has_float64: bool = True) -> Itera
             process.run(emulated_cuda.install, has_float64=has_float64)
         process.run(warnings.simplefilter, "error")
         yield process
+
+
+def daemon_settings() -> dict[str, str]:
+    """Return the settings that give a `Daemon` a GPU, or skip the test if none can be provided."""
+    if torch.accelerator.is_available():
+        return {}
+    if obstacle := emulated_cuda.obstacle():
+        pytest.skip(obstacle)
+    return {"trainer": "emulated-gpu"}
+
+
+def _run_isolated(work: Callable[..., Result], /, *args: Any, **kwargs: Any) -> Result:
+    """Call `work`. An assert of the emulated device lasts until then, and spoils no other test."""
+    try:
+        return work(*args, **kwargs)
+    finally:
+        emulated_cuda.clear_assert()
 
 
 @contextmanager

@@ -1,0 +1,21 @@
+"""The real training process, with an emulated GPU that has no float64.
+
+`tests.support.gpu.daemon_settings` makes a daemon start it.
+"""
+
+from __future__ import annotations
+
+from p2pnode.training.messages import Start
+from p2pnode.training.process import start_session
+from p2pnode.training.service import Answer, Connection, serve
+
+
+def _start_session(start: Start, connection: Connection) -> Answer:
+    from tests.support import emulated_cuda  # It imports torch, so it must follow the connection.
+
+    emulated_cuda.install(has_float64=False)
+    return start_session(start, connection)
+
+
+if __name__ == "__main__":
+    serve(_start_session)
