@@ -66,9 +66,11 @@ class Ranks:
 
     def broadcast_float(self, value: float) -> float:
         """Return the `value` that rank 0 passed."""
-        buffer = torch.tensor([value], dtype=torch.float64, device=self._device)
+        # It travels as its bits, because some devices have no float64.
+        buffer = torch.tensor([value], dtype=torch.float64, device="cpu").view(torch.int64)
+        buffer = buffer.to(self._device)
         _broadcast(buffer)
-        return float(buffer)
+        return float(buffer.cpu().view(torch.float64))
 
     def broadcast_names(self, names: Collection[str], *, among: Sequence[str]) -> list[str]:
         """Return the `names` that rank 0 passed. `among` must be the same on all ranks."""

@@ -144,10 +144,8 @@ def _begin_with(path: Path, settings: TrainerSettings, store: Store) -> None:
 
 def _initialize_sum(model: SparseModel, saved: dict[str, Tensor]) -> None:
     _check_shapes(saved, model.live)
-    values = torch.cat([saved[name].reshape(-1) for name in model.live]).to(
-        model.device, torch.float64
-    )
-    model.sums.load(((values - model.base) / UNIT).round().to(torch.int64))
+    values = torch.cat([saved[name].reshape(-1) for name in model.live]).double()
+    model.sums.load(((values - model.base.cpu()) / UNIT).round().to(torch.int64))
 
 
 def _check_shapes(saved: dict[str, Tensor], expected: dict[str, Tensor]) -> None:

@@ -403,10 +403,13 @@ def check_block(spec: TensorSpec, block: Tensor) -> None:
         )
 
 
-def blocks(value: Tensor) -> tuple[Tensor, ...]:
-    """Split `value` into flat blocks that are small enough to stay in the cache."""
+def blocks(value: Tensor, device: torch.device | None = None) -> tuple[Tensor, ...]:
+    """Split `value` into flat blocks of the size that suits `device`, by default its own device.
+
+    The blocks of two tensors correspond only if both were split for the same device.
+    """
     flat = value.reshape(-1)
-    size = BLOCK if value.device.type == "cpu" else DEVICE_BLOCK
+    size = BLOCK if (device or value.device).type == "cpu" else DEVICE_BLOCK
     return (flat,) if flat.numel() <= size else torch.split(flat, size)
 
 

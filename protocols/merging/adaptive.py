@@ -285,7 +285,7 @@ def _rank(chain: Chain, model: Model, order: Order) -> float:
     It is computed on the merged model, so nodes that merge with each other get nearly equal ranks.
     """
     axis = next(axis for axis in chain.axes if axis.layer == 0 and axis.dim == 0)
-    norms = model[axis.name].flatten(1).float().square().sum(1).to("cpu", torch.float64)[order]
+    norms = model[axis.name].flatten(1).float().square().sum(1).cpu().double()[order]
     return float(norms @ torch.arange(len(norms), dtype=torch.float64)) / max(
         float(norms.sum()), 1e-300
     )

@@ -175,7 +175,7 @@ def _checked_blocks(
     with attribute_errors_to(index):
         value = model[spec.name]
         check_form(spec, value)
-    for piece in blocks(value):
+    for piece in blocks(value, device):
         block = piece.to(device=device, dtype=working_dtype(spec.dtype))
         with attribute_errors_to(index):
             check_block(spec, block)

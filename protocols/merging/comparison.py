@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -84,7 +83,7 @@ def first_elements(spec: TensorSpec, model: Model) -> Tensor:
         # Whole rows: a tensor that is a view is read where it lies.
         rows = max(1, SAMPLE_SIZE * spec.shape[0] // spec.numel)
         value = value[:rows].reshape(-1)[:SAMPLE_SIZE]
-    return value.detach().reshape(-1).to("cpu", torch.float64)
+    return value.detach().reshape(-1).cpu().double()
 
 
 def compare(schema: Schema, samples: Sequence[Sample]) -> PairwiseSimilarity:

@@ -41,7 +41,7 @@ class DecDiff:
 
         def combine(_: TensorSpec, tensor: Tensor, streams: Sequence[Iterator[Tensor]]) -> Tensor:
             difference = move_to_mean(torch.zeros_like(tensor), steps, streams).sub_(tensor)
-            distance = float(torch.linalg.vector_norm(difference, dtype=torch.float64))
+            distance = float(torch.linalg.vector_norm(difference.cpu(), dtype=torch.float64))
             # A short distance is covered almost entirely; a long one by 1.
             return tensor.add_(difference, alpha=1 / (distance + 1))
 

@@ -138,7 +138,7 @@ def is_permutation_invariant(
     def change(other: Model) -> float:
         found = outputs(other)
         assert isinstance(found, Tensor)
-        return float((found.double() - expected.double()).norm())
+        return float((found.cpu().double() - expected.cpu().double()).norm())
 
     rng = torch.Generator().manual_seed(0)
     others = {

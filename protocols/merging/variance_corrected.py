@@ -191,7 +191,7 @@ def _moments(block: Tensor) -> Moments:
         return Moments(count, mean, squares)
     # Repeat in float64, relative to the first element, so that a constant block gives exactly 0.
     first = float(block[0])
-    difference = block.double() - first
+    difference = block.cpu().double() - first
     total = float(difference.sum())
     squares = float(torch.dot(difference, difference)) - total * total / count
     return Moments(count, first + total / count, max(squares, 0.0))

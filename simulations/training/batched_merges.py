@@ -112,7 +112,7 @@ def _merge_means(learners: Learners, offered: State, merges: Sequence[MergePlan]
     received = {
         name: value.view(*authors.shape, *value.shape[1:]) for name, value in gathered.items()
     }
-    squares = torch.zeros(authors.shape, dtype=torch.float64, device=device)
+    squares = torch.zeros(authors.shape, dtype=torch.float64)
     matrices = 0
     for spec in averaged_tensors(learners):
         if spec.role is Role.WEIGHT and len(spec.shape) > 1:
@@ -124,6 +124,7 @@ def _merge_means(learners: Learners, offered: State, merges: Sequence[MergePlan]
                     - local[spec.name][:, None, :sampled_rows]
                 )
                 .flatten(2)[:, :, :SAMPLE_SIZE]
+                .cpu()
                 .double()
             )
             squares += differences.square_().sum(2) * (spec.numel / differences.shape[2])
