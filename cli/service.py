@@ -6,6 +6,7 @@ commands never touch the data directory. The node's settings come from its confi
 
 from __future__ import annotations
 
+import grp
 import re
 import stat
 import subprocess
@@ -119,9 +120,16 @@ def unit_text(python: Path, directory: Path, *, user: bool) -> str:
     text = Path(__file__).with_name(UNIT).read_text("utf-8")
     start = f"ExecStart={_quoted(python)} -m p2pnode run --data-dir {_quoted(directory)}\n"
     text = re.sub(r"ExecStart=.*\n", lambda _: start, text)
+    text = re.sub(r"(?<=SupplementaryGroups=).*", _existing_groups, text)
     if user:
         text = _MACHINE_ONLY.sub("", text).replace("multi-user.target", "default.target")
     return text
+
+
+def _existing_groups(names: re.Match[str]) -> str:
+    """Drop the groups that this machine lacks, with which systemd would not start the service."""
+    existing = {entry.gr_name for entry in grp.getgrall()}
+    return " ".join(name for name in names[0].split() if name in existing)
 
 
 def _quoted(path: Path) -> str:

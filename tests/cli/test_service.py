@@ -19,6 +19,7 @@ it.
 
 from __future__ import annotations
 
+import grp
 import json
 import re
 import shutil
@@ -126,6 +127,20 @@ def test_unit_passes_systemd_verification(tmp_path: Path, directory: str) -> Non
         ["systemd-analyze", "verify", "--man=no", path], capture_output=True, text=True
     )
     assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("user", [False, True])
+@pytest.mark.parametrize("groups", [["video", "render"], ["video"], []])
+def test_unit_leaves_gpus_accessible(
+    monkeypatch: pytest.MonkeyPatch, groups: list[str], user: bool
+) -> None:
+    entries = [grp.struct_group((name, "x", 1, [])) for name in ["root", *groups]]
+    monkeypatch.setattr(grp, "getgrall", lambda: entries)
+    text = service.unit_text(Path("/bin/sh"), service.SYSTEM_DATA, user=user)
+    settings = dict(re.findall(r"^(\w+)=(.*)", text, re.MULTILINE))
+    assert not settings.keys() & {"ProtectClock", "PrivateDevices", "DeviceAllow", "DevicePolicy"}
+    assert settings.get("SupplementaryGroups") == (None if user else " ".join(groups))
+    assert settings["ExecStartPre"].startswith("-+"), "outside the sandbox, and optional"
 
 
 def _command_lines() -> list[list[str]]:
