@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import warnings
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from p2pnode.errors import ErrorCode
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from tests.support.commands import command
 from tests.support.errors import raises
+from tests.support.gpu import gpu_process
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import COME_S, wait_for
 
@@ -180,6 +182,35 @@ def test_rejects_an_output_directory_of_another_swarm(tmp_path: Path) -> None:
     ):
         fetch_adapter_spec(other.invite(), tmp_path / "ours")
     assert (tmp_path / "ours" / INITIAL_WEIGHTS_FILE).read_bytes() == first
+
+
+def _kernels_requested(directory: Path) -> list[object]:
+    """Load a model and move it to the GPU. Return the kernels that were requested from the hub."""
+    from transformers.integrations import hub_kernels
+
+    from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
+    from p2pnode.recipes.tuning.base_model import load_model
+
+    tiny_model(directory)
+    config = json.loads((directory / "config.json").read_text())
+    config["attn_implementation"] = "kernels-community/flash-attn"
+    (directory / "config.json").write_text(json.dumps(config))
+    requested: list[object] = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("USE_HUB_KERNELS", raising=False)
+        patch.setattr(hub_kernels, "get_kernel_hub", lambda name, **_: requested.append(name))
+        model, _ = load_model(AdapterSpec(str(directory)), seed=0)
+        model.to("cuda").train()
+        hub_kernels.lazy_load_kernel("causal-conv1d")  # As the layers of Mamba do.
+    assert not model.get_base_model().use_kernels
+    return requested
+
+
+@pytest.mark.skipif(not find_spec("kernels"), reason="transformers cannot download kernels")
+def test_downloads_no_kernels_on_a_gpu(tmp_path: Path) -> None:
+    with gpu_process() as gpu:
+        gpu.run(warnings.simplefilter, "default")
+        assert gpu.run(_kernels_requested, tmp_path) == []
 
 
 def test_records_the_base_models_commit_and_finds_its_system_prompt() -> None:

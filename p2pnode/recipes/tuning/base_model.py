@@ -1,10 +1,12 @@
 """Load a base model with a new LoRA adapter.
 
-A peer may have named the model, so its code is never run and its pickles are never read.
+A peer may have named the model, so its code is never run and its pickles are never read. No
+kernels are downloaded either, since they are code too.
 """
 
 from __future__ import annotations
 
+import os
 import warnings
 from contextlib import suppress
 from pathlib import Path
@@ -43,6 +45,7 @@ def load_model(spec: AdapterSpec, *, seed: int) -> tuple[Any, Any]:
     """
     warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects this setting itself.
     logging.disable_progress_bar()
+    os.environ["USE_HUB_KERNELS"] = "NO"  # Unlike `use_kernels`, this covers all layers.
     notify(f"loading {spec.model}")
     try:
         base = AutoModelForCausalLM.from_pretrained(
@@ -50,6 +53,7 @@ def load_model(spec: AdapterSpec, *, seed: int) -> tuple[Any, Any]:
             revision=spec.revision,
             dtype=_best_dtype(),
             use_safetensors=True,
+            attn_implementation=None,  # The model's config may name a kernel on the hub.
             trust_remote_code=False,
         )
         tokenizer = AutoTokenizer.from_pretrained(
