@@ -28,6 +28,7 @@ nav:
       - docs/bad-links-and-power.md
       - docs/in-production.md
       - docs/clusters.md
+      - docs/hardware.md
       - docs/simulating.md
       - docs/watching.md
       - docs/dashboard.md

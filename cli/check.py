@@ -34,7 +34,9 @@ def check(
     encoding: Annotated[
         str, typer.Option(help="How models travel, as the config's key of that name.")
     ] = "auto",
-    device: Annotated[str, typer.Option(help="auto, cpu or cuda.")] = "auto",
+    device: Annotated[
+        str, typer.Option(help="auto, or a torch device: cpu, cuda:1, mps.")
+    ] = "auto",
     private: Annotated[
         str,
         typer.Option(
@@ -64,6 +66,7 @@ def _rows(task: str, report: Findings) -> Iterator[tuple[str, str]]:
     metric = f", {report.metric_name} {number(report.metric)}" if report.metric is not None else ""
     step = duration(report.step_s) if report.step_s >= 1 else f"{1000 * report.step_s:.1f} ms"
     yield "task", f"{task}: a node can train it"
+    yield "device", report.device
     yield "data", f"{count(report.samples)} samples to train on, {count(report.tests)} to test on"
     yield "model", f"{count(report.parameters)} trained parameters{frozen}"
     yield "travels", f"{size(report.size)} a model: {_abbreviate(report.travels)}"

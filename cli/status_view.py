@@ -87,7 +87,8 @@ def _identity_rows(status: NodeStatus, directory: Path) -> Iterator[Row]:
     state = "paused" if status.paused and status.state is NodeState.RUNNING else status.state
     process = f"process {status.pid or UNKNOWN}, {state}, up {duration(status.uptime_s)}"
     yield "node", f"{status.name} ({status.peer_id or UNKNOWN}), {process}"
-    yield "swarm", f"{status.swarm}, task {status.task}"
+    device = f", on {status.device}" if status.device else ""
+    yield "swarm", f"{status.swarm}, task {status.task}{device}"
     yield "access", f"{status.access or UNKNOWN}: {_explain_access(status.access, directory)}"
     yield "address", status.join or UNKNOWN
     if status.nat is not None:

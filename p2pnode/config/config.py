@@ -292,7 +292,10 @@ class Config:
         empty=False,
     )
     device: str = _key(
-        "auto", "Torch device of the training process: auto, cpu, cuda.", empty=False
+        "auto",
+        "Torch device of the training process, such as cpu, cuda, cuda:1, mps or xpu. auto: the "
+        "accelerator if torch finds one, or else the CPU.",
+        empty=False,
     )
     threads: int = _key(
         0,

@@ -177,9 +177,10 @@ class Node:
             driver.spawn(parts.ledger_writer.run())
         driver.post_early_events()
         log.info(
-            "node %s of swarm '%s' listens on %s",
+            "node %s of swarm '%s' trains on %s and listens on %s",
             self.peer_id,
             self.config.swarm,
+            parts.ready.device,
             ", ".join(self.addresses),
         )
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 import numpy as np
 import torch
 from torch import nn
 
-from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import Model, state_of
 from p2pnode.tasks.metrics import (
     Accumulator,
@@ -124,33 +124,17 @@ def autocast(task: Task, device: torch.device) -> torch.autocast:
     )
 
 
-def resolve_device(name: str) -> torch.device:
-    """Return the device for the setting `device`: auto, cpu or cuda.
-
-    Raises:
-        ConfigError: The device is unknown or unavailable.
-    """
-    if name == "auto":
-        return torch.device("cuda" if torch.cuda.is_available() else "cpu")
-    if name == "cuda" and not torch.cuda.is_available():
-        raise ConfigError(
-            "device is 'cuda' but torch finds no CUDA device; use 'auto' or 'cpu'",
-            code=ErrorCode.DEVICE_UNAVAILABLE,
-            subject="device",
-        )
-    if name not in ("cpu", "cuda"):
-        raise ConfigError(
-            f"device is '{name}'; use 'auto', 'cpu' or 'cuda'",
-            code=ErrorCode.UNKNOWN_NAME,
-            subject="device",
-        )
-    return torch.device(name)
-
-
 def placed(task: Task, device: torch.device) -> nn.Module:
     """Move the task's model and its loss, which may hold class weights, and return the model."""
     if isinstance(task.loss, nn.Module):
         task.loss.to(device)
+    elif type(task.loss) is partial:
+        tensors = {
+            name: value.to(device)
+            for name, value in task.loss.keywords.items()
+            if isinstance(value, torch.Tensor)
+        }
+        task.loss = partial(task.loss, **tensors)
     return task.model.to(device)
 
 

@@ -173,7 +173,7 @@ def make(
     if init_seed is None:
         init_seed = int(np.random.default_rng([shard.seed, shard.index, 2]).integers(1 << 62))
     with torch.random.fork_rng(devices=[]):
-        if any(device.is_available() for device in (torch.cuda, torch.backends.mps, torch.xpu)):
+        if torch.accelerator.is_available():
             torch.manual_seed(init_seed)
         else:
             # `manual_seed` records a stack trace for each missing kind of device, which takes a

@@ -18,21 +18,24 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, IterableDataset
 
 from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.spsa.recipe import Recipe
+from p2pnode.tasks.devices import CPU
 from p2pnode.tasks.evaluation import (
     PRECISIONS,
     autocast,
     evaluation_batch,
     find_nonfinite_samples,
     model_device,
+    placed,
 )
 from p2pnode.tasks.hints import failure_hint
-from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model, leaves, tensors_in
+from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model, leaves, moved, tensors_in
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Metric, Task
 from p2pnode.tasks.user_errors import RewardError, describe_type, failure_location
@@ -78,6 +81,33 @@ def validate(name: str, task: Any, first_order: bool, *, is_known: bool = False)
     return task
 
 
+def move_to_device(name: str, task: Task, device: torch.device) -> None:
+    """Move a validated task to `device`, and on an accelerator compute one loss there.
+
+    Raises:
+        ConfigError: The device cannot hold or run the model or the loss.
+    """
+    if device.type == "cpu":
+        placed(task, device)
+        return
+    samples = Samples.of(task, "train_data", CPU)
+    was_training = task.model.training
+    try:
+        inputs, targets, size = samples.take(range(min(NUM_TRIAL_SAMPLES, len(samples))))
+        batch = Batch(moved(inputs, device), moved(targets, device), size)
+        placed(task, device).eval()
+        with autocast(task, device), torch.set_grad_enabled(not task.reward):
+            task.loss(call_model(task.model, batch.inputs), batch.targets)
+    except Exception as error:
+        raise ConfigError(
+            f"task '{name}': model and loss failed {failure_location(error)}",
+            code=ErrorCode.TRIAL_FAILED,
+            subject="device",
+        ) from error
+    finally:
+        task.model.train(was_training)
+
+
 def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool) -> Task:
     """Return a validated copy with the negated reward as its loss, and a metric and a recipe."""
     if any((task.loss, task.optimizer)):
@@ -85,9 +115,15 @@ def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool
             "reward", "a reward needs no loss and no optimizer; leave them out, or the reward"
         )
 
+    def reward_on_cpu(outputs: Any, targets: Any) -> float:
+        if model_device(task.model) != CPU:
+            # Unlike `moved`, this keeps the type of a Hugging Face model's outputs.
+            outputs, targets = tree_map_only(Tensor, Tensor.cpu, (outputs, targets))
+        return reward(outputs, targets)
+
     def loss(outputs: Any, targets: Any) -> Tensor:
         try:
-            value = float(reward(outputs, targets))
+            value = float(reward_on_cpu(outputs, targets))
         except Exception as error:
             raise RewardError(
                 f"reward failed {failure_location(error)}; return one finite number for a batch"
@@ -96,7 +132,9 @@ def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool
             raise RewardError(f"reward is {value}; return one finite number for a batch")
         return torch.tensor(-value, dtype=torch.float64)
 
-    task = replace(task, loss=loss, metric=task.metric or Metric(reward, "reward", is_mean=True))
+    task = replace(
+        task, loss=loss, metric=task.metric or Metric(reward_on_cpu, "reward", is_mean=True)
+    )
     with torch.no_grad():
         _check(task, first_order=False, is_known=is_known)
     try:
@@ -116,7 +154,7 @@ def _reward_recipe(model: nn.Module) -> Recipe:
     )
     root = math.sqrt(len(weights))
     # Round to two digits, because the last bits of a sum differ between machines.
-    size = float(f"{weights.double().norm() / root:.2g}") or DEFAULT_WEIGHT_RMS
+    size = float(f"{weights.cpu().double().norm() / root:.2g}") or DEFAULT_WEIGHT_RMS
     return Recipe(
         lr=REWARD_STEP_LENGTH * size / root,
         epsilon=size,

@@ -14,17 +14,17 @@ from p2pnode.config.privacy import Private, parse_private
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.tensors import parameters_of
+from p2pnode.tasks.devices import select_device, suggesting_cpu
 from p2pnode.tasks.evaluation import (
     evaluate_module,
     mean_loss,
-    placed,
-    resolve_device,
     resolve_metric,
 )
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_schema, shares_all_parameters
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.validation import move_to_device
 from p2pnode.training.costs import Costs, estimate_costs
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.mode import resolve_mode
@@ -75,6 +75,7 @@ class Findings:
     """The findings about a task.
 
     Attributes:
+        device: The torch device that the task ran on.
         tests: Number of test samples.
         frozen: Number of parameters that are not trained.
         size: Size of an encoded model, in bytes.
@@ -87,6 +88,7 @@ class Findings:
         costs: What a daemon needs in addition, in the mode that it would choose for the task.
     """
 
+    device: str
     samples: int
     tests: int
     batch_size: int
@@ -156,19 +158,20 @@ def inspect_task(
     Raises:
         ConfigError: A node would refuse the task.
     """
-    torch_device = resolve_device(device)
+    torch_device = select_device(device)
     task = make(name, shard, 0)
     private = private or parse_private(task.private)
     if private:
         check_private(task)
-    placed(task, torch_device)
-    samples = Samples.of(task, "train_data", torch_device)
-    tests = Samples.of(task, "test_data", torch_device)
-    trial = (
-        _try_reward(name, task, samples, tests)
-        if task.reward
-        else try_task(name, task, shard, samples, tests, Heartbeat())
-    )
+    with suggesting_cpu(torch_device):
+        move_to_device(name, task, torch_device)
+        samples = Samples.of(task, "train_data", torch_device)
+        tests = Samples.of(task, "test_data", torch_device)
+        trial = (
+            _try_reward(name, task, samples, tests)
+            if task.reward
+            else try_task(name, task, shard, samples, tests, Heartbeat())
+        )
     schema = shared_schema(task, trial.learned)
     parameters = parameters_of(task.model)
     sent = {spec.name for spec in schema.tensors}
@@ -186,6 +189,7 @@ def inspect_task(
     )
     shared = [value for key, value in trained.items() if key in sent_ids]
     return Findings(
+        device=str(torch_device),
         samples=len(samples),
         tests=len(tests),
         batch_size=task.batch_size,

@@ -80,7 +80,7 @@ class TrainerSettings:
         init_seed: Seed of the initial weights, or None for an independent start.
         merge: Name of a merge rule.
         encoding: Name of an encoding, or "auto".
-        device: "auto", "cpu" or "cuda".
+        device: "auto", or the name of a torch device.
         evaluate_alone: Whether to train a second copy without exchange, for
             `Evaluation.alone_metric`.
         resume: A file written by `WriteCheckpoint` to continue from.

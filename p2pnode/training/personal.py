@@ -13,12 +13,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 import numpy as np
-import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.tasks.balanced import BalancedCrossEntropy
+from p2pnode.tasks.devices import fork_rng
 from p2pnode.tasks.evaluation import evaluate_module, resolve_metric
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Task
@@ -79,7 +79,7 @@ def personalize(
     factor = LEARNING_RATE_FACTOR * (task.schedule(age) if task.schedule else 1.0)
     loss = cross_entropy if isinstance(task.loss, BalancedCrossEntropy) else task.loss
     tuning_task = replace(task, model=model, loss=loss, schedule=lambda step: factor)
-    with torch.random.fork_rng(devices=[train.device] if train.device.type == "cuda" else []):
+    with fork_rng(train.device):
         tuner = LocalSteps(tuning_task, model, train, rng, threading.Event(), heartbeat)
         tuner.learn(FINE_TUNING_STEPS, age)
     add_candidate(FINE_TUNED)

@@ -36,8 +36,8 @@ def save_rng_state(device: torch.device, shard_rng: np.random.Generator, tensors
     These are torch's, NumPy's, Python's and the shard's. The large parts are added to `tensors`.
     """
     tensors["rng.torch"] = torch.get_rng_state()
-    if device.type == "cuda":
-        tensors["rng.cuda"] = torch.cuda.get_rng_state(device)
+    if device.type != "cpu":
+        tensors[f"rng.{device.type}"] = torch.get_device_module(device).get_rng_state(device)
     algorithm, keys, position, has_gauss, gauss = np.random.get_state(legacy=True)
     version, words, next_gauss = random.getstate()
     tensors["rng.numpy"] = torch.from_numpy(np.asarray(keys, np.uint32))
@@ -67,7 +67,8 @@ def restore_rng_state(
         np.random.set_state((algorithm, keys, position, has_gauss, gauss))
         random.setstate((version, words, next_gauss))
         torch.set_rng_state(torch_state)
-        if device.type == "cuda" and "rng.cuda" in file.names:
-            torch.cuda.set_rng_state(file.tensor("rng.cuda"), device)
+        # It is absent if the checkpoint was written on the CPU or on another kind of device.
+        if (name := f"rng.{device.type}") in file.names:
+            torch.get_device_module(device).set_rng_state(file.tensor(name), device)
     except (KeyError, TypeError, ValueError, RuntimeError) as error:
         raise file.unreadable(f"a generator's state is damaged ({error})") from None

@@ -19,6 +19,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.storage.metadata import check_metadata
+from p2pnode.tasks.devices import suggesting_cpu
 from p2pnode.tasks.evaluation import resolve_metric
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.sharing import shares_all_parameters
@@ -96,8 +97,11 @@ class TrainingSession:
         learner_type = learner_for(settings.mode)
         uses_gradients = learner_type.uses_gradients
         self._policy = policy_for(task, settings, blobs.parent, uses_gradients=uses_gradients)
-        self.data = startup.load_data(task, shard, device)
-        schema = startup.find_schema(self.data, settings, heartbeat, uses_gradients=uses_gradients)
+        with suggesting_cpu(device):
+            self.data = startup.load_data(settings.task, task, shard, device)
+            schema = startup.find_schema(
+                self.data, settings, heartbeat, uses_gradients=uses_gradients
+            )
         if learner_type.shares_float32:
             schema = schema.widened()
         needs_blob = learner_type.needs_blob or not settings.is_invited

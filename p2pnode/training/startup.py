@@ -17,11 +17,13 @@ from p2pnode.protocols.encoding.streamed import StreamedModel, converted
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
-from p2pnode.tasks.evaluation import placed, resolve_device
+from p2pnode.tasks.devices import select_device
+from p2pnode.tasks.evaluation import placed
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_buffer_names, shared_schema
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.tasks.validation import move_to_device
 from p2pnode.training.blob_files import OfferedModel, StoredModel, load_blob
 from p2pnode.training.checkpoint_file import CheckpointFile, open_checkpoint
 from p2pnode.training.initial_buffers import InitialBuffers, SwarmBuffers, copied_weights
@@ -57,16 +59,16 @@ class ResumePoint:
 def prepare_device(settings: TrainerSettings, heartbeat: Heartbeat) -> torch.device:
     """Configure torch, and return the device to train on."""
     torch.set_num_threads(settings.threads)
-    device = resolve_device(settings.device)
-    if device.type == "cuda":
+    device = select_device(settings.device)
+    if device.type != "cpu":
         # A beat must stand for finished work, not for queued kernels.
-        heartbeat.wait_for_device = lambda: torch.cuda.synchronize(device)
+        heartbeat.wait_for_device = lambda: torch.accelerator.synchronize(device)
     return device
 
 
-def load_data(task: Task, shard: Shard, device: torch.device) -> LocalData:
+def load_data(name: str, task: Task, shard: Shard, device: torch.device) -> LocalData:
     """Move the task's model to `device`, and open its data."""
-    placed(task, device)
+    move_to_device(name, task, device)
     test = Samples.of(task, "test_data", device)
     train = Samples.of(task, "train_data", device)
     return LocalData(task=task, shard=shard, train=train, test=test)

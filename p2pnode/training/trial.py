@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import Role, parameters_of, schema_of, state_of
 from p2pnode.tasks.classes import class_names
+from p2pnode.tasks.devices import fork_rng
 from p2pnode.tasks.evaluation import (
     autocast,
     evaluating,
@@ -84,8 +85,7 @@ def try_task(
             subject="reward",
         )
     class_names(task)
-    devices = [samples.device] if samples.device.type == "cuda" else []
-    with preserving_model(task.model), torch.random.fork_rng(devices), _preserving_rng_state(shard):
+    with preserving_model(task.model), fork_rng(samples.device), _preserving_rng_state(shard):
         local = LocalSteps(
             task, task.model, samples, np.random.default_rng(0), threading.Event(), heartbeat
         )

@@ -196,7 +196,7 @@ class Scenario(Faults):
     # three other jobs on two cores took 8 s with one thread and 43 s with two.
     threads: int = within(1, 1, 256)
     # The default isn't "auto", so that a seed gives the same run on every machine.
-    device: str = one_of("cpu", "auto", "cuda")
+    device: str = "cpu"
 
     # Model gossip. These keys have the same meaning as the daemon's settings.
     merge: str = one_of(*RULES)

@@ -37,6 +37,7 @@ from p2pnode.simulations.training.optimizers import (
 )
 from p2pnode.simulations.training.perceptrons import perceptrons
 from p2pnode.tasks.balanced import BalancedCrossEntropy, shifted_cross_entropy
+from p2pnode.tasks.devices import fork_rng
 from p2pnode.tasks.evaluation import evaluating, holding
 from p2pnode.tasks.running_statistics import measure_statistics, measured_layers
 from p2pnode.tasks.samples import Batch, Indices, Shuffled, map_tensors
@@ -130,8 +131,7 @@ class Fleet:
         state = {name: value[:1].clone() for name, value in self.state.items()}
         trainable = {name: state.pop(name) for name in self._rules}
         try:
-            devices = [self._device] if self._device.type == "cuda" else []
-            with torch.random.fork_rng(devices), warnings.catch_warnings():
+            with fork_rng(self._device), warnings.catch_warnings():
                 # torch then runs the models one after the other.
                 warnings.filterwarnings("error", ".*performance drop.*")
                 self._scratch_model(inputs)

@@ -60,10 +60,10 @@ from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.simulations.training.state import ParameterArena, cloned
 from p2pnode.simulations.training.task_builder import TaskBuilder, node_shard
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
+from p2pnode.tasks.devices import resolve_device
 from p2pnode.tasks.evaluation import (
     evaluate,
     find_nonfinite_samples,
-    resolve_device,
     resolve_metric,
     validation_indices,
 )

@@ -112,6 +112,7 @@ def pretended_cuda() -> Iterator[PretendedCuda]:
     """Make torch report a CUDA device during the block."""
     with pytest.MonkeyPatch.context() as patch, PretendedCuda() as mode:
         patch.setattr(torch.cuda, "is_available", lambda: True)
+        patch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: CUDA)
         patch.setattr(torch.cuda, "get_rng_state", lambda device: torch.get_rng_state())
         patch.setattr(torch.cuda, "set_rng_state", lambda state, device: None)
         yield mode

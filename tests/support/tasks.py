@@ -79,6 +79,15 @@ def make_large_task(shard: Shard) -> Task:
     return _task(shard, width=20_000, rate=1e-5)
 
 
+def make_task_with_large_tensor(shard: Shard) -> Task:
+    """Make a task with a tensor of 67,600 elements, which is more than one block on a CPU."""
+    task = _task(shard, width=260)
+    task.model = nn.Sequential(
+        nn.Linear(2, 260), nn.ReLU(), nn.Linear(260, 260), nn.ReLU(), nn.Linear(260, 2)
+    )
+    return task
+
+
 def _data(shard: Shard) -> tuple[torch.Tensor, torch.Tensor]:
     inputs = torch.from_numpy(np.random.default_rng(5).normal(size=(45, 6))).float()
     return inputs, (inputs.sum(1) > 0).long() + (inputs[:, 0] > 1).long()
