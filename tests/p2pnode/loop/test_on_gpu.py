@@ -20,7 +20,7 @@ ROUNDS = 3
 
 @pytest.fixture(scope="module")
 def emulated_gpu() -> Iterator[GpuProcess]:
-    with gpu_process(is_emulated=True) as process:
+    with gpu_process(is_emulated=True, has_float64=False) as process:
         yield process
 
 

@@ -32,7 +32,7 @@ from p2pnode.training.session import TrainingSession
 from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.gpu import GpuProcess, gpu_process
-from tests.support.tasks import make_task, make_task_with_large_tensor
+from tests.support.tasks import adamw, make_task, make_task_with_large_tensor
 
 pytestmark = pytest.mark.long  # Starting the process takes seconds.
 
@@ -90,6 +90,34 @@ def test_merges_a_large_tensor_like_the_cpu(
 
 def test_merges_a_tensor_of_several_device_blocks(gpu: GpuProcess, tmp_path: Path) -> None:
     gpu.run(merge_on_both_devices, tmp_path, "FedAvg", "int8", 30_000)
+
+
+def mixed_precision(shard: Shard) -> Task:
+    return replace(adamw(shard), precision="bf16", clip_norm=1.0)
+
+
+def resume_on_both_devices(directory: Path, mode: str) -> None:
+    session = partial(start, directory, mixed_precision, mode=mode)
+    node = session(evaluate_alone=True)
+    if mode == "models":
+        node.train(3)
+    else:
+        node.train_locally(TrainLocally(0, 1))
+    assert math.isfinite(node.evaluate().test_loss)
+    node.save(directory / "personal.safetensors", {}, for_me=True)
+    assert not node.checkpoint(directory / "checkpoint", {}).warnings
+    for device in ("cuda", "cpu"):
+        resumed = session(device=device, evaluate_alone=True, resume=directory / "checkpoint")
+        assert not resumed.warnings
+        assert resumed.local.steps == node.local.steps > 0
+        assert math.isfinite(resumed.local.learn(1, 0))
+
+
+@pytest.mark.parametrize("mode", ["models", "sparse"])
+def test_resumes_batch_norm_and_adam_on_either_device(
+    gpu: GpuProcess, tmp_path: Path, mode: str
+) -> None:
+    gpu.run(resume_on_both_devices, tmp_path, mode)
 
 
 def renew(directory: Path) -> None:
