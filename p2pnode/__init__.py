@@ -14,35 +14,44 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from p2pnode.config.config import Config
     from p2pnode.config.privacy import Private
-    from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
+    from p2pnode.errors import ConfigError, DiskError, ErrorCode, NotRunning, P2PNodeError
     from p2pnode.loop.metadata import swarm_metadata
     from p2pnode.loop.outcome import Outcome, OutcomeReason
     from p2pnode.loop.swarm import Swarm, join
     from p2pnode.monitoring.alerts import Alert, AlertCode
-    from p2pnode.monitoring.status import NodeStatus
+    from p2pnode.monitoring.status import NodeStatus, TrainerState
+    from p2pnode.node.background import BackgroundNode
     from p2pnode.node.node import Node
+    from p2pnode.node.weights import Weights
     from p2pnode.protocols.spsa.recipe import Recipe
     from p2pnode.tasks.balanced import BalancedCrossEntropy
+    from p2pnode.tasks.buffer import SampleBuffer
     from p2pnode.tasks.task import Metric, Shard, Task
 
 __all__ = [
     "Alert",
     "AlertCode",
+    "BackgroundNode",
     "BalancedCrossEntropy",
     "Config",
     "ConfigError",
+    "DiskError",
     "ErrorCode",
     "Metric",
     "Node",
     "NodeStatus",
+    "NotRunning",
     "Outcome",
     "OutcomeReason",
     "P2PNodeError",
     "Private",
     "Recipe",
+    "SampleBuffer",
     "Shard",
     "Swarm",
     "Task",
+    "TrainerState",
+    "Weights",
     "join",
     "swarm_metadata",
 ]
@@ -50,24 +59,31 @@ __all__ = [
 _MODULES = {
     "Alert": "p2pnode.monitoring.alerts",
     "AlertCode": "p2pnode.monitoring.alerts",
+    "BackgroundNode": "p2pnode.node.background",
     "BalancedCrossEntropy": "p2pnode.tasks.balanced",
     "Config": "p2pnode.config.config",
     "ConfigError": "p2pnode.errors",
+    "DiskError": "p2pnode.errors",
     "ErrorCode": "p2pnode.errors",
     "Metric": "p2pnode.tasks.task",
     "Node": "p2pnode.node.node",
     "NodeStatus": "p2pnode.monitoring.status",
+    "NotRunning": "p2pnode.errors",
     "Outcome": "p2pnode.loop.outcome",
     "OutcomeReason": "p2pnode.loop.outcome",
     "P2PNodeError": "p2pnode.errors",
     "Private": "p2pnode.config.privacy",
     "Recipe": "p2pnode.protocols.spsa.recipe",
+    "SampleBuffer": "p2pnode.tasks.buffer",
     "Shard": "p2pnode.tasks.task",
     "Swarm": "p2pnode.loop.swarm",
     "Task": "p2pnode.tasks.task",
+    "TrainerState": "p2pnode.monitoring.status",
+    "Weights": "p2pnode.node.weights",
     "join": "p2pnode.loop.swarm",
     "swarm_metadata": "p2pnode.loop.metadata",
 }
+_NEED_POSIX = ("join", "swarm_metadata", "Swarm", "Node", "BackgroundNode", "SampleBuffer")
 
 # Log nothing unless the application configures logging.
 logging.getLogger("p2pnode").addHandler(logging.NullHandler())
@@ -77,7 +93,7 @@ def __getattr__(name: str) -> Any:
     module = _MODULES.get(name)
     if module is None:
         raise AttributeError(f"module 'p2pnode' has no attribute '{name}'")
-    if sys.platform == "win32" and name in ("join", "swarm_metadata", "Swarm", "Node"):
+    if sys.platform == "win32" and name in _NEED_POSIX:
         from p2pnode.errors import NO_WINDOWS, ConfigError, ErrorCode
 
         raise ConfigError(

@@ -81,6 +81,7 @@ class ErrorCode(StrEnum):
     TASK_FAILED = "task-failed"  # The task's file or function raised an exception.
     INVALID_TASK = "invalid-task"  # The subject is the field of `Task`.
     TASK_DATA_MISMATCH = "task-data-mismatch"  # The model or the loss fails on the data.
+    INVALID_SAMPLE = "invalid-sample"  # The subject is the argument of `add_sample`.
     REWARD_FAILED = "reward-failed"
     CANNOT_SPLIT_DATA = "cannot-split-data"
     DOWNLOAD_FAILED = "download-failed"
@@ -215,7 +216,7 @@ class DiskError(P2PNodeError):
 
 
 class NotRunning(P2PNodeError):
-    """No daemon answers in a data directory."""
+    """No daemon answers in a data directory, or an embedded node is not running."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, code=ErrorCode.NOT_RUNNING)

@@ -45,6 +45,7 @@ _STORAGE_NAMES = {
     StoragePart.BLOBS: "peers' models",
     StoragePart.BEST: "the best model",
     StoragePart.HISTORY: "the metric history",
+    StoragePart.SAMPLES: "new samples",
 }
 _DELAY_REMEDIES = {
     DelayCause.CPU: "leave the node more CPU time, or share fewer parameters, such as an adapter",

@@ -34,6 +34,8 @@ class TrainerState(StrEnum):
     WORKING = "working"
     FAILING = "failing"
     NO_LOOP = "no-loop"  # The node waits for a custom training loop to attach.
+    IDLE = "idle"  # No samples are new, and the test loss has stopped falling.
+    NO_SAMPLES = "no-samples"  # The task's `SampleBuffer` has too few, so the node only receives.
 
 
 class DelayCause(StrEnum):
@@ -57,6 +59,7 @@ class StoragePart(StrEnum):
     BLOBS = "blobs"
     BEST = "best"
     HISTORY = "history"
+    SAMPLES = "samples"
 
 
 class DataCapState(StrEnum):
@@ -488,6 +491,7 @@ class NodeStatus:
     device: str | None = None
     parameters: int | None = None
     samples: int | None = None
+    buffered_samples: int | None = None  # In the task's `SampleBuffer`, including test data.
     paused: bool = False
     phase: str | None = None
     participation: RoundStatus | None = None

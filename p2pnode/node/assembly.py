@@ -46,6 +46,7 @@ from p2pnode.node.history_writer import HistoryWriter
 from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.ledger_writer import LedgerWriter
 from p2pnode.node.recovery import recover, verify_blobs
+from p2pnode.node.sample_intake import SampleIntake
 from p2pnode.node.trainer_setup import (
     check_trainer,
     default_trainer_factory,
@@ -369,6 +370,10 @@ class _NodeBuilder:
         jobs = self._training_queue(services, core, checkpoints)
         history = HistoryWriter(services.info, is_share=ready.is_share)
         self._stack.push_async_callback(history.write)
+        intake = None
+        if ready.buffer is not None:
+            intake = SampleIntake(config.data_dir, ready, trainer=services.trainer, jobs=jobs)
+            self._stack.push_async_callback(asyncio.to_thread, intake.writer.close)
         return Components(
             config=config,
             info=services.info,
@@ -390,6 +395,7 @@ class _NodeBuilder:
             metrics=services.metrics,
             history=history,
             core=core,
+            intake=intake,
             ledger_writer=LedgerWriter(disk, store.ledger) if services.ledger else None,
         )
 

@@ -16,6 +16,7 @@ from p2pnode.node.data_cap import DailyDataCap
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.node.history_writer import HistoryWriter
 from p2pnode.node.ledger_writer import LedgerWriter
+from p2pnode.node.sample_intake import SampleIntake
 from p2pnode.node.training_queue import TrainingQueue
 from p2pnode.node.uploads import Uploads
 from p2pnode.protocols.core.core import Core
@@ -47,4 +48,5 @@ class Components:
     metrics: MetricsRecorder
     history: HistoryWriter
     core: Core
+    intake: SampleIntake | None  # None unless the task has a `SampleBuffer`.
     ledger_writer: LedgerWriter | None  # None in modes without a ledger.

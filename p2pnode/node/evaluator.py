@@ -8,7 +8,6 @@ Afterwards that would only cost traffic.
 from __future__ import annotations
 
 import logging
-import math
 import time
 from collections.abc import Callable
 
@@ -21,6 +20,7 @@ from p2pnode.protocols.api.events import Event, ModelImproving
 from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.errors import log_level_for
 from p2pnode.training.messages import EvaluateModel
+from p2pnode.training.plateau import PlateauDetector
 from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
@@ -28,34 +28,6 @@ log = logging.getLogger(__name__)
 # At 0.1, evaluation was the largest cost of a large model (benchmarks/measure_node.py).
 EVALUATION_TIME_SHARE_MAX = 0.03
 IDLE_S = 2.0  # After this long without a job, an evaluation delays nothing. Not tuned.
-PLATEAU_STEPS_MIN = 300
-IMPROVEMENT_MIN = 0.01  # A smaller relative decrease of the loss is noise. Not tuned.
-
-
-class PlateauDetector:
-    """Decides whether the test loss is still falling.
-
-    After each new lowest loss, the model counts as improving until the number of steps since
-    startup has doubled, and for at least `PLATEAU_STEPS_MIN` steps.
-    """
-
-    def __init__(self, initial_steps: int) -> None:
-        self._initial_steps = initial_steps
-        self._lowest_loss = math.inf
-        self._deadline_step: int | None = None  # None while the model is not improving.
-
-    def update(self, *, loss: float, steps: int) -> bool:
-        """Record an evaluation after `steps` local steps. Return True if the model is improving."""
-        if loss < self._lowest_loss - IMPROVEMENT_MIN * abs(loss):
-            self._lowest_loss = loss
-            self._deadline_step = steps + max(PLATEAU_STEPS_MIN, steps - self._initial_steps)
-        elif self.is_overdue(steps):
-            self._deadline_step = None
-        return self._deadline_step is not None
-
-    def is_overdue(self, steps: int) -> bool:
-        """Return True if it takes a new lowest loss for the model to still count as improving."""
-        return self._deadline_step is not None and steps >= self._deadline_step
 
 
 class Evaluator:

@@ -30,7 +30,7 @@ from p2pnode.protocols.api.effects import (
     TrainLocally,
 )
 from p2pnode.protocols.api.events import Event, Merged, Trained
-from p2pnode.protocols.api.jobs import LedgerJob
+from p2pnode.protocols.api.jobs import Adopt, Apply, LedgerJob, RollBack
 from p2pnode.storage.blobs import Blobs
 from p2pnode.training.errors import TrainerError, log_level_for
 from p2pnode.training.messages import Ready
@@ -181,6 +181,8 @@ class JobRunner:
             rate = samples / result.seconds if result.seconds > 0 else None
             progress.metrics.samples_per_second = rate
         progress.unsaved_steps += result.steps
+        if result.steps:
+            progress.version.advance()
         progress.metrics.train_loss = finite_or_none(result.loss)
 
     async def _merge(self, job: Merge) -> None:
@@ -189,6 +191,8 @@ class JobRunner:
         result = await self._trainer.ask(job)
         duration_s = time.monotonic() - started
         progress.spent_s["exchanging"] += duration_s
+        if result.kept:
+            progress.version.advance()
         self._round_length.record_merge(duration_s=duration_s, loss=result.loss)
         progress.model_digest = result.digest
         progress.model_size = result.size
@@ -212,6 +216,7 @@ class JobRunner:
         if self._ledger_jobs.is_in_round:
             return
         result = self._ledger_jobs.last_round
+        progress.version.advance()
         self._round_timer.end_round(job, result, now=time.monotonic())
         progress.metrics.train_loss = finite_or_none(result.loss)
         progress.metrics.samples = result.samples or progress.metrics.samples
@@ -222,6 +227,9 @@ class JobRunner:
         failure = await self._ledger_jobs.run(job)
         duration_s = time.monotonic() - started
         self._progress.spent_s["exchanging"] += duration_s
+        has_entries = isinstance(job, Apply) and bool(job.add or job.retract)
+        if has_entries or isinstance(job, Adopt | RollBack):
+            self._progress.version.advance()
         if isinstance(job, SaveSum):
             saved = self._ledger_jobs.ledger_checkpoint
             size = saved[1] if saved else 0

@@ -15,10 +15,10 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from p2pnode.config.config import Config
-from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport
+from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
 from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
 from p2pnode.monitoring.status import FinishProgress, NodeState, NodeStatus, StoragePart
 from p2pnode.network.access.admin import AccessAdmin
@@ -29,6 +29,7 @@ from p2pnode.node.assembly import Overrides, build_node
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.ledger_writer import LedgerWriter
+from p2pnode.node.list_watch import ListWatch
 from p2pnode.node.reports import (
     NodeReport,
     ReportStream,
@@ -38,10 +39,12 @@ from p2pnode.node.reports import (
 )
 from p2pnode.node.status import collect_status, roster_rows
 from p2pnode.node.transport_setup import TransportFactory
+from p2pnode.node.weights import ModelVersion, Weights, decode_weights
 from p2pnode.protocols.api.events import (
     BandwidthAllowed,
     Finish,
     Leave,
+    MergeOnly,
     ModelEvaluated,
     Pause,
     PauseModels,
@@ -53,9 +56,13 @@ from p2pnode.tasks.loading import to_task_spec
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training import is_trainer
 from p2pnode.training.attached import CUSTOM_LOOP
-from p2pnode.training.errors import log_level_for
-from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.errors import TrainerError, log_level_for
+from p2pnode.training.messages import ReadWeights, TrainerSettings
 from p2pnode.training.trainer import Trainer
+
+if TYPE_CHECKING:
+    from numpy.typing import ArrayLike
+    from torch import Tensor
 
 log = logging.getLogger(__name__)
 
@@ -70,10 +77,12 @@ CLOSE_S_MAX = 2.3  # For everything except saving the model.
 class Node:
     """One member of a swarm. Use it with `async with`, or call `start` and `stop`.
 
+    Synchronous programs use `BackgroundNode`.
+
     Args:
         config: The node's settings.
-        task: Replaces the config's task. Either a module-level function that takes a `Shard`, or
-            its name.
+        task: Replaces the config's task. Either a module-level function that takes a `Shard`, a
+            `functools.partial` of such a function with plain values, or its name.
         transport: Creates the transport from the node's 32-byte seed and its admission check. The
             default is libp2p. Tests replace it, as in httpcore.
         trainer: Creates the trainer. The default is a process that runs the config's `trainer`.
@@ -98,6 +107,7 @@ class Node:
         self.config = config
         self.state = NodeState.NEW
         self._task = to_task_spec(config.task if task is None else task)
+        self._lists = ListWatch(config.task if task is None else task)
         self._overrides = Overrides(
             transport=transport,
             trainer=trainer,
@@ -110,6 +120,7 @@ class Node:
         self._reports = ReportStream()
         self._created_at = time.monotonic()
         self._alert_log = AlertLog()
+        self._version: ModelVersion | None = None  # It outlasts the components.
         self._final_status: NodeStatus | None = None
         self._startup: asyncio.Task[None] | None = None
         self._shutdown: asyncio.Task[None] | None = None
@@ -153,6 +164,7 @@ class Node:
             stack=self._stack,
         )
         self._parts = parts
+        self._version = parts.jobs.progress.version
         driver.start(parts)
         self.config = parts.config
         self.state = NodeState.RUNNING
@@ -169,6 +181,11 @@ class Node:
             driver.reconnect_after_sleep(parts.transport),
         ):
             driver.spawn(work)
+        self._lists.watch_global(parts.ready.data_list, parts.ready.samples)
+        if parts.intake is not None:
+            self._allow_steps()  # Before the core's first tick.
+            driver.spawn(parts.intake.run(self._allow_steps))
+            driver.spawn(parts.intake.sync_forever())
         self.admission.restore()
         if parts.ledger_writer is not None:
             known = driver.snapshot().of(LedgerStatus)
@@ -246,6 +263,8 @@ class Node:
         try:
             await self._driver.close()
         finally:
+            if self._version is not None:
+                self._version.close()
             try:
                 await self._stack.aclose()
             finally:
@@ -313,6 +332,8 @@ class Node:
         parts = self._running
         report = self.report()
         self._reports.publish(report)
+        if parts.intake is not None:
+            parts.intake.on_evaluated(loss=report.test_loss, steps=report.steps)
         parts.metrics.model_tested()
         figures = history_figures(parts, report)
         best = parts.jobs.best
@@ -377,11 +398,99 @@ class Node:
     def pause(self, paused: bool) -> bool:
         """Pause or resume training and new exchanges. Returns `paused`."""
         parts = self._running
-        if parts.ledger_writer is not None:
-            self._driver.post_event(Pause(paused))
+        parts.jobs.progress.is_paused = paused
+        self._allow_steps()
         if parts.config.mode_spec.exchanges_models:
             self._driver.post_event(PauseModels(paused))
         return paused
+
+    def _allow_steps(self) -> None:
+        """Stop or resume local steps, according to `pause` and the state of the sample buffer."""
+        parts = self._running
+        is_idle = parts.intake is not None and parts.intake.is_idle
+        if parts.ledger_writer is not None:
+            self._driver.post_event(Pause(parts.jobs.progress.is_paused or is_idle))
+        elif parts.intake is not None:
+            self._driver.post_event(MergeOnly(is_idle))
+
+    def add_sample(self, inputs: ArrayLike | Tensor, target: ArrayLike | Tensor) -> None:
+        """Add a sample to the task's `SampleBuffer`. Any thread may call this.
+
+        It copies the sample into a file, and waits neither for the disk nor for training. The
+        sample survives a crash at once, and a power cut after 30 seconds or after `checkpoint`.
+
+        Args:
+            inputs: A tensor, an array or numbers, with the shape of the buffer's example.
+            target: The same for the target. Both are converted to the example's dtype, except that
+                a float never becomes an integer.
+
+        Raises:
+            ConfigError: The task has no buffer, or the sample has a wrong shape or dtype, a value
+                that is not finite, or a label for which the model has no output.
+            DiskError: The sample can't be written.
+            NotRunning: The node is not running.
+        """
+        intake = self._while_running.intake
+        if intake is None:
+            raise ConfigError(
+                "add_sample needs a task whose train_data is the train of a SampleBuffer",
+                code=ErrorCode.INVALID_TASK,
+                subject="train_data",
+            )
+        intake.add(inputs, target)
+
+    @property
+    def _while_running(self) -> Components:
+        parts = self._parts
+        if parts is None:
+            raise NotRunning(f"this node is {self.state}, not running")
+        return parts
+
+    @property
+    def weights_version(self) -> int:
+        """The `Weights.version` of the current model, or 0 until that has been restored."""
+        return 0 if self._version is None else self._version.number
+
+    async def weights(self, *, newer_than: int = 0) -> Weights:
+        """Return a copy of the shared model's weights, without writing a file.
+
+        This waits for the training process to finish its current job, usually within a second.
+
+        Args:
+            newer_than: Wait until the model has a higher `Weights.version` than this.
+
+        Raises:
+            ConfigError: The model is larger than about 500 MB, or belongs to a training loop.
+            NotRunning: The node is not running, or stops meanwhile.
+            TrainerError: The training process keeps failing.
+        """
+        parts = self._while_running
+        if self._task == CUSTOM_LOOP:
+            raise ConfigError(
+                "a training loop has the weights itself; use Swarm.merged",
+                code=ErrorCode.INVALID_REQUEST,
+            )
+        await parts.jobs.progress.version.wait_beyond(newer_than)
+        try:
+            data = await parts.trainer.ask(ReadWeights())
+        except TrainerError:
+            if self.state is NodeState.RUNNING:
+                raise
+            raise NotRunning("the node has stopped") from None
+        # Jobs are answered in order, so the version counts exactly those before this request.
+        return await asyncio.to_thread(decode_weights, data, self.weights_version)
+
+    async def weight_updates(self) -> AsyncIterator[Weights]:
+        """Yield the current weights, and then newer ones, until the node stops.
+
+        A slow reader skips versions, and delays nothing. See `weights` for the errors.
+        """
+        version = 0
+        with suppress(NotRunning):
+            while True:
+                weights = await self.weights(newer_than=version)
+                version = weights.version
+                yield weights
 
     def finish(self) -> FinishProgress:
         """Publish the last updates of a custom training loop. Call this again for the progress.
@@ -452,6 +561,8 @@ class Node:
         await parts.jobs.save()
         if parts.ledger_writer is not None:
             await parts.ledger_writer.settle()
+        if parts.intake is not None:
+            await asyncio.to_thread(parts.intake.writer.sync)
 
     async def reports(self) -> AsyncIterator[NodeReport]:
         """Yield a report after each evaluation until the node stops. A slow reader misses some."""
@@ -474,6 +585,7 @@ class Node:
             task=self._task,
             state=self.state,
             uptime_s=time.monotonic() - self._created_at,
+            data_problem=self._lists.problem,
         )
         # Any alert that a caller sees is also in the log. A shutdown logs its own failures.
         if self.state is not NodeState.STOPPING:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+from p2pnode.node.weights import ModelVersion
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.training.messages import Ready
 from p2pnode.training.privacy.disclosure import disclosure_for
@@ -60,6 +61,8 @@ class TrainingProgress:
         disclosure: Filters losses and other data-dependent values. Anything that peers can notice
             must use only values that it lets through.
         is_stopping: True once the node has begun to stop.
+        is_paused: True if the user has paused training.
+        version: Counts the changes of the shared model.
         model_digest: Digest of the model that the trainer published last.
         model_size: Size of that model in bytes.
         unsaved_steps: Local steps since the last checkpoint.
@@ -71,6 +74,8 @@ class TrainingProgress:
         self._core_status = core_status
         self.disclosure = disclosure_for(ready.spent)
         self.is_stopping = False
+        self.is_paused = False
+        self.version = ModelVersion()
         self.initial_steps = ready.steps
         self.model_digest = ready.digest
         self.model_size = ready.size

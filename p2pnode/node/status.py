@@ -80,6 +80,7 @@ def collect_status(
     task: str,
     state: NodeState,
     uptime_s: float,
+    data_problem: str | None = None,
 ) -> NodeStatus:
     """Return a node's current status. `parts` is None until the node has started."""
     peer_id = peer_text(parts.identity.peer) if parts else None
@@ -107,6 +108,7 @@ def collect_status(
     status = _with_harm(status, parts, core)
     status = _with_network(status, parts, driver, core, now)
     status = _with_storage(status, parts, driver)
+    status = replace(status, data_problem=data_problem or status.data_problem)
     return replace(status, alerts=derive_alerts(status))
 
 
@@ -115,7 +117,6 @@ def _with_training(
 ) -> NodeStatus:
     metrics = parts.jobs.progress.metrics
     gossip = core.of(GossipStatus) or GossipStatus()
-    ledger = core.of(LedgerStatus)
     participation = gossip.participation
     best = parts.jobs.best.score
     return replace(
@@ -126,7 +127,8 @@ def _with_training(
         device=parts.ready.device,
         parameters=parts.ready.parameters,
         samples=metrics.samples or parts.ready.samples,
-        paused=gossip.paused or (ledger is not None and ledger.paused),
+        buffered_samples=None if parts.intake is None else parts.intake.stored,
+        paused=parts.jobs.progress.is_paused,
         phase=gossip.phase.value,
         participation=None if participation is None else RoundStatus(**asdict(participation)),
         sequence=core.sequence,
@@ -156,6 +158,8 @@ def _trainer(parts: Components) -> TrainerStatus:
         state = TrainerState.NO_LOOP
     elif failure is not None:
         state = TrainerState.FAILING
+    elif parts.intake is not None:
+        state = parts.intake.state
     return TrainerStatus(
         state=state, failure=failure, restarts=parts.trainer.restarts, pid=parts.trainer.pid
     )
@@ -223,7 +227,7 @@ def _with_ledger(
         link_entries=ledger.link_entries,
         settled=ledger.settled,
         caught_up=ledger.caught_up,
-        paused=ledger.paused,
+        paused=parts.jobs.progress.is_paused,
         evaluated=parts.jobs.progress.metrics.tested,
         lacks_byzantine_bound=(
             not is_sparse and not is_bounded and ledger.participants > MAX_TRUSTED_AUTHORS
@@ -428,6 +432,7 @@ def _with_storage(status: NodeStatus, parts: Components, driver: CoreDriver) -> 
         StoragePart.BLOBS: driver.blobs_failure,
         StoragePart.BEST: parts.jobs.best.failure,
         StoragePart.HISTORY: parts.history.failure,
+        StoragePart.SAMPLES: None if parts.intake is None else parts.intake.writer.failure,
     }
     return replace(
         status,

@@ -116,7 +116,8 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
     """Check the trainer's startup report against the config, and warn about likely problems.
 
     Raises:
-        ConfigError: The model exceeds the limits, or the trainer ignores `private`.
+        ConfigError: The model exceeds the limits, the trainer ignores `private`, or the mode
+            doesn't support the task's buffer.
     """
     if config.private is not None and ready.spent is None:
         raise ConfigError(
@@ -125,8 +126,14 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
             code=ErrorCode.PRIVACY_UNSUPPORTED,
             subject="private",
         )
+    if ready.buffer is not None and config.mode not in ("sparse", "models"):
+        raise ConfigError(
+            f"mode {config.mode} doesn't support a SampleBuffer; use sparse or models",
+            code=ErrorCode.UNSUITABLE_MODE,
+            subject="mode",
+        )
     # For a training loop, `join` prints this warning.
-    if not is_loop and ready.samples < config.samples_min:
+    if not is_loop and ready.buffer is None and ready.samples < config.samples_min:
         log.warning("%s", few_samples_warning(ready.samples, is_private=ready.spent is not None))
     if (size := ready.size_max) > config.bounds.model_bytes_max:
         advice = "train fewer parameters, for example with LoRA"

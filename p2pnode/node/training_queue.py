@@ -190,6 +190,8 @@ class TrainingQueue:
         try:
             if self._uses_ledger:
                 await self._run_with_retries(RestoreLedger())
+            self.progress.version.advance()
+            if self._uses_ledger:
                 await self._evaluate_and_checkpoint_if_due()  # The score before any training.
             while True:
                 await self._process_next_job()

@@ -1,8 +1,10 @@
 """Find a task function by its name, call it with a shard, and validate the result.
 
 A task is named by a built-in name, `module:function` or `path.py:function`, like a WSGI
-application. Loading never runs a training step. torch is imported only when a task is made, so a
-parent process that just passes the name along stays light.
+application. Arguments may follow; see `arguments.py`.
+
+Loading never runs a training step. torch is imported only when a task is made, so a parent
+process that just passes the name along stays light.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -21,6 +24,7 @@ from typing import Any
 import numpy as np
 
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, did_you_mean
+from p2pnode.tasks.arguments import format_arguments, parse_arguments, split_arguments
 from p2pnode.tasks.context import task_context
 from p2pnode.tasks.task import Shard, Task, TaskFunction
 from p2pnode.tasks.user_errors import failure_location
@@ -72,6 +76,9 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
             code=ErrorCode.TASK_NOT_FOUND,
             subject="task",
         )
+    if arguments := split_arguments(spec)[1]:
+        args, keywords = parse_arguments(arguments)
+        return partial(target, *args, **keywords)
     return target  # type: ignore[no-any-return]
 
 
@@ -83,6 +90,7 @@ def split_task_spec(spec: str) -> tuple[str, str]:
     Raises:
         ConfigError: There is no such built-in task or file.
     """
+    spec = split_arguments(spec)[0]
     location, _, name = BUILT_IN.get(spec, spec).rpartition(":")
     if not location or not name:
         if spec.rstrip(":").endswith(".py"):
@@ -110,15 +118,20 @@ def split_task_spec(spec: str) -> tuple[str, str]:
 def to_task_spec(task: str | TaskFunction) -> str:
     """Return the name by which another process on this machine can load `task`.
 
-    That is `module:qualname`, or `path.py:function` for a function of the main program.
+    That is `module:qualname`, or `path.py:function` for a function of the main program. The
+    arguments of a `functools.partial` follow in parentheses.
 
     Raises:
-        ConfigError: `task` is a lambda or a nested function, or was typed at a prompt.
+        ConfigError: `task` is a lambda or a nested function, was typed at a prompt, or has
+            arguments that are not plain values.
     """
+    if isinstance(task, partial):
+        return to_task_spec(task.func) + format_arguments(task.args, task.keywords)
     if isinstance(task, str):
-        location, colon, name = task.rpartition(":")
+        function, arguments = split_arguments(task)
+        location, colon, name = function.rpartition(":")
         if colon and location.endswith(".py"):
-            return f"{Path(location).expanduser().absolute()}:{name}"
+            return f"{Path(location).expanduser().absolute()}:{name}{arguments}"
         return task
     module = getattr(task, "__module__", "") or ""
     name = getattr(task, "__qualname__", "")
@@ -129,11 +142,22 @@ def to_task_spec(task: str | TaskFunction) -> str:
     if address is None or target is not task:
         raise ConfigError(
             f"the training process can't find task {name or task!r} by name; move it to the top "
-            "level of a module or file",
+            "level of a module or file, and pass it values with functools.partial",
             code=ErrorCode.TASK_NOT_IMPORTABLE,
             subject="task",
         )
     return f"{address}:{name}"
+
+
+def global_lists(task: object) -> dict[str, list[Any]]:
+    """Return the lists among the globals of a task function. This imports nothing."""
+    if isinstance(task, str):
+        location = split_arguments(task)[0].rpartition(":")[0]
+        is_main = location == _module_address("__main__")
+        values = getattr(sys.modules.get("__main__" if is_main else location), "__dict__", {})
+    else:
+        values = getattr(task.func if isinstance(task, partial) else task, "__globals__", {})
+    return {name: value for name, value in values.items() if isinstance(value, list)}
 
 
 def make(

@@ -163,7 +163,8 @@ class Task:
             position. Its outputs are passed unchanged to `loss` and `metric`.
         train_data: A pair (inputs, targets) of tensors, or of tuples or dicts of tensors, with the
             samples along the first dimension. Or a map-style `Dataset` of (inputs, target) pairs,
-            which may grow: its length is read at each epoch.
+            which may grow: its length is read at each epoch. The task runs in the training process,
+            so changes to a list in your program never reach it; use a `SampleBuffer` for that.
         test_data: The evaluation data, in the same format.
         loss: `loss(outputs, targets)` returns the mean over a batch, as a one-element tensor. Use
             `BalancedCrossEntropy` if the class frequencies differ between nodes.

@@ -26,6 +26,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.tasks.devices import CPU
+from p2pnode.tasks.buffer import SampleBuffer
 from p2pnode.tasks.evaluation import (
     PRECISIONS,
     autocast,
@@ -329,6 +330,8 @@ def _find_dataset_problem(data: object) -> str | None:
             "is a DataLoader; give its dataset, and its batch_size, collate_fn and num_workers to "
             "Task"
         )
+    if isinstance(data, SampleBuffer):
+        return "is a SampleBuffer; give its train as train_data, and its test as test_data"
     if isinstance(data, IterableDataset):
         return (
             "is an IterableDataset, which has no order to draw from; give list(dataset), or a "
@@ -341,6 +344,8 @@ def _find_dataset_problem(data: object) -> str | None:
         )
     if isinstance(data, list) and len(data) == 2 and all(isinstance(part, Tensor) for part in data):
         return "is a list; give a tuple (inputs, targets)"
+    if isinstance(data, list) and not data:
+        return "is empty; give samples, or a p2pnode.SampleBuffer for samples that arrive later"
     return None if len(data) else "is empty; give samples and their targets"
 
 

@@ -11,10 +11,15 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from torch import nn
+import torch
+from safetensors.torch import save
+from torch import Tensor, nn
 
-from p2pnode.protocols.encoding.tensors import State
+from p2pnode.config.units import format_size
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.encoding.tensors import State, named_tensors
 from p2pnode.tasks.evaluation import evaluate_module, find_nonfinite_samples, resolve_metric
+from p2pnode.training.codec import FRAME_BYTES_MAX
 from p2pnode.training.learners.base import Learner
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.local_steps import LocalSteps
@@ -23,6 +28,8 @@ from p2pnode.training.model_files import copy_state, load_state, save_model
 from p2pnode.training.personal import personalize
 from p2pnode.training.rng_state import RandomStream, make_rng
 from p2pnode.training.watchdog import Heartbeat
+
+WEIGHTS_BYTES_MAX = FRAME_BYTES_MAX - (1 << 24)  # The rest is left for names and shapes.
 
 
 class ModelEvaluator:
@@ -56,6 +63,8 @@ class ModelEvaluator:
     def evaluate(self, steps: int) -> Evaluation:
         """Evaluate on all test data. The baseline first catches up to `steps` local steps."""
         started = time.perf_counter()
+        if not len(self._data.test):  # An empty `SampleBuffer`.
+            return Evaluation(math.nan, None, None, samples=0, seconds=0.0)
         local_metric = self._score(self._model)[1] if self._learner.has_local_model else None
         warnings: list[str] = []
         named: dict[str, float] = {}
@@ -82,8 +91,26 @@ class ModelEvaluator:
         with self._learner.using_shared_model():
             save_model(self._model, path, metadata)
 
+    def encode_weights(self) -> bytes:
+        """Return the shared model's whole `state_dict` as safetensors, or raise ConfigError."""
+        with self._learner.using_shared_model():
+            state = dict(named_tensors(self._model))
+            if sum(value.nbytes for value in state.values()) > WEIGHTS_BYTES_MAX:
+                raise ConfigError(
+                    f"the model exceeds {format_size(WEIGHTS_BYTES_MAX)}, the limit for weights in "
+                    "memory; use export",
+                    code=ErrorCode.MODEL_EXCEEDS_LIMITS,
+                )
+            # Copies, because safetensors refuses tensors that share memory.
+            return save({name: _dense_copy(value) for name, value in state.items()})
+
     def export_personalized(self, path: Path, metadata: dict[str, str], steps: int) -> None:
         """Write the model that does best on local test data to `path`, or raise ConfigError."""
+        if not len(self._data.train):
+            raise ConfigError(
+                "the model can't be fitted to your data, because the buffer has too few samples",
+                code=ErrorCode.INVALID_REQUEST,
+            )
         local_state = copy_state(self._model)
         with self._learner.using_shared_model():
             shared_state = copy_state(self._model)
@@ -138,3 +165,7 @@ class ModelEvaluator:
         if baseline.steps != steps:
             return None  # It was interrupted, so the comparison would be unfair.
         return self._score(baseline.model)[1]
+
+
+def _dense_copy(value: Tensor) -> Tensor:
+    return value.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)

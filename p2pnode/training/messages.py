@@ -42,6 +42,7 @@ from p2pnode.protocols.api.jobs import (
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Trait
+from p2pnode.storage.sample_ring import RingFormat
 
 # The core's jobs are re-exported, so that a trainer needs only this module.
 __all__ = [
@@ -118,6 +119,24 @@ class TrainerSettings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class BufferReady:
+    """A task's `SampleBuffer`, whose ring file is ready for the node to append to.
+
+    Attributes:
+        added: The next sample's number.
+        stored: Number of intact samples in the file.
+        wake_after: See `SampleBuffer`.
+        target_max: If set, targets must lie between 0 and this.
+    """
+
+    ring: RingFormat
+    added: int
+    stored: int
+    wake_after: int
+    target_max: int | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Ready:
     """The answer of a trainer that has loaded its task.
 
@@ -141,6 +160,8 @@ class Ready:
         classes: Names of the classes, if they are known and may be disclosed.
         spent: The privacy budget, or None if the trainer is not private.
         traits: What the model computes. They are sent to peers, and must not depend on local data.
+        buffer: The task's `SampleBuffer`, if it has one.
+        data_list: The name of the training data, if that is a global list of the task's module.
     """
 
     schema_digest: bytes
@@ -163,6 +184,8 @@ class Ready:
     classes: tuple[str, ...] = ()
     spent: PrivacySpent | None = None
     traits: tuple[Trait, ...] = ()
+    buffer: BufferReady | None = None
+    data_list: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,6 +288,33 @@ class SaveModel(Request[None]):
 
 
 @dataclass(frozen=True, slots=True)
+class ReadWeights(Request[bytes]):
+    """Return all tensors of the shared model as safetensors. This may fail with ConfigError."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SamplesRead:
+    """The state of a task's `SampleBuffer`.
+
+    Attributes:
+        stored: Number of samples in the buffer.
+        samples: Number of training samples, or 0 while there are too few.
+        needs_steps: Whether a decision about a peer's updates waits for local steps.
+    """
+
+    stored: int
+    samples: int
+    needs_steps: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ReadSamples(Request[SamplesRead]):
+    """Read the ring file up to sample number `added`. It is sent only if there is a buffer."""
+
+    added: int
+
+
+@dataclass(frozen=True, slots=True)
 class RestoreResult:
     """The ledger checkpoint that was loaded and is now a blob, if any."""
 
@@ -298,6 +348,8 @@ REQUESTS: tuple[type[Request[Any]], ...] = (
     EvaluateModel,
     WriteCheckpoint,
     SaveModel,
+    ReadWeights,
+    ReadSamples,
     TrainLocally,
     Apply,
     Fingerprint,

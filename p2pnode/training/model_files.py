@@ -49,6 +49,12 @@ def copy_state(model: nn.Module) -> State:
     return {name: value.clone() for name, value in state_of(model).items()}
 
 
+def copy_trained_state(model: nn.Module) -> State:
+    """Copy all tensors of `model` except for its frozen parameters."""
+    frozen = {name for name, value in parameters_of(model).items() if not value.requires_grad}
+    return {name: value.clone() for name, value in state_of(model).items() if name not in frozen}
+
+
 def load_state(model: nn.Module, state: Model) -> None:
     """Copy `state` into the live tensors of `model`."""
     sources = sources_of(state)

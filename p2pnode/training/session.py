@@ -15,16 +15,18 @@ from typing import Any, TypeVar
 
 import torch
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.storage.metadata import check_metadata
 from p2pnode.tasks.devices import suggesting_cpu
 from p2pnode.tasks.evaluation import resolve_metric
-from p2pnode.tasks.loading import make
+from p2pnode.tasks.loading import global_lists, load_task, make
+from p2pnode.tasks.running_statistics import measured_layers
 from p2pnode.tasks.sharing import shares_all_parameters
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training import startup
+from p2pnode.training.buffered_data import BufferedData, buffer_of
 from p2pnode.training.checkpointer import Checkpointer
 from p2pnode.training.evaluator import ModelEvaluator
 from p2pnode.training.initial_buffers import SwarmBuffers
@@ -35,8 +37,11 @@ from p2pnode.training.messages import (
     CheckpointResult,
     EvaluateModel,
     Evaluation,
+    ReadSamples,
+    ReadWeights,
     Ready,
     Request,
+    SamplesRead,
     SaveModel,
     Start,
     Train,
@@ -54,6 +59,11 @@ from p2pnode.training.traits import collect_traits
 from p2pnode.training.watchdog import Heartbeat
 
 Round = TypeVar("Round", Trained, TrainedLocally)
+
+NO_STATISTICS = (
+    "the model has running statistics, which each node measures on its own samples, so it predicts "
+    "poorly until it has some; GroupNorm and LayerNorm need none"
+)
 
 
 class TrainingSession:
@@ -93,9 +103,17 @@ class TrainingSession:
         directory = blobs.parent if settings.is_invited else None
         first_order = may_use_gradients(settings.mode)
         task = make(settings.task, shard, settings.init_seed, first_order, directory=directory)
+        self._data_list = _name_of_list(task.train_data, settings.task)
         settings = _with_resolved_mode(settings, task)
         learner_type = learner_for(settings.mode)
         uses_gradients = learner_type.uses_gradients
+        buffer = buffer_of(task)
+        if buffer is not None and not uses_gradients:
+            raise ConfigError(
+                f"mode {settings.mode} doesn't support a SampleBuffer; use sparse or models",
+                code=ErrorCode.UNSUITABLE_MODE,
+                subject="mode",
+            )
         self._policy = policy_for(task, settings, blobs.parent, uses_gradients=uses_gradients)
         with suggesting_cpu(device):
             self.data = startup.load_data(settings.task, task, shard, device)
@@ -120,6 +138,12 @@ class TrainingSession:
 
         # These need the untrained model, so they come before it is resumed.
         signals = self._policy.make_signals(self.data, settings, heartbeat.beat)
+        self._buffered = None
+        if buffer is not None:  # Until now, it has consisted of its example.
+            self._buffered = BufferedData(buffer, self.data, blobs.parent)
+            signals.redraw()
+            if measured_layers(task.model) and not len(self.data.train):
+                self.warnings.append(NO_STATISTICS)
         merge_rule = make_merge_rule(settings, schema, signals)
         self.baseline = None
         if settings.evaluate_alone and uses_gradients:
@@ -198,6 +222,10 @@ class TrainingSession:
                 return self.checkpoint(path, metadata)
             case SaveModel(path, metadata, for_me):
                 return self.save(path, metadata, for_me=for_me)
+            case ReadWeights():
+                return self._evaluator.encode_weights()
+            case ReadSamples(added):
+                return self.read_samples(added)
             case AccountPrivacy():
                 return self._policy.spent(request)
         return self.learner.answer(request)
@@ -234,6 +262,8 @@ class TrainingSession:
             classes=context.signals.class_names(),
             spent=spent,
             traits=collect_traits(task.model, context.schema, is_private=spent is not None),
+            buffer=None if self._buffered is None else self._buffered.ready(),
+            data_list=self._data_list,
         )
 
     def train(self, steps: int, age: int = 0) -> Trained:
@@ -248,6 +278,18 @@ class TrainingSession:
         self.learner.samples = self._policy.disclosure.sample_count(self.data.num_usable_samples)
         result: TrainedLocally = self.learner.answer(job)
         return self._add_local_details(result)
+
+    def read_samples(self, added: int) -> SamplesRead:
+        """Answer `ReadSamples`."""
+        assert self._buffered is not None, "the task has a buffer"
+        if self._buffered.read(added):
+            self.context.signals.redraw()
+            self.learner.on_validation_redrawn()
+        return SamplesRead(
+            stored=self._buffered.stored,
+            samples=len(self.data.train),
+            needs_steps=self.learner.needs_steps,
+        )
 
     def evaluate(self) -> Evaluation:
         """Answer `EvaluateModel`."""
@@ -285,6 +327,12 @@ class TrainingSession:
             if resumed.blob is None and not self._restarts_without_blob:
                 raise
             self.warnings.append(str(error))
+
+
+def _name_of_list(data: object, spec: str) -> str:
+    """Return the name of `data` if it is a global list of the task's module, or else nothing."""
+    lists = global_lists(load_task(spec)) if isinstance(data, list) else {}
+    return next((name for name, values in lists.items() if values is data), "")
 
 
 def _with_resolved_mode(settings: TrainerSettings, task: Task) -> TrainerSettings:

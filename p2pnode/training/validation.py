@@ -104,14 +104,19 @@ class ValidationSet:
         self._task = task
         self._model = model
         self._metric = resolve_metric(task)
+        self._source = (samples, rng, size)
         indices = validation_indices(len(samples), rng, size).tolist()
         batch = evaluation_batch(task)
         groups = (indices[start : start + batch] for start in range(0, len(indices), batch))
-        self._batches = list(samples.readable(groups))
+        self._batches = list(samples.readable(groups)) if indices else []
         self._num_samples = max(1, len(indices))
         self.untrained = self._score(max_loss=math.inf)
         self._untrained_loss = self.untrained.evaluation_loss
         self._max_loss = self._untrained_loss + abs(self._untrained_loss)
+
+    def redrawn(self) -> ValidationSet:
+        """Return a set of the data's current samples. The model must hold its initial weights."""
+        return ValidationSet(self._task, self._model, *self._source)
 
     def compare(
         self, own_model: AbstractContextManager[None], shared_model: AbstractContextManager[None]
@@ -267,6 +272,10 @@ class TaskEvidence(Evidence):
         self._validation = validation
         self._showing = showing
 
+    def redraw(self) -> None:
+        """See `ValidationSet.redrawn`."""
+        self._validation = self._validation.redrawn()
+
     @property
     def can_compare(self) -> bool:
         return math.isfinite(self._validation.untrained.evaluation_loss)
@@ -352,8 +361,18 @@ class TaskValidator(SumValidator):
         return Assessment(regression, is_useful=has_progress(untrained_loss, loss))
 
     def make_monitor(self) -> Callable[[], float]:
-        baseline = self._score(self._model.sums.values)
-        return lambda: self._validation.regression(baseline, self._score(self._model.sums.values))
+        validation = self._validation  # The baseline is valid only for these samples.
+
+        def score() -> Scores:
+            with self._showing(self._model.sums.values):
+                return validation.score_untrusted()
+
+        baseline = score()
+        return lambda: validation.regression(baseline, score())
+
+    def redraw(self) -> None:
+        """Draw new samples when they are next needed."""
+        vars(self).pop("_validation", None)
 
     @cached_property
     def _validation(self) -> ValidationSet:

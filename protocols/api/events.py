@@ -194,6 +194,13 @@ class PauseModels:
     paused: bool
 
 
+@dataclass(frozen=True, slots=True)
+class MergeOnly:
+    """Stop or resume local steps in `models` mode. Peers' models are still merged and passed on."""
+
+    on: bool
+
+
 LedgerEvent = (
     TrainedLocally
     | Applied
@@ -227,6 +234,7 @@ Event = (
     | Allow
     | BulkAllowed
     | PauseModels
+    | MergeOnly
     | ModelEvaluated
     | PrivacySpent
     | LedgerEvent

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, PauseModels, Trained
+from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, MergeOnly, PauseModels, Trained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
@@ -75,7 +75,7 @@ class GossipMode(LearningMode):
     """The `models` mode. It resumes from `context.saved`."""
 
     messages: frozenset[type] = frozenset({SignedOffer, Gone, Have})
-    events: frozenset[type] = frozenset({Trained, Merged, BulkAllowed, PauseModels})
+    events: frozenset[type] = frozenset({Trained, Merged, BulkAllowed, PauseModels, MergeOnly})
 
     def __init__(self, settings: GossipSettings, context: ModeContext) -> None:
         self._context = context
@@ -134,6 +134,8 @@ class GossipMode(LearningMode):
                 self._rounds.paused = paused
                 self._fetcher.paused = paused
                 self.tick(turn)
+            case MergeOnly(on):
+                self._rounds.merges_only = on
 
     def status(self) -> GossipStatus:
         local = self._rounds.local

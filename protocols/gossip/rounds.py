@@ -12,6 +12,9 @@ only one part in k + 1 comes from this node's latest steps, which no other node 
 the merged model instead halves the swarm's learning speed (docs/figures/README.md). The merge comes
 after the idle time, so that peers' progress is passed on a round earlier (docs/figures/gossip.md).
 
+A node that has nothing to learn only merges (`MergeOnly`). It offers the result if an input had new
+steps, so that progress crosses such nodes, and a swarm of them falls silent.
+
 Sources: Ormándi, Hegedűs and Jelasity (2013) and Hegedűs, Danner and Jelasity (2021) on gossip
 learning; De Vos et al. (2023) on drawing new partners in each round.
 """
@@ -19,6 +22,7 @@ learning; De Vos et al. (2023) on drawing new partners in each round.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from enum import Enum
 
 from p2pnode.protocols.api.effects import Merge, MergeInput, Train
@@ -30,6 +34,8 @@ from p2pnode.protocols.gossip.model_fetcher import ModelFetcher
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.gossip.weights import ClaimedAges, merge_weights
 from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.limits import remember
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
 
 # Young models differ most, so their rounds are short. Measured in docs/figures/gossip.md.
@@ -37,6 +43,8 @@ FIRST_STEPS = 2
 YOUNG_AGE = 200
 YOUNG_AGE_DIVISOR = 40  # Below `YOUNG_AGE`, a round takes this fraction of the model's age.
 AGE_DIVISOR = 20
+# The weight of a model that was never trained here, relative to peers' models with more steps.
+FOLLOWER_WEIGHT = 1e-6
 
 
 def round_steps(local_steps: int, age: int, fitting: int) -> int:
@@ -72,6 +80,8 @@ class Rounds:
         self._fetcher = fetcher
         self.phase = Phase.RESTING
         self.paused = False
+        self.merges_only = False
+        self._merged_ages: dict[PeerId, int] = {}  # Of each author's last model that was merged.
         self.local = LearnedModel(context)
         self.ages = ClaimedAges()
         self._interval_s = max(settings.cycle_s, context.limits.round_s_min)
@@ -97,7 +107,7 @@ class Rounds:
         # offer together, and every model in a merge would be a full round old.
         fraction = 1 if self._step_s else self._context.randomness.random()
         self._next_round_at = turn.now + self._interval_s * fraction
-        if self._model.is_held:
+        if self._model.is_held or self.merges_only:
             self._start_merge(turn)
         elif self._settings.trains_continuously or not self._start_merge(turn):
             self._start_training(turn)
@@ -116,7 +126,7 @@ class Rounds:
         The peer merges after its next training. By then, the current model would be a round and a
         half old on average, and the next one only half a round.
         """
-        if self.paused or self._model.is_held or link.peer not in self._context.active:
+        if self._takes_no_steps or link.peer not in self._context.active:
             self.offer_to(link, turn, pull=False)
         else:
             link.models.awaits_offer = True
@@ -144,19 +154,41 @@ class Rounds:
         self._merging = ()
         used = self.local.take_merge(event, inputs, turn)
         if event.kept:
+            is_following = self._is_following(used)
             self._model.age = self.ages.merged_age(
                 self._model.age,
                 [offer.age for offer in used],
                 recent_steps=self._steps_since_merge,
                 total_steps=self._model.steps,
             )
+            if is_following:
+                self._model.age = min(offer.age for offer in used)
             self._steps_since_merge = 0
+            if self.merges_only:
+                self._pass_on(used, turn)
         self._fetcher.on_merged(inputs, turn)
         self._fetcher.start_fetches(turn)
-        if self._settings.trains_continuously or self.paused or self._model.is_held:
+        if self._settings.trains_continuously or self._takes_no_steps:
             self._idle(turn)
         else:
             self._start_training(turn)
+
+    @property
+    def _takes_no_steps(self) -> bool:
+        return self.paused or self.merges_only or self._model.is_held
+
+    def _is_following(self, offers: Sequence[Offer]) -> bool:
+        """Return True if the local model has nothing to add to these models."""
+        if not self.merges_only or self._model.steps or not offers:
+            return False
+        return all(offer.age > self._model.age for offer in offers)
+
+    def _pass_on(self, merged: Sequence[Offer], turn: Turn) -> None:
+        has_news = any(offer.age > self._merged_ages.get(offer.author, 0) for offer in merged)
+        for offer in merged:
+            remember(self._merged_ages, offer.author, offer.age, self._limits.scores_max)
+        if has_news:
+            self._publish(turn)
 
     def _publish(self, turn: Turn) -> None:
         self._context.server.publish(self._model.digest, self._model.size, turn)
@@ -193,6 +225,8 @@ class Rounds:
             own_share_min=self._limits.own_share_min,
             self_weight=self._settings.self_weight,
         )
+        if self._is_following(offers):
+            local_weight = FOLLOWER_WEIGHT * sum(weights)
         inputs = tuple(
             MergeInput(offer.digest, weight) for offer, weight in zip(offers, weights, strict=True)
         )

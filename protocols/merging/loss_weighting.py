@@ -36,14 +36,14 @@ class LossWeighting:
     """
 
     def __init__(self, untrained: float) -> None:
-        self._untrained = untrained
+        self.untrained = untrained
         self.history: tuple[float, ...] = ()  # Oldest first.
 
     def should_evaluate(self, merged: float, current: float) -> bool:
         """Return True if a merge with these losses calls for evaluating each model separately."""
-        if not math.isfinite(self._untrained):
+        if not math.isfinite(self.untrained):
             return False
-        undoes_little = merged - current <= MAX_REGRESSION * max(0.0, self._untrained - current)
+        undoes_little = merged - current <= MAX_REGRESSION * max(0.0, self.untrained - current)
         return not undoes_little or any(loss > self._tolerated_loss for loss in self.history)
 
     def weight_factors(self, losses: Sequence[float]) -> list[float]:
@@ -54,7 +54,7 @@ class LossWeighting:
     @property
     def _tolerated_loss(self) -> float:
         """The highest loss at which a model keeps its full weight."""
-        return self._untrained + LOSS_TOLERANCE * max(0.0, min(self.history, default=0.0))
+        return self.untrained + LOSS_TOLERANCE * max(0.0, min(self.history, default=0.0))
 
 
 def _weight_factor(loss: float, tolerated: float) -> float:

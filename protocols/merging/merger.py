@@ -110,6 +110,13 @@ class Merger:
         # The previous merged model, and the local model before the latest merge.
         self._momentum_models: tuple[ModelReader, ModelReader] | None = None
 
+    def set_untrained_loss(self, loss: float) -> None:
+        """Replace the loss of the untrained model, because the local data has changed."""
+        self.validation.untrained = loss
+        self.loss_weighting.untrained = loss
+        if not math.isfinite(self.validation.baseline):
+            self.validation.baseline = loss
+
     def begin_steps(self, host: ModelHost, steps: int) -> None:
         """Prepare for a round of local steps. After a merge, this applies momentum."""
         self.last = host.published_reader() if self.is_merged else None

@@ -40,7 +40,7 @@ class ValidationCheck:
     """
 
     def __init__(self, untrained: float, tolerance: float) -> None:
-        self._untrained = untrained
+        self.untrained = untrained
         self._tolerance = tolerance
         self.baseline = untrained
 
@@ -49,7 +49,7 @@ class ValidationCheck:
         known = [loss for loss in (self.baseline, current) if math.isfinite(loss)]
         if not known:
             return math.inf
-        start = self._untrained if math.isfinite(self._untrained) else max(known)
+        start = self.untrained if math.isfinite(self.untrained) else max(known)
         return max(known) + (self._tolerance - 1) * max(
             abs(start), start - min(self.baseline, start)
         )
@@ -63,7 +63,7 @@ class ValidationCheck:
             validate: If False, accept any finite loss.
         """
         is_acceptable = math.isfinite(merged) and merged <= self.limit(current)
-        target = min(merged, self._untrained) if is_acceptable else self._untrained
+        target = min(merged, self.untrained) if is_acceptable else self.untrained
         if math.isfinite(target):
             self.baseline += BASELINE_UPDATE_RATE * (target - self.baseline)
         return is_acceptable or (not validate and math.isfinite(merged))

@@ -158,6 +158,11 @@ class OutlierFilter:
         """Evidence that the shared model is worse here, which is no reason to ignore anybody."""
         return self._conflicts.warning
 
+    @property
+    def is_holding_back(self) -> bool:
+        """True if some updates are held back, until further steps decide about them."""
+        return any(case.figures is None for case in self._cases)
+
     def begin_training(self, steps: int) -> None:
         """Start to limit the size of updates. Earlier ones are the swarm's history.
 

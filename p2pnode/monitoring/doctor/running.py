@@ -69,6 +69,8 @@ def check_running(status: NodeStatus) -> Iterator[Finding]:
 
     if status.trainer.state is TrainerState.WORKING and not status.trainer.restarts:
         yield ok("trainer", "the training process is working")
+    elif status.trainer.state in (TrainerState.IDLE, TrainerState.NO_SAMPLES):
+        yield ok("trainer", "the training process is waiting for new samples")
     if status.peers:
         yield ok("peers", f"active peers: {status.peers}")
     elif not seen[AlertCode.NO_PEERS]:

@@ -86,6 +86,14 @@ class Learner(ABC):
     def answer(self, request: Request[Any]) -> Any:
         """Carry out one of this mode's requests, and return the result that it declares."""
 
+    @property
+    def needs_steps(self) -> bool:
+        """True while a decision about a peer's updates waits for local steps."""
+        return False
+
+    def on_validation_redrawn(self) -> None:  # noqa: B027 - optional
+        """Take note of `DataSignals.redraw`."""
+
     @abstractmethod
     def using_shared_model(self) -> AbstractContextManager[None]:
         """Return a context in which the model has the weights to evaluate and export."""

@@ -122,6 +122,9 @@ class ModelsLearner(Learner):
             judged=validate,
         )
 
+    def on_validation_redrawn(self) -> None:
+        self.merger.set_untrained_loss(self._context.signals.untrained_loss())
+
     @contextmanager
     def using_shared_model(self) -> Iterator[None]:
         """Use the last merged model, before local steps pulled it toward this node's data."""

@@ -64,6 +64,10 @@ class SparseLearner(Learner):
             self.model.update_module()
         return result
 
+    @property
+    def needs_steps(self) -> bool:
+        return self._rounds.is_on_probation or self._rounds.outliers.is_holding_back
+
     def using_shared_model(self) -> AbstractContextManager[None]:
         return self._showing(None)
 

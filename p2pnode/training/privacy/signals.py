@@ -32,9 +32,11 @@ from p2pnode.tasks.evaluation import (
 )
 from p2pnode.tasks.running_statistics import measure_statistics, remember, tracked_statistics
 from p2pnode.tasks.samples import Batch, call_model
+from p2pnode.training.buffered_data import buffer_of
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.merging import HeartbeatModel
 from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.model_files import copy_trained_state
 from p2pnode.training.rng_state import RandomStream, make_rng
 from p2pnode.training.validation import SumValidator, TaskEvidence, TaskValidator, ValidationSet
 
@@ -64,6 +66,9 @@ class DataSignals:
 
     def update_statistics(self) -> None:
         """Recompute the current model's running statistics, such as BatchNorm's."""
+
+    def redraw(self) -> None:
+        """Draw all validation samples again, because the task's `SampleBuffer` has changed."""
 
     def class_names(self) -> tuple[str, ...]:
         """Return the names of the classes, if they are known."""
@@ -112,6 +117,10 @@ class RawSignals(DataSignals):
         self._settings = settings
         self._beat = beat
         self.batches, self._untrained_loss = self._choose_batches(beat)
+        self._first_batch = self.batches[:1]  # A buffer may turn out to be empty.
+        self._validators: list[TaskEvidence | TaskValidator] = []
+        # New samples need the loss of the initial weights, which costs a copy of them.
+        self._initial = copy_trained_state(self._model) if buffer_of(self._task) else {}
 
     def can_validate(self) -> bool:
         return bool(self.batches)
@@ -120,10 +129,17 @@ class RawSignals(DataSignals):
         return self._untrained_loss
 
     def validation_loss(self) -> float:
-        return mean_loss(self._task, self._model, self.batches)
+        return mean_loss(self._task, self._model, self.batches) if self.batches else math.nan
 
     def update_statistics(self) -> None:
         measure_statistics(self._model, self.batches)
+
+    def redraw(self) -> None:
+        with holding(self._model, self._initial):
+            # In place, because the validator of checkpoints shares the list.
+            self.batches[:], self._untrained_loss = self._choose_batches(self._beat)
+            for validator in self._validators:
+                validator.redraw()
 
     def class_names(self) -> tuple[str, ...]:
         return class_names(self._task)
@@ -138,29 +154,37 @@ class RawSignals(DataSignals):
 
     def make_evidence(self, showing: Showing) -> Evidence | None:
         rng = make_rng(self._settings, RandomStream.OUTLIER_VALIDATION)
-        return TaskEvidence(ValidationSet(self._task, self._model, self._data.test, rng), showing)
+        validation = ValidationSet(self._task, self._model, self._data.test, rng)
+        evidence = TaskEvidence(validation, showing)
+        self._validators.append(evidence)
+        return evidence
 
     def make_validator(self, model: SpsaModel | SparseModel) -> SumValidator:
         rng = make_rng(self._settings, RandomStream.CHECKPOINT_VALIDATION)
-        return TaskValidator(self._task, model, self._data.test, rng, self.batches)
+        validator = TaskValidator(self._task, model, self._data.test, rng, self.batches)
+        self._validators.append(validator)
+        return validator
 
     def raw_data(self) -> LocalData:
         return self._data
 
     def _outputs_of(self, weights: Model) -> object:
         """Return the outputs for one batch, with running statistics that fit `weights`."""
+        batches = self.batches[:1] or self._first_batch
         restore_statistics = remember(tracked_statistics(self._model))
         try:
             with holding(self._model, weights):
-                measure_statistics(self._model, self.batches[:1])
+                measure_statistics(self._model, batches)
                 with evaluating(self._model):
-                    return call_model(self._model, self.batches[0].inputs)
+                    return call_model(self._model, batches[0].inputs)
         finally:
             restore_statistics()
 
     def _choose_batches(self, beat: Callable[[], None]) -> tuple[list[Batch], float]:
         """Return validation batches without faulty samples, and the model's loss on them."""
         samples = self._data.train
+        if not len(samples):
+            return [], math.nan
         size = evaluation_batch(self._task)
         rng = make_rng(self._settings, RandomStream.MERGE_VALIDATION)
         indices = validation_indices(len(samples), rng, MAX_VALIDATION_BATCHES * size).tolist()

@@ -13,8 +13,8 @@ import pytest
 
 from p2pnode.config.config import CYCLE_S
 from p2pnode.monitoring.client import ask
-from p2pnode.node.evaluator import PLATEAU_STEPS_MIN
 from p2pnode.protocols.sparse.pace import STEPS
+from p2pnode.training.plateau import PLATEAU_STEPS_MIN
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import wait_for
 

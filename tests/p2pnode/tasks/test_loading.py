@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -242,6 +243,20 @@ def test_function_in_main_script_is_found_by_its_file(tmp_path: Path) -> None:
         [sys.executable, file], env={"PYTHONPATH": "."}, capture_output=True, text=True, check=True
     ).stdout
     assert printed.strip() == f"{file}:make_task"
+
+
+def test_partial_with_plain_values_round_trips() -> None:
+    args = (1, -2.5, "a:b(c)", b"\0", None)
+    keywords = {"path": Path("/x.py:y"), "nested": {"k": [(1,), (), True]}}
+    loaded = load_task(to_task_spec(partial(partial(Holder.make_task, *args), **keywords)))  # type: ignore[call-arg, arg-type]
+    assert isinstance(loaded, partial)
+    assert (loaded.func, loaded.args, loaded.keywords) == (Holder.make_task, args, keywords)
+
+
+@pytest.mark.parametrize("value", [object(), [torch.zeros(1)], float("nan"), len])
+def test_rejects_arguments_that_are_not_plain(value: Any) -> None:
+    with raises(ErrorCode.TASK_NOT_IMPORTABLE):
+        to_task_spec(partial(make_task, value))
 
 
 def test_rejects_lambdas_and_nested_functions() -> None:

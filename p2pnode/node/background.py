@@ -1,0 +1,145 @@
+"""Run a node beside synchronous code, on an event loop in a thread of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import CancelledError
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+
+from p2pnode.config.config import Config
+from p2pnode.errors import NodeStartedByImport, NotRunning
+from p2pnode.monitoring.status import NodeStatus
+from p2pnode.node.node import Node
+from p2pnode.node.weights import Weights
+from p2pnode.tasks.task import TaskFunction
+from p2pnode.training import is_trainer
+
+if TYPE_CHECKING:
+    from numpy.typing import ArrayLike
+    from torch import Tensor
+
+Result = TypeVar("Result")
+
+
+class BackgroundNode:
+    """A `Node` for synchronous programs. Use it with `with`, or call `start` and `stop`.
+
+    Any thread may call its methods while it runs. At other times, they raise `NotRunning`.
+
+    Args:
+        config: The node's settings.
+        task: See `Node`.
+
+    Raises:
+        ConfigError: The training process could not import `task`.
+
+    Example:
+        ::
+
+            with BackgroundNode(Config(swarm="greenhouse"), make_task) as node:
+                node.add_sample(reading, label)
+                model.load_state_dict(node.weights())
+    """
+
+    def __init__(self, config: Config, task: TaskFunction | str | None = None) -> None:
+        self._node = Node(config, task)
+        self._lock = threading.Lock()  # No work is submitted to a loop that is closing.
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread: threading.Thread | None = None
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.stop()
+
+    def start(self) -> None:
+        """Start the node, and return once it is running. See `Node.start` for the errors."""
+        if is_trainer():
+            raise NodeStartedByImport
+        assert self._thread is None, "a node is started once"
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(
+            target=_run_loop, args=(self._loop,), name="p2pnode", daemon=True
+        )
+        self._thread.start()
+        try:
+            self._run(self._node.start)
+        except BaseException:
+            self.stop()
+            raise
+
+    def stop(self) -> None:
+        """Stop the node as `Node.stop` does, and end its thread. Further calls do nothing."""
+        with self._lock:
+            loop = self._loop
+            self._loop = None
+        if loop is None or self._thread is None:
+            return
+        stopped = asyncio.run_coroutine_threadsafe(self._node.stop(), loop)
+        stopped.add_done_callback(lambda _: loop.call_soon_threadsafe(loop.stop))
+        self._thread.join()
+        stopped.result()
+
+    def add_sample(self, inputs: ArrayLike | Tensor, target: ArrayLike | Tensor) -> None:
+        """Add a sample to the task's `SampleBuffer`. See `Node.add_sample`."""
+        self._node.add_sample(inputs, target)
+
+    def weights(self, *, newer_than: int = 0, timeout_s: float | None = None) -> Weights:
+        """Return the shared model's weights. See `Node.weights`.
+
+        Args:
+            newer_than: Block until the model has a higher version than this.
+            timeout_s: The longest time to block, in seconds. By default there is no limit.
+
+        Raises:
+            TimeoutError: No such weights were available in time.
+        """
+
+        async def wait() -> Weights:
+            async with asyncio.timeout(timeout_s):
+                return await self._node.weights(newer_than=newer_than)
+
+        return self._run(wait)
+
+    @property
+    def weights_version(self) -> int:
+        """The version that `weights` would return now. Reading it never blocks."""
+        return self._node.weights_version
+
+    def status(self) -> NodeStatus:
+        """Return the node's status."""
+        return self.call(Node.status)
+
+    def call(self, function: Callable[[Node], Coroutine[Any, Any, Result] | Result]) -> Result:
+        """Run `function(node)` on the node's event loop, and return its result, awaited if needed.
+
+        This gives access to all of `Node`: `node.call(lambda node: node.export(path))`.
+        """
+
+        async def call_function() -> Result:
+            result = function(self._node)
+            return await result if isinstance(result, Coroutine) else result
+
+        return self._run(call_function)
+
+    def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+        with self._lock:
+            if self._loop is None:
+                raise NotRunning("the node is not running")
+            future = asyncio.run_coroutine_threadsafe(work(), self._loop)
+        try:
+            return future.result()
+        except CancelledError:
+            raise NotRunning("the node has stopped") from None
+        finally:
+            future.cancel()  # After a KeyboardInterrupt.
+
+
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
+    """Run `loop` until it is stopped. The runner then cancels what is left, and closes it."""
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        runner.get_loop().run_forever()

@@ -1,0 +1,118 @@
+"""Connect a task's `SampleBuffer` to the node's ring file, in the training process."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from p2pnode.errors import ConfigError, DiskError, ErrorCode
+from p2pnode.storage.sample_ring import SAMPLES_FILE
+from p2pnode.tasks.buffer import BufferPart, SampleBuffer
+from p2pnode.tasks.evaluation import autocast, evaluating
+from p2pnode.tasks.samples import call_model
+from p2pnode.tasks.task import Task
+from p2pnode.training.local_data import LocalData
+from p2pnode.training.messages import BufferReady
+
+# Validation samples are drawn again once this fraction of the samples is new. Not tuned.
+REDRAW_FRACTION = 1 / 16
+_BINARY_LOSSES = (functional.binary_cross_entropy, functional.binary_cross_entropy_with_logits)
+
+
+def buffer_of(task: Task) -> SampleBuffer | None:
+    """Return the buffer of a task's training data, which may be wrapped as its `dataset`.
+
+    Raises:
+        ConfigError: The task doesn't train on the `train` part of the buffer that it uses.
+    """
+    train, test = _part_in(task.train_data), _part_in(task.test_data)
+    if train is None and test is None:
+        return None
+    if train is None or train.is_test or (test is not None and test.buffer is not train.buffer):
+        raise ConfigError(
+            "a task takes one SampleBuffer; pass its train as train_data, and its test as "
+            "test_data",
+            code=ErrorCode.INVALID_TASK,
+            subject="train_data",
+        )
+    return train.buffer
+
+
+def _part_in(data: object) -> BufferPart | None:
+    while not isinstance(data, BufferPart) and hasattr(data, "dataset"):
+        data = data.dataset
+    return data if isinstance(data, BufferPart) else None
+
+
+class BufferedData:
+    """Replaces the example in a task's buffer by the node's samples, and keeps them current.
+
+    Raises:
+        ConfigError: The stored samples have another format.
+        DiskError: The ring file can't be read or created.
+    """
+
+    def __init__(self, buffer: SampleBuffer, data: LocalData, directory: Path) -> None:
+        self._buffer = buffer
+        self._data = data
+        self._path = directory / SAMPLES_FILE
+        self._target_max = _target_max(data)
+        try:
+            buffer.mirror.attach(self._path)
+        except OSError as error:
+            raise DiskError(
+                f"{self._path} can't be used: {error}", subject=str(self._path)
+            ) from None
+        self._drawn_at = buffer.mirror.added
+
+    def ready(self) -> BufferReady:
+        """Describe the buffer to the node."""
+        mirror = self._buffer.mirror
+        return BufferReady(
+            ring=mirror.ring,
+            added=mirror.added,
+            stored=len(mirror),
+            wake_after=self._buffer.wake_after,
+            target_max=self._target_max,
+        )
+
+    @property
+    def stored(self) -> int:
+        """The number of samples in the buffer."""
+        return len(self._buffer.mirror)
+
+    def read(self, added: int) -> bool:
+        """Read the new samples. Return True if validation samples should be drawn again."""
+        mirror = self._buffer.mirror
+        if added == mirror.added:
+            return False
+        was_empty = not len(self._data.train)
+        try:
+            mirror.read(added)
+        except OSError as error:
+            raise DiskError(f"{self._path} can't be read: {error}") from None
+        if not was_empty and added - self._drawn_at < REDRAW_FRACTION * len(mirror):
+            return False
+        self._drawn_at = added
+        for samples in (self._data.train, self._data.test):
+            samples.left_out.clear()  # Their slots may hold other samples by now.
+        return True
+
+
+def _target_max(data: LocalData) -> int | None:
+    """Return the largest valid target, if the model and the loss imply one. The smallest is 0."""
+    task = data.task
+    if isinstance(task.loss, nn.BCELoss | nn.BCEWithLogitsLoss) or task.loss in _BINARY_LOSSES:
+        return 1
+    inputs, targets, _ = data.train.take([0, 1])
+    with evaluating(task.model), autocast(task, data.device):
+        outputs = call_model(task.model, inputs)
+    if not isinstance(outputs, Tensor) or not isinstance(targets, Tensor):
+        return None
+    has_classes = outputs.dim() == targets.dim() + 1 and outputs.shape[2:] == targets.shape[1:]
+    if targets.dtype == torch.long and has_classes and outputs.shape[1] > 1:
+        return outputs.shape[1] - 1
+    return None

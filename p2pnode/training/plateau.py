@@ -1,0 +1,41 @@
+"""Decide whether a loss is still falling. This module imports neither torch nor the node."""
+
+from __future__ import annotations
+
+import math
+
+PLATEAU_STEPS_MIN = 300
+IMPROVEMENT_MIN = 0.01  # A smaller relative decrease of the loss is noise. Not tuned.
+
+
+class PlateauDetector:
+    """Decides whether a loss is still falling.
+
+    After each new lowest loss, the model counts as improving until the number of steps since
+    `initial_steps` has doubled, and for at least `PLATEAU_STEPS_MIN` steps.
+
+    Args:
+        initial_steps: The step count at which the observation begins.
+    """
+
+    def __init__(self, initial_steps: int) -> None:
+        self._initial_steps = initial_steps
+        self._lowest_loss = math.inf
+        self._deadline_step: int | None = None  # None while the model is not improving.
+
+    def update(self, *, loss: float, steps: int, min_delta: float = 0.0) -> bool:
+        """Record a loss after `steps` steps. Return True if the model is improving.
+
+        A decrease of less than `min_delta` does not count. Without it, a loss that approaches zero
+        would improve forever.
+        """
+        if loss < self._lowest_loss - max(min_delta, IMPROVEMENT_MIN * abs(loss)):
+            self._lowest_loss = loss
+            self._deadline_step = steps + max(PLATEAU_STEPS_MIN, steps - self._initial_steps)
+        elif self.is_overdue(steps):
+            self._deadline_step = None
+        return self._deadline_step is not None
+
+    def is_overdue(self, steps: int) -> bool:
+        """Return True if it takes a new lowest loss for the model to still count as improving."""
+        return self._deadline_step is not None and steps >= self._deadline_step

@@ -1,0 +1,214 @@
+"""A program that embeds a node adds samples, gets weights, and lets the node idle."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import runpy
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from p2pnode import (
+    AlertCode,
+    BackgroundNode,
+    Config,
+    ErrorCode,
+    Node,
+    NotRunning,
+    Private,
+    Shard,
+    Task,
+    TrainerState,
+)
+from tests.support.errors import raises
+from tests.support.nodes import make, network  # noqa: F401 - fixtures
+from tests.support.sensors import accuracy, feed, readings, sensor_task
+from tests.support.waiting import COME_S, until, wait_for
+
+Make = Callable[..., Node]
+MODES = pytest.mark.parametrize("mode", ["sparse", "models"])
+EXAMPLE = Path(__file__).parents[3] / "examples" / "sensor.py"
+LOOPBACK: dict[str, Any] = {
+    "listen": ("/ip4/127.0.0.1/tcp/0",),
+    "mdns": False,
+    "upnp": False,
+    "threads": 1,
+    "evaluate_every_s": 0.5,
+}
+SAMPLES = list(zip(*readings(40, seed=0), strict=True))
+
+
+def list_task(shard: Shard) -> Task:
+    data: Any = SAMPLES
+    return Task(torch.nn.Linear(4, 2), data, data, torch.nn.CrossEntropyLoss(), torch.optim.Adam)
+
+
+async def until_state(node: Node, state: TrainerState) -> None:
+    await until(lambda: node.status().trainer.state is state, f"the state {state}")
+
+
+async def until_accurate(node: Node, *, is_flipped: bool = False) -> None:
+    async with asyncio.timeout(COME_S):
+        async for weights in node.weight_updates():
+            if accuracy(weights, is_flipped=is_flipped) > 0.9:
+                return
+    pytest.fail("the node has stopped")
+
+
+def alerts(node: Node) -> set[AlertCode]:
+    return {alert.code for alert in node.status().alerts} - {AlertCode.NO_PEERS}
+
+
+@MODES
+@pytest.mark.long
+async def test_starts_empty_learns_idles_and_follows_drift(make: Make, mode: str) -> None:
+    async with make("a", sensor_task, mode=mode) as node:
+        assert accuracy(await node.weights()) < 0.9
+        assert node.status().trainer.state is TrainerState.NO_SAMPLES
+        assert node.status().steps == 0
+
+        feed(node, 300)
+        await until_state(node, TrainerState.IDLE)
+        assert accuracy(await node.weights()) > 0.9
+        await node.checkpoint()  # It follows the last round.
+        idle = node.status()
+        assert (idle.buffered_samples, idle.samples, idle.paused) == (200, 160, False)
+        node.pause(True)
+        node.pause(False)  # This doesn't end idling.
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(1):  # Twenty cycles.
+                await node.weights(newer_than=node.weights_version)
+        assert node.status().steps == idle.steps
+        assert not alerts(node)
+
+        feed(node, 200, seed=1, is_flipped=True)
+        await until_accurate(node, is_flipped=True)
+        await until(lambda: (node.report().test_metric or 0) > 0.85, "a test on the new data")
+        assert not alerts(node)
+
+
+@MODES
+@pytest.mark.long
+async def test_idle_node_follows_its_peer_and_a_late_node_catches_up(make: Make, mode: str) -> None:
+    async with make("a", sensor_task, mode=mode) as a, make("b", sensor_task, mode=mode) as b:
+        await b.join(a.addresses[0])
+        feed(b, 200)
+        await until_state(b, TrainerState.IDLE)
+        await until_accurate(a)
+        async with make("c", sensor_task, mode=mode) as late:  # Nobody trains any more.
+            await late.join(a.addresses[0])
+            await until_accurate(late)
+            assert not alerts(late)
+
+        steps = b.status().steps
+        version = b.weights_version
+        feed(a, 200, seed=1)
+        await until_state(a, TrainerState.IDLE)
+        assert a.status().steps > 0
+        assert accuracy(await b.weights(newer_than=version)) > 0.9
+        assert b.status().steps < steps + a.status().steps
+        assert not alerts(a) | alerts(b)
+
+
+async def test_rejects_bad_samples_and_keeps_good_ones_over_a_restart(make: Make) -> None:
+    good = torch.ones(4)
+    bad: list[tuple[Any, Any, str]] = [
+        (torch.ones(5), 0, "inputs"),
+        (torch.ones(1, 4), 0, "inputs"),
+        ([1, 2, 3, math.nan], 0, "inputs"),
+        (np.full(4, 1e300), 0, "inputs"),
+        (["a"] * 4, 0, "inputs"),
+        ([[1], [2, 3]], 0, "inputs"),
+        (None, 0, "inputs"),
+        (good, 0.5, "target"),
+        (good, [0], "target"),
+        (good, 2, "target"),
+        (good, -1, "target"),
+        (good, -100, "target"),
+    ]
+    async with make("a", sensor_task) as node:
+        for inputs, target, subject in bad:
+            with raises(ErrorCode.INVALID_SAMPLE, subject=subject):
+                node.add_sample(inputs, target)
+        node.add_sample([1, 2, 3, 4], True)
+        node.add_sample(torch.ones(4, requires_grad=True), np.uint8(1))
+        feed(node, 48)
+    with pytest.raises(NotRunning):
+        node.add_sample(good, 0)
+    async with make("a", sensor_task) as node:
+        assert node.status().buffered_samples == 50
+    async with make("a", partial(sensor_task, capacity=20)) as node:
+        assert node.status().buffered_samples == 20
+
+
+@pytest.mark.parametrize(
+    ("settings", "code"),
+    [
+        ({"mode": "modest"}, ErrorCode.UNSUITABLE_MODE),
+        ({"mode": "scalars"}, ErrorCode.UNSUITABLE_MODE),
+        ({"private": Private(epsilon=8, steps=100)}, ErrorCode.PRIVACY_UNSUPPORTED),
+    ],
+)
+async def test_refuses_a_buffer_where_it_is_unsupported(
+    make: Make, settings: dict[str, Any], code: ErrorCode
+) -> None:
+    with raises(code):
+        await make("a", sensor_task, **settings).start()
+
+
+async def test_appending_to_a_list_raises_an_alert(make: Make) -> None:
+    async with make("a", list_task) as node:
+        assert AlertCode.BAD_DATA not in alerts(node)
+        with raises(ErrorCode.INVALID_TASK):
+            node.add_sample(*SAMPLES[0])
+        SAMPLES.append(SAMPLES[0])
+        assert AlertCode.BAD_DATA in alerts(node)
+
+
+@MODES
+@pytest.mark.long
+async def test_real_node_without_samples_ends_up_predicting_well(tmp_path: Path, mode: str) -> None:
+    """Both nodes have a training process, and connect through libp2p with an invitation."""
+    async with Node(Config(data_dir=tmp_path / "a", mode=mode, **LOOPBACK), sensor_task) as sensor:
+        config = Config(data_dir=tmp_path / "b", join=(sensor.admission.invite(),), **LOOPBACK)
+        async with Node(config, sensor_task) as display:
+            assert accuracy(await display.weights()) < 0.9
+            feed(sensor, 200)
+            await until_accurate(display)
+            status = display.status()
+            assert (status.steps, status.trainer.state) == (0, TrainerState.NO_SAMPLES)
+            assert not alerts(display)
+
+
+@pytest.mark.long
+def test_sensor_example_follows_its_drift_from_synchronous_code(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monitor = runpy.run_path(str(EXAMPLE))["monitor"]
+    config = Config(data_dir=tmp_path, limits="edge", **LOOPBACK)
+    with ThreadPoolExecutor(1) as pool:
+        with BackgroundNode(config, f"{EXAMPLE}:make_task(capacity=200)") as node:
+            monitor(node, ticks=500)
+            assert capsys.readouterr().out.count("correct") == 10
+            wait_for(lambda: node.status().trainer.state is TrainerState.IDLE, "idling")
+            model = torch.nn.Linear(2, 2)
+            model.load_state_dict(node.weights())
+            states = torch.randn(1000, 2)
+            predictions = model(states + 2.4).argmax(1)  # The mean drift in the buffer.
+            assert (predictions == (states.sum(1) > 0)).float().mean() > 0.85
+
+            node.call(Node.checkpoint)
+            with pytest.raises(TimeoutError):
+                node.weights(newer_than=node.weights_version, timeout_s=0.1)
+            waiting = pool.submit(node.weights, newer_than=node.weights_version + 10)
+        with pytest.raises(NotRunning):
+            waiting.result(COME_S)
+    assert "p2pnode" not in {thread.name for thread in threading.enumerate()}

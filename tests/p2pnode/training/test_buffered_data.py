@@ -1,0 +1,108 @@
+"""A task's buffer mirrors the ring file, and validation follows it."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+import pytest
+import torch
+
+from p2pnode import ErrorCode, SampleBuffer
+from p2pnode.node.sample_writer import SampleWriter
+from p2pnode.storage.sample_ring import SAMPLES_FILE
+from p2pnode.training.learners.sparse import SparseLearner
+from p2pnode.training.messages import BufferReady, Train, TrainerSettings
+from p2pnode.training.session import TrainingSession
+from tests.support.errors import raises
+from tests.support.sensors import readings
+
+
+def open_ring(path: Path, capacity: int = 20) -> tuple[SampleBuffer, SampleWriter]:
+    buffer = SampleBuffer([0.0], 0, capacity=capacity)
+    mirror = buffer.mirror
+    mirror.attach(path)
+    ready = BufferReady(
+        ring=mirror.ring, added=mirror.added, stored=len(mirror), wake_after=1, target_max=None
+    )
+    return buffer, SampleWriter(path, ready)
+
+
+def targets(buffer: SampleBuffer) -> list[int]:
+    slots = [slot for part in buffer.mirror.slots for slot in part]
+    return sorted(int(buffer.mirror.sample(slot)[1]) for slot in slots)
+
+
+def test_keeps_the_newest_samples_and_skips_torn_ones(tmp_path: Path) -> None:
+    path = tmp_path / SAMPLES_FILE
+    buffer, writer = open_ring(path)
+    for number in range(50):
+        writer.add([number], number)
+        buffer.mirror.read(writer.added)
+    assert targets(buffer) == list(range(30, 50))
+    ring = buffer.mirror.ring
+    assert path.stat().st_size == ring.offset_of(19) + ring.record_size
+
+    content = bytearray(path.read_bytes())
+    content[ring.offset_of(42) + 9] ^= 1
+    path.write_bytes(content[:-3])  # The last slot holds sample 39.
+    buffer, writer = open_ring(path)
+    assert targets(buffer) == [number for number in range(30, 50) if number not in (39, 42)]
+    writer.add([50], 50)
+    assert targets(open_ring(path, capacity=10)[0]) == [40, 41, *range(43, 51)]
+
+
+def test_refuses_to_discard_samples_of_another_format(tmp_path: Path) -> None:
+    open_ring(tmp_path / SAMPLES_FILE)[1].add([1.0], 1)
+    with raises(ErrorCode.TASK_DATA_MISMATCH):
+        SampleBuffer([0.0, 0.0], 0).mirror.attach(tmp_path / SAMPLES_FILE)
+
+
+def start(directory: Path, mode: str) -> tuple[TrainingSession, SampleWriter]:
+    settings = TrainerSettings(
+        "tests.support.sensors:sensor_task", mode=mode, swarm=bytes(16), author=bytes(32)
+    )
+    (directory / "blobs").mkdir()
+    session = TrainingSession(settings, directory / "blobs")
+    buffer = session.ready().buffer
+    assert buffer is not None
+    return session, SampleWriter(directory / SAMPLES_FILE, buffer)
+
+
+def refill(session: TrainingSession, writer: SampleWriter, *, is_flipped: bool) -> None:
+    for sample in zip(*readings(200, seed=0, is_flipped=is_flipped), strict=True):
+        writer.add(*sample)
+    session.read_samples(writer.added)
+
+
+def test_merges_are_validated_on_the_current_samples(tmp_path: Path) -> None:
+    session, writer = start(tmp_path, "models")
+    signals = session.context.signals
+    assert not signals.can_validate()
+    refill(session, writer, is_flipped=False)
+    session.answer(Train(100, 0))
+    assert signals.validation_loss() < 0.2
+    refill(session, writer, is_flipped=True)
+    assert signals.validation_loss() > 2
+    assert signals.untrained_loss() == pytest.approx(math.log(2), abs=0.2)
+
+
+def test_peers_are_evaluated_on_the_current_samples(tmp_path: Path) -> None:
+    session, writer = start(tmp_path, "sparse")
+    assert isinstance(session.learner, SparseLearner)
+    model = session.learner.model
+    evidence = session.context.signals.make_evidence(model.shown)
+    assert evidence is not None
+    assert not evidence.can_compare
+    refill(session, writer, is_flipped=False)
+    untrained = model.local_parameters().clone()
+    session.local.learn(100, 0)
+    trained = model.local_parameters().clone()
+    before = evidence.compare(trained.clone(), untrained.clone())
+    refill(session, writer, is_flipped=True)
+    after = evidence.compare(trained.clone(), untrained.clone())
+    assert before is not None
+    assert after is not None
+    assert before.own_loss < before.untrained_loss < after.own_loss
+    assert after.untrained_loss == pytest.approx(after.shared_loss, abs=1e-5)
+    assert torch.equal(model.local_parameters(), trained)

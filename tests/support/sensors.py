@@ -1,0 +1,38 @@
+"""A task with a `SampleBuffer`, and samples for it."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+
+from p2pnode import Node, SampleBuffer, Shard, Task, Weights
+
+
+def network() -> nn.Module:
+    return nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 2))
+
+
+def sensor_task(shard: Shard, capacity: int = 200, wake_after: int = 1) -> Task:
+    samples = SampleBuffer(torch.zeros(4), 0, capacity=capacity, wake_after=wake_after)
+    optimizer = partial(torch.optim.Adam, lr=0.02)
+    return Task(network(), samples.train, samples.test, nn.CrossEntropyLoss(), optimizer)
+
+
+def readings(count: int, *, seed: int, is_flipped: bool = False) -> tuple[Tensor, Tensor]:
+    inputs = torch.randn(count, 4, generator=torch.Generator().manual_seed(seed))
+    return inputs, ((inputs[:, 0] > inputs[:, 1]) ^ is_flipped).long()
+
+
+def feed(node: Node, count: int, *, seed: int = 0, is_flipped: bool = False) -> None:
+    for inputs, label in zip(*readings(count, seed=seed, is_flipped=is_flipped), strict=True):
+        node.add_sample(inputs, label)
+
+
+def accuracy(weights: Weights, *, is_flipped: bool = False) -> float:
+    with torch.device("meta"):  # This draws no random numbers beside a trainer's thread.
+        model = network()
+    model.load_state_dict(weights, assign=True)
+    inputs, labels = readings(500, seed=99, is_flipped=is_flipped)
+    return float((model(inputs).argmax(1) == labels).float().mean())
