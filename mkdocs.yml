@@ -21,6 +21,7 @@ nav:
       - docs/first-hour.md
       - docs/tuning.md
       - docs/your-own-model.md
+      - docs/embedding.md
       - docs/model-state.md
       - docs/is-my-data-safe.md
       - docs/privacy.md

@@ -51,6 +51,7 @@ class LedgerJobs:
     Attributes:
         last_round: The result of the last whole round.
         steps: All local steps so far, including those of an unfinished round.
+        withheld_steps: Steps since the start in rounds for which the core requested no entries.
         merges: How often peers' entries have been applied.
         is_in_round: True if the last `TrainLocally` job has made only a part of a round.
         is_restored: True once `restore` has succeeded.
@@ -80,6 +81,7 @@ class LedgerJobs:
         self._failed_rounds = 0
         self.last_round = TrainedLocally(0, b"", math.nan, 0.0, steps)
         self.steps = steps
+        self.withheld_steps = 0
         self.merges = 0
         self.is_in_round = False
 
@@ -132,6 +134,8 @@ class LedgerJobs:
 
     def _record_round(self, job: TrainLocally, result: TrainedLocally) -> str:
         """Return why training keeps failing, if it does."""
+        if not job.count:
+            self.withheld_steps += max(0, result.steps - self.steps)
         self.steps = result.steps
         self.is_in_round = result.is_partial
         if not result.is_partial:

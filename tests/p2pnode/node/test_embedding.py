@@ -29,7 +29,8 @@ from p2pnode import (
     TrainerState,
 )
 from tests.support.errors import raises
-from tests.support.nodes import make, network  # noqa: F401 - fixtures
+from tests.support.nodes import make as make
+from tests.support.nodes import network as network
 from tests.support.sensors import accuracy, feed, readings, sensor_task
 from tests.support.waiting import COME_S, until, wait_for
 
