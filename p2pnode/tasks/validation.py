@@ -25,8 +25,8 @@ from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.spsa.recipe import Recipe
-from p2pnode.tasks.devices import CPU
 from p2pnode.tasks.buffer import SampleBuffer
+from p2pnode.tasks.devices import CPU
 from p2pnode.tasks.evaluation import (
     PRECISIONS,
     autocast,
