@@ -6,6 +6,7 @@ listener's reply with `verify_reply`. `access/policy.py` implements the check fo
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
 from p2pnode.protocols.wire.identity import PeerId
@@ -54,9 +55,15 @@ class AdmissionCheck(Protocol):
 
 
 class OpenAdmission:
-    """The admission check of an open swarm, which admits every peer."""
+    """The admission check of an open swarm, which admits every peer.
+
+    Attributes:
+        answer_claim: Answers the credentials of a peer that asks for the initial weights, and may
+            block. An empty reply grants them, and None refuses. Without it, no weights are served.
+    """
 
     tag = ""
+    answer_claim: Callable[[bytes], bytes | None] | None = None
 
     def allows(self, peer: PeerId) -> bool:
         return True

@@ -12,7 +12,7 @@ import logging
 import random
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -45,6 +45,7 @@ from p2pnode.node.driver import CoreDriver
 from p2pnode.node.history_writer import HistoryWriter
 from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.ledger_writer import LedgerWriter
+from p2pnode.node.open_weights import OpenWeights
 from p2pnode.node.recovery import recover, verify_blobs
 from p2pnode.node.sample_intake import SampleIntake
 from p2pnode.node.trainer_setup import (
@@ -256,12 +257,15 @@ class _NodeBuilder:
         access = membership.access
         self._config = replace(self._config, swarm=access.swarm, **access.swarm_mode._asdict())
         info = _node_info(self._config, store)
-        trainer_start = self._start_trainer(store, membership)
+        open_weights = self._open_weights(disk, access)
+        trainer_start = self._start_trainer(store, membership, open_weights)
         try:
             metrics = MetricsRecorder(self._config.metrics, info)
             self._stack.push_async_callback(metrics.stop)
             await metrics.start()
             transport, data_cap = await self._start_network(disk, access)
+            if open_weights is not None:
+                open_weights.transport.set_result(transport)
             saved_state = await asyncio.to_thread(verify_blobs, self._blobs, saved_state)
             trainer, ready, weights_replaced = await trainer_start
         finally:
@@ -271,6 +275,8 @@ class _NodeBuilder:
             self._switch_mode(store, access, ready.mode)
         check_trainer(self._config, ready, is_loop=self._is_loop)
         ledger = await self._load_ledger(disk, ready, weights_replaced=weights_replaced)
+        if open_weights is not None:
+            open_weights.is_final = True
         return _Services(
             info=info,
             metrics=metrics,
@@ -282,17 +288,30 @@ class _NodeBuilder:
             ledger=ledger,
         )
 
+    def _open_weights(self, disk: DiskWriter, access: Access | OpenAccess) -> OpenWeights | None:
+        """Return None unless this is an open swarm whose members need equal initial weights."""
+        if isinstance(access, Access) or self._config.mode_spec.exchanges_models:
+            return None
+        if self._overrides.transport is not None:
+            return None
+        open_weights = OpenWeights(self._config, disk, access)
+        access.answer_claim = open_weights.answer
+        return open_weights
+
     def _start_trainer(
-        self, store: Store, membership: _Membership
+        self, store: Store, membership: _Membership, open_weights: OpenWeights | None
     ) -> asyncio.Task[tuple[Trainer, Ready, bool]]:
         config = self._config
         settings = trainer_settings(
             config, self._task, store, may_choose=membership.task_chooses_mode
         )
-        create = partial(self._trainer_factory, settings, self._blobs.directory)
         # Initial weights are fetched over libp2p only.
         access = membership.access if self._overrides.transport is None else None
-        sync = partial(sync_initial_weights, config, store, access)
+        sync: Callable[[], Awaitable[bool]] = partial(sync_initial_weights, config, store, access)
+        if open_weights is not None:
+            sync = open_weights.sync
+            settings = replace(settings, shares_initial_weights=True)
+        create = partial(self._trainer_factory, settings, self._blobs.directory)
         return asyncio.create_task(start_trainer(create, sync, self._stack, is_loop=self._is_loop))
 
     async def _start_network(

@@ -35,7 +35,7 @@ LOCK_FILE = "lock"
 LOG_FILE = "node.log"  # The log of a training loop's node.
 SOCKET_FILE = "control.sock"
 INITIAL_WEIGHTS_FILE = "initial.safetensors"  # This node's initial weights.
-# The swarm's initial weights, as fetched from the inviter.
+# The swarm's initial weights, as fetched from a member.
 SWARM_WEIGHTS_FILE = "swarm.safetensors"
 # How the frozen parameters began that a training loop changes, such as a target network's.
 FROZEN_FILE = "frozen.json"

@@ -85,7 +85,7 @@ def difference(local: Sequence[str], remote_text: str) -> str:
     if len(lines) == len(set(map(_kind, local))):
         return (
             "all its tensors are like ours, but it began with other weights or learns by another "
-            "recipe; restart the newcomer"
+            "recipe; restart the newcomer with --join, in a new data directory if it has trained"
         )
     return "they differ in one of the first layers"
 

@@ -123,7 +123,7 @@ class Libp2pTransport(Transport):
             wake_soon=self._calls.post,
         )
         self._add_services(reachability, rates)
-        if directory is not None and admission is not None and admission.tag:
+        if directory is not None and admission is not None:
             self._engine.services.append(
                 partial(serve_initial_weights, self._engine, admission, directory)
             )
