@@ -61,9 +61,9 @@ class SupportsClose(Protocol):
 
 
 class Daemon:
-    """A daemon process. Its log is in the data directory."""
+    """A daemon process. Its log is in the data directory. `python` is its interpreter."""
 
-    def __init__(self, directory: Path, **settings: Any) -> None:
+    def __init__(self, directory: Path, *, python: str = sys.executable, **settings: Any) -> None:
         self.directory = directory
         self.log = directory.with_suffix(".log")
         config = {
@@ -83,7 +83,7 @@ class Daemon:
         }
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-c", RUNNER, json.dumps(config)],
+                [python, "-c", RUNNER, json.dumps(config)],
                 stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,

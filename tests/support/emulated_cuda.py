@@ -109,6 +109,8 @@ def obstacle() -> str | None:
     """Return why the emulation cannot run on this machine, or None if it can."""
     if torch.backends.cuda.is_built():
         return "emulating a GPU needs torch's CPU build"
+    if torch.__version__ < "2.13":
+        return "emulating a GPU needs private interfaces of torch 2.13"
     if sys.platform != "linux":
         return "emulating a GPU needs Linux"
     if shutil.which("c++") is None:
