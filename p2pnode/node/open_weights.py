@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+import sqlite3
 import struct
 import time
 from collections.abc import Sequence
@@ -47,7 +48,7 @@ LAN_BYTES_PER_S_MIN = 1e6  # A slower peer from mDNS must not delay the start. N
 ANSWER_S_MAX = 5.0  # For this node's event loop to answer a peer.
 PEERS_MAX = 8  # Peers that are asked at one start.
 
-UNKNOWN_SCHEMA = bytes(SCHEMA_BYTES)  # Of a daemon whose first training loop has yet to attach.
+UNKNOWN_SCHEMA = bytes(SCHEMA_BYTES)  # Until a training loop has stored its weights.
 CLAIM = struct.Struct(f">16s{SCHEMA_BYTES}sQ32s")
 
 
@@ -118,7 +119,7 @@ class OpenWeights:
             if self._access.join:
                 return await self._ask_peers(claim)
             has_adopted = (self._directory / SWARM_WEIGHTS_FILE).exists()
-            if self._config.mdns and not (entries or has_adopted or schema == UNKNOWN_SCHEMA):
+            if self._config.mdns and not entries and not has_adopted:
                 return await self._ask_local_network(claim)
             return False
         finally:
@@ -134,7 +135,7 @@ class OpenWeights:
         answer = asyncio.run_coroutine_threadsafe(self._answer(claim), self._loop)
         try:
             return answer.result(ANSWER_S_MAX).value
-        except TimeoutError:
+        except (TimeoutError, sqlite3.Error):  # The node reports a failing disk elsewhere.
             answer.cancel()
             return Answer.WAIT.value
 
@@ -169,7 +170,8 @@ class OpenWeights:
 
         transport = await self.transport
         mdns = Mdns(self._peer, self._access.rendezvous, lambda: transport.local_addresses)
-        size = (self._directory / INITIAL_WEIGHTS_FILE).stat().st_size
+        path = self._directory / INITIAL_WEIGHTS_FILE
+        size = path.stat().st_size if path.exists() else 0
         async with AsyncExitStack() as stack:
             try:
                 await stack.enter_async_context(mdns.announced(self._add_peers))

@@ -6,6 +6,7 @@ import asyncio
 import os
 import socket
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -163,15 +164,15 @@ async def test_node_of_another_swarm_gets_no_weights(make: MakeNode, tmp_path: P
         assert not (tmp_path / "b" / SWARM_WEIGHTS_FILE).exists()
 
 
-def test_training_loop_adopts_the_weights(tmp_path: Path) -> None:
+@pytest.mark.parametrize("uses_mdns", [False, True], ids=["join", "mdns"])
+def test_training_loop_adopts_the_weights(tmp_path: Path, uses_mdns: bool) -> None:
+    join = partial(p2pnode.join, swarm=os.urandom(8).hex(), config={**OPEN, "mdns": uses_mdns})
     first_model = nn.Linear(8, 2)
     second_model = nn.Linear(8, 2)
     weights = first_model.weight.detach().clone()
-    with p2pnode.join(first_model, data_dir=tmp_path / "a", config=OPEN) as first:
-        address = first.status().join
-        with p2pnode.join(
-            second_model, invitation=address, data_dir=tmp_path / "b", config=OPEN
-        ) as second:
+    with join(first_model, data_dir=tmp_path / "a") as first:
+        address = None if uses_mdns else first.status().join
+        with join(second_model, invitation=address, data_dir=tmp_path / "b") as second:
             assert torch.equal(second_model.weight, weights)
             wait_for(lambda: second.status().peers, "a link")
             second.close(wait_s=0)
