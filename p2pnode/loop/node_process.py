@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from p2pnode.config.invitation import is_invitation
 from p2pnode.config.privacy import parse_private
 from p2pnode.config.template import toml_value
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
@@ -248,7 +249,7 @@ def _command(
 ) -> list[str]:
     command = [python_executable(), "-P", "-m", "p2pnode", "run", "--json", "--until-stdin-closes"]
     command += ["--loop-fd", str(fd), "--data-dir", str(directory), "--task", CUSTOM_LOOP]
-    if invitation is None and swarm != "default":
+    if swarm != "default" and not is_invitation(invitation or ""):  # A multiaddr names no swarm.
         command += ["--swarm", swarm]
     for key, value in config.items():
         command += ["--set", f"{key}={_format_setting(key, value)}"]
