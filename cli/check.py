@@ -67,7 +67,8 @@ def _rows(task: str, report: Findings) -> Iterator[tuple[str, str]]:
     step = duration(report.step_s) if report.step_s >= 1 else f"{1000 * report.step_s:.1f} ms"
     yield "task", f"{task}: a node can train it"
     yield "device", report.device
-    yield "data", f"{count(report.samples)} samples to train on, {count(report.tests)} to test on"
+    data = f"{count(report.samples)} samples to train on, {count(report.tests)} to test on"
+    yield "data", "a SampleBuffer, tried with its example" if report.has_buffer else data
     yield "model", f"{count(report.parameters)} trained parameters{frozen}"
     yield "travels", f"{size(report.size)} a model: {_abbreviate(report.travels)}"
     if report.local_tensors:
@@ -78,7 +79,7 @@ def _rows(task: str, report: Findings) -> Iterator[tuple[str, str]]:
     yield "untrained", f"loss {number(report.loss)}{metric}"
     if report.private:
         yield from _privacy_rows(report.private)
-    if report.samples < SAMPLES_MIN:
+    if report.samples < SAMPLES_MIN and not report.has_buffer:
         yield "DATA", few_samples_warning(report.samples, is_private=bool(report.private))
     if report.trouble:
         yield "DATA", report.trouble

@@ -13,11 +13,13 @@ import numpy as np
 import torch
 from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
-from torch.utils.data import Dataset
+from torch.utils.data import ConcatDataset, Dataset
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.storage.sample_ring import ArrayFormat, RingFormat, prepare_ring, read_records
+from p2pnode.tasks.task import Task
 
+WRAPPERS_MAX = 4  # A buffer is found inside this many nested data sets.
 TEST_EVERY = 5  # Every fifth slot holds test data.
 SAMPLES_MIN = 10  # With fewer, a node neither trains nor validates. Not tuned.
 EXAMPLE_COPIES = 2  # Normalization layers need two samples.
@@ -137,6 +139,38 @@ class BufferPart(Dataset[tuple[Any, Any]]):
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
         mirror = self.buffer.mirror
         return mirror.sample(int(mirror.slots[self.is_test][index]))
+
+
+def buffer_of(task: Task) -> SampleBuffer | None:
+    """Return the buffer of a task's training data, which other data sets may wrap.
+
+    Raises:
+        ConfigError: The task doesn't train on the `train` part of the buffer that it uses.
+    """
+    train = _find_part(task.train_data)
+    test = _find_part(task.test_data)
+    if train is None and test is None:
+        return None
+    if train is None or train.is_test or (test is not None and test.buffer is not train.buffer):
+        raise ConfigError(
+            "a task takes one SampleBuffer; pass its train as train_data, and its test as "
+            "test_data",
+            code=ErrorCode.INVALID_TASK,
+            subject="train_data",
+        )
+    return train.buffer
+
+
+def _find_part(data: object, depth: int = WRAPPERS_MAX) -> BufferPart | None:
+    if isinstance(data, BufferPart):
+        return data
+    if not depth or not hasattr(data, "__getitem__"):
+        return None
+    inner = (
+        data.datasets if isinstance(data, ConcatDataset) else getattr(data, "__dict__", {}).values()
+    )
+    parts = (_find_part(value, depth - 1) for value in inner)
+    return next((part for part in parts if part is not None), None)
 
 
 def _tensor(data: bytes, array: ArrayFormat) -> Tensor:

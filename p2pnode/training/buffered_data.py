@@ -10,10 +10,9 @@ from torch.nn import functional
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.storage.sample_ring import SAMPLES_FILE
-from p2pnode.tasks.buffer import BufferPart, SampleBuffer
+from p2pnode.tasks.buffer import SampleBuffer
 from p2pnode.tasks.evaluation import autocast, evaluating
 from p2pnode.tasks.samples import call_model
-from p2pnode.tasks.task import Task
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.messages import BufferReady
 
@@ -22,36 +21,11 @@ REDRAW_FRACTION = 1 / 16
 _BINARY_LOSSES = (functional.binary_cross_entropy, functional.binary_cross_entropy_with_logits)
 
 
-def buffer_of(task: Task) -> SampleBuffer | None:
-    """Return the buffer of a task's training data, which may be wrapped as its `dataset`.
-
-    Raises:
-        ConfigError: The task doesn't train on the `train` part of the buffer that it uses.
-    """
-    train, test = _part_in(task.train_data), _part_in(task.test_data)
-    if train is None and test is None:
-        return None
-    if train is None or train.is_test or (test is not None and test.buffer is not train.buffer):
-        raise ConfigError(
-            "a task takes one SampleBuffer; pass its train as train_data, and its test as "
-            "test_data",
-            code=ErrorCode.INVALID_TASK,
-            subject="train_data",
-        )
-    return train.buffer
-
-
-def _part_in(data: object) -> BufferPart | None:
-    while not isinstance(data, BufferPart) and hasattr(data, "dataset"):
-        data = data.dataset
-    return data if isinstance(data, BufferPart) else None
-
-
 class BufferedData:
     """Replaces the example in a task's buffer by the node's samples, and keeps them current.
 
     Raises:
-        ConfigError: The stored samples have another format.
+        ConfigError: The stored samples have another format, or the task's data hides them.
         DiskError: The ring file can't be read or created.
     """
 
@@ -66,6 +40,13 @@ class BufferedData:
             raise DiskError(
                 f"{self._path} can't be used: {error}", subject=str(self._path)
             ) from None
+        if len(data.train) != len(buffer.mirror.slots[0]):
+            raise ConfigError(
+                "the Dataset around a SampleBuffer must have the buffer's current length; a Subset "
+                "or a ConcatDataset doesn't",
+                code=ErrorCode.INVALID_TASK,
+                subject="train_data",
+            )
         self._drawn_at = buffer.mirror.added
 
     def ready(self) -> BufferReady:

@@ -14,6 +14,7 @@ from p2pnode.config.privacy import Private, parse_private
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.tensors import parameters_of
+from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.devices import select_device, suggesting_cpu
 from p2pnode.tasks.evaluation import (
     evaluate_module,
@@ -77,6 +78,7 @@ class Findings:
     Attributes:
         device: The torch device that the task ran on.
         tests: Number of test samples.
+        has_buffer: Whether the data is a `SampleBuffer`, of which only the example was tried.
         frozen: Number of parameters that are not trained.
         size: Size of an encoded model, in bytes.
         travels: Name and shape of each tensor that peers receive.
@@ -90,6 +92,7 @@ class Findings:
 
     device: str
     samples: int
+    has_buffer: bool
     tests: int
     batch_size: int
     parameters: int
@@ -191,6 +194,7 @@ def inspect_task(
     return Findings(
         device=str(torch_device),
         samples=len(samples),
+        has_buffer=buffer_of(task) is not None,
         tests=len(tests),
         batch_size=task.batch_size,
         parameters=sum(value.numel() for value in trained.values()),

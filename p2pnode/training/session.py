@@ -19,6 +19,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.storage.metadata import check_metadata
+from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.devices import suggesting_cpu
 from p2pnode.tasks.evaluation import resolve_metric
 from p2pnode.tasks.loading import global_lists, load_task, make
@@ -26,7 +27,7 @@ from p2pnode.tasks.running_statistics import measured_layers
 from p2pnode.tasks.sharing import shares_all_parameters
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training import startup
-from p2pnode.training.buffered_data import BufferedData, buffer_of
+from p2pnode.training.buffered_data import BufferedData
 from p2pnode.training.checkpointer import Checkpointer
 from p2pnode.training.evaluator import ModelEvaluator
 from p2pnode.training.initial_buffers import SwarmBuffers

@@ -37,6 +37,7 @@ from p2pnode.simulations.training.networks import (
 from p2pnode.simulations.training.pretraining import pretrain
 from p2pnode.simulations.training.state import cloned, copy_into
 from p2pnode.tasks.balanced import BalancedCrossEntropy
+from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.partition import SPLITS
 from p2pnode.tasks.samples import Samples
@@ -81,6 +82,12 @@ class TaskBuilder:
         init = self._world.seed("init", *(island if scenario.same_init else [row]))
         shard = node_shard(scenario, row)
         task = make(scenario.task, shard, init, is_known=bool(shards))
+        if buffer_of(task) is not None:
+            raise ConfigError(
+                "nothing adds samples to a SampleBuffer in a simulation; give the task fixed data",
+                code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+                subject="task",
+            )
         if task.private:
             raise ConfigError(
                 f"task '{scenario.task}' is private, and simulations add no noise; leave that "

@@ -34,6 +34,7 @@ from p2pnode.config.privacy import coarse
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, AccountPrivacy, PrivacySpent
 from p2pnode.tasks.balanced import BalancedCrossEntropy
+from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.evaluation import autocast
 from p2pnode.tasks.running_statistics import remember
 from p2pnode.tasks.samples import FAULTS_MAX, Samples, call_model, map_tensors
@@ -101,6 +102,13 @@ def _snapshot_buffers(model: nn.Module) -> Callable[[], list[str]]:
 
 def check_private(task: Task, *, uses_gradients: bool = True) -> None:
     """Raise ConfigError if DP-SGD cannot protect the samples of `task`."""
+    if buffer_of(task) is not None:
+        raise ConfigError(
+            "a privacy budget is accounted for a fixed data set, and a SampleBuffer changes; "
+            "train on fixed data, or leave private out",
+            code=ErrorCode.PRIVACY_UNSUPPORTED,
+            subject="private",
+        )
     if task.reward or not uses_gradients:
         raise ConfigError(
             "scalars can't be private, since no sample's gradient is computed; take a loss and "

@@ -18,12 +18,10 @@ import numpy as np
 from torch import nn
 
 from p2pnode.config.privacy import parse_private
-from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.adaptive import Adaptive
 from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.tasks.task import Task
-from p2pnode.training.buffered_data import buffer_of
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.local_steps import LocalSteps
@@ -211,13 +209,6 @@ def policy_for(
     """
     private = settings.private or parse_private(task.private)
     if private is not None:
-        if buffer_of(task) is not None:
-            raise ConfigError(
-                "a privacy budget is accounted for a fixed data set, and a SampleBuffer changes; "
-                "train on fixed data, or leave private out",
-                code=ErrorCode.PRIVACY_UNSUPPORTED,
-                subject="private",
-            )
         check_private(task, uses_gradients=uses_gradients)
     budget = open_budget(private, directory, settings)
     return OpenPolicy() if budget is None else BudgetedPolicy(budget)

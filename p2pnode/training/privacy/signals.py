@@ -21,6 +21,7 @@ from p2pnode.protocols.merging.permutation import is_permutation_invariant
 from p2pnode.protocols.sparse.evidence import Evidence
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
+from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import (
     evaluating,
@@ -32,7 +33,6 @@ from p2pnode.tasks.evaluation import (
 )
 from p2pnode.tasks.running_statistics import measure_statistics, remember, tracked_statistics
 from p2pnode.tasks.samples import Batch, call_model
-from p2pnode.training.buffered_data import buffer_of
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.merging import HeartbeatModel
 from p2pnode.training.messages import TrainerSettings

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import runpy
+import signal
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -117,6 +119,23 @@ async def test_idle_node_follows_its_peer_and_a_late_node_catches_up(make: Make,
         assert accuracy(await b.weights(newer_than=version)) > 0.9
         assert b.status().steps < steps + a.status().steps
         assert not alerts(a) | alerts(b)
+
+
+@pytest.mark.long
+async def test_samples_and_weights_survive_a_crash_of_the_training_process(make: Make) -> None:
+    task = partial(sensor_task, wake_after=150)
+    async with make("a", task, process=True) as node:
+        feed(node, 200)
+        await until_state(node, TrainerState.IDLE)
+        pid = node.status().trainer.pid
+        assert pid is not None
+        os.kill(pid, signal.SIGKILL)
+        feed(node, 100, seed=1, is_flipped=True)  # Too few to wake the node.
+        assert accuracy(await node.weights()) > 0.9
+        await until(lambda: node.status().trainer.restarts, "the restart")
+        assert node.status().trainer.state is TrainerState.IDLE
+        feed(node, 100, seed=2, is_flipped=True)
+        await until_accurate(node, is_flipped=True)
 
 
 async def test_rejects_bad_samples_and_keeps_good_ones_over_a_restart(make: Make) -> None:

@@ -7,15 +7,16 @@ from pathlib import Path
 
 import pytest
 import torch
+from torch.utils.data import ConcatDataset
 
-from p2pnode import ErrorCode, SampleBuffer
+from p2pnode import ErrorCode, SampleBuffer, Shard, Task
 from p2pnode.node.sample_writer import SampleWriter
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.training.learners.sparse import SparseLearner
 from p2pnode.training.messages import BufferReady, Train, TrainerSettings
 from p2pnode.training.session import TrainingSession
 from tests.support.errors import raises
-from tests.support.sensors import readings
+from tests.support.sensors import readings, sensor_task
 
 
 def open_ring(path: Path, capacity: int = 20) -> tuple[SampleBuffer, SampleWriter]:
@@ -56,6 +57,17 @@ def test_refuses_to_discard_samples_of_another_format(tmp_path: Path) -> None:
     open_ring(tmp_path / SAMPLES_FILE)[1].add([1.0], 1)
     with raises(ErrorCode.TASK_DATA_MISMATCH):
         SampleBuffer([0.0, 0.0], 0).mirror.attach(tmp_path / SAMPLES_FILE)
+
+
+def concatenated_task(shard: Shard) -> Task:
+    task = sensor_task(shard)
+    task.train_data = ConcatDataset([task.train_data])  # type: ignore[list-item]
+    return task
+
+
+def test_refuses_a_wrapper_of_fixed_length(tmp_path: Path) -> None:
+    with raises(ErrorCode.INVALID_TASK, subject="train_data"):
+        TrainingSession(TrainerSettings(f"{__name__}:concatenated_task"), tmp_path / "blobs")
 
 
 def start(directory: Path, mode: str) -> tuple[TrainingSession, SampleWriter]:
