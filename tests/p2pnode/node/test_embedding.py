@@ -127,6 +127,7 @@ async def test_samples_and_weights_survive_a_crash_of_the_training_process(make:
     async with make("a", task, process=True) as node:
         feed(node, 200)
         await until_state(node, TrainerState.IDLE)
+        await node.checkpoint()  # It follows the last round.
         pid = node.status().trainer.pid
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
