@@ -35,6 +35,8 @@ from p2pnode.protocols.encoding.streamed import is_finite
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.identity import author_of, peer_text
+from p2pnode.tasks.evaluation import model_device
+from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.training.sparse_rounds import FINAL_UPDATES
 
 # The default wait for peers. Copies of one script end seconds apart, and nobody can tell such a
@@ -180,7 +182,7 @@ def _held_out_loss(evaluate: Evaluate, model: torch.nn.Module) -> float | None:
     """Return None after an error: the script has yet to save its model, and other ranks wait."""
     try:
         # Both models get the same random batches.
-        with keeping_random_state(model):
+        with keeping_random_state(model), checking_ranges(model_device(model)):
             loss = evaluate()
         return float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
     except Exception as error:

@@ -16,6 +16,7 @@ from p2pnode.loop.sparse_steps import LoopSteps
 from p2pnode.protocols.api.jobs import Figures, Measure
 from p2pnode.protocols.sparse.evidence import Comparison, Evidence
 from p2pnode.protocols.sparse.model import BaseSparseModel
+from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.training.output_offset import OutputMean, shifting_output
 
 EVALUATION_SHARE_MAX = 0.1  # Of the loop's time, for routine checks.
@@ -97,12 +98,18 @@ class LoopEvidence(Evidence):
     def _compare(self, evaluate: Evaluate, own: Tensor, shared: Tensor) -> Comparison:
         """Runs in the loop's thread."""
         started = time.monotonic()
-        module = self._steps.loop.model
+        loop = self._steps.loop
+        module = loop.model
 
         def loss_of(parameters: Tensor, context: AbstractContextManager[object]) -> float:
             state = self._model.split(parameters)
             # All models get the same random batches.
-            with self._steps.loop.holding(state), keeping_random_state(module), context:
+            with (
+                loop.holding(state),
+                keeping_random_state(module),
+                context,
+                checking_ranges(loop.device),
+            ):
                 loss = evaluate()
             return float(loss.detach() if isinstance(loss, Tensor) else loss)
 

@@ -33,9 +33,11 @@ from p2pnode.loop.unshared import UnsharedTensors
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import copy_into, sources_of, widened
 from p2pnode.protocols.encoding.tensors import Model, State
+from p2pnode.protocols.spsa.parameters import keeping_memory
 from p2pnode.signals import deferring_handlers
 from p2pnode.tasks.evaluation import make_forward
 from p2pnode.tasks.running_statistics import remember
+from p2pnode.training.half_precision import HALF_DTYPES
 
 LOSS_WINDOW = 50  # Number of recent losses by which a merge is evaluated.
 RANK_SYNC_INTERVAL = 10  # Steps between two checks for a job; each check is a collective call.
@@ -68,6 +70,7 @@ class LoopModel:
         is_evaluating: True while a job of `run_evaluation` is running.
         job_s: The CPU time that jobs, except for evaluations, have taken from the loop's thread.
         interrupt: While this is set, a waiting job runs at the next step, even if it is not due.
+        device: Where the model was at the last job. A loop may move or cast it at any time.
         half_dtypes: The dtype of each half-precision parameter. These are exchanged in float32,
             because updates can be smaller than their last bit, and peers may use any precision.
     """
@@ -99,6 +102,7 @@ class LoopModel:
             for name, value in tensors.parameters_of(model).items()
             if name in names
         }
+        self._float64_names = self._find_float64()
         self._warned_layers_changed = False
         self._capture = InputCapture(model)
         self._statistics = RunningStatistics(model)
@@ -127,7 +131,11 @@ class LoopModel:
     # Called by the loop's thread
 
     def step(self, loss: Tensor | float | None) -> None:
-        """Count an optimizer step, and run the waiting job if it is due."""
+        """Count an optimizer step, and run the waiting job if it is due.
+
+        Raises:
+            ConfigError: The model was cast to or from float64.
+        """
         if self.ended:
             warnings.warn("step() called after close(); call join() again", stacklevel=3)
         self.steps += 1
@@ -144,6 +152,7 @@ class LoopModel:
                 self.ranks.rendezvous.meet("step")
                 self._run_job_on_all_ranks(self.ranks, is_due=self._is_job_due())
         elif self._is_job_due():
+            self._check_float64()
             with deferring_handlers():
                 self._run_job()
 
@@ -182,6 +191,7 @@ class LoopModel:
         """
         self._capture.close()
         self._statistics.inputs.remove_hooks()
+        self._follow_model()
         is_lost = self._layers_changed() or (self.is_sharded and not collective)
         if is_lost:
             self._gathered = State()
@@ -338,7 +348,7 @@ class LoopModel:
                 if out and name in out:
                     state[name] = out[name].copy_(value)
                 else:
-                    dtype = torch.float32 if name in self.half_dtypes else None
+                    dtype = torch.float32 if value.dtype in HALF_DTYPES else None
                     state[name] = tensors.whole(value).to("cpu", dtype, copy=True)
         return state
 
@@ -398,7 +408,7 @@ class LoopModel:
             torch.clear_autocast_cache()  # It may hold copies of the previous weights.
             if self.can_measure_statistics:
                 self.recompute_local_statistics()
-            with torch.set_grad_enabled(torch.is_grad_enabled()):
+            with torch.set_grad_enabled(torch.is_grad_enabled()), keeping_memory(self.model):
                 yield
         finally:
             # First, and through `train`, in which some layers undo a change of their weights.
@@ -523,6 +533,7 @@ class LoopModel:
         job, result = waiting
         started = time.thread_time()
         try:
+            self._follow_model()
             value = job()
             self.job_s += time.thread_time() - started
             result.set_result(value)
@@ -570,6 +581,27 @@ class LoopModel:
 
     # Access to the parameters
 
+    def _follow_model(self) -> None:
+        """Notice a move or a cast of the model, which trainers often make after `join`."""
+        parameters = tensors.parameters_of(self.model)
+        shared = {name: value for name, value in parameters.items() if name in self.names}
+        self.device = next((value.device for value in parameters.values()), self.device)
+        self.half_dtypes = _half_dtypes(shared)
+
+    def _find_float64(self) -> set[str]:
+        parameters = tensors.parameters_of(self.model).items()
+        return {name for name, value in parameters if value.dtype == torch.float64} & self.names
+
+    def _check_float64(self) -> None:
+        """Peers exchange float64 as it is, and every lower precision as float32."""
+        if cast := self._find_float64() ^ self._float64_names:
+            raise ConfigError(
+                f"'{min(cast)}' was cast to or from float64 after join(); cast the model before "
+                "you join",
+                code=ErrorCode.UNSUPPORTED_MODEL,
+                subject="model",
+            )
+
     def _live(self) -> State:
         """Return the shared parameters themselves, not copies."""
         return tensors.state_of(self.model, self.names)
@@ -615,9 +647,9 @@ class LoopModel:
         self._backup = {}
 
     def _layers_changed(self) -> bool:
-        """Return True if layers were replaced since the loop joined, and warn the first time."""
+        """Return True if layers were replaced or cast to or from float64, and warn once."""
         parameters = tensors.parameters_of(self.model)
-        if all(
+        if self._find_float64() == self._float64_names and all(
             name in parameters and parameters[name].shape == shape
             for name, shape in self._shapes.items()
         ):
@@ -643,9 +675,5 @@ class LoopModel:
                 return
 
 
-def _half_dtypes(state: State) -> dict[str, torch.dtype]:
-    return {
-        name: value.dtype
-        for name, value in state.items()
-        if value.dtype in (torch.float16, torch.bfloat16)
-    }
+def _half_dtypes(state: Model) -> dict[str, torch.dtype]:
+    return {name: value.dtype for name, value in state.items() if value.dtype in HALF_DTYPES}

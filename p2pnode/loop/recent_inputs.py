@@ -66,7 +66,6 @@ class RecentInputs:
         self.calls: deque[RecordedCall] = deque()
         self._layers = frozenset(layers)
         self._model = model
-        self._device_type = next(model.parameters()).device.type
         self._entry_points = [model] if layers else []
         self._handles: list[RemovableHandle] = []
         self._steps = 0
@@ -113,12 +112,13 @@ class RecentInputs:
             return  # These are activations, which other weights would change.
 
         inputs = _cut_to_limit(inputs)
-        has_autocast = torch.is_autocast_enabled(self._device_type)
+        device_type = next(self._model.parameters()).device.type
+        has_autocast = torch.is_autocast_enabled(device_type)
         self.calls.append(
             RecordedCall(
                 module=module,
                 inputs=map_tensors(inputs, lambda value: value.detach().clone()),
-                autocast=torch.get_autocast_dtype(self._device_type) if has_autocast else None,
+                autocast=torch.get_autocast_dtype(device_type) if has_autocast else None,
                 training=training,
                 num_samples=_count_samples(inputs),
                 num_bytes=_count_bytes(inputs),

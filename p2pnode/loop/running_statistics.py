@@ -29,6 +29,8 @@ from p2pnode.loop.random_state import keeping_random_state
 from p2pnode.loop.recent_inputs import RecentInputs, RecordedCall, unwrapped
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.spsa.parameters import keeping_memory
+from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.tasks.samples import map_tensors
 
 # A trained layer counts as frozen after this many steps in evaluation mode. Fewer may be due to an
@@ -213,7 +215,7 @@ def _replay(call: RecordedCall) -> dict[int, list[Tensor]]:
         device.type, call.autocast, enabled=call.autocast is not None, cache_enabled=False
     )
     statistics = BatchStatistics(call.training)
-    with autocast, statistics:
+    with autocast, statistics, checking_ranges(device):
         module(*args, **kwargs)
     values = [value for batch in statistics.measured.values() for value in batch]
     return statistics.measured if values and torch.cat(values).isfinite().all() else {}
@@ -226,7 +228,7 @@ def _isolated(model: nn.Module) -> Iterator[None]:
     try:
         for module, _ in flags:
             module.training = False  # Not `eval()`, in which some layers rewrite their weights.
-        with keeping_random_state(model), torch.no_grad(), _uncompiled():
+        with keeping_random_state(model), keeping_memory(model), torch.no_grad(), _uncompiled():
             yield
     finally:
         for module, was_training in flags:

@@ -14,7 +14,9 @@ import numpy as np
 import torch
 from torch import nn
 
+from p2pnode.errors import first_line
 from p2pnode.protocols.encoding.tensors import Model, state_of
+from p2pnode.protocols.spsa.parameters import keeping_memory
 from p2pnode.tasks.metrics import (
     Accumulator,
     accuracy,
@@ -23,6 +25,7 @@ from p2pnode.tasks.metrics import (
     make_accumulator,
 )
 from p2pnode.tasks.partition import Indices
+from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.tasks.running_statistics import remember
 from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model
 from p2pnode.tasks.task import Metric, Task
@@ -69,7 +72,8 @@ def evaluate(
                 if index not in accumulators:
                     accumulators[index] = make_accumulator(metric, samples.device)
                 if (accumulator := accumulators[index]) is not None:
-                    accumulator.add(output, targets, size)
+                    with checking_ranges(samples.device):
+                        accumulator.add(output, targets, size)
             except Exception as error:
                 complain(f"the metric failed {failure_location(error)}")
                 accumulators[index] = None
@@ -162,19 +166,25 @@ def find_nonfinite_samples(
 ) -> dict[int, str]:
     """Return the samples whose individual loss is not finite, with a description of each.
 
+    A label or a token id that is out of range leaves a sample without a loss, and counts too.
     If that applies to most samples, the model is at fault and the result is empty.
     """
     indices = list(indices)
     problems = dict[int, str]()
-    with evaluating(model), autocast(task, model_device(model)):
+    device = model_device(model)
+    with evaluating(model), autocast(task, device):
         for index in indices:
             try:
                 inputs, targets, _ = samples.take([index])
+                with checking_ranges(device):
+                    loss = float(task.loss(call_model(model, inputs), targets))
             except SampleError:
                 continue  # Already recorded in `samples.unreadable`.
-            loss = float(task.loss(call_model(model, inputs), targets))
-            if not math.isfinite(loss):
-                problems[index] = f"has a loss of {loss}"
+            except IndexError as error:
+                problems[index] = f"has a value that is out of range: {first_line(error)}"
+            else:
+                if not math.isfinite(loss):
+                    problems[index] = f"has a loss of {loss}"
             beat()
     return problems if 2 * len(problems) <= len(indices) else {}
 
@@ -210,9 +220,15 @@ def validation_indices(
 
 @contextmanager
 def evaluating(model: nn.Module) -> Iterator[None]:
-    """Put the model into evaluation mode, and disable autograd in this context."""
+    """Put the model into evaluation mode, and disable autograd in this context.
+
+    Views of its parameters stay valid.
+
+    Raises:
+        OutOfRangeError: At the end, in place of a device-side assert.
+    """
     model.eval()
-    with torch.no_grad():
+    with torch.no_grad(), keeping_memory(model), checking_ranges(model_device(model)):
         yield
 
 
@@ -228,7 +244,8 @@ def holding(model: nn.Module, state: Model) -> Iterator[None]:
     try:
         for name, value in live.items():
             value.copy_(state[name])
-        yield
+        with keeping_memory(model):
+            yield
     finally:
         restore()
 

@@ -29,15 +29,6 @@ def failure_hint(model: nn.Module, outputs: Any, batch: Batch, *, is_training: b
     )
 
 
-def label_range_hint(outputs: Any, targets: Any) -> str:
-    """Return a hint if a label exceeds the number of classes in `outputs`."""
-    labels = _label_range(outputs, targets)
-    if labels is None:
-        return ""
-    low, high = labels
-    return _range_hint(low, high, outputs) if high >= outputs.shape[1] else ""
-
-
 def nonfinite_loss_hint(batch: Batch) -> str:
     """Return a hint if the inputs or targets explain why the batch's loss is not finite."""
     for role, value in (("inputs", batch.inputs), ("targets", batch.targets)):

@@ -14,6 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
+from p2pnode.protocols.spsa.parameters import keeping_memory
+from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.tasks.samples import Batch, call_model
 
 
@@ -65,7 +67,8 @@ def measure_statistics(model: nn.Module, batches: Iterable[Batch]) -> None:
         layer.reset_running_stats()
         layer.momentum = None  # A cumulative average.
     try:
-        with torch.no_grad():
+        device = next(layers[0].buffers()).device
+        with torch.no_grad(), keeping_memory(model), checking_ranges(device):
             for batch in usable:
                 call_model(model, batch.inputs)
     finally:

@@ -109,7 +109,7 @@ class Samples:
             SampleError: No sample is readable, or the samples cannot be combined.
         """
         if self.is_whole:
-            at = torch.as_tensor(np.asarray(indices), device=next(tensors_in(self._data)).device)
+            at = _upload(torch.as_tensor(np.asarray(indices)), next(tensors_in(self._data)).device)
             return self._on_device(map_tensors(self._data, lambda value: value[at]), len(at))
         return self._accept(self._reader[indices])
 
@@ -294,9 +294,14 @@ def arguments(inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
 
 def moved(value: Any, device: torch.device) -> Any:
     """Return `value` with every tensor in it on `device`."""
-    if not isinstance(value, tuple | list | dict) and hasattr(value, "to"):
-        return value.to(device)  # A tensor, or another library's batch.
-    return map_tensors(value, lambda tensor: tensor.to(device))
+    if not isinstance(value, Tensor | tuple | list | dict) and hasattr(value, "to"):
+        return value.to(device)  # Another library's batch.
+    return map_tensors(value, lambda tensor: _upload(tensor, device))
+
+
+def _upload(tensor: Tensor, device: torch.device) -> Tensor:
+    # CUDA stages pageable memory before it returns, so the source may be freed or reused at once.
+    return tensor.to(device, non_blocking=device.type == "cuda")
 
 
 def detached(pair: tuple[Any, Any]) -> tuple[Any, Any]:

@@ -36,6 +36,7 @@ from p2pnode.tasks.evaluation import (
     placed,
 )
 from p2pnode.tasks.hints import failure_hint
+from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model, leaves, moved, tensors_in
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Metric, Task
@@ -377,8 +378,11 @@ def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> 
     try:
         batch = samples.take(indices)
         with autocast(task, samples.device):
-            outputs = call_model(task.model, batch.inputs)
-            loss = task.loss(outputs, batch.targets)
+            with checking_ranges(samples.device):
+                result = call_model(task.model, batch.inputs)
+            outputs = result  # The hint depends on whether the model has failed, or the loss.
+            with checking_ranges(samples.device):
+                loss = task.loss(outputs, batch.targets)
     except RewardError:
         raise
     except SampleError as error:

@@ -25,8 +25,9 @@ from p2pnode.training.half_precision import HALF_DTYPES
 
 VALUE_BYTES = 4  # Copies are float32, and the sum is int32.
 # By mode. `sparse` keeps the initial weights and the sum; a fragment, queued updates and the best
-# recent model take most of a third copy. `scalars` keeps only the sum. A merge of `models` holds
-# the local model, a peer's, the result, the change and a backup.
+# recent model take most of a third copy. `scalars` keeps only the sum, and on a GPU the initial
+# weights, which are not counted. A merge of `models` holds the local model, a peer's, the result,
+# the change and a backup.
 MEMORY_COPIES = {"sparse": 3, "scalars": 1, "models": 5}
 # The initial weights, and two sums. Or, in `models` mode, the models that are served and fetched.
 DISK_COPIES = {"sparse": 3, "scalars": 4, "models": 8}

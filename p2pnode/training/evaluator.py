@@ -9,6 +9,8 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -19,6 +21,7 @@ from p2pnode.config.units import format_size
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import State, named_tensors
 from p2pnode.tasks.evaluation import evaluate_module, find_nonfinite_samples, resolve_metric
+from p2pnode.tasks.user_errors import failure_location
 from p2pnode.training.codec import FRAME_BYTES_MAX
 from p2pnode.training.learners.base import Learner
 from p2pnode.training.local_data import LocalData
@@ -144,9 +147,18 @@ class ModelEvaluator:
         warn: Callable[[str], None] = lambda warning: None,
         report: Callable[[dict[str, float]], None] = lambda values: None,
     ) -> tuple[float, float | None]:
-        return evaluate_module(
-            self._data.task, model, self._data.test, self._heartbeat.beat, warn, report=report
+        data = self._data
+        score = partial(
+            evaluate_module, data.task, model, data.test, self._heartbeat.beat, warn, report=report
         )
+        with suppress(IndexError):  # A label or a token id is out of range.
+            return score()
+        self._skip_faulty_samples()
+        try:
+            return score()
+        except IndexError as error:
+            warn(f"the evaluation failed {failure_location(error)}")
+            return math.nan, None
 
     def _skip_faulty_samples(self) -> None:
         # Search only once: if the loss is still not finite afterwards, the model is at fault.

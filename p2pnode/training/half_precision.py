@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from p2pnode.protocols.encoding.tensors import LazyModel, Model
 from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.spsa.parameters import trainable
+from p2pnode.protocols.spsa.parameters import ParameterMemory, trainable
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.training.steps import Steps
 
@@ -42,6 +42,7 @@ class HalfSparseModel(SparseModel):
         self, model: nn.Module, log: LogId, byzantine_max: int = 0, initial: Model | None = None
     ) -> None:
         self._rounded = trainable(model)
+        self._rounded_memory = ParameterMemory(model)
         weights = initial or self._rounded
         base = LazyModel(
             self._rounded, lambda name: weights[name].to(self._rounded[name].device, torch.float32)
@@ -51,8 +52,10 @@ class HalfSparseModel(SparseModel):
 
     def update_module(self) -> None:
         """Round the local model into the module."""
+        self._rounded_memory.reclaim()
+        live = self.live
         for name, value in self._rounded.items():
-            value.copy_(self.live[name])
+            value.copy_(live[name])
 
     @contextmanager
     def training(self) -> Iterator[None]:
@@ -61,8 +64,10 @@ class HalfSparseModel(SparseModel):
         try:
             yield
         finally:
+            self._rounded_memory.reclaim()
+            live = self.live
             for name, value in self._rounded.items():
-                precise = self.live[name]
+                precise = live[name]
                 precise.add_(value.float() - precise.to(value.dtype))
 
     @contextmanager

@@ -6,15 +6,17 @@ CPU. If the optimizer's state cannot be restored completely, it is reset and a w
 
 Occasional faults in the data do not stop training. A batch that fails or has no finite loss is
 skipped, and the faulty sample is excluded from then on.
+
+On a GPU, a step waits for the device once, just before `optimizer.step()`. Only if it then finds a
+fault does it repeat its batches with a check after each pass, as a CPU always does.
 """
 
 from __future__ import annotations
 
-import copy
 import inspect
 import math
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -28,7 +30,8 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.frozen import FrozenWatch
 from p2pnode.protocols.encoding.tensors import parameters_of, state_of
 from p2pnode.tasks.evaluation import autocast, find_nonfinite_samples
-from p2pnode.tasks.hints import failure_hint, label_range_hint, nonfinite_loss_hint
+from p2pnode.tasks.hints import failure_hint, nonfinite_loss_hint
+from p2pnode.tasks.range_guard import RangeGuard, checking_ranges
 from p2pnode.tasks.running_statistics import (
     has_finite_statistics,
     measure_statistics,
@@ -232,18 +235,12 @@ class LocalSteps:
         if self._wants_closure:
             return self._step_by_closure(optimizer)
         optimizer.zero_grad()
-        total = 0.0
-        for _ in range(self.task.accumulate):
-            indices, batch = self.feed.next()
-            total += self._backward(indices, batch)
+        total = self._compute_gradients()
         if self._scaler.is_enabled():
-            self._scaler.unscale_(optimizer)
-            self._clip()
             # Skips a gradient that isn't finite: then the scale was too large.
             self._scaler.step(optimizer)
             self._scaler.update()
         else:
-            self._clip()
             try:
                 optimizer.step()
             except Exception as error:
@@ -273,42 +270,82 @@ class LocalSteps:
         def closure() -> Tensor:
             optimizer.zero_grad()
             losses.append(self._backward(indices, batch))
-            self._clip()
+            self._finish_gradients()
             return torch.tensor(losses[-1])
 
         optimizer.step(closure)  # type: ignore[arg-type]
         return losses[0]
 
-    def _clip(self) -> None:
-        """Clip gradients to the task's norm. Raises BatchError if that norm is not finite."""
+    def _compute_gradients(self) -> float:
+        """Compute the gradients of one step, and return the sum of its losses.
+
+        Raises:
+            BatchError: A batch or the gradient is unusable.
+        """
+        batches: Iterable[tuple[Sequence[int], Batch]]
+        batches = (self.feed.next() for _ in range(self.task.accumulate))
+        if self.samples.device.type != "cpu":
+            batches = list(batches)
+            if (total := self._try_with_one_wait(batch for _, batch in batches)) is not None:
+                return total
+            self.optimizer.zero_grad()
+        total = sum(self._backward(indices, batch) for indices, batch in batches)
+        self._finish_gradients()
+        return total
+
+    def _try_with_one_wait(self, batches: Iterable[Batch]) -> float | None:
+        """Like `_compute_gradients`, but return None after any fault, without its cause."""
+        guard = RangeGuard(self.samples.device)
+        losses = []
+        try:
+            for batch in batches:
+                with autocast(self.task, self.samples.device), guard:
+                    loss = self.task.loss(call_model(self.model, batch.inputs), batch.targets)
+                self._scaler.scale(loss / self.task.accumulate).backward()  # type: ignore[no-untyped-call]
+                losses.append(loss.detach())
+            # Scaled gradients may overflow, and can be unscaled only once per step.
+            norm = 0.0 if self._scaler.is_enabled() else self._clip()
+            *values, norm = guard.read(*losses, norm)
+        except Exception:
+            return None
+        if not math.isfinite(sum(values) + norm):
+            return None
+        if self._scaler.is_enabled():
+            self._finish_gradients()
+        return sum(values)
+
+    def _finish_gradients(self) -> None:
+        """Unscale and clip the gradients. Raises BatchError if their norm is not finite."""
+        if self._scaler.is_enabled():
+            self._scaler.unscale_(self.optimizer)
+            self._clip()
+        elif not math.isfinite(self._clip()):
+            raise BatchError("the gradient isn't finite, though the loss is")
+
+    def _clip(self) -> Tensor | float:
+        """Clip gradients to the task's norm. Return their norm, or 0 if it is not needed."""
         if self.task.clip_norm is None and not self._checks_gradients:
-            return
+            return 0.0
         parameters = [value for group in self.optimizer.param_groups for value in group["params"]]
         gradients = [value.grad for value in parameters if value.grad is not None]
         norm = nn.utils.get_total_norm(
             [grad.coalesce().values() if grad.is_sparse else grad for grad in gradients]
         )
-        if not bool(torch.isfinite(norm)) and not self._scaler.is_enabled():
-            raise BatchError("the gradient isn't finite, though the loss is")
         if self.task.clip_norm is not None:
             nn.utils.clip_grads_with_norm_(parameters, self.task.clip_norm, norm)
+        return norm
 
     def _backward(self, indices: Sequence[int], batch: Batch) -> float:
         """Add the gradient of one batch, and return its loss. Raises BatchError."""
         outputs: Any = None
-        device = self.samples.device.type
+        device = self.samples.device
         try:
-            with autocast(self.task, self.samples.device):
-                outputs = call_model(self.model, batch.inputs)
-                if device == "cuda" and label_range_hint(outputs, batch.targets):
-                    on_cpu = (
-                        copy.deepcopy(self.task.loss).cpu()
-                        if isinstance(self.task.loss, nn.Module)
-                        else self.task.loss
-                    )
-                    # On the CPU this raises an error. On the GPU it would end the process.
-                    on_cpu(outputs.cpu(), batch.targets.cpu())
-                loss = self.task.loss(outputs, batch.targets)
+            with autocast(self.task, device):
+                with checking_ranges(device):
+                    result = call_model(self.model, batch.inputs)
+                outputs = result  # The hint depends on whether the model has failed, or the loss.
+                with checking_ranges(device):
+                    loss = self.task.loss(outputs, batch.targets)
             value = float(loss.detach())
             if math.isfinite(value):
                 self._scaler.scale(loss / self.task.accumulate).backward()  # type: ignore[no-untyped-call]

@@ -27,6 +27,7 @@ from p2pnode.tasks.evaluation import (
     autocast,
     evaluating,
     evaluation_batch,
+    find_nonfinite_samples,
     model_device,
     resolve_metric,
     validation_indices,
@@ -106,13 +107,20 @@ class ValidationSet:
         self._metric = resolve_metric(task)
         self._source = (samples, rng, size)
         indices = validation_indices(len(samples), rng, size).tolist()
-        batch = evaluation_batch(task)
+        try:
+            self._load(samples, indices)
+        except IndexError:  # A label or a token id is out of range.
+            faulty = find_nonfinite_samples(task, model, samples, indices)
+            self._load(samples, [index for index in indices if index not in faulty])
+        self._untrained_loss = self.untrained.evaluation_loss
+        self._max_loss = self._untrained_loss + abs(self._untrained_loss)
+
+    def _load(self, samples: Samples, indices: list[int]) -> None:
+        batch = evaluation_batch(self._task)
         groups = (indices[start : start + batch] for start in range(0, len(indices), batch))
         self._batches = list(samples.readable(groups)) if indices else []
         self._num_samples = max(1, len(indices))
         self.untrained = self._score(max_loss=math.inf)
-        self._untrained_loss = self.untrained.evaluation_loss
-        self._max_loss = self._untrained_loss + abs(self._untrained_loss)
 
     def redrawn(self) -> ValidationSet:
         """Return a set of the data's current samples. The model must hold its initial weights."""
@@ -156,7 +164,7 @@ class ValidationSet:
             return self._score(max_loss)
         except torch.OutOfMemoryError:
             raise
-        except (RuntimeError, ValueError, ArithmeticError, AssertionError):
+        except (RuntimeError, ValueError, IndexError, ArithmeticError, AssertionError):
             return Scores(max_loss, max_loss, 0.0)
 
     def regression(self, baseline: Scores, other: Scores) -> float:

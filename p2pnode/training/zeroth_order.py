@@ -20,9 +20,10 @@ from p2pnode.protocols.spsa.model import REACH_MAX, SpsaModel
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, log_id
+from p2pnode.tasks.range_guard import RangeGuard
 from p2pnode.tasks.samples import Indices, Samples, Shuffled, call_model
 from p2pnode.tasks.task import Task
-from p2pnode.tasks.user_errors import RewardError
+from p2pnode.tasks.user_errors import RewardError, failure_location
 from p2pnode.training.ledger_rounds import LedgerRounds
 from p2pnode.training.messages import TrainedLocally, TrainLocally
 from p2pnode.training.validation import SumValidator
@@ -81,6 +82,9 @@ class ZerothOrderRounds(LedgerRounds):
             except RewardError as error:
                 trouble = str(error)
                 break  # The earlier entries are in the sum, so they must still be returned.
+            except IndexError as error:  # A label or a token id is out of range.
+                trouble = f"a batch was left out, because it failed {failure_location(error)}"
+                break
             if not math.isfinite(gradient):
                 break
             code = self.model.recipe.encode(gradient)
@@ -131,7 +135,9 @@ class ZerothOrderRounds(LedgerRounds):
         losses: list[float] = []
 
         def compute_loss() -> float:
-            losses.append(float(self._task.loss(call_model(self.model.model, inputs), targets)))
+            with RangeGuard(self.model.device) as guard:
+                loss = self._task.loss(call_model(self.model.model, inputs), targets)
+            losses.extend(guard.read(loss))
             return losses[-1]
 
         gradient = self.model.probe(

@@ -39,7 +39,7 @@ from p2pnode.protocols.sparse.decoding import decode
 from p2pnode.protocols.sparse.pace import FRAGMENTS, SMALL_PARAMETERS_MAX
 from p2pnode.protocols.sparse.selection import ENTRIES_AT_ONCE, encode
 from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
-from p2pnode.protocols.spsa.parameters import trainable
+from p2pnode.protocols.spsa.parameters import ParameterMemory, trainable
 from p2pnode.protocols.spsa.sums import Sums
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
@@ -498,10 +498,6 @@ class SparseModel(BaseSparseModel):
         log: The log to which this node's entries belong.
         byzantine_max: See `SparseCode`.
 
-    Attributes:
-        local: The flat local model.
-        live: The module's trainable parameters.
-
     Raises:
         ValueError: The model has no trainable parameters, or they are not float32.
     """
@@ -513,13 +509,26 @@ class SparseModel(BaseSparseModel):
         shapes = {name: value.shape for name, value in parameters.items()}
         super().__init__(base, shapes, log, byzantine_max)
         self.model = model
-        self.local = base.clone()
-        self.live = self.split(self.local)
+        self._local = base.clone()
+        self._live = self.split(self._local)
         # By address, so that tied parameters stay tied.
-        views = {value.data_ptr(): self.live[name] for name, value in parameters.items()}
+        views = {value.data_ptr(): self._live[name] for name, value in parameters.items()}
         for parameter in model.parameters():
             if parameter.requires_grad and parameter.numel():
                 parameter.data = views[parameter.data_ptr()]
+        self._memory = ParameterMemory(model)
+
+    @property
+    def local(self) -> Tensor:
+        """The flat local model. Get it again after the module has run."""
+        self._memory.reclaim()
+        return self._local
+
+    @property
+    def live(self) -> State:
+        """The module's trainable parameters, as views of `local`."""
+        self._memory.reclaim()
+        return self._live
 
     def local_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
         return self.local[first:last]

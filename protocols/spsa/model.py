@@ -27,7 +27,7 @@ from torch import Tensor, nn
 from p2pnode.protocols.encoding.tensors import BLOCK, DEVICE_BLOCK, Model
 from p2pnode.protocols.spsa.directions import ALIGNMENT, direction_key, perturbed
 from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
-from p2pnode.protocols.spsa.parameters import trainable
+from p2pnode.protocols.spsa.parameters import ParameterMemory, trainable
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.spsa.sums import Sums
 from p2pnode.protocols.wire.entries import EntryRange
@@ -63,8 +63,9 @@ class SpsaModel(EntrySum):
         recipe: Converts entries to integer weights.
         swarm: The swarm's digest, which seeds the directions.
         log: The log to which this node's entries belong.
-        base: The trainable parameters at a sum of zero, contiguous and in host memory. They are
-            only read, so they may be views of a mapped file. By default, a copy of the model.
+        base: The trainable parameters at a sum of zero, contiguous. They are only read, so on a
+            CPU they may be views of a mapped file. Any other device gets its own copy. By default,
+            a copy of the model.
 
     Attributes:
         reach: The distance of a probe, as a multiple of the recipe's epsilon.
@@ -88,6 +89,7 @@ class SpsaModel(EntrySum):
         self.live = trainable(model)
         if not self.live:
             raise ValueError("the model has no parameters to train")
+        self._memory = ParameterMemory(model)
         self.shapes = {name: value.shape for name, value in self.live.items()}
         self.device = next(iter(self.live.values())).device
         self.sums = Sums(sum(value.numel() for value in self.live.values()), self.device)
@@ -181,6 +183,7 @@ class SpsaModel(EntrySum):
     @torch.no_grad()
     def _write_parameters(self, key: bytes, amount: int) -> None:
         """Set the parameters to the sum plus `amount` times the direction of `key`."""
+        self._memory.reclaim()
         unit = self.unit
         for first, count, pieces in self._blocks:
             values = self.sums.values
@@ -198,7 +201,7 @@ class SpsaModel(EntrySum):
                     else floats[window]
                 )
                 # Half types are added in float32.
-                torch.add(piece.base.to(self.device), change, out=piece.live)
+                torch.add(piece.base, change, out=piece.live)
 
     def _split_into_blocks(self, base: Model) -> Iterator[tuple[int, int, list[_Piece]]]:
         """Yield (offset, size, pieces of parameters) for each block of the sum."""
@@ -208,7 +211,7 @@ class SpsaModel(EntrySum):
         offset = 0
         for name, live in self.live.items():
             flat = live.reshape(-1)
-            start = base[name].detach().reshape(-1)
+            start = base[name].detach().reshape(-1).to(self.device)
             done = 0
             while done < flat.numel():
                 count = min(flat.numel() - done, first + size - offset)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import pairwise
 
+import torch
 from torch import nn
 
 from p2pnode.protocols.encoding.tensors import FLOATS, Model, State, state_of
@@ -34,6 +37,39 @@ def trainable(model: nn.Module) -> State:
         if not value.is_contiguous():
             parameters[name].data = tensors[name] = value.contiguous()
     return {name: value for name, value in tensors.items() if value.numel()}
+
+
+class ParameterMemory:
+    """The memory that a module's trainable parameters have now, for code that keeps views of it.
+
+    A layer or an optimizer may move a parameter to new memory: `flatten_parameters()` does with
+    cuDNN, and so does `weight.data = ...`. Views then no longer belong to the module.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._places = [
+            (parameter, parameter.data)
+            for parameter in model.parameters()
+            if parameter.requires_grad
+            and type(parameter) is nn.Parameter  # Lazy and sharded parameters have no address.
+            and parameter.layout == torch.strided
+        ]
+
+    def reclaim(self) -> None:
+        """Bring each parameter that has moved back, with its current values."""
+        for parameter, place in self._places:
+            if parameter.data_ptr() != place.data_ptr():
+                parameter.data = place.copy_(parameter.data)
+
+
+@contextmanager
+def keeping_memory(model: nn.Module) -> Iterator[None]:
+    """Make sure that views of the trainable parameters are still valid after this context."""
+    memory = ParameterMemory(model)
+    try:
+        yield
+    finally:
+        memory.reclaim()
 
 
 def _check_no_overlap(state: Model) -> None:

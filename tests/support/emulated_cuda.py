@@ -48,7 +48,7 @@ _VIEWS = (
 _WAITING = {"_local_scalar_dense", "equal", "nonzero", "masked_select", "bincount", "_unique2"}
 _INDEXING = {"index", "index_put_", "_index_put_impl_"}  # Their indices may be on the host.
 # On CUDA, these errors are device-side asserts, after which every kernel fails.
-_ASSERTS = re.compile("Target .* out of bounds|index out of range in self|between 0 and 1")
+_ASSERTS = re.compile("is out of bounds|index out of range in self|between 0 and 1")
 
 # Autograd asks these two objects whether there is an accelerator. Python cannot replace them.
 _SOURCE = """
@@ -86,7 +86,8 @@ class Traffic:
     Attributes:
         up: Bytes copied to the device.
         down: Bytes copied to the host, without single numbers such as those of `item`.
-        waits: How often the host waited for the device. Every copy counts.
+        waits: How often the host waited for the device. Every copy counts, except an upload with
+            `non_blocking`.
     """
 
     up: Counter[str] = field(default_factory=Counter)
@@ -246,7 +247,8 @@ def _check_and_record(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) 
         if target.is_cpu:
             _record(down=source.nbytes)
         else:
-            _record(up=target.nbytes)
+            is_blocking = not (args[2] if len(args) > 2 else kwargs.get("non_blocking"))
+            _record(up=target.nbytes, waits=int(is_blocking))
     elif on_host and name in _INDEXING and args[0].is_cuda:
         _record(up=sum(tensor.nbytes for tensor in on_host))
     elif any(tensor.dim() for tensor in on_host):
@@ -255,8 +257,8 @@ def _check_and_record(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) 
         _record()
 
 
-def _record(*, up: int = 0, down: int = 0) -> None:
-    """Record one wait for the device, and the bytes that it copied."""
+def _record(*, up: int = 0, down: int = 0, waits: int = 1) -> None:
+    """Record waiting for the device, and the bytes that were copied."""
     frame: FrameType | None = sys._getframe()
     while frame and not frame.f_globals.get("__name__", "").startswith("p2pnode"):
         frame = frame.f_back
@@ -266,7 +268,7 @@ def _record(*, up: int = 0, down: int = 0) -> None:
     for traffic in recordings:
         traffic.up += {line: up}
         traffic.down += {line: down}
-        traffic.waits += {line: 1}
+        traffic.waits += {line: waits}
 
 
 def _alias(value: Any, device: torch.device) -> Any:

@@ -113,7 +113,7 @@ class TaskModel:
             return self._signals.validation_loss()
         except torch.OutOfMemoryError:
             raise
-        except (RuntimeError, ValueError, ArithmeticError, AssertionError):
+        except (RuntimeError, ValueError, IndexError, ArithmeticError, AssertionError):
             return math.nan
 
 

@@ -6,7 +6,8 @@ batches if an initial test shows that it gets the gradients right. Otherwise sam
 the model one at a time.
 
 Samples and noise never come from a seeded generator: peers know the swarm's seeds, and torch's
-seeds have only 32 bits.
+seeds have only 32 bits. A CPU takes its noise from the operating system, and a GPU from
+`device_noise`.
 
 Sources: Abadi et al. 2016, arXiv 1607.00133; ghost clipping, Li et al. 2021, arXiv 2110.05679.
 """
@@ -33,14 +34,17 @@ from torch.nn.modules.dropout import _DropoutNd
 from p2pnode.config.privacy import coarse
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, AccountPrivacy, PrivacySpent
+from p2pnode.protocols.spsa.parameters import keeping_memory
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.evaluation import autocast
+from p2pnode.tasks.range_guard import RangeGuard
 from p2pnode.tasks.running_statistics import remember
 from p2pnode.tasks.samples import FAULTS_MAX, Samples, call_model, map_tensors
 from p2pnode.tasks.task import Task
 from p2pnode.tasks.user_errors import failure_location
 from p2pnode.training.local_steps import LocalSteps
+from p2pnode.training.privacy import device_noise
 from p2pnode.training.privacy.budget import Budget
 from p2pnode.training.validation import is_stateless, per_sample_losses
 from p2pnode.training.watchdog import Heartbeat
@@ -59,6 +63,24 @@ def uniform(count: int) -> Tensor:
     return torch.from_numpy(
         ((np.frombuffer(os.urandom(8 * count), np.uint64) >> 12) + 0.5) * 2.0**-52
     )
+
+
+def _add_noise(total: list[Tensor], std: float) -> Iterator[Tensor]:
+    """Yield a copy of each float32 tensor, with independent Gaussian noise."""
+    if total[0].is_cpu:
+        for value in total:
+            yield (
+                torch.special.ndtri(uniform(value.numel())).view(value.shape).mul_(std).add_(value)
+            )
+        return
+    sizes = [value.numel() for value in total]
+    noise = device_noise.gaussian(sum(sizes), total[0].device).mul_(std)
+    for value, part in zip(total, torch.split(noise, sizes), strict=True):
+        yield part.view(value.shape).add_(value)
+
+
+def _checksum(value: Tensor) -> float:
+    return float(value.detach().cpu().double().sum())
 
 
 def _trained_parameters(model: nn.Module) -> list[nn.Parameter]:
@@ -197,6 +219,8 @@ class DpSgdSteps(LocalSteps):
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="private.steps",
             )
+        if samples.device.type != "cpu":
+            device_noise.check_keystream(samples.device)
         self.in_batches = self._test_batch_clipping()
 
     @property
@@ -269,13 +293,9 @@ class DpSgdSteps(LocalSteps):
         losses = list[float]()
         for first in range(0, len(drawn), size):
             losses += self._add(drawn[first : first + size], total)
-        for value, summed in zip(self._trained_parameters, total, strict=True):
-            gaussian = (
-                torch.special.ndtri(uniform(value.numel()))
-                .view(value.shape)
-                .mul_(noise * self.budget.private.clip)
-            )
-            value.grad = gaussian.add_(summed.cpu()).div_(rate * coarse(count)).to(value)
+        noisy = _add_noise(total, noise * self.budget.private.clip)
+        for value, summed in zip(self._trained_parameters, noisy, strict=True):
+            value.grad = summed.div_(rate * coarse(count)).to(value)
         if self.task.clip_norm is not None:
             nn.utils.clip_grad_norm_(self._trained_parameters, self.task.clip_norm)
         self.optimizer.step()
@@ -297,15 +317,16 @@ class DpSgdSteps(LocalSteps):
         """Like `_add`, one sample at a time. Also returns the norms before clipping."""
         losses = []
         norms = []
+        device = self.samples.device
         restore = _snapshot_buffers(self.model)
         for index in indices:
             try:
                 inputs, targets, _ = self.samples.take([index])
-                with autocast(self.task, self.samples.device):
+                with autocast(self.task, device), RangeGuard(device) as guard:
                     loss = self.task.loss(call_model(self.model, inputs), targets)
                 gradients = self._gradients(loss)
-                norm = float(nn.utils.get_total_norm(gradients))
-                is_finite = math.isfinite(norm + loss.item())
+                value, norm = guard.read(loss, nn.utils.get_total_norm(gradients))
+                is_finite = math.isfinite(norm + value)
                 fault = "" if is_finite else "has a loss or a gradient that isn't finite"
             except Exception as error:
                 fault = f"failed {failure_location(error)}"
@@ -314,7 +335,7 @@ class DpSgdSteps(LocalSteps):
                 torch._foreach_add_(
                     total, gradients, alpha=min(1.0, self.budget.private.clip / (norm + 1e-6))
                 )
-                losses.append(loss.item())
+                losses.append(value)
                 norms.append(norm)
             elif len(self.samples.unreadable) < FAULTS_MAX:
                 self.samples.unreadable.setdefault(index, fault)
@@ -329,7 +350,8 @@ class DpSgdSteps(LocalSteps):
         self._hooks.enable_hooks()
         restore = _snapshot_buffers(self.model)
         try:
-            losses = self._losses(call_model(self.model, inputs), targets, size)
+            with RangeGuard(self.samples.device) as guard:
+                losses = self._losses(call_model(self.model, inputs), targets, size)
         finally:
             changed = restore()
         if changed or not _uses_each_once(losses):
@@ -338,9 +360,8 @@ class DpSgdSteps(LocalSteps):
         self._hooks.disable_hooks()
         norms = self._hooks.get_norm_sample()
         gradients = self._gradients((losses * self._hooks.get_clipping_coef()).sum())
-        if size != len(indices) or not bool(
-            (nn.utils.get_total_norm(gradients) + norms.sum() + losses.sum()).isfinite()
-        ):
+        [checksum] = guard.read(nn.utils.get_total_norm(gradients) + norms.sum() + losses.sum())
+        if size != len(indices) or not math.isfinite(checksum):
             raise ValueError("a sample is at fault")
         torch._foreach_add_(total, gradients)
         self._heartbeat.beat()
@@ -420,14 +441,12 @@ class DpSgdSteps(LocalSteps):
                 remember(value.data for value in self._trained_parameters),
             ):
                 undo.callback(cleanup)
+            undo.enter_context(keeping_memory(self.model))
             for layer in self.model.modules():
                 layer.training &= not isinstance(layer, _DropoutNd)
             for value in self._trained_parameters:
                 value.data.add_(torch.randn_like(value), alpha=PERTURBATION)
-            sums = {
-                name: float(value.detach().double().sum())
-                for name, value in self.model.named_parameters()
-            }
+            sums = {name: _checksum(value) for name, value in self.model.named_parameters()}
             norms = self._add_each(indices, alone)[1]
             if not norms:
                 raise ConfigError(
@@ -439,7 +458,7 @@ class DpSgdSteps(LocalSteps):
             moved = [
                 name
                 for name, value in self.model.named_parameters()
-                if float(value.detach().double().sum()) != sums[name]
+                if _checksum(value) != sums[name]
             ]
             if written := [*self._written_buffers, *moved]:
                 raise ConfigError(

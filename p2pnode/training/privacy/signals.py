@@ -191,7 +191,10 @@ class RawSignals(DataSignals):
         while True:
             groups = (indices[start : start + size] for start in range(0, len(indices), size))
             batches = list(samples.readable(groups))
-            loss = mean_loss(self._task, self._model, batches)
+            try:
+                loss = mean_loss(self._task, self._model, batches)
+            except IndexError:  # A label or a token id is out of range.
+                loss = math.nan
             if math.isfinite(loss):
                 return batches, loss
             faulty = find_nonfinite_samples(self._task, self._model, samples, indices, beat)

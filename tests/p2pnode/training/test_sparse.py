@@ -179,7 +179,7 @@ def test_does_not_republish_progress_published_since_the_checkpoint(tmp_path: Pa
 
 def test_diverged_model_returns_to_the_shared_model(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
-    a.learner.model.local += torch.nan
+    a.learner.model.local.add_(torch.nan)
     assert a.train_locally(TrainLocally(0, 1)).codes == b""
     assert made(a, 0, 1).codes, "it goes on from the shared model"
 

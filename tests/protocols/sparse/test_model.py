@@ -33,7 +33,9 @@ def learned(author: PeerId, entries: int) -> list[EntryRange]:
     random_numbers = torch.Generator().manual_seed(author[0])
     found = []
     for step in range(entries):
-        sparse_model.local += 0.01 * torch.randn(sparse_model.local.shape, generator=random_numbers)
+        sparse_model.local.add_(
+            0.01 * torch.randn(sparse_model.local.shape, generator=random_numbers)
+        )
         found.append(sparse_model.publish(step, 1, HEADER, HALF))
     return found
 
@@ -62,7 +64,7 @@ def test_sum_is_order_independent_and_retraction_is_exact() -> None:
 def test_gpu_gives_the_same_bits() -> None:
     """This holds for any device that creates, adds or rolls back an entry."""
     there = SparseModel(network().cuda(), AUTHORS[0])
-    there.local += (
+    there.local.add_(
         0.01 * torch.randn(there.local.shape, generator=torch.Generator().manual_seed(0)).cuda()
     )
     entries = [
@@ -82,7 +84,7 @@ def test_gpu_gives_the_same_bits() -> None:
 def test_publishing_moves_progress_into_the_shared_model() -> None:
     node = SparseModel(network(), AUTHORS[0])
     base = node.local.clone()
-    node.local += torch.linspace(-1, 1, len(base)) / 100
+    node.local.add_(torch.linspace(-1, 1, len(base)) / 100)
     entry = node.publish(0, 1, HEADER, Portion(release=0.5, share=0.25))
     places, values = (torch.from_numpy(each) for each in node.code.integers(entry.codes))
     moved = torch.zeros_like(base).index_add_(0, places, values * UNIT)

@@ -35,7 +35,7 @@ class Member:
         """Move along one direction. The peers make `speed` updates per round."""
         for _ in range(rounds):
             self.model.sums.values += (theirs * self.direction / UNIT).int()
-            self.model.local += (own + theirs) * self.direction
+            self.model.local.add_((own + theirs) * self.direction)
             for peer, samples in self.peers.items():
                 header = UpdateHeader(density=8, samples=samples, steps=STEPS)
                 self.outer_step.record_updates(peer, header, speed)

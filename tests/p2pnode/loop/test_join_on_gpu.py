@@ -1,0 +1,97 @@
+"""`join` works on a GPU, even if the model gets there, or is cast, only afterwards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+import p2pnode
+from p2pnode.errors import ErrorCode
+from p2pnode.loop.swarm import Swarm
+from tests.p2pnode.loop.test_swarm import ALONE
+from tests.support.device_sessions import CLASSES, FEATURES, table
+from tests.support.errors import raises
+from tests.support.gpu import GpuProcess, gpu_process
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def gpu() -> Iterator[GpuProcess]:
+    with gpu_process() as process:
+        yield process
+
+
+class Member:
+    """Learns the classes of one parity, wherever its model is."""
+
+    def __init__(self, parity: int, device: str) -> None:
+        torch.manual_seed(0)
+        self.model = nn.Linear(FEATURES, CLASSES).to(device)
+        self._parity = parity
+        self._optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
+
+    def train(self, swarm: Swarm) -> None:
+        inputs, labels = table()
+        is_local = labels % 2 == self._parity
+        weight = self.model.weight
+        for _ in range(10):
+            outputs = self.model(inputs[is_local].to(weight))
+            loss = cross_entropy(outputs, labels[is_local].to(weight.device))
+            loss.backward()  # type: ignore[no-untyped-call]
+            self._optimizer.step()
+            self._optimizer.zero_grad()
+            swarm.step(loss)
+
+    def accuracy(self) -> float:
+        inputs, labels = table()
+        predictions = self.model(inputs.to(self.model.weight)).argmax(1).cpu()
+        return float((predictions == labels).float().mean())
+
+
+def learn_together(directory: Path, mode: str) -> None:
+    first = Member(0, "cuda")
+    second = Member(1, "cpu")
+    config = {**ALONE, "cycle_s": 0.05, "mode": mode}
+    with (
+        p2pnode.join(first.model, data_dir=directory / "a", config=config) as creator,
+        p2pnode.join(
+            second.model, invitation=creator.invite(), data_dir=directory / "b", config=config
+        ) as newcomer,
+    ):
+        assert newcomer.status().mode == mode
+
+        def both_know_all_classes() -> bool:
+            accuracies = []
+            for member, swarm in ((first, creator), (second, newcomer)):
+                member.train(swarm)
+                with swarm.merged():
+                    accuracies.append(member.accuracy())
+            return min(accuracies) > 0.75
+
+        second.model.to("cuda", torch.bfloat16)
+        wait_for(both_know_all_classes, "more than the half that each has seen")
+        assert newcomer._loop.device.type == "cuda"
+        assert set(newcomer._loop.half_dtypes) == {"weight", "bias"}
+        newcomer.close(wait_s=0)
+        assert second.model.weight.is_cuda
+        assert second.model.weight.dtype == torch.bfloat16
+
+        first.model.double()
+        with raises(ErrorCode.UNSUPPORTED_MODEL):
+            wait_for(lambda: first.train(creator), "the next exchange")
+        with pytest.warns(UserWarning, match="since join"):
+            creator.close(wait_s=0)
+
+
+@pytest.mark.parametrize("mode", ["models", "sparse"])
+def test_a_model_may_be_moved_and_cast_after_join(
+    gpu: GpuProcess, tmp_path: Path, mode: str
+) -> None:
+    gpu.run(learn_together, tmp_path, mode)
