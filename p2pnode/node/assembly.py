@@ -81,6 +81,9 @@ from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
+# Set from fetching other initial weights until the old ledger is discarded. It survives a crash.
+WEIGHTS_REPLACED_NOTE = "weights_replaced"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Overrides:
@@ -258,7 +261,7 @@ class _NodeBuilder:
         self._config = replace(self._config, swarm=access.swarm, **access.swarm_mode._asdict())
         info = _node_info(self._config, store)
         open_weights = self._open_weights(disk, access)
-        trainer_start = self._start_trainer(store, membership, open_weights)
+        trainer_start = self._start_trainer(disk, membership, open_weights)
         try:
             metrics = MetricsRecorder(self._config.metrics, info)
             self._stack.push_async_callback(metrics.stop)
@@ -267,14 +270,14 @@ class _NodeBuilder:
             if open_weights is not None:
                 open_weights.transport.set_result(transport)
             saved_state = await asyncio.to_thread(verify_blobs, self._blobs, saved_state)
-            trainer, ready, weights_replaced = await trainer_start
+            trainer, ready = await trainer_start
         finally:
             trainer_start.cancel()
             await asyncio.gather(trainer_start, return_exceptions=True)
         if membership.task_chooses_mode and ready.mode != DEFAULT_MODE:
             self._switch_mode(store, access, ready.mode)
         check_trainer(self._config, ready, is_loop=self._is_loop)
-        ledger = await self._load_ledger(disk, ready, weights_replaced=weights_replaced)
+        ledger = await self._load_ledger(disk, ready)
         if open_weights is not None:
             open_weights.is_final = True
         return _Services(
@@ -299,8 +302,9 @@ class _NodeBuilder:
         return open_weights
 
     def _start_trainer(
-        self, store: Store, membership: _Membership, open_weights: OpenWeights | None
-    ) -> asyncio.Task[tuple[Trainer, Ready, bool]]:
+        self, disk: DiskWriter, membership: _Membership, open_weights: OpenWeights | None
+    ) -> asyncio.Task[tuple[Trainer, Ready]]:
+        store = disk.store
         config = self._config
         settings = trainer_settings(
             config, self._task, store, may_choose=membership.task_chooses_mode
@@ -311,8 +315,16 @@ class _NodeBuilder:
         if open_weights is not None:
             sync = open_weights.sync
             settings = replace(settings, shares_initial_weights=True)
+
+        async def sync_and_record() -> bool:
+            if is_replaced := await sync():
+                await disk.run(partial(store.put_note, WEIGHTS_REPLACED_NOTE, "yes"))
+            return is_replaced
+
         create = partial(self._trainer_factory, settings, self._blobs.directory)
-        return asyncio.create_task(start_trainer(create, sync, self._stack, is_loop=self._is_loop))
+        return asyncio.create_task(
+            start_trainer(create, sync_and_record, self._stack, is_loop=self._is_loop)
+        )
 
     async def _start_network(
         self, disk: DiskWriter, access: Access | OpenAccess
@@ -339,14 +351,17 @@ class _NodeBuilder:
         settle(store, access, swarm_mode)
         self._config = replace(self._config, **swarm_mode._asdict())
 
-    async def _load_ledger(
-        self, disk: DiskWriter, ready: Ready, *, weights_replaced: bool
-    ) -> SavedLedger | None:
+    async def _load_ledger(self, disk: DiskWriter, ready: Ready) -> SavedLedger | None:
         if self._config.mode_spec.exchanges_models:
             return None
         scope = swarm_digest(self._config.swarm) + ready.schema_digest  # Every signature covers it.
         # Entries that build on other initial weights are of no use to any member.
-        return await disk.run(partial(disk.store.ledger.load, scope, replacing=weights_replaced))
+        store = disk.store
+        is_replaced = bool(await disk.run(partial(store.note, WEIGHTS_REPLACED_NOTE)))
+        ledger = await disk.run(partial(store.ledger.load, scope, replacing=is_replaced))
+        if is_replaced:
+            await disk.run(partial(store.put_note, WEIGHTS_REPLACED_NOTE, ""))
+        return ledger
 
     def _assemble(
         self,

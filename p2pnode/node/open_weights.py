@@ -10,7 +10,8 @@ count. So a starting node asks its peers, and these rules decide who yields:
   starting nodes that wait for each other, the one with fewer entries yields, or else the one with
   the lower peer id.
 
-Peers can lie about their entries. A node enforces the first three rules with its own ledger.
+A node knows from its own ledger whom it may ask. The peer compares the entries, so a dishonest peer
+in `join` can make a node that has trained alone discard its entries.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ async def start_trainer(
     stack: AsyncExitStack,
     *,
     is_loop: bool,
-) -> tuple[Trainer, Ready, bool]:
+) -> tuple[Trainer, Ready]:
     """Start a trainer from the swarm's initial weights.
 
     The node's own initial weights must be on disk before `sync_weights` compares them. A training
@@ -61,21 +61,20 @@ async def start_trainer(
     restarted if they differ.
 
     Returns:
-        The trainer, its startup report, and whether the swarm's weights replaced the node's own.
+        The trainer and its startup report.
     """
     trainer = create()
     stack.push_async_callback(trainer.stop)
     if is_loop:
-        weights_replaced = await sync_weights()
-        return trainer, await trainer.start(), weights_replaced
+        await sync_weights()
+        return trainer, await trainer.start()
     ready = await trainer.start()
-    weights_replaced = await sync_weights()
-    if weights_replaced:
+    if await sync_weights():
         await trainer.stop()
         trainer = create()
         stack.push_async_callback(trainer.stop)
         ready = await trainer.start()
-    return trainer, ready, weights_replaced
+    return trainer, ready
 
 
 async def sync_initial_weights(

@@ -6,6 +6,7 @@ import asyncio
 import os
 import socket
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,11 +16,13 @@ import torch
 from torch import nn
 
 import p2pnode
-from p2pnode import Config, Node, Shard, Task
+from p2pnode import Config, ErrorCode, Node, Shard, Task
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.storage.store import Store
-from tests.support.tasks import make_task
+from p2pnode.training.messages import Ready
+from tests.support.errors import raises
+from tests.support.tasks import make_task, make_task_with_large_tensor
 from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import COME_S, wait_for
 
@@ -35,6 +38,10 @@ OPEN: dict[str, Any] = {
 }
 MARGIN = 20  # More entries than a node publishes while it stops.
 MakeNode = Callable[..., Node]
+
+
+class InterruptedStart(Exception):
+    """Ends a start, as Ctrl-C or a power cut would."""
 
 
 def _task(shard: Shard, seed: int) -> Task:
@@ -142,6 +149,29 @@ async def test_node_that_trained_alone_yields_only_to_a_named_peer_that_trained_
             assert weights_of(node) == weights
         async with make("a", on_one_cpu, join=other.addresses) as node:
             await until_ledgers(node, other, authors=2)
+
+
+async def test_node_that_is_interrupted_while_adopting_weights_starts_again(make: MakeNode) -> None:
+    async with make("a", on_one_cpu) as node:
+        await until_ledgers(node)
+        node.pause(True)
+        entries = node.status().ledger_entries or 0
+
+    class InterruptedTrainer(ThreadedTrainer):
+        async def start(self) -> Ready:
+            if (node.config.data_dir / SWARM_WEIGHTS_FILE).exists():
+                raise InterruptedStart
+            return await super().start()
+
+    async with make("b", on_another_cpu) as member:
+        await until_ledgers(member, entries=entries + MARGIN)
+        config = replace(node.config, join=tuple(member.addresses))
+        with pytest.raises(InterruptedStart):
+            await Node(config, on_one_cpu, trainer=InterruptedTrainer).start()
+        async with make("a", on_one_cpu, join=member.addresses) as node:
+            await until_ledgers(node, member, authors=2)
+    with raises(ErrorCode.LEDGER_MISMATCH):  # The permission to discard a ledger is used up.
+        await make("a", make_task_with_large_tensor).start()
 
 
 async def test_node_that_trained_with_peers_never_yields(make: MakeNode) -> None:
