@@ -26,8 +26,8 @@ from p2pnode.training.half_precision import HALF_DTYPES
 VALUE_BYTES = 4  # Copies are float32, and the sum is int32.
 # By mode. `sparse` keeps the initial weights and the sum; a fragment, queued updates and the best
 # recent model take most of a third copy. `scalars` keeps only the sum, and on a GPU the initial
-# weights, which are not counted. A merge of `models` holds the local model, a peer's, the result,
-# the change and a backup.
+# weights, which a CPU maps from a file. A merge of `models` holds the local model,
+# a peer's, the result, the change and a backup.
 MEMORY_COPIES = {"sparse": 3, "scalars": 1, "models": 5}
 # The initial weights, and two sums. Or, in `models` mode, the models that are served and fetched.
 DISK_COPIES = {"sparse": 3, "scalars": 4, "models": 8}
@@ -73,12 +73,13 @@ def estimate_costs(
     """Estimate the memory, the disk space and the bytes per round that a model costs.
 
     Args:
-        parameters: The shared parameters. Only their shapes and dtypes are read.
+        parameters: The shared parameters. Only their shapes, dtypes and devices are read.
         mode: "sparse", "models" or "scalars".
         is_loop: True for a custom training loop, and False for a daemon.
         density: In `sparse` mode, one of `DENSITIES`. Defaults to that of a fast link.
         encoded_bytes: In `models` mode, the size of an encoded model. Defaults to float32.
     """
+    parameters = list(parameters)
     sizes = [(value.numel(), value.dtype) for value in parameters]
     count = sum(numel for numel, _ in sizes)
     model_bytes = VALUE_BYTES * count
@@ -93,6 +94,10 @@ def estimate_costs(
         memory_bytes += 2 * VALUE_BYTES * half_values
         if not is_loop:  # It sets the local model aside while it evaluates the shared model.
             memory_bytes += model_bytes
+    if mode == "scalars":
+        memory_bytes += sum(
+            value.nbytes for value in parameters if not (value.is_cpu or value.is_meta)
+        )
     checkpoint_copies = 1 if is_loop or mode == "scalars" else 1 + ADAM_COPIES
     return Costs(
         mode=mode,

@@ -24,6 +24,7 @@ from p2pnode.loop.model import LoopModel
 from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.tasks.evaluation import make_forward
 from p2pnode.tasks.range_guard import OutOfRangeError, checking_ranges
+from p2pnode.training.costs import estimate_costs
 from p2pnode.training.messages import Apply, Fingerprint
 from p2pnode.training.privacy import device_noise
 from p2pnode.training.rng_state import RandomStream, make_rng
@@ -456,3 +457,14 @@ def test_extreme_words_give_finite_noise(monkeypatch: pytest.MonkeyPatch, byte: 
     monkeypatch.setattr(device_noise, "keystream", lambda *arguments: words)
 
     assert device_noise.gaussian(4, torch.device("cpu")).isfinite().all()
+
+
+def estimate_scalars() -> None:
+    weight = torch.zeros(1000)
+    on_cpu = estimate_costs([weight], "scalars", is_loop=False)
+    on_gpu = estimate_costs([weight.to(CUDA)], "scalars", is_loop=False)
+    assert on_gpu.memory_bytes == on_cpu.memory_bytes + weight.nbytes
+
+
+def test_the_estimate_counts_the_initial_weights_on_a_device(gpu: GpuProcess) -> None:
+    gpu.run(estimate_scalars)

@@ -250,12 +250,16 @@ def test_a_flipped_bit_in_a_checkpoint_is_noticed(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_learning_needs_memory_for_one_sum() -> None:
-    """Beyond the model itself, learning needs one model size for the sum (1.17 measured).
+    """Beyond the model itself, learning needs one model size for the sum (1.18 measured).
 
     The control case, with float directions, needs two.
     """
     command = [sys.executable, "-m", "tests.support.ledger_memory", "sums", "floats"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+    # By default, glibc keeps a varying amount of freed memory, which would count as needed.
+    env = os.environ | {"MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_ARENA_MAX": "1"}
+    result = subprocess.run(
+        command, env=env, capture_output=True, text=True, timeout=120, check=True
+    )
     sums, floats = map(float, result.stdout.split())
     assert 1.0 <= sums <= 1.3
     assert 1.9 <= floats <= 2.1
