@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from p2pnode.config.config import Config
-from p2pnode.errors import NodeStartedByImport, NotRunning
+from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
 from p2pnode.monitoring.status import NodeStatus
 from p2pnode.node.node import Node
 from p2pnode.node.weights import Weights
@@ -74,6 +74,7 @@ class BackgroundNode:
 
     def stop(self) -> None:
         """Stop the node as `Node.stop` does, and end its thread. Further calls do nothing."""
+        self._check_thread()
         with self._lock:
             loop = self._loop
             self._loop = None
@@ -114,19 +115,31 @@ class BackgroundNode:
         """Return the node's status."""
         return self.call(Node.status)
 
-    def call(self, function: Callable[[Node], Coroutine[Any, Any, Result] | Result]) -> Result:
+    def call(self, function: Callable[[Node], Awaitable[Result] | Result]) -> Result:
         """Run `function(node)` on the node's event loop, and return its result, awaited if needed.
 
         This gives access to all of `Node`: `node.call(lambda node: node.export(path))`.
+
+        Raises:
+            ConfigError: `function` called a blocking method of this `BackgroundNode`.
         """
 
         async def call_function() -> Result:
             result = function(self._node)
-            return await result if isinstance(result, Coroutine) else result
+            return await result if isinstance(result, Awaitable) else result
 
         return self._run(call_function)
 
+    def _check_thread(self) -> None:
+        if threading.current_thread() is self._thread:
+            raise ConfigError(
+                "a BackgroundNode can't wait for its own thread; inside call, use the Node that "
+                "your function receives",
+                code=ErrorCode.INVALID_REQUEST,
+            )
+
     def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+        self._check_thread()
         with self._lock:
             if self._loop is None:
                 raise NotRunning("the node is not running")

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from p2pnode.errors import P2PNodeError
@@ -74,7 +75,8 @@ class SampleIntake:
         """See `Node.add_sample`. Any thread may call this."""
         self.writer.add(inputs, target)
         if not self._has_work.is_set():
-            self._loop.call_soon_threadsafe(self._has_work.set)
+            with suppress(RuntimeError):  # The node has just stopped, and the sample is stored.
+                self._loop.call_soon_threadsafe(self._has_work.set)
 
     def on_evaluated(self, *, loss: float | None, steps: int) -> None:
         """Record the test loss after `steps` local steps. It is None if it is not finite."""

@@ -19,8 +19,6 @@ from p2pnode.storage import durable
 from p2pnode.storage.sample_ring import ArrayFormat, encode_record
 from p2pnode.training.messages import BufferReady
 
-IGNORE_INDEX = -100  # torch's label for a position of a sequence or an image that has no class.
-
 
 class SampleWriter:
     """Appends to a ring file that the training process has prepared. It is thread-safe.
@@ -44,7 +42,7 @@ class SampleWriter:
         ring = self._buffer.ring
         input_array = _converted("inputs", inputs, ring.inputs)
         target_array = _converted("target", target, ring.target)
-        _check_target(target_array, self._buffer.target_max)
+        _check_target(target_array, self._buffer.target_max, self._buffer.ignore_index)
         payload = input_array.tobytes() + target_array.tobytes()
         with self._lock:
             if self._is_closed:
@@ -110,13 +108,13 @@ def _converted(name: str, value: Any, expected: ArrayFormat) -> NDArray[Any]:
     return result
 
 
-def _check_target(target: NDArray[Any], target_max: int | None) -> None:
+def _check_target(target: NDArray[Any], target_max: int | None, ignore_index: int) -> None:
     if target_max is None:
         return
-    values = target[target != IGNORE_INDEX] if target.ndim and target.dtype.kind == "i" else target
+    values = target[target != ignore_index] if target.ndim and target.dtype.kind in "iu" else target
     outside = values[(values < 0) | (values > target_max)]
     if outside.size or not values.size:
-        found = outside.flat[0] if outside.size else IGNORE_INDEX
+        found = outside.flat[0] if outside.size else ignore_index
         raise _invalid("target", f"expected a label from 0 to {target_max}, got {found}")
 
 

@@ -78,7 +78,7 @@ def prepare_ring(path: Path, ring: RingFormat) -> None:
         stored = _read_format(path)
         if stored == ring:
             return
-        records = sorted(read_records(path, stored, range(stored.capacity)))
+        records = sorted(read_records(path, stored, used_slots(path, stored)))
         if records and (stored.inputs, stored.target) != (ring.inputs, ring.target):
             raise ConfigError(
                 f"{path} holds {stored.describe()}, but the task's example has {ring.describe()}; "
@@ -97,6 +97,11 @@ def encode_record(record: Record) -> bytes:
     number, payload = record
     body = _NUMBER.pack(number) + payload
     return body + _CHECKSUM.pack(zlib.crc32(body))
+
+
+def used_slots(path: Path, ring: RingFormat) -> range:
+    """Return the slots that the file has grown to, which may be far fewer than the capacity."""
+    return range(min(ring.capacity, (path.stat().st_size - HEADER_BYTES) // ring.record_size))
 
 
 def read_records(path: Path, ring: RingFormat, numbers: Iterable[int]) -> Iterator[Record]:

@@ -16,7 +16,13 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.storage.sample_ring import ArrayFormat, RingFormat, prepare_ring, read_records
+from p2pnode.storage.sample_ring import (
+    ArrayFormat,
+    RingFormat,
+    prepare_ring,
+    read_records,
+    used_slots,
+)
 from p2pnode.tasks.task import Task
 
 WRAPPERS_MAX = 4  # A buffer is found inside this many nested data sets.
@@ -98,7 +104,7 @@ class RingMirror:
         self._path = path
         self._payloads = {}
         self.slots = (np.zeros(0, np.int64),) * 2
-        self._load(range(self.ring.capacity))
+        self._load(used_slots(path, self.ring))
 
     def read(self, added: int) -> None:
         """Catch up with a file to which `added` samples have been written."""

@@ -18,6 +18,7 @@ from p2pnode.training.messages import BufferReady
 
 # Validation samples are drawn again once this fraction of the samples is new. Not tuned.
 REDRAW_FRACTION = 1 / 16
+DEFAULT_IGNORE_INDEX = -100  # As in torch's losses.
 _BINARY_LOSSES = (functional.binary_cross_entropy, functional.binary_cross_entropy_with_logits)
 
 
@@ -58,6 +59,7 @@ class BufferedData:
             stored=len(mirror),
             wake_after=self._buffer.wake_after,
             target_max=self._target_max,
+            ignore_index=_ignore_index(self._data.task.loss),
         )
 
     @property
@@ -81,6 +83,13 @@ class BufferedData:
         for samples in (self._data.train, self._data.test):
             samples.left_out.clear()  # Their slots may hold other samples by now.
         return True
+
+
+def _ignore_index(loss: object) -> int:
+    """Return the `ignore_index` of a loss module or of a `partial`, or else torch's default."""
+    options = getattr(loss, "keywords", {})
+    index = getattr(loss, "ignore_index", options.get("ignore_index"))
+    return index if isinstance(index, int) else DEFAULT_IGNORE_INDEX
 
 
 def _target_max(data: LocalData) -> int | None:

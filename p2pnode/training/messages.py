@@ -129,6 +129,7 @@ class BufferReady:
         stored: Number of intact samples in the file.
         wake_after: See `SampleBuffer`.
         target_max: If set, targets must lie between 0 and this.
+        ignore_index: The label for a position of a sequence or an image that has no class.
     """
 
     ring: RingFormat
@@ -136,6 +137,7 @@ class BufferReady:
     stored: int
     wake_after: int
     target_max: int | None
+    ignore_index: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -233,3 +233,24 @@ def test_sensor_example_follows_its_drift_from_synchronous_code(
         with pytest.raises(NotRunning):
             waiting.result(COME_S)
     assert "p2pnode" not in {thread.name for thread in threading.enumerate()}
+
+
+@pytest.mark.long
+def test_background_node_survives_misuse_from_threads(tmp_path: Path) -> None:
+    node = BackgroundNode(Config(data_dir=tmp_path, swarm="misuse", **LOOPBACK), sensor_task)
+
+    def add_until_stopped() -> None:
+        while True:
+            node.add_sample(np.ones(4), 1)
+            node.status()
+
+    with ThreadPoolExecutor(3) as pool, node:
+        callers = [pool.submit(add_until_stopped) for _ in range(2)]
+        callers.append(pool.submit(lambda: node.weights(newer_than=10**9)))  # type: ignore[arg-type]
+        with pytest.raises(TimeoutError):
+            node.weights(newer_than=10**9, timeout_s=0)
+        for blocking in (node.status, node.stop):
+            with raises(ErrorCode.INVALID_REQUEST):
+                node.call(lambda _, blocking=blocking: blocking())  # type: ignore[misc]
+        assert node.call(lambda inner: asyncio.ensure_future(inner.weights())).version
+    assert all(isinstance(caller.exception(), NotRunning) for caller in callers)

@@ -24,7 +24,12 @@ def open_ring(path: Path, capacity: int = 20) -> tuple[SampleBuffer, SampleWrite
     mirror = buffer.mirror
     mirror.attach(path)
     ready = BufferReady(
-        ring=mirror.ring, added=mirror.added, stored=len(mirror), wake_after=1, target_max=None
+        ring=mirror.ring,
+        added=mirror.added,
+        stored=len(mirror),
+        wake_after=1,
+        target_max=None,
+        ignore_index=-100,
     )
     return buffer, SampleWriter(path, ready)
 
@@ -53,6 +58,16 @@ def test_keeps_the_newest_samples_and_skips_torn_ones(tmp_path: Path) -> None:
     assert targets(open_ring(path, capacity=10)[0]) == [40, 41, *range(43, 51)]
 
 
+@pytest.mark.timeout(60)
+def test_a_huge_capacity_costs_nothing_until_it_is_used(tmp_path: Path) -> None:
+    path = tmp_path / SAMPLES_FILE
+    _, writer = open_ring(path, capacity=10**12)
+    for number in range(12):
+        writer.add([number], number)
+    assert targets(open_ring(path, capacity=10**12)[0]) == list(range(12))
+    assert targets(open_ring(path, capacity=10)[0]) == list(range(2, 12))
+
+
 def test_refuses_to_discard_samples_of_another_format(tmp_path: Path) -> None:
     open_ring(tmp_path / SAMPLES_FILE)[1].add([1.0], 1)
     with raises(ErrorCode.TASK_DATA_MISMATCH):
@@ -70,15 +85,29 @@ def test_refuses_a_wrapper_of_fixed_length(tmp_path: Path) -> None:
         TrainingSession(TrainerSettings(f"{__name__}:concatenated_task"), tmp_path / "blobs")
 
 
-def start(directory: Path, mode: str) -> tuple[TrainingSession, SampleWriter]:
-    settings = TrainerSettings(
-        "tests.support.sensors:sensor_task", mode=mode, swarm=bytes(16), author=bytes(32)
-    )
+def start(
+    directory: Path, mode: str, task: str = "tests.support.sensors:sensor_task"
+) -> tuple[TrainingSession, SampleWriter]:
+    settings = TrainerSettings(task, mode=mode, swarm=bytes(16), author=bytes(32))
     (directory / "blobs").mkdir()
     session = TrainingSession(settings, directory / "blobs")
     buffer = session.ready().buffer
     assert buffer is not None
     return session, SampleWriter(directory / SAMPLES_FILE, buffer)
+
+
+def segmentation_task(shard: Shard) -> Task:
+    samples = SampleBuffer(torch.zeros(1, 3), [0, 0, 0])
+    loss = torch.nn.CrossEntropyLoss(ignore_index=255)
+    return Task(torch.nn.Conv1d(1, 2, 1), samples.train, samples.test, loss, torch.optim.Adam)
+
+
+def test_accepts_the_label_that_the_loss_ignores(tmp_path: Path) -> None:
+    _, writer = start(tmp_path, "models", f"{__name__}:segmentation_task")
+    writer.add(torch.ones(1, 3), [0, 255, 1])
+    for labels in ([0, -100, 1], [0, 2, 1], [255, 255, 255]):
+        with raises(ErrorCode.INVALID_SAMPLE, subject="target"):
+            writer.add(torch.ones(1, 3), labels)
 
 
 def refill(session: TrainingSession, writer: SampleWriter, *, is_flipped: bool) -> None:
