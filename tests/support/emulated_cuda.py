@@ -166,6 +166,40 @@ def _register_kernels() -> None:
         else:
             kernels.impl(name, partial(_run_kernel, operator), "CUDA")
     kernels.impl("resize_", _resize, "CUDA")
+    # The CPU has no such kernels. Autograd differentiates the operations that replace them.
+    for key in ("CUDA", "AutogradCUDA"):
+        kernels.impl("_thnn_fused_lstm_cell", _lstm_cell, key)
+        kernels.impl("_thnn_fused_gru_cell", _gru_cell, key)
+
+
+def _lstm_cell(
+    inputs: Tensor,
+    hidden: Tensor,
+    cell: Tensor,
+    input_bias: Tensor | None = None,
+    hidden_bias: Tensor | None = None,
+) -> tuple[Tensor, Tensor, Tensor]:
+    gates = _biased(inputs, input_bias) + _biased(hidden, hidden_bias)
+    admit, forget, candidate, emit = gates.chunk(4, 1)
+    cell = forget.sigmoid() * cell + admit.sigmoid() * candidate.tanh()
+    return emit.sigmoid() * cell.tanh(), cell, gates
+
+
+def _gru_cell(
+    inputs: Tensor,
+    hidden: Tensor,
+    state: Tensor,
+    input_bias: Tensor | None = None,
+    hidden_bias: Tensor | None = None,
+) -> tuple[Tensor, Tensor]:
+    input_reset, input_keep, input_new = _biased(inputs, input_bias).chunk(3, 1)
+    hidden_reset, hidden_keep, hidden_new = _biased(hidden, hidden_bias).chunk(3, 1)
+    new = (input_new + (input_reset + hidden_reset).sigmoid() * hidden_new).tanh()
+    return new + (input_keep + hidden_keep).sigmoid() * (state - new), new
+
+
+def _biased(gates: Tensor, bias: Tensor | None) -> Tensor:
+    return gates if bias is None else gates + bias
 
 
 def _patch_cuda_module() -> None:
@@ -185,6 +219,7 @@ def _patch_cuda_module() -> None:
     }
     for name, answer in answers.items():
         setattr(torch.cuda, name, lambda *args, answer=answer, **kwargs: answer)
+    torch.backends.cudnn.enabled = False  # Otherwise recurrent layers warn that it is missing.
     torch.cuda.get_rng_state = lambda device=None: torch.get_rng_state()
     torch.cuda.synchronize = lambda device=None: _record()
     torch.accelerator.synchronize = lambda device=None: _record()

@@ -256,9 +256,9 @@ class Moving(nn.Linear):
 
 
 class Recurrent(nn.Module):
-    def __init__(self) -> None:
+    def __init__(self, layer: type[nn.RNN | nn.LSTM | nn.GRU] = nn.RNN) -> None:
         super().__init__()
-        self.rnn = nn.RNN(FEATURES, FEATURES)
+        self.rnn = layer(FEATURES, FEATURES)
         self.head = Moving(FEATURES, CLASSES)
 
     def forward(self, inputs: Tensor) -> Tensor:
@@ -267,12 +267,35 @@ class Recurrent(nn.Module):
         return outputs
 
 
+def exchange_gated_layer(directory: Path, layer: type[nn.LSTM | nn.GRU]) -> None:
+    def make_task() -> Task:
+        return table_task(Recurrent(layer))
+
+    warnings.filterwarnings("ignore", ".*RNN module weights")
+    model = Recurrent(layer)
+    inputs, _ = table()
+    expected = model(inputs)
+    assert torch.allclose(model.to(CUDA)(inputs.to(CUDA)).cpu(), expected, atol=1e-3)
+
+    on_gpu = Session(directory, make_task, mode="sparse")
+    on_cpu = Session(directory, make_task, mode="sparse", author=2, device="cpu")
+    exchange([on_gpu, on_cpu], rounds=2)
+    assert on_gpu.exported().equal(on_cpu.exported())
+
+
+@pytest.mark.parametrize("layer", [nn.LSTM, nn.GRU])
+def test_gated_layers_are_exported_equally(
+    gpu: GpuProcess, tmp_path: Path, layer: type[nn.LSTM | nn.GRU]
+) -> None:
+    gpu.run(exchange_gated_layer, tmp_path, layer)
+
+
 def exchange_moving_weights(directory: Path, mode: str, dtype: torch.dtype) -> None:
     def make_task() -> Task:
         model = Recurrent() if dtype == torch.float32 else Moving(FEATURES, CLASSES, dtype=dtype)
         return table_task(model, scalars=RECIPE)
 
-    warnings.filterwarnings("ignore", ".*(without cuDNN|RNN module weights)")
+    warnings.filterwarnings("ignore", ".*RNN module weights")
     on_gpu = Session(directory, make_task, mode=mode)
     on_cpu = Session(directory, make_task, mode=mode, author=2, device="cpu")
     untrained_loss = on_cpu.evaluate().test_loss
