@@ -135,6 +135,12 @@ class _Membership:
     writer: AccessWriter | None  # None in an open swarm.
     task_chooses_mode: bool
 
+    @property
+    def is_new_swarm(self) -> bool:
+        """True if this start has created a private swarm, so no peer can have a ledger yet."""
+        is_creator = isinstance(self.access, Access) and bool(self.access.keyring.created)
+        return is_creator and self.previous_keyring is None
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Services:
@@ -182,7 +188,7 @@ class _NodeBuilder:
             if isinstance(error, TrainerError):
                 raise trainer_start_error(error) from None
             raise
-        components = self._assemble(disk, membership.access, services, addresses)
+        components = self._assemble(disk, membership, services, addresses)
         if membership.writer is not None:
             # Only now: after a failed start, it would write back what `undo_join` has removed.
             self._stack.push_async_callback(membership.writer.settle)
@@ -366,11 +372,12 @@ class _NodeBuilder:
     def _assemble(
         self,
         disk: DiskWriter,
-        access: Access | OpenAccess,
+        membership: _Membership,
         services: _Services,
         addresses: StaticAddresses,
     ) -> Components:
         """Create the core and the components that depend on it."""
+        access = membership.access
         config = self._config
         store = disk.store
         ready = services.ready
@@ -394,6 +401,7 @@ class _NodeBuilder:
             rng=rng,
             saved_state=services.saved_state,
             trains_continuously=self._is_loop,
+            is_new_swarm=membership.is_new_swarm,
         )
         checkpoints = CheckpointWriter(
             disk,

@@ -101,8 +101,13 @@ class BackgroundNode:
         """
 
         async def wait() -> Weights:
-            async with asyncio.timeout(timeout_s):
-                return await self._node.weights(newer_than=newer_than)
+            try:
+                async with asyncio.timeout(timeout_s):
+                    return await self._node.weights(newer_than=newer_than)
+            except TimeoutError:
+                raise TimeoutError(
+                    f"no weights newer than version {newer_than} within {timeout_s} s"
+                ) from None
 
         return self._run(wait)
 

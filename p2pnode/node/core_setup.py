@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from dataclasses import fields
+from dataclasses import fields, replace
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode
@@ -30,6 +30,7 @@ from p2pnode.training.privacy.disclosure import disclosure_for
 
 # Steps per round if the config sets none. `RoundLength` may choose more.
 LOCAL_STEPS = 20
+NEW_SWARM_GRACE_S = 0.001  # In effect none; a limit must be positive.
 
 
 def build_core(
@@ -44,6 +45,7 @@ def build_core(
     rng: random.Random,
     saved_state: SavedState,
     trains_continuously: bool,
+    is_new_swarm: bool,
 ) -> Core:
     """Create the core.
 
@@ -73,11 +75,15 @@ def build_core(
     modes = [make_settings(config.mode, values), PrivacyBudgetSettings(ready.spent)]
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
+    limits = config.bounds
+    if is_new_swarm and ready.buffer is not None:
+        # A program is waiting for trained weights, and there is no peer's ledger to wait for.
+        limits = replace(limits, startup_grace_s=NEW_SWARM_GRACE_S)
     settings = CoreSettings(
         swarm=config.swarm,
         schema=schema,
         samples=disclosure_for(ready.spent).sample_count(ready.samples),
-        limits=config.bounds,
+        limits=limits,
         modes=tuple(modes),
         model_bytes_max=ready.size_max,
         outline=outline,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
+import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -29,6 +30,7 @@ T = TypeVar("T")
 
 RETRY_S_MIN = 0.5  # Doubled after each failure.
 RETRY_S_MAX = 30.0
+REFRESH_CONTACTS_S = 3600.0  # Unchanged contacts are saved this often, to update their times.
 DISK_ERRORS = (OSError, sqlite3.Error)
 
 log = logging.getLogger(__name__)
@@ -45,6 +47,8 @@ class DiskWriter:
         self._executor = executor
         self.store = store
         self._failing: dict[object, str] = {}  # The error of each write that is being retried.
+        self._saved_contacts: object = None
+        self._refresh_contacts_at = 0.0
 
     @property
     def failure(self) -> str | None:
@@ -80,15 +84,27 @@ class DiskWriter:
                 return
 
     async def remember(
-        self, contacts: tuple[Contact, ...], links: Mapping[PeerId, str], addresses: tuple[str, ...]
+        self,
+        contacts: tuple[Contact, ...],
+        links: Mapping[PeerId, str],
+        addresses: tuple[str, ...],
+        *,
+        is_final: bool,
     ) -> None:
-        """Save peers' and this node's addresses.
+        """Save peers' and this node's addresses if they have changed, or if `is_final`.
 
         Disk errors are left for other writes to report.
         """
+        links = dict(links)
+        current = ({contact.peer: contact.addresses for contact in contacts}, links, addresses)
+        now = time.monotonic()
+        if current == self._saved_contacts and now < self._refresh_contacts_at and not is_final:
+            return
         with suppress(*DISK_ERRORS):
-            await self.run(partial(self.store.remember, contacts, dict(links)))
+            await self.run(partial(self.store.remember, contacts, links))
             await self.run(lambda: note_addresses(self.store, addresses))
+            self._saved_contacts = current
+            self._refresh_contacts_at = now + REFRESH_CONTACTS_S
 
     async def close(self) -> None:
         """Close the store after all pending writes."""

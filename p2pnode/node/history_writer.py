@@ -26,6 +26,7 @@ log = logging.getLogger(__name__)
 
 PAUSE_S = 2.0  # A merge shows up soon, and a day of rows takes about 10 MB.
 EXCHANGE_S = 10.0  # After this long without a row, one with the traffic counters is added.
+IDLE_EXCHANGE_S = 600.0  # The same for an idle node, to spare its SD card.
 ROWS_MAX = 256  # Pending rows. If the disk is slow, the oldest are dropped.
 AUTHORS_MAX = 64  # Per row.
 
@@ -38,6 +39,9 @@ class HistoryWriter:
     Args:
         node: The node's identity and data directory.
         is_share: As for `LearningLog`.
+
+    Attributes:
+        is_idle: True while the node has nothing to learn.
     """
 
     def __init__(self, node: NodeInfo, *, is_share: bool) -> None:
@@ -51,6 +55,7 @@ class HistoryWriter:
         self._spent_s: dict[str, float] = {}  # As of the last evaluation.
         self._has_news = asyncio.Event()
         self._write_lock = threading.Lock()  # A write continues after its caller is canceled.
+        self.is_idle = False
         self.failure: str | None = None  # Of the last write.
 
     def record_evaluation(
@@ -119,7 +124,9 @@ class HistoryWriter:
         if self._authors:
             self._add_row("merge", {**counts, "from": _names(self._authors)})
             self._authors = {}
-        elif time.monotonic() - self._last_row_at >= EXCHANGE_S:
+        elif time.monotonic() - self._last_row_at >= (
+            IDLE_EXCHANGE_S if self.is_idle else EXCHANGE_S
+        ):
             self._add_row("exchange", counts)
 
     def _add_row(self, event: str, figures: Figures) -> None:

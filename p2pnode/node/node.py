@@ -12,21 +12,29 @@ import logging
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
 from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
-from p2pnode.monitoring.status import FinishProgress, NodeState, NodeStatus, StoragePart
+from p2pnode.monitoring.status import (
+    FinishProgress,
+    NodeState,
+    NodeStatus,
+    StoragePart,
+    TrainerState,
+)
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.joining import join_addresses
 from p2pnode.network.discovery.sources import StaticAddresses
 from p2pnode.node import dial_diagnosis
 from p2pnode.node.assembly import Overrides, build_node
 from p2pnode.node.components import Components
+from p2pnode.node.control import control_server
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.ledger_writer import LedgerWriter
 from p2pnode.node.list_watch import ListWatch
@@ -37,9 +45,15 @@ from p2pnode.node.reports import (
     history_figures,
     measurements,
 )
+from p2pnode.node.requests import handle_request
 from p2pnode.node.status import collect_status, roster_rows
 from p2pnode.node.transport_setup import TransportFactory
-from p2pnode.node.weights import ModelVersion, Weights, decode_weights
+from p2pnode.node.weights import (
+    ModelVersion,
+    Weights,
+    decode_weights,
+    warn_of_unmeasured_statistics,
+)
 from p2pnode.protocols.api.events import (
     BandwidthAllowed,
     Finish,
@@ -86,7 +100,8 @@ class Node:
         transport: Creates the transport from the node's 32-byte seed and its admission check. The
             default is libp2p. Tests replace it, as in httpcore.
         trainer: Creates the trainer. The default is a process that runs the config's `trainer`.
-        beside: Creates a context that stays open while the node holds its data directory.
+        on_stop_request: Called when `p2pnode stop` asks the node to stop. By default, the node
+            refuses. It answers the other commands, such as `p2pnode status`, as a daemon does.
 
     Example:
         ::
@@ -102,7 +117,7 @@ class Node:
         task: TaskFunction | str | None = None,
         transport: TransportFactory | None = None,
         trainer: Callable[[TrainerSettings, Path], Trainer] | None = None,
-        beside: Callable[[Node], AbstractAsyncContextManager[Any]] | None = None,
+        on_stop_request: Callable[[], None] | None = None,
     ) -> None:
         self.config = config
         self.state = NodeState.NEW
@@ -111,7 +126,10 @@ class Node:
         self._overrides = Overrides(
             transport=transport,
             trainer=trainer,
-            beside=None if beside is None else lambda: beside(self),
+            # The socket responds even during startup and shutdown.
+            beside=lambda: control_server(
+                config.data_dir, partial(handle_request, self, on_stop_request)
+            ),
         )
         self._addresses = StaticAddresses()  # From the config and from `join`.
         self._stack = AsyncExitStack()
@@ -272,7 +290,7 @@ class Node:
                 self._reports.publish(None)
 
     async def _leave_swarm(self, parts: Components) -> None:
-        await self._save_contacts(parts)
+        await self._save_contacts(parts, is_final=True)
         settled = await parts.jobs.finish()
         deadline = time.monotonic() + parts.jobs.save_s_max
         await self._save_final_checkpoint(parts, settled)  # After `Leave`, the core has no jobs.
@@ -325,8 +343,10 @@ class Node:
             await asyncio.sleep(SAVE_CONTACTS_S)
             await self._save_contacts(parts)
 
-    async def _save_contacts(self, parts: Components) -> None:
-        await parts.disk.remember(self._driver.snapshot().known, self._driver.links, self.addresses)
+    async def _save_contacts(self, parts: Components, *, is_final: bool = False) -> None:
+        await parts.disk.remember(
+            self._driver.snapshot().known, self._driver.links, self.addresses, is_final=is_final
+        )
 
     def _on_evaluated(self) -> None:
         parts = self._running
@@ -408,6 +428,7 @@ class Node:
         """Stop or resume local steps, according to `pause` and the state of the sample buffer."""
         parts = self._running
         is_idle = parts.intake is not None and parts.intake.is_idle
+        parts.history.is_idle = is_idle
         if parts.ledger_writer is not None:
             self._driver.post_event(Pause(parts.jobs.progress.is_paused or is_idle))
         elif parts.intake is not None:
@@ -443,7 +464,8 @@ class Node:
     def _while_running(self) -> Components:
         parts = self._parts
         if parts is None:
-            raise NotRunning(f"this node is {self.state}, not running")
+            advice = "; start it first, or use `with`" if self.state is NodeState.NEW else ""
+            raise NotRunning(f"this node is {self.state}, not running{advice}")
         return parts
 
     @property
@@ -478,7 +500,10 @@ class Node:
                 raise
             raise NotRunning("the node has stopped") from None
         # Jobs are answered in order, so the version counts exactly those before this request.
-        return await asyncio.to_thread(decode_weights, data, self.weights_version)
+        weights = await asyncio.to_thread(decode_weights, data, self.weights_version)
+        if parts.intake is not None and parts.intake.state is TrainerState.NO_SAMPLES:
+            warn_of_unmeasured_statistics(weights)
+        return weights
 
     async def weight_updates(self) -> AsyncIterator[Weights]:
         """Yield the current weights, and then newer ones, until the node stops.

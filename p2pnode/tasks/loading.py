@@ -133,6 +133,13 @@ def to_task_spec(task: str | TaskFunction) -> str:
         if colon and location.endswith(".py"):
             return f"{Path(location).expanduser().absolute()}:{name}{arguments}"
         return task
+    if not callable(task):
+        raise ConfigError(
+            f"the task must be a function that returns a Task, not a {type(task).__name__}; pass "
+            "the function without calling it, and its arguments with functools.partial",
+            code=ErrorCode.TASK_NOT_IMPORTABLE,
+            subject="task",
+        )
     module = getattr(task, "__module__", "") or ""
     name = getattr(task, "__qualname__", "")
     address = _module_address(module) if module and name else None
@@ -223,7 +230,8 @@ def _check_signature(name: str, function: TaskFunction, shard: Shard) -> None:
         signature.bind(shard)
     except TypeError:
         raise ConfigError(
-            f"task '{name}' must take one argument, the shard, not {signature}; correct it",
+            f"task '{name}' must take one argument, the shard, not {signature}; correct it, or "
+            "pass the other arguments with functools.partial or as in 'make_task(width=8)'",
             code=ErrorCode.INVALID_TASK,
             subject="task",
         ) from None

@@ -20,6 +20,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import p2pnode
+import p2pnode.node.requests
 from p2pnode import Config
 from p2pnode.config.invitation import Invitation, encode
 from p2pnode.errors import ControlError, ErrorCode
@@ -223,7 +224,7 @@ async def test_daemon_serves_one_loop_after_another(
         "write_blob",
         lambda directory, pieces: (time.sleep(0.2), write_blob(directory, pieces))[1],
     )
-    monkeypatch.setattr(p2pnode.node.daemon, "START_S_MAX", 0.1)
+    monkeypatch.setattr(p2pnode.node.requests, "START_S_MAX", 0.1)
     others = {*threading.enumerate()}
     daemon = asyncio.create_task(run_daemon(config, lambda node: started.set()))
     async with asyncio.timeout(COME_S):

@@ -10,6 +10,7 @@ import signal
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,14 +23,20 @@ from p2pnode import (
     AlertCode,
     BackgroundNode,
     Config,
+    ConfigError,
     ErrorCode,
     Node,
     NotRunning,
     Private,
+    SampleBuffer,
     Shard,
     Task,
     TrainerState,
 )
+from p2pnode.config.config import PRESETS
+from p2pnode.monitoring.client import ask_async
+from p2pnode.monitoring.history import NEWEST
+from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.errors import raises
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
@@ -52,6 +59,12 @@ SAMPLES = list(zip(*readings(40, seed=0), strict=True))
 def list_task(shard: Shard) -> Task:
     data: Any = SAMPLES
     return Task(torch.nn.Linear(4, 2), data, data, torch.nn.CrossEntropyLoss(), torch.optim.Adam)
+
+
+def batch_norm_task(shard: Shard) -> Task:
+    samples = SampleBuffer(torch.zeros(4), 0, capacity=200)
+    model = torch.nn.Sequential(torch.nn.BatchNorm1d(4), torch.nn.Linear(4, 2))
+    return Task(model, samples.train, samples.test, torch.nn.CrossEntropyLoss(), torch.optim.Adam)
 
 
 async def until_state(node: Node, state: TrainerState) -> None:
@@ -183,6 +196,56 @@ async def test_refuses_a_buffer_where_it_is_unsupported(
 ) -> None:
     with raises(code):
         await make("a", sensor_task, **settings).start()
+
+
+async def test_answers_commands_but_leaves_stopping_to_its_program(make: Make) -> None:
+    async with make("a", sensor_task, open=False) as node:
+        directory = node.config.data_dir
+        assert (await ask_async(directory, {"do": "status"}))["trainer"]["state"] == "no-samples"
+        assert "p2pnode1" in str(await ask_async(directory, {"do": "invite"}))
+        with raises(ErrorCode.INVALID_REQUEST):
+            await ask_async(directory, {"do": "stop"})
+
+
+async def test_creator_of_a_new_swarm_waits_for_no_peer(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(PRESETS, "laptop", replace(LAPTOP, startup_grace_s=100 * COME_S))
+    async with make("a", sensor_task, mode="sparse", open=False, limits="laptop") as node:
+        feed(node, 200)
+        await until_accurate(node)
+
+
+async def test_warns_that_batch_norm_needs_samples(make: Make) -> None:
+    settings = {"mode": "sparse", "task": batch_norm_task}
+    async with make("a", **settings) as sensor, make("b", **settings) as display:
+        await display.join(sensor.addresses[0])
+        feed(sensor, 200)
+        with pytest.warns(RuntimeWarning, match="BatchNorm"):
+            async with asyncio.timeout(COME_S):
+                await display.weights(newer_than=1)
+
+
+async def test_idle_node_rewrites_neither_contacts_nor_history(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pnode.node.node.SAVE_CONTACTS_S", 0.01)
+    monkeypatch.setattr("p2pnode.node.history_writer.EXCHANGE_S", 0.01)
+    monkeypatch.setattr("p2pnode.node.history_writer.PAUSE_S", 0.01)
+    async with make("a", sensor_task, mode="sparse") as node:
+        assert node._parts is not None
+        database = node._parts.disk.store._db
+        await node._save_contacts(node._parts)
+        changes = database.total_changes
+        await asyncio.sleep(0.3)  # Thirty intervals.
+        assert database.total_changes == changes
+    assert '"exchange"' not in (node.config.data_dir / NEWEST).read_text()
+
+
+def test_explains_a_task_that_was_called(tmp_path: Path) -> None:
+    task: Any = list_task(Shard())
+    with pytest.raises(ConfigError, match="not a Task; pass the function without calling it"):
+        BackgroundNode(Config(data_dir=tmp_path), task)
 
 
 async def test_appending_to_a_list_raises_an_alert(make: Make) -> None:

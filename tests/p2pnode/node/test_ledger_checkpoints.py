@@ -99,7 +99,10 @@ async def test_checkpoint_belongs_to_the_saved_sum(make: Make, state: str) -> No
         node.pause(state == "paused")
         node._parts.jobs.set_suspended(state == "suspended")
         await node.checkpoint()
-        shutil.copytree(directory, directory.with_name("copy"))  # As a power cut would leave it.
+        # As a power cut would leave it.
+        shutil.copytree(
+            directory, directory.with_name("copy"), ignore=shutil.ignore_patterns("*.sock")
+        )
         node.pause(False)
         node._parts.jobs.set_suspended(False)
         published = ledger_of(node).own_steps

@@ -1,0 +1,127 @@
+"""Answer the requests of the control API, for daemons and embedded nodes alike."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+from p2pnode.config.config import Config
+from p2pnode.config.invitation import find_invitations
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, redact
+from p2pnode.monitoring.serialization import to_json
+from p2pnode.monitoring.status import FinishProgress, NodeState, NodeStatus
+from p2pnode.network.access.admin import AccessAdmin
+from p2pnode.training.attached import CUSTOM_LOOP, NO_LOOP
+from p2pnode.training.errors import TrainerError, last_line
+
+_REQUIRED_FIELDS = {"export": "path", "join": "address", "diagnose": "addresses"}
+START_S_MAX = 8.0  # How long a request waits for startup. Clients time out after 10 s.
+
+
+class ControlledNode(Protocol):
+    """The part of `Node` that requests use."""
+
+    config: Config
+    state: NodeState
+
+    @property
+    def admission(self) -> AccessAdmin: ...
+    @property
+    def roster(self) -> list[dict[str, Any]]: ...
+    @property
+    def saves_at_end(self) -> bool: ...
+    @property
+    def stop_s_max(self) -> float: ...
+    def status(self) -> NodeStatus: ...
+    def pause(self, paused: bool) -> bool: ...
+    def finish(self) -> FinishProgress: ...
+    async def until_started(self, seconds: float) -> None: ...
+    async def checkpoint(self) -> object: ...
+    async def export(self, path: Path, *, for_me: bool) -> object: ...
+    async def join(self, address: str) -> None: ...
+    async def trace_dials(self, addresses: Sequence[str]) -> object: ...
+
+
+async def handle_request(
+    node: ControlledNode, stop: Callable[[], None] | None, request: dict[str, Any]
+) -> dict[str, Any]:
+    """Handle one request. Without `stop`, a request to stop is refused."""
+    # A script may send a request as soon as it has started the daemon.
+    if request["do"] not in ("status", "peers", "stop"):
+        await node.until_started(START_S_MAX)
+    match request:
+        case {"do": "status"}:
+            return dict(to_json(node.status()))
+        case {"do": "peers"}:
+            status = node.status()
+            return {
+                "peers": to_json(status.peer_list),
+                "roster": node.roster,
+                "allowed": to_json(status.allowed),
+                "banned": to_json(status.banned),
+            }
+        case {"do": "stop"}:
+            if stop is None:
+                raise ControlError(
+                    f"this node runs inside a program, process {os.getpid()}; stop that program",
+                    code=ErrorCode.INVALID_REQUEST,
+                )
+            stop()
+            return {
+                "stopping": True,
+                "pid": os.getpid(),
+                "saves": node.saves_at_end,
+                "within_s": node.stop_s_max,
+            }
+        case _ if node.state is not NodeState.RUNNING:
+            awaits_loop = node.state is NodeState.STARTING and node.config.task == CUSTOM_LOOP
+            message = NO_LOOP if awaits_loop else f"the node is {node.state}; try again in a moment"
+            raise ControlError(message, code=ErrorCode.NODE_NOT_READY)
+        case {"do": "export", "path": str(path)}:
+            return await _export(node, Path(path), for_me=request.get("for_me") is True)
+        case {"do": "checkpoint"}:
+            await node.checkpoint()
+            return {"steps": node.status().steps}
+        case {"do": "join", "address": str(address)}:
+            await node.join(address)
+            return {"joining": redact("".join(find_invitations(address)) or address)}
+        case {"do": "pause" | "resume" as action}:
+            return {"paused": node.pause(action == "pause")}
+        case {"do": "finish"}:
+            return dict(to_json(node.finish()))
+        case {"do": "diagnose", "addresses": list(addresses)}:
+            return {"traces": await node.trace_dials(addresses)}
+        case {"do": "invite" | "allow" | "ban" | "came_with" | "renew" | "renewals"}:
+            return node.admission.do(request)
+        case {"do": "export" | "join" | "diagnose" as action}:
+            raise ConfigError(
+                f"'{action}' lacks its {_REQUIRED_FIELDS[action]}",
+                code=ErrorCode.INVALID_REQUEST,
+                subject=_REQUIRED_FIELDS[action],
+            )
+    actions = (
+        "status, peers, stop, export, checkpoint, join, pause, resume, diagnose, invite, allow, ban"
+    )
+    raise ConfigError(
+        f"unknown request '{str(request['do'])[:40]}'; it is one of {actions}",
+        code=ErrorCode.INVALID_REQUEST,
+        subject="do",
+    )
+
+
+async def _export(node: ControlledNode, path: Path, *, for_me: bool) -> dict[str, Any]:
+    if not path.is_absolute():
+        raise ConfigError(
+            f"'{path}' is a relative path; give the absolute path",
+            code=ErrorCode.INVALID_REQUEST,
+            subject="path",
+        )
+    try:
+        await node.export(path, for_me=for_me)
+    except TrainerError as error:
+        message = f"the training process can't write the model: {last_line(error)}"
+        raise ControlError(message, code=ErrorCode.TRAINER_UNAVAILABLE) from None
+    size = path.stat().st_size  # noqa: ASYNC240 - a single stat of a file that was just written
+    return {"path": str(path), "bytes": size}
