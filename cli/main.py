@@ -92,7 +92,7 @@ def _exit_at_once(number: int, frame: FrameType | None) -> None:
     with suppress(OSError):  # stderr may be closed.
         os.write(2, b"p2pnode: stopped\n")
     # A signal is the normal end of a daemon.
-    os._exit(ExitStatus.OK if sys.argv[1:2] == ["run"] else ExitStatus.INTERRUPTED)
+    os._exit(ExitStatus.OK if sys.argv[1:2] in (["run"], ["relay"]) else ExitStatus.INTERRUPTED)
 
 
 def _end_threads(status: str | int | None) -> None:

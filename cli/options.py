@@ -12,7 +12,7 @@ from typer.core import TyperCommand
 from p2pnode.errors import ConfigError, ErrorCode
 
 
-def _directory(text: str) -> Path | None:
+def parse_directory(text: str) -> Path | None:
     """Treat an empty value as unset, like the config file does. `Path("")` would mean "."."""
     return Path(text) if text else None
 
@@ -22,7 +22,7 @@ DataDir = Annotated[
     typer.Option(
         "--data-dir",
         metavar="DIR",
-        parser=_directory,
+        parser=parse_directory,
         help="Data directory of the node. [default: p2pnode under $XDG_DATA_HOME]",
     ),
 ]

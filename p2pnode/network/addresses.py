@@ -20,7 +20,8 @@ def explain_bind_error(address: str, error: OSError) -> tuple[str, str]:
             )
             return f"{address} is in use", remedy
         case errno.EACCES:
-            return f"{address} needs more rights than we have", "choose a port above 1023"
+            remedy = "choose a port above 1023, or grant the capability CAP_NET_BIND_SERVICE"
+            return f"{address} needs more rights than we have", remedy
         case errno.EADDRNOTAVAIL:
             return f"{address} is no address of this machine", f"give {LISTEN_EXAMPLE}"
     return f"{address} can't be listened on ({error.strerror or error})", f"give {LISTEN_EXAMPLE}"

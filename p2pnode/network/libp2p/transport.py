@@ -12,7 +12,7 @@ import contextlib
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -35,7 +35,7 @@ from p2pnode.network.libp2p.services.autonat import AutoNat
 from p2pnode.network.libp2p.services.dht_client import DhtClient
 from p2pnode.network.libp2p.services.hole_punching import HolePuncher
 from p2pnode.network.libp2p.services.relay_client import RelayClient
-from p2pnode.network.libp2p.services.relay_server import RelayServer
+from p2pnode.network.libp2p.services.relay_server import RelayLimits, RelayServer
 from p2pnode.network.libp2p.services.upnp import PortMapping
 from p2pnode.network.limits import TransportLimits, check_frame
 from p2pnode.network.open_files import raise_file_limit
@@ -67,12 +67,14 @@ class Reachability:
         via: Multiaddrs, with /p2p/, of public relays to use.
         relay: Whether to serve as a relay for any peer.
         upnp: Whether to ask the router for a port mapping.
+        relay_limits: How much peers may use this node if it is a relay.
     """
 
     announce: Sequence[str] = ()
     via: Sequence[str] = ()
     relay: bool = False
     upnp: bool = False
+    relay_limits: RelayLimits = field(default_factory=RelayLimits)
 
 
 class Libp2pTransport(Transport):
@@ -183,7 +185,10 @@ class Libp2pTransport(Transport):
         )
         self._hole_puncher = HolePuncher(engine, relay_client, self._nat.reachable)
         self._dht = DhtClient(engine, self._via, lambda: self.addresses, serves=is_relay)
-        self._relay = RelayServer(engine, lambda: self.addresses, rates) if is_relay else None
+        self._relay: RelayServer | None = None
+        if is_relay:
+            limits = reachability.relay_limits
+            self._relay = RelayServer(engine, lambda: self.addresses, rates, limits)
         engine.services += [relay_client.run, self._nat.run, self._hole_puncher.run, self._dht.run]
         if self._relay is not None:
             engine.services.append(self._relay.run)

@@ -114,15 +114,20 @@ class RelayServer:
         engine: The engine whose host is used.
         addresses: Returns this node's addresses, which are sent with each reservation.
         rates: This node's rate limits. Circuits may use half of the lower one.
+        limits: How much each client, and all together, may use.
 
     Attributes:
         circuits: The source and the target of each open circuit.
     """
 
     def __init__(
-        self, engine: Engine, addresses: Callable[[], tuple[str, ...]], rates: Rates
+        self,
+        engine: Engine,
+        addresses: Callable[[], tuple[str, ...]],
+        rates: Rates,
+        limits: RelayLimits,
     ) -> None:
-        self.limits = RelayLimits()
+        self.limits = limits
         node_rates = [rate for rate in (rates.upload, rates.download) if rate]
         total_rate = min([self.limits.bytes_per_s] + [rate / 2 for rate in node_rates])
         self._rate_limiter = RateLimiter(total_rate, self.limits.circuit_burst_s)
