@@ -12,6 +12,7 @@ import typer
 from p2pnode.cli.render import Document
 from p2pnode.config.config import Config, config_key
 from p2pnode.config.loading import load, parse
+from p2pnode.config.public_network import PUBLIC_NETWORK_REVEALS
 from p2pnode.errors import ConfigError, ErrorCode
 
 Sets = Annotated[
@@ -78,6 +79,16 @@ Via = Annotated[
         help=(
             "A public relay (a node with --relay) that makes us reachable from afar; may be "
             "repeated."
+        ),
+    ),
+]
+PublicNetwork = Annotated[
+    bool | None,
+    typer.Option(
+        "--public-network",
+        help=(
+            "Meet members behind other routers through the public libp2p (IPFS) network. "
+            f"{PUBLIC_NETWORK_REVEALS}"
         ),
     ),
 ]

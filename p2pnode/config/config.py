@@ -20,6 +20,11 @@ from p2pnode.config import invitation
 from p2pnode.config.hours import Hours
 from p2pnode.config.pasted import ADDRESS_KEYS, find_multiaddrs
 from p2pnode.config.privacy import EXAMPLE, SAMPLES_MIN, Private, parse_private
+from p2pnode.config.public_network import (
+    BOOTSTRAP_PEERS,
+    PUBLIC_NETWORK_REVEALS,
+    check_bootstrap_address,
+)
 from p2pnode.config.rates import Rates, patience_s
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE, SPARSE_AUTHORS_MAX, SwarmMode
 from p2pnode.config.units import format_size, parse_rate, parse_size
@@ -180,6 +185,16 @@ class Config:
         (),
         "Multiaddrs, each with /p2p/<id>, of public relays (`relay = true`) through which "
         "far members find each other.",
+    )
+    public_network: bool = _key(
+        False,
+        "Find members and punch holes through the public libp2p (IPFS) network, without a relay "
+        f"of your own. {PUBLIC_NETWORK_REVEALS}",
+    )
+    public_bootstrap: tuple[str, ...] = _key(
+        (),
+        "Multiaddrs, each with /p2p/<id>, of the DHT servers through which `public_network` "
+        "enters the network. Empty: the standard IPFS bootstrap peers.",
     )
     max_upload: str = _key(
         "", "Upload limit per second for all peers together, such as 200 kB. Empty: no limit."
@@ -370,6 +385,13 @@ class Config:
         for key in ADDRESS_KEYS:
             for address in getattr(self, key):
                 _check_address(key, address)
+        for address in self.public_bootstrap:
+            check_bootstrap_address(address)
+
+    @property
+    def bootstrap_peers(self) -> tuple[str, ...]:
+        """The entry points of the public network. Empty unless the user has opted in."""
+        return (self.public_bootstrap or BOOTSTRAP_PEERS) if self.public_network else ()
 
     def _normalize_fields(self) -> None:
         hints = get_type_hints(Config)
@@ -387,6 +409,13 @@ class Config:
             keys = ", ".join(map(config_key, self._mode_specific_fields))
             raise ConfigError(
                 f"no mode uses all of {keys}; leave some out", code=ErrorCode.CONFLICTING_SETTINGS
+            )
+        if self.public_network and self.open:
+            raise ConfigError(
+                "public_network and open don't go together, because anyone on the internet who "
+                "guesses the swarm's name could find and join it; leave --open out, and invite",
+                code=ErrorCode.CONFLICTING_SETTINGS,
+                subject="public_network",
             )
         if self.shard_index >= self.shard_count:
             raise ConfigError(
