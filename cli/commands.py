@@ -16,7 +16,6 @@ COMMANDS = {
     "p2pnode.cli.demo": ("demo",),
     "p2pnode.cli.tune": ("tune",),
     "p2pnode.cli.run": ("init", "run"),
-    "p2pnode.cli.renew": ("renew",),
     "p2pnode.cli.relay": ("relay",),
     "p2pnode.cli.check": ("check",),
     "p2pnode.cli.control": ("invite", "status", "pause", "resume", "stop", "peers"),

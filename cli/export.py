@@ -94,6 +94,11 @@ def export(
         notes += _loading_instructions(path, result["bytes"], metadata)
         if is_adapter:
             notes.append("PEFT reads a directory: give its name, without .safetensors")
+    if is_private:
+        notes.append(
+            f"to train on the same data in a new swarm, first copy {directory / BUDGET_FILE} into "
+            "the new data directory; otherwise the privacy budget is spent twice"
+        )
     Screen(as_json).answer(result, message="\n".join(notes))
 
 

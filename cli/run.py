@@ -14,7 +14,6 @@ import shlex
 import signal
 import socket
 import stat
-import threading
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -52,7 +51,6 @@ from p2pnode.cli.node_options import (
 )
 from p2pnode.cli.options import AsJson, ConfigFile, Dashboard, DataDir
 from p2pnode.cli.render import Screen
-from p2pnode.cli.renew_invitations import RENEWED_FILE, invite_members
 from p2pnode.config.config import DEFAULT_SWARM, Config, command
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import render_config_file
@@ -217,8 +215,6 @@ def _serve(settings: Config, screen: Screen, *, dashboard: str | None, loop_fd: 
             # Save the flags as given. The data directory has what the swarm decides.
             save_run_settings(settings)
             _try_to_announce(node, screen)
-            if (settings.data_dir / RENEWED_FILE).exists():
-                threading.Thread(target=invite_members, args=(node,), daemon=True).start()
             show()
 
         try:

@@ -219,9 +219,8 @@ class Config:
         "bytes); scalars (a byte for each projected gradient, for the thinnest links); or modest "
         "(models, in rounds in which a few members train and the others are idle). auto: as in the "
         "invitation. A new swarm gets a mode that uses all keys that are set: sparse if "
-        "possible, and models if it is open, or if encoding, merge or trainer is set. `renew` "
-        f"changes from sparse to modest beyond {SPARSE_AUTHORS_MAX} members, where "
-        "sparse rounds must get longer.",
+        "possible, and models if it is open, or if encoding, merge or trainer is set. Beyond "
+        f"{SPARSE_AUTHORS_MAX} members, sparse rounds must get longer.",
         choices=(AUTO, *LEARNING_MODES),
     )
     trainers: int = _key(

@@ -128,9 +128,6 @@ def _privacy_alerts(status: NodeStatus) -> Iterator[Alert]:
     elif privacy.state is PrivacyState.SPENT:
         cause = "the privacy budget is spent"
         remedy = "to continue, raise epsilon and steps in `private` above the total of all runs"
-        if privacy.is_handed_on:
-            cause = "`renew` has moved the remaining privacy budget to a new node"
-            remedy = "use the new node"
         figures = privacy.text
         if privacy.steps_max is None:
             figures += ", including steps of your loop beyond the limit, which were not sent"
@@ -382,7 +379,7 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.SWARM_OUTGROWN,
             Severity.INFO,
             "with this many members, `modest` mode may use less bandwidth",
-            remedy="`p2pnode renew NEW_DIR` switches to it if `mode` is auto",
+            remedy="to switch, export the model and create a new swarm with --mode modest",
         )
 
 

@@ -167,7 +167,6 @@ class PrivacyStatus:
 
     Attributes:
         text: Epsilon and delta, rounded up for display.
-        is_handed_on: True if `p2pnode renew` has moved the remaining budget to a new node.
         steps_max: None for a custom training loop, which chooses its own number of steps.
         history: All steps, so that an independent accountant can verify `epsilon`.
     """
@@ -177,7 +176,6 @@ class PrivacyStatus:
     epsilon: float
     epsilon_max: float
     delta: float
-    is_handed_on: bool = False
     steps: int = 0
     steps_max: int | None = None
     history: tuple[PrivateSteps, ...] = ()

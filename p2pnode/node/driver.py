@@ -18,7 +18,6 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
-from p2pnode.config.config import command
 from p2pnode.monitoring.status import RefusalKind
 from p2pnode.network.access.joining import refusal_hint
 from p2pnode.network.access.policy import Access
@@ -32,7 +31,7 @@ from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import DialFailed, Event, Frame, Join, PeerDown, PeerUp, Tick
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
-from p2pnode.protocols.wire.members import Admission, Ban, Renewal
+from p2pnode.protocols.wire.members import Admission, Ban
 
 log = logging.getLogger(__name__)
 
@@ -300,7 +299,7 @@ class CoreDriver:
 
     @staticmethod
     def _store_record(record: fx.StoreRecord, parts: Components) -> None:
-        """Log and save an admission, a ban or a renewal."""
+        """Log and save a membership record."""
         access = parts.access
         assert isinstance(access, Access), "an open swarm has no records"
         match record.content:
@@ -315,13 +314,6 @@ class CoreDriver:
                     "peer %s has joined the swarm, invited by %s",
                     peer_text(member),
                     peer_text(invite.by),
-                )
-            case Renewal(by) if not record.by_us:
-                log.warning(
-                    "member %s has created this swarm again and invites this node; to go with it: "
-                    "%s",
-                    peer_text(by),
-                    command(f"renew NEW_DIR --with {peer_text(by)}", parts.config.data_dir),
                 )
         access.recorded(record)
 

@@ -32,6 +32,7 @@ from p2pnode.protocols.api.effects import (
 from p2pnode.protocols.api.events import Event, Merged, Trained
 from p2pnode.protocols.api.jobs import Adopt, Apply, LedgerJob, RollBack
 from p2pnode.storage.blobs import Blobs
+from p2pnode.storage.directory import BUDGET_FILE
 from p2pnode.training.errors import TrainerError, log_level_for
 from p2pnode.training.messages import Ready
 from p2pnode.training.trainer import Trainer
@@ -84,6 +85,12 @@ class JobRunner:
         self._consecutive_divergences = 0
         if ready.spent is not None:
             log.info("private: %s", describe_privacy_spent(ready.spent))
+            if not ready.spent.history:
+                log.warning(
+                    "this node starts with an unspent privacy budget; if its data have trained "
+                    "in another data directory, stop it and copy %s from there",
+                    BUDGET_FILE,
+                )
 
     @property
     def expected_interrupt_s(self) -> float:

@@ -66,7 +66,6 @@ from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.presence.mode import LINKS_MAX, Claim, Member, PresenceStatus
 from p2pnode.protocols.presence.privacy_budgets import PrivacyBudgetStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
-from p2pnode.storage.directory import BUDGET_TRANSFER_FILE
 from p2pnode.training.attached import CUSTOM_LOOP
 
 MAX_TRUSTED_AUTHORS = 5  # A larger swarm should be created with `byzantine_max`. Not tuned.
@@ -180,7 +179,6 @@ def _privacy(budget: PrivacyBudgetStatus | None, config: Config) -> PrivacyStatu
         epsilon=spent.epsilon,
         epsilon_max=spent.epsilon_max,
         delta=spent.delta,
-        is_handed_on=spent.is_over and (config.data_dir / BUDGET_TRANSFER_FILE).exists(),
         steps=count_steps(spent.history),
         steps_max=None if config.task == CUSTOM_LOOP else spent.steps_max,
         history=tuple(

@@ -40,14 +40,21 @@ SWARM_WEIGHTS_FILE = "swarm.safetensors"
 # How the frozen parameters began that a training loop changes, such as a target network's.
 FROZEN_FILE = "frozen.json"
 BUDGET_FILE = "privacy.txt"  # The noisy steps that a private node has taken.
-# After `renew`, this names the directory that spends the rest of the privacy budget.
-BUDGET_TRANSFER_FILE = "privacy-handed-on.txt"
 ADAPTER_FILE = "adapter_config.json"  # The name that PEFT expects.
 # Training loops without a `data_dir` use a directory per swarm in here, below the default one.
 LOOPS = "loops"
 # A directory that holds nothing else, or a node's key, has no other purpose.
 _BEFORE_FIRST_START = frozenset(
-    {CONFIG_FILE, LOOPS, LOCK_FILE, LOG_FILE, INITIAL_WEIGHTS_FILE, ADAPTER_FILE, "lost+found"}
+    {
+        CONFIG_FILE,
+        LOOPS,
+        LOCK_FILE,
+        LOG_FILE,
+        INITIAL_WEIGHTS_FILE,
+        ADAPTER_FILE,
+        BUDGET_FILE,
+        "lost+found",
+    }
 )
 SOCKET_PATH_BYTES_MAX = 103  # The BSDs' sun_path without its terminator. Linux allows 107.
 

@@ -138,7 +138,7 @@ class LedgerStore:
             warning += f"; it was quarantined as {quarantined.name}"
         self._warnings.append(
             f"{warning}; it is fetched from a peer, or learned again if no peer has it "
-            "(`p2pnode export --best` and `p2pnode renew` still have the best model)"
+            "(`p2pnode export --best` still has the best model)"
         )
         return False
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
-from p2pnode.storage.safetensors import read_header, write_tensors
+from p2pnode.storage.safetensors import read_header
 
 HEADER_KEY = "swarm_metadata"
 
@@ -57,13 +57,6 @@ def stored_metadata(directory: Path) -> Metadata | None:
     """Return the metadata of the swarm that the member in `directory` belongs to, if known."""
     swarm = read_metadata(directory / SWARM_WEIGHTS_FILE)
     return read_metadata(directory / INITIAL_WEIGHTS_FILE) if swarm is None else swarm
-
-
-def copy_metadata(source: Path, target: Path) -> None:
-    """Give the creator in the new data directory `target` the metadata of the node in `source`."""
-    metadata = stored_metadata(source)
-    if metadata is not None and metadata.digests:
-        write_tensors(target / INITIAL_WEIGHTS_FILE, (), header_entries(metadata))
 
 
 def check_metadata(metadata: Metadata, directory: Path, *, has_checkpoint: bool) -> None:

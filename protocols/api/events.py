@@ -109,15 +109,6 @@ class BanPeers:
 
 
 @dataclass(frozen=True, slots=True)
-class Renew:
-    """The user created a replacement swarm at Unix time `at`, for all members except `without`."""
-
-    invitation: str = field(repr=False)
-    without: tuple[PeerId, ...]
-    at: float
-
-
-@dataclass(frozen=True, slots=True)
 class Allow:
     """The user allowed `peer` to connect to this node despite other members' bans."""
 
@@ -230,7 +221,6 @@ Event = (
     | Leave
     | Admit
     | BanPeers
-    | Renew
     | Allow
     | BulkAllowed
     | PauseModels

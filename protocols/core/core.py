@@ -29,7 +29,6 @@ from p2pnode.protocols.api.events import (
     PeerDown,
     PeerUp,
     Reachable,
-    Renew,
     Tick,
 )
 from p2pnode.protocols.api.links import Link, LinkState, new_link
@@ -256,8 +255,6 @@ class Core:
                 # Banning a locally allowed peer changes no member, so force the check.
                 self._roster_changes = -1
                 self._enforce_bans(turn)
-            case Renew(invitation, without, at):
-                self._roster.renew(invitation, without, at, turn)
             case Allow(peer):
                 self._roster.allow(peer)
                 if peer in self._links:

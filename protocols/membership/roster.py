@@ -44,7 +44,6 @@ from p2pnode.protocols.wire.members import (
     Ban,
     Invite,
     MembershipRecord,
-    Renewal,
     check_invite,
     check_ticket,
     short_hash,
@@ -55,7 +54,7 @@ from p2pnode.protocols.wire.signatures import check_record, sign_record
 
 EARLY_MAX = 64  # Records to keep whose signer is not known yet. Not tuned.
 ParsedRecord = tuple[SignedRecord, MembershipRecord]
-T = TypeVar("T", Admission, Ban, Renewal)
+T = TypeVar("T", Admission, Ban)
 Table = dict[bytes, tuple[SignedRecord, T]]  # By record id: the short hash of the body.
 
 
@@ -88,7 +87,6 @@ class Roster:
         self._verify = verify
         self._admissions: Table[Admission] = {}
         self._bans: Table[Ban] = {}
-        self._renewals: Table[Renewal] = {}
         self._early: dict[bytes, ParsedRecord] = {}  # Their signers are not known yet.
         self._invites: set[Invite] = set()  # Their signatures are verified.
         self._ranking = Ranking({}, {}, 0)
@@ -121,12 +119,6 @@ class Roster:
         """Return the records of this kind that `peer` may see, by id."""
         if peer in self.banned or (kind is not RecordKind.ADMISSION and peer not in self.members):
             return {}  # A non-member may be a banned member with a new identity.
-        if kind is RecordKind.RENEWAL:
-            return {
-                record_id: VersionedRecord(record)
-                for record_id, (record, renewal) in self._renewals.items()
-                if peer not in renewal.without
-            }
         if kind is RecordKind.BAN:
             return {
                 record_id: VersionedRecord(record) for record_id, (record, _) in self._bans.items()
@@ -135,11 +127,6 @@ class Roster:
             record_id: VersionedRecord(self._admissions[record_id][0])
             for record_id in self._ranking.admissions.values()
         }
-
-    @property
-    def renewals(self) -> list[Renewal]:
-        """The replacement swarms that members have created."""
-        return [renewal for _, renewal in self._renewals.values()]
 
     def may_appeal(self, peer: PeerId) -> bool:
         """Return True if only junior members banned `peer`, so that its own bans would win."""
@@ -194,7 +181,7 @@ class Roster:
             record_id: self._admissions[record_id]
             for record_id in self._ranking.admissions.values()
         }
-        return {**admissions, **self._bans, **self._renewals}
+        return {**admissions, **self._bans}
 
     @property
     def signatures(self) -> frozenset[bytes]:
@@ -246,21 +233,8 @@ class Roster:
             self._early = {
                 key: item for key, item in pending.items() if key in admissions or key in bans
             }
-        self._update_renewals(_select(pending, Renewal))
         while len(self._early) > EARLY_MAX:
             del self._early[next(iter(self._early))]
-
-    def _update_renewals(self, new: Table[Renewal]) -> None:
-        """Keep the latest renewal of each member."""
-        renewals = new | self._renewals
-        by_time = sorted(renewals, key=lambda record_id: (renewals[record_id][1].at, record_id))
-        latest = {renewals[record_id][1].by: record_id for record_id in by_time}
-        self._renewals = {}
-        for signer, record_id in latest.items():
-            if signer in self.members:
-                self._renewals[record_id] = renewals[record_id]
-            if signer not in self._known:
-                self._early[record_id] = renewals[record_id]
 
     def _recompute(self, admissions: Table[Admission], bans: Table[Ban]) -> None:
         """Derive the members from these records, and drop the records that exceed the limits."""
@@ -356,13 +330,6 @@ class Roster:
             )
             records.append(sign_record(identity, RecordKind.BAN, self.swarm_id, ban))
         return records
-
-    def renewal(
-        self, identity: Identity, invitation: str, without: Sequence[PeerId], at: float
-    ) -> SignedRecord:
-        """Sign an invitation to a replacement swarm, for all members except `without`."""
-        content = Renewal(identity.peer, int(at), invitation, tuple(without))
-        return sign_record(identity, RecordKind.RENEWAL, self.swarm_id, content)
 
 
 def _select(records: Mapping[bytes, ParsedRecord], content_type: type[T]) -> Table[T]:

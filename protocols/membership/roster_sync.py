@@ -90,11 +90,6 @@ class RosterSync:
         self._add(RecordKind.BAN, self.roster.ban(self._identity, members, secret), None, turn)
         self._update_barred()
 
-    def renew(self, invitation: str, without: Sequence[PeerId], at: float, turn: Turn) -> None:
-        """Invite all members except `without` into a replacement swarm."""
-        record = self.roster.renewal(self._identity, invitation, without, at)
-        self._add(RecordKind.RENEWAL, [record], None, turn)
-
     # Messages
 
     def on_link_open(self, link: Link, turn: Turn) -> None:
@@ -157,11 +152,9 @@ class RosterSync:
                 self._exchanges[kind].send(link.peer, records, turn)
 
     def _catch_up(self, newcomers: Iterable[PeerId], turn: Turn) -> None:
-        """Send bans and renewals to new members whose links were open before their admission."""
+        """Send bans to new members whose links were open before their admission."""
         for peer in newcomers:
             link = self._links.get(peer)
             if link is not None and link.state is LinkState.OPEN:
-                for kind in (RecordKind.BAN, RecordKind.RENEWAL):
-                    self._exchanges[kind].send(
-                        peer, self.roster.records_for(kind, peer).values(), turn
-                    )
+                bans = self.roster.records_for(RecordKind.BAN, peer)
+                self._exchanges[RecordKind.BAN].send(peer, bans.values(), turn)

@@ -34,8 +34,6 @@ USES_MAX = 1000
 SECRET_BYTES_MAX = 64  # Two keys of 32 bytes.
 KEPT_MAX = 1000  # Members listed in one ban.
 ENDS_MAX = 32
-INVITATION_CHARACTERS_MAX = 640
-WITHOUT_MAX = 64
 INVITATION_CONTEXT = b"p2pnode/1 invitation\x00"
 TICKET_CONTEXT = b"p2pnode/1 ticket\x00"
 END = struct.Struct(">8sQ")  # A log's run number, and how many of its entries are valid.
@@ -115,30 +113,16 @@ class Ban:
         return offset >= 0
 
 
-@dataclass(frozen=True, slots=True)
-class Renewal:
-    """A record that `by` created a replacement swarm, for all members except `without`."""
-
-    by: PeerId
-    at: Annotated[int, Cap(EXPIRY_MAX)]
-    invitation: Annotated[str, Cap(INVITATION_CHARACTERS_MAX)] = field(repr=False)
-    without: Annotated[tuple[PeerId, ...], Cap(WITHOUT_MAX)]
-
-
-MembershipRecord = Admission | Ban | Renewal
-MEMBERSHIP_DECODERS: Mapping[
-    RecordKind, RecordDecoder[Admission] | RecordDecoder[Ban] | RecordDecoder[Renewal]
-] = {
+MembershipRecord = Admission | Ban
+MEMBERSHIP_DECODERS: Mapping[RecordKind, RecordDecoder[Admission] | RecordDecoder[Ban]] = {
     RecordKind.ADMISSION: RecordDecoder(Admission),
     RecordKind.BAN: RecordDecoder(Ban),
-    RecordKind.RENEWAL: RecordDecoder(Renewal),
 }
 
 
 KINDS: Mapping[type, RecordKind] = {
     Admission: RecordKind.ADMISSION,
     Ban: RecordKind.BAN,
-    Renewal: RecordKind.RENEWAL,
 }
 
 

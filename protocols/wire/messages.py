@@ -382,7 +382,6 @@ class RecordKind(IntEnum):
     PRESENCE = 0  # A member's name and progress.
     ADMISSION = 1
     BAN = 2
-    RENEWAL = 3
     PRIVACY_BUDGET = 4
 
 

@@ -333,8 +333,8 @@ def test_sparse_mode_counts_entries_and_shows_the_density() -> None:
     assert re.search(r"density +1 value in 32\n", text)
     assert re.search(r"bits .*; learning\n", text)
     assert "measur" not in text
-    assert "renew" not in text
-    assert "p2pnode renew" in "\n".join(
+    assert "modest" not in text
+    assert "--mode modest" in "\n".join(
         shown(document(2, mode="sparse", ledger={**scalars, "outgrown": True}))
     )
 

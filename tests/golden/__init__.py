@@ -44,14 +44,11 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.members import (
     END,
     ENDS_MAX,
-    INVITATION_CHARACTERS_MAX,
     KEPT_MAX,
     SECRET_BYTES_MAX,
     USES_MAX,
-    WITHOUT_MAX,
     Admission,
     Ban,
-    Renewal,
     short_hash,
     sign_creator_admission,
     sign_invite,
@@ -174,9 +171,6 @@ def _members() -> dict[str, Message]:
         Ban(PEER, KEY.peer, *rest)
         for rest in ((b"s" * SECRET_BYTES_MAX, ends, kept), (b"", b"", b""))
     )
-    text = "i" * INVITATION_CHARACTERS_MAX
-    all_of_them = (PEER,) * WITHOUT_MAX
-    renewals = Renewal(KEY.peer, 0, "", ()), Renewal(KEY.peer, 1_800_000_000, text, all_of_them)
     admissions = (
         sign_creator_admission(KEY, CREATED),
         sign_record(KEY, RecordKind.ADMISSION, swarm, let_in),
@@ -187,11 +181,6 @@ def _members() -> dict[str, Message]:
         "ban": Records(ban, (sign_record(KEY, ban, swarm, usual),), b""),
         "ban least": Records(ban, (sign_record(KEY, ban, swarm, least),), b""),
         "ban largest": Records(ban, (sign_record(KEY, ban, swarm, most),), b""),
-        "renewal": Records(
-            RecordKind.RENEWAL,
-            tuple(sign_record(KEY, RecordKind.RENEWAL, swarm, renewal) for renewal in renewals),
-            b"",
-        ),
         "records wanted": Records(RecordKind.ADMISSION, (), bytes(RECORD_VECTOR_BYTES_MAX)),
         "record marks": RecordVersionVector(ban, short_hash(b"one") + short_hash(b"other")),
         "record marks full": RecordVersionVector(

@@ -5,7 +5,6 @@ Each request updates the admission check first, and then the core, which informs
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -17,7 +16,7 @@ from p2pnode.config.invitation import (
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.inviting import address_string, invitation_document, invite
 from p2pnode.network.access.policy import Access, OpenAccess
-from p2pnode.protocols.api.events import Allow, BanPeers, Event, Renew
+from p2pnode.protocols.api.events import Allow, BanPeers, Event
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
 
 
@@ -126,8 +125,8 @@ class AccessAdmin:
         creator = next(iter(access.roster.members), None)
         if creator in peers:
             raise ConfigError(
-                "nobody can ban the creator of a swarm; create a new one without it: `p2pnode "
-                "renew NEW_DIR --without ID`",
+                "nobody can ban the creator of a swarm; export the model and create a new swarm "
+                "without it",
                 code=ErrorCode.CANNOT_BAN_CREATOR,
             )
         for peer in set(peers) & set(access.allowed):
@@ -175,23 +174,6 @@ class AccessAdmin:
                 return {"allowed": peer, "join": self.allow(peer)}
             case {"do": "ban", "peer": str(peer)}:
                 return {"banned": self.ban(peer, all_invited=request.get("all_invited") is True)}
-            case {"do": "renew", "invitation": str(invitation), "without": list(without)}:
-                return {"invited": self._renew(invitation, without)}
-            case {"do": "renewals"}:
-                return {"renewals": self._renewals()}
             case {"do": "came_with", "peer": str(peer)}:
                 return {"came_with": [peer_text(other) for other in self._came_with(peer)]}
         raise ConfigError(f"'{request['do']}' lacks its peer", code=ErrorCode.INVALID_REQUEST)
-
-    def _renew(self, invitation: str, without: list[str]) -> int:
-        """Invite the members to a replacement swarm, and return how many are invited."""
-        excluded = tuple(peer_from_text(peer) for peer in without)
-        self._post_event(Renew(invitation, excluded, time.time()))
-        access = self._member_access
-        return len(access.roster.members.keys() - {*excluded, access.peer})
-
-    def _renewals(self) -> list[dict[str, Any]]:
-        return [
-            {"by": peer_text(renewal.by), "invitation": renewal.invitation, "at": renewal.at}
-            for renewal in self._member_access.roster.renewals
-        ]

@@ -18,7 +18,7 @@ from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.joining import load_roster, save_change
 from p2pnode.network.access.policy import Access
 from p2pnode.protocols.api.effects import StoreRecord
-from p2pnode.protocols.api.events import BanPeers, Event, Renew
+from p2pnode.protocols.api.events import BanPeers, Event
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.membership.roster_sync import RosterSync
 from p2pnode.protocols.wire.identity import Identity
@@ -69,8 +69,6 @@ def _apply_to_roster(access: Access, event: Event) -> None:
     match event:
         case BanPeers(peers, secret):
             sync.ban(peers, secret, turn)
-        case Renew(invitation, without, at):
-            sync.renew(invitation, without, at, turn)
     for record in turn.effects:
         assert isinstance(record, StoreRecord), "nobody is connected"
         access.recorded(record)

@@ -33,7 +33,7 @@ from p2pnode.protocols.api.jobs import (
     merge_histories,
 )
 from p2pnode.storage.checksums import add_checksum, remove_checksum
-from p2pnode.storage.directory import BUDGET_FILE, BUDGET_TRANSFER_FILE
+from p2pnode.storage.directory import BUDGET_FILE
 from p2pnode.storage.durable import write_atomically
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.messages import TrainerSettings
@@ -173,10 +173,6 @@ class Budget:
             return EPSILON_MAX
         return compute_epsilon(self.history, self.private.delta)
 
-    @property
-    def _is_transferred(self) -> bool:
-        return self._path is not None and self._path.with_name(BUDGET_TRANSFER_FILE).exists()
-
     def noise_for(self, rate: int) -> int:
         """Return the least noise that fits all remaining steps into the budget, or 0 if none
         does.
@@ -184,7 +180,7 @@ class Budget:
         left = self.private.steps - count_steps(self.history)
         history = self.history
         private = self.private
-        if left <= 0 or len(history) >= HISTORY_MAX or self._is_transferred:
+        if left <= 0 or len(history) >= HISTORY_MAX:
             return 0
 
         def is_enough(noise: int) -> bool:
@@ -243,10 +239,7 @@ class Budget:
         history = self.history
         private = self.private
         epsilon = self.epsilon
-        if rate:
-            is_over = not self.noise_for(rate)
-        else:
-            is_over = epsilon > private.epsilon or self._is_transferred
+        is_over = not self.noise_for(rate) if rate else epsilon > private.epsilon
         return PrivacySpent(
             history[:HISTORY_MAX], epsilon, private.epsilon, private.delta, is_over, private.steps
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,10 +14,7 @@ import p2pnode
 from p2pnode import ErrorCode
 from p2pnode.config.invitation import decode, encode
 from p2pnode.monitoring.client import ask
-from p2pnode.network.access.joining import join_or_create
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
-from p2pnode.storage.metadata import copy_metadata
-from p2pnode.storage.store import Store
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.session import TrainingSession
 from tests.p2pnode.loop.test_swarm import ALONE
@@ -107,11 +103,3 @@ def test_a_task_with_other_values_than_the_swarms_does_not_start(tmp_path: Path)
 def test_invalid_values_are_rejected_before_a_node_starts(tmp_path: Path) -> None:
     with raises(ErrorCode.INVALID_VALUE):
         p2pnode.join(nn.Linear(2, 3), data_dir=tmp_path, metadata={"words": {"a", "set"}})
-
-
-def test_a_renewed_swarm_keeps_the_values_of_the_old_one(tmp_path: Path) -> None:
-    start_task("creators_task", tmp_path / "old")
-    with closing(Store(tmp_path / "new")) as store:
-        join_or_create(p2pnode.Config(data_dir=store.directory), store)
-    copy_metadata(tmp_path / "old", tmp_path / "new")
-    assert start_task("newcomers_task", tmp_path / "new").data.task.metadata == CREATORS

@@ -16,13 +16,12 @@ import pytest
 from p2pnode import Node
 from p2pnode.config.config import PRESETS
 from p2pnode.monitoring.status import LedgerProgress, StoragePart
-from p2pnode.node import ledger_writer, renewal
+from p2pnode.node import ledger_writer
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.training.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.training.messages import Inspected, TrainedLocally, Verdict
 from p2pnode.training.sum_store import NEW_FILE
-from tests.support.daemons import TASK
 from tests.support.nodes_with_ledger import make as make
 from tests.support.nodes_with_ledger import settle, together
 from tests.support.threaded_trainer import ThreadedTrainer
@@ -252,20 +251,3 @@ async def test_damaged_ledger_checkpoint_is_reported_and_fetched_again(
             await node.join(peer.addresses[0])
             await until(lambda: ledger_of(node).adoptions)
             await settle([node, peer])
-
-
-@pytest.mark.long
-async def test_newcomer_that_trained_alone_adopts_a_renewed_model(make: Make) -> None:
-    async with make("old", **ALONE) as old:
-        await until(lambda: (old.status().best_metric or 0) > LEARNED)
-    config = replace(make("renewed", **ALONE).config, task=TASK)
-    renewal.recreate(old.config.data_dir, config)
-
-    async with make("new", **ALONE) as newcomer:
-        await until_compacted(newcomer, times=4)
-        async with make("renewed", **ALONE) as renewed:
-            await newcomer.join(renewed.addresses[0])
-            await until(lambda: ledger_of(newcomer).adoptions)
-            await settle([renewed, newcomer])
-            assert ledger_of(renewed).adoptions == 0
-            assert ledger_of(renewed).authors <= 2

@@ -15,27 +15,23 @@ import pytest
 from p2pnode import Config, ConfigError, Node, Private, Shard, Task
 from p2pnode.cli.node_options import assignments
 from p2pnode.cli.status_view import status_lines
-from p2pnode.config.loading import CONFIG_FILE, load
+from p2pnode.config.loading import load
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.alerts import AlertCode
-from p2pnode.monitoring.client import fetch_status
 from p2pnode.monitoring.dashboard.frames import build_frame
 from p2pnode.monitoring.serialization import from_json
 from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Hello, SignedOffer
-from p2pnode.storage.directory import BUDGET_FILE
 from p2pnode.tasks.digits import digits
-from tests.p2pnode.loop.test_swarm import ALONE
 from tests.p2pnode.training.test_dp_sgd import by_dp_accounting
 from tests.support.daemons import Daemon
 from tests.support.memory_transport import MemoryTransport
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
-from tests.support.processes import bad_input, p2pnode, running, state_of
-from tests.support.waiting import until, wait_for
+from tests.support.waiting import until
 
 
 def named_digits(shard: Shard) -> Task:
@@ -164,60 +160,6 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
     assert (last.privacy.state, count_steps(last)) == ("spent", 600)
     assert last.steps <= 600 - (count_steps(lost) - 150), "the lost steps aren't made again"
     assert 2.9 < last.privacy.epsilon <= 3
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("mode", ["sparse", "models"])
-def test_after_renew_only_the_new_node_spends_the_budget(mode: str, tmp_path: Path) -> None:
-    """Regression test: the old node was only paused, and could spend the remainder again.
-
-    `resume`, its active hours or a restart would reactivate it.
-    """
-    old = tmp_path / "old"
-    new = tmp_path / "new"
-    private = {"epsilon": 3, "steps": 100_000}
-    with ExitStack() as stack:
-
-        def start(name: str, **settings: Any) -> Daemon:
-            daemon = stack.enter_context(
-                closing(Daemon(tmp_path / name, task="digits", mode=mode, **settings))
-            )
-            daemon.invitation = daemon.wait_ready()
-            return daemon
-
-        def steps_when_spent(daemon: Daemon) -> int:
-            status = until_status(
-                daemon,
-                lambda status: status.privacy.state == "spent" or count_steps(status) > handed,
-            )
-            assert (status.errors, status.trainer.state) == (0, "working")
-            return count_steps(status)
-
-        lab = start("lab", shard_index=1, cycle_s=0.3)
-        clinic = start("old", join=[lab.invitation], private=private, cycle_s=0.3)
-        until_status(clinic, lambda status: count_steps(status) >= 20)
-        (old / CONFIG_FILE).write_text(
-            render_config_file(Config(task="missing.py:task", private=private, **ALONE))
-        )
-        bad_input(p2pnode("renew", tmp_path / "failed", "--data-dir", old), "missing.py")
-        assert not (tmp_path / "failed" / BUDGET_FILE).exists()
-        before = count_steps(fetch_status(old))
-        until_status(clinic, lambda status: count_steps(status) > before)
-        (old / CONFIG_FILE).write_text(
-            render_config_file(Config(task="digits", private=private, **ALONE))
-        )
-        stack.enter_context(running("renew", new, "--data-dir", old))
-        wait_for(lambda: state_of(new) == "running", "the new node")
-        handed = count_steps(fetch_status(new))
-        assert handed == count_steps(fetch_status(old)) >= 20
-        assert steps_when_spent(clinic) == handed
-        assert fetch_status(old).privacy.is_handed_on
-        bad_input(
-            p2pnode("renew", tmp_path / "third", "--data-dir", old),
-            f"has handed its privacy budget on to {new}",
-        )
-        clinic.end()
-        assert steps_when_spent(start("old", private=private, cycle_s=0.3)) == handed
 
 
 @pytest.mark.parametrize(("least", "warns"), [({}, True), ({"samples_min": 31}, False)])

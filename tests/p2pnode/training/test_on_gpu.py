@@ -20,7 +20,6 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ErrorCode
-from p2pnode.node.renewal import _initialize_sum
 from p2pnode.protocols.encoding import ENCODINGS, PLAIN, tensors
 from p2pnode.protocols.encoding.streamed import copy_to_cpu
 from p2pnode.protocols.encoding.tensors import State, state_of
@@ -118,18 +117,6 @@ def test_resumes_batch_norm_and_adam_on_either_device(
     gpu: GpuProcess, tmp_path: Path, mode: str
 ) -> None:
     gpu.run(resume_on_both_devices, tmp_path, mode)
-
-
-def renew(directory: Path) -> None:
-    learner: Any = start(directory, make_task, mode="sparse").learner
-    model = learner.model
-    expected = model.shared_parameters().cpu() + 0.5
-    _initialize_sum(model, {name: value.cpu() + 0.5 for name, value in model.live.items()})
-    torch.testing.assert_close(model.shared_parameters().cpu(), expected)
-
-
-def test_renewed_swarm_starts_without_float64(gpu: GpuProcess, tmp_path: Path) -> None:
-    gpu.run(renew, tmp_path)
 
 
 def numpy_reward(shard: Shard) -> Task:

@@ -312,19 +312,6 @@ def test_ban_limits_the_valid_entries_of_each_log() -> None:
     assert swarm.roster.end_of(log_id(identity(9).peer, 5)) == 0, "the author was never admitted"
 
 
-def test_latest_renewal_wins_in_any_order() -> None:
-    swarm = Swarm()
-    swarm.admit(1, swarm.invite(0))
-    old, new = (
-        swarm.roster.renewal(identity(1), text, (), at) for text, at in (("old", 10), ("new", 20))
-    )
-    for record in (old, new, old):
-        swarm.put(RecordKind.RENEWAL, record)
-    assert [renewal.invitation for renewal in swarm.roster.renewals] == ["new"]
-    swarm.ban(0, 1)
-    assert not swarm.roster.renewals
-
-
 def test_came_with_lists_users_of_the_same_invitation() -> None:
     swarm = Swarm()
     invite = swarm.invite(0)

@@ -49,7 +49,6 @@ from tests.support.core import (
 
 ADMISSION = RecordKind.ADMISSION
 BAN = RecordKind.BAN
-RENEWAL = RecordKind.RENEWAL
 SECRET = b"the new key of the door"
 VICTIM = 9
 OUT = identity(VICTIM).peer
@@ -272,33 +271,6 @@ def test_banned_senior_member_can_appeal() -> None:
             identity(member).peer for member in (0, 1, 3)
         }
     assert identity(0).peer in swarm.cores[1]._membership.active
-
-
-# --- renewal --------------------------------------------------------------------------------------
-
-
-def test_renewal_reaches_all_but_the_excluded_members() -> None:
-    bench = bench_with(1, 2)
-    secret = "the new invitation"
-    bench.open(20)
-    event = ev.Renew(secret, (identity(2).peer,), 1e9)
-    bench.do(event)
-    assert [len(sent_records(bench, number, RENEWAL)) for number in (1, 2, 20)] == [1, 0, 0], (
-        "an uninvited peer is excluded too"
-    )
-    bench.befriend(3)
-    bench.say(3, RecordVersionVector(RENEWAL, b""))
-    assert len(sent_records(bench, 3, RENEWAL)) == 1
-    bench.say(2, RecordVersionVector(RENEWAL, b""))
-    assert not sent_records(bench, 2, RENEWAL)
-    assert not any(
-        secret in repr(item)
-        for item in (
-            event,
-            *Bench.of(fx.StoreRecord, bench.all),
-            bench.core._roster.roster.renewals,
-        )
-    )
 
 
 # --- returning members ----------------------------------------------------------------------------
