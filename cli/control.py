@@ -208,9 +208,10 @@ def invite(
         f"for `p2pnode run --join`, within {duration(seconds)}, for {counted(uses, 'node')}; keep "
         "it secret"
     )
-    if not document["addresses"]:
-        message += "; it names no address, because the node has never listened: give one as well"
-    Screen(as_json).answer(document, document["invitation"], message)
+    screen = Screen(as_json)
+    screen.answer(document, document["invitation"], message)
+    if document["warning"] and not as_json:
+        screen.message(f"warning: {document['warning']}")
 
 
 def request(

@@ -52,9 +52,12 @@ from p2pnode.cli.node_options import (
 from p2pnode.cli.options import AsJson, ConfigFile, Dashboard, DataDir
 from p2pnode.cli.render import Screen
 from p2pnode.config.config import DEFAULT_SWARM, Config, command
+from p2pnode.config.invitation import decode
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.monitoring.alerts import AlertCode
+from p2pnode.network.reach import invitation_reach, inviter_warning, widest_reach
 from p2pnode.network.status import AccessState
 from p2pnode.signals import PARENT_SIGNAL, STOP_SIGNALS, ignore, ignore_job_signals
 from p2pnode.storage.directory import peer_id, prepare_directory
@@ -250,8 +253,14 @@ def _announce(node: Node, screen: Screen) -> None:
     status = node.status()
     is_open = status.access is AccessState.OPEN
     join = status.join if is_open else node.admission.invitation
+    invitation = decode(join) if join and not is_open else None
+    reach = invitation_reach(invitation) if invitation else widest_reach(status.addresses)
+    # A guest passes on the invitation that it received, and is warned only if its dials fail.
+    warning = inviter_warning(invitation) if invitation and status.joining is None else None
     if screen.as_json:
-        screen.document({**{key: getattr(status, key) for key in START_KEYS}, "join": join})
+        start = {key: getattr(status, key) for key in START_KEYS}
+        alerts = (str(alert) for alert in status.alerts if alert.code is AlertCode.NOT_ADMITTED)
+        screen.document({**start, "join": join, "reach": reach, "warning": next(alerts, warning)})
     elif is_open:
         swarm = ""
         if node.config.swarm != DEFAULT_SWARM:
@@ -261,6 +270,8 @@ def _announce(node: Node, screen: Screen) -> None:
         screen.stdout.isatty() or _is_dedicated_file(screen.stdout.fileno())
     ):
         screen.text(f"p2pnode run --join {join}")
+        if warning:
+            log.warning("%s", warning)
     else:
         when = "" if join else ", once a member has admitted this node"
         screen.text(

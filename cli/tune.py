@@ -18,8 +18,9 @@ from p2pnode.cli.argv import read_invitations
 from p2pnode.cli.node_options import Name, Sets, assignments
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Document, Screen, counted, size
-from p2pnode.config.invitation import decode, is_invitation
+from p2pnode.config.invitation import Invitation, decode, is_invitation
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.network.reach import invitation_reach, inviter_warning
 from p2pnode.recipes.tuning.examples import read_examples
 
 if TYPE_CHECKING:
@@ -131,7 +132,8 @@ def tune(
         message = re.sub(r"(?<=another )(with )?--data-dir", r"\1--out", str(error))
         raise ConfigError(message, code=error.code, subject=error.subject) from None
     try:
-        join_command = f"p2pnode tune {swarm.invite()} {shlex.quote('theirs' + data.suffix)}"
+        offered = swarm.invite()  # This warns if it works only nearby.
+        join_command = f"p2pnode tune {offered} {shlex.quote('theirs' + data.suffix)}"
         show = screen.message if as_json else screen.text
         show(f"others can join with:\n{join_command}")
         session = TuningSession(
@@ -146,7 +148,7 @@ def tune(
         )
         if invitation is not None or swarm.steps:
             session.catch_up()
-        _run(session, screen, base_model=spec.model, steps=steps, stay=stay)
+        _run(session, screen, decode(offered), base_model=spec.model, steps=steps, stay=stay)
     finally:
         swarm.leave()
 
@@ -194,7 +196,13 @@ def _resolve_spec(
 
 
 def _run(
-    session: TuningSession, screen: Screen, *, base_model: str, steps: int, stay: bool
+    session: TuningSession,
+    screen: Screen,
+    offered: Invitation,
+    *,
+    base_model: str,
+    steps: int,
+    stay: bool,
 ) -> None:
     """Evaluate, train, evaluate again, optionally stay in the swarm, and print the result."""
     from p2pnode.recipes.tuning.session import LOCAL_DIRECTORY, SHARED_DIRECTORY
@@ -204,6 +212,8 @@ def _run(
         "model": base_model,
         "shared": str(session.out / SHARED_DIRECTORY),
         "local": str(session.out / LOCAL_DIRECTORY),
+        "reach": invitation_reach(offered),
+        "warning": inviter_warning(offered),
     }
     last_report = time.monotonic()
 

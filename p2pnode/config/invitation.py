@@ -7,11 +7,14 @@ The string is `p2pnode1`, followed by these fields in base58 (sizes in bytes):
 
 * version (1), flags (1), swarm mode (2), expiry in Unix seconds (4), swarm id (8);
 * if flag 1 is set: the seed of the invitation's key (16), secret (16), uses (2), signature (64);
-* the swarm's name, the inviter's peer id (32), and the inviter's binary multiaddrs;
+* the swarm's name, the inviter's peer id (32), and a list of the inviter's binary multiaddrs;
+* a list of relays, each a binary multiaddr with its peer id;
+* the number of other members (1), and for each its peer id (32) and a list of multiaddrs;
 * a truncated SHA-256 checksum (4).
 
-The name and each multiaddr have a one-byte length prefix. `p2pnode peers allow` prints an
-invitation without a secret: it only supplies addresses, and the node is admitted by its peer id.
+Flag 2 means that one of the inviter's addresses is in an overlay VPN. The name, each list and each
+multiaddr have a one-byte length prefix. `p2pnode peers allow` prints an invitation without a
+secret: it only supplies addresses, and the node is admitted by its peer id.
 
 Mail, chat programs, PDFs and terminals wrap and quote the string and insert words, but they drop no
 characters. `find_invitations` therefore tries several readings of the text after the prefix, and
@@ -35,19 +38,24 @@ from itertools import compress, product
 
 import base58
 
+from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.pasted import find_multiaddrs, names_peer
 from p2pnode.config.swarm_mode import MODELS_MODE, SwarmMode
 from p2pnode.errors import INVITATION_START, ConfigError, ErrorCode
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, PeerId, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX, SWARM_ID_BYTES, Invite, invitation_key
+from p2pnode.protocols.wire.messages import Contact
 
 PREFIX = "p2pnode1"
 VERSION = 1
 # Length after the prefix. The shortest invitation has no secret, no address and a one-letter name.
 CHARACTERS_MIN = 73
-CHARACTERS_MAX = 512  # Decoding base58 is quadratic. A 64-byte name and 6 addresses need less.
+CHARACTERS_MAX = 512  # Decoding base58 is quadratic.
 NAME_BYTES_MAX = 64
-ADDRESSES_MAX = 6  # A public address, a local one, and relays.
+ADDRESSES_MAX = 6  # Of the inviter: public, in a VPN, local, and through other members.
+RELAYS_MAX = 2
+MEMBERS_MAX = 3  # Besides the inviter. Each adds about 60 characters.
+MEMBER_ADDRESSES_MAX = 2
 ADDRESS_BYTES_MAX = 96  # An IPv6 relay address has 59 bytes, and a long DNS name has more.
 BINARY_BYTES_MAX = 366  # What fits into CHARACTERS_MAX at 1.366 characters per byte.
 SWARM_MODE_BYTES = 2
@@ -62,6 +70,7 @@ LIFE_S_MAX = 366 * 24 * 3600
 WORDS_MAX = 10  # Trying all 1,024 subsets of this many words takes 30 ms.
 FILE_BYTES_MAX = 1 << 16  # A long mail.
 _HAS_SECRET = 1
+_HAS_VPN_ADDRESS = 2
 # Version, flags, swarm mode, expiry, swarm id.
 _HEAD = struct.Struct(f">BB{SWARM_MODE_BYTES}sI{SWARM_ID_BYTES}s")
 # Seed, secret, uses, signature.
@@ -83,6 +92,10 @@ class Invitation:
         secret: Derived from the swarm's keys, so a ban invalidates it.
         uses: Number of identities that the invitation admits.
         signature: The inviter's signature over `invite`.
+        relays: The multiaddrs, with /p2p/, of the inviter's relays. A guest keeps them as its own.
+        members: Other members that can admit a guest, with multiaddrs as in `addresses`.
+        has_vpn_address: Whether one of `addresses` is in an overlay VPN, which only the inviter
+            can tell.
     """
 
     swarm: str
@@ -95,6 +108,9 @@ class Invitation:
     uses: int = 0
     signature: bytes = field(default=b"", repr=False)
     swarm_mode: SwarmMode = MODELS_MODE
+    relays: tuple[str, ...] = ()
+    members: tuple[Contact, ...] = ()
+    has_vpn_address: bool = False
 
     @property
     def invite(self) -> Invite:
@@ -105,12 +121,23 @@ class Invitation:
 
     @property
     def join(self) -> tuple[str, ...]:
-        """The multiaddrs to dial, each ending in /p2p/<peer>."""
-        return tuple(f"{address}/p2p/{peer_text(self.peer)}" for address in self.addresses)
+        """The multiaddrs to dial, each ending in /p2p/<peer>. The inviter's come first.
+
+        A node keeps only the first few addresses of a peer, so the relayed ones precede the others.
+        """
+        targets: list[str] = []
+        for member in (Contact(self.peer, self.addresses), *self.members):
+            suffix = f"/p2p/{peer_text(member.peer)}"
+            circuits = [relay + CIRCUIT for relay in self.relays if not relay.endswith(suffix)]
+            targets += [address + suffix for address in (*circuits, *member.addresses)]
+        return tuple(dict.fromkeys(targets))
 
 
 def encode(invitation: Invitation) -> str:
-    """Return the invitation as a string. Addresses that don't fit are omitted, last ones first.
+    """Return the invitation as a string of at most `CHARACTERS_MAX` after the prefix.
+
+    Relays have priority over the inviter's addresses, and those over other members. What doesn't
+    fit is omitted, last ones first.
 
     Raises:
         ConfigError: The swarm's name is too long.
@@ -124,6 +151,7 @@ def encode(invitation: Invitation) -> str:
             subject="swarm",
         )
     flags = _HAS_SECRET if invitation.secret else 0
+    flags |= _HAS_VPN_ADDRESS if invitation.has_vpn_address else 0
     head = _HEAD.pack(
         VERSION, flags, invitation.swarm_mode.encode(), invitation.expires, invitation.swarm_id
     )
@@ -132,24 +160,44 @@ def encode(invitation: Invitation) -> str:
             invitation.seed, invitation.secret, invitation.uses, invitation.signature
         )
     head += bytes([len(name)]) + name + invitation.peer
-    room = BINARY_BYTES_MAX - len(head) - 1 - CHECKSUM_BYTES  # One byte counts the addresses.
-    body = head + _encode_addresses(invitation.addresses, room)
+    room = BINARY_BYTES_MAX - len(head) - CHECKSUM_BYTES
+    # Each list leaves a byte for the count of every list that is encoded later.
+    relays = _encode_addresses(invitation.relays, RELAYS_MAX, room - 2)
+    addresses = _encode_addresses(invitation.addresses, ADDRESSES_MAX, room - len(relays) - 1)
+    members = _encode_members(invitation.members, room - len(relays) - len(addresses))
+    body = head + addresses + relays + members
     return PREFIX + base58.b58encode(body + _checksum(body)).decode("ascii")
 
 
-def _encode_addresses(texts: Iterable[str], room: int) -> bytes:
+def _encode_addresses(texts: Iterable[str], count_max: int, room: int) -> bytes:
     from p2pnode.config.multiaddr import packed
 
-    encoded: list[bytes] = []
-    for data in map(packed, texts):
-        if (
-            len(encoded) < ADDRESSES_MAX
-            and len(data) <= ADDRESS_BYTES_MAX
-            and 1 + len(data) <= room
-        ):
-            encoded.append(bytes([len(data)]) + data)
-            room -= 1 + len(data)
-    return bytes([len(encoded)]) + b"".join(encoded)
+    binary = (data for data in map(packed, texts) if len(data) <= ADDRESS_BYTES_MAX)
+    return _encode_list((bytes([len(data)]) + data for data in binary), count_max, room)
+
+
+def _encode_members(members: Iterable[Contact], room: int) -> bytes:
+    encoded = (
+        member.peer + _encode_addresses(member.addresses, MEMBER_ADDRESSES_MAX, BINARY_BYTES_MAX)
+        for member in members
+    )
+    return _encode_list(encoded, MEMBERS_MAX, room)
+
+
+def _encode_list(items: Iterable[bytes], count_max: int, room: int) -> bytes:
+    """Return a count and the items that fit, in at most `room` bytes."""
+    chosen: list[bytes] = []
+    room -= 1
+    for item in items:
+        if len(chosen) < count_max and len(item) <= room:
+            chosen.append(item)
+            room -= len(item)
+    return bytes([len(chosen)]) + b"".join(chosen)
+
+
+def is_relay_address(address: str) -> bool:
+    """Return True if a node can use `address`, from an invitation, as one of its relays."""
+    return names_peer(address) and CIRCUIT not in address
 
 
 def find_targets(text: str) -> tuple[str, ...]:
@@ -287,6 +335,14 @@ def _parse_body(body: bytes) -> Invitation:
     def take_prefixed() -> bytes:
         return take(take(1)[0])
 
+    def take_count(count_max: int) -> int:
+        if (count := take(1)[0]) > count_max:
+            raise ValueError("too many")
+        return count
+
+    def take_addresses(count_max: int) -> tuple[str, ...]:
+        return tuple(unpacked(take_prefixed()) for _ in range(take_count(count_max)))
+
     _, flags, swarm_mode, expires, swarm_id = _HEAD.unpack(take(_HEAD.size))
     seed = b""
     secret = b""
@@ -296,13 +352,17 @@ def _parse_body(body: bytes) -> Invitation:
         seed, secret, uses, signature = _SECRET_PART.unpack(take(_SECRET_PART.size))
     swarm = take_prefixed().decode()
     peer = PeerId(take(KEY_BYTES))
-    num_addresses = take(1)[0]
-    addresses = tuple(unpacked(take_prefixed()) for _ in range(num_addresses))
+    addresses = take_addresses(ADDRESSES_MAX)
+    relays = take_addresses(RELAYS_MAX)
+    members = tuple(
+        Contact(PeerId(take(KEY_BYTES)), take_addresses(MEMBER_ADDRESSES_MAX))
+        for _ in range(take_count(MEMBERS_MAX))
+    )
     if (
         rest.read()
         or not swarm.isprintable()
         or not 0 < len(swarm.encode()) <= NAME_BYTES_MAX
-        or len(addresses) > ADDRESSES_MAX
+        or not all(map(is_relay_address, relays))
     ):
         raise ValueError("out of bounds")
     return Invitation(
@@ -316,6 +376,9 @@ def _parse_body(body: bytes) -> Invitation:
         uses=uses,
         signature=signature,
         swarm_mode=SwarmMode.decode(swarm_mode),
+        relays=relays,
+        members=members,
+        has_vpn_address=bool(flags & _HAS_VPN_ADDRESS),
     )
 
 

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import socket
 from contextlib import suppress
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 import ifaddr
+import psutil
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error
 
@@ -19,6 +20,12 @@ EVERY_IPV6 = "/ip6/::/tcp/0"
 DOCUMENTATION_IPS = {4: "192.0.2.1", 6: "2001:db8::1"}
 # Sizes of TCP over IPv4 and over IPv6. Parsing a longer multiaddr can take milliseconds.
 ENDPOINT_BYTES = (8, 20)
+
+_TAILSCALE_NETWORKS = (ip_network("100.64.0.0/10"), ip_network("fd7a:115c:a1e0::/48"))
+# Beginnings of interface names. Most tunnels are also recognized by their point-to-point flag.
+_TUNNELS = ("wg", "tailscale", "tun", "utun", "tap", "zt", "feth", "nebula", "ham")
+_MODEMS = ("ppp", "wwan", "wwp", "rmnet")  # These are point-to-point too.
+_BRIDGES = ("docker", "br-", "veth", "virbr", "lxc", "lxd", "cni", "podman", "vmnet", "vboxnet")
 
 
 def packed(text: str) -> bytes:
@@ -60,16 +67,65 @@ def is_loopback(host: str) -> bool:
 
 def machine_ips() -> list[str]:
     """Return the IP addresses of all of this machine's interfaces."""
-    ips = (entry.ip for adapter in ifaddr.get_adapters() for entry in adapter.ips)
-    return [ip if isinstance(ip, str) else ip[0] for ip in ips]
+    return list(_interface_by_ip())
+
+
+def _interface_by_ip() -> dict[str, str]:
+    return {
+        entry.ip if isinstance(entry.ip, str) else entry.ip[0]: adapter.nice_name
+        for adapter in ifaddr.get_adapters()
+        for entry in adapter.ips
+    }
+
+
+def _is_tunnel(interface: str) -> bool:
+    if interface.startswith(_TUNNELS):
+        return True
+    with suppress(OSError, KeyError):  # The interface may have just been removed.
+        flags = psutil.net_if_stats()[interface].flags
+        return "pointopoint" in flags and not interface.startswith(_MODEMS)
+    return False
+
+
+def is_vpn(host: str) -> bool:
+    """Return True if `host` is an IP address of this machine in an overlay VPN.
+
+    Carriers also use Tailscale's IPv4 range, so the interface decides if there is one. Any other
+    tunnel that has the default route is this machine's uplink, and not an overlay.
+    """
+    try:
+        ip = ip_address(host)
+    except ValueError:
+        return False
+    interface = _interface_by_ip().get(host)
+    if any(ip in network for network in _TAILSCALE_NETWORKS):
+        return interface is None or _is_tunnel(interface)
+    if interface is None or host == _default_route_ip(ip.version):
+        return False
+    return _is_tunnel(interface)
 
 
 def network_ips(version: int) -> list[str]:
-    """Return this machine's IPv4 or IPv6 addresses, without loopback and link-local ones."""
-    ips = map(ip_address, machine_ips())
-    return [
-        str(ip) for ip in ips if ip.version == version and not (ip.is_loopback or ip.is_link_local)
+    """Return this machine's IPv4 or IPv6 addresses, without loopback and link-local ones.
+
+    Invitations and peers keep only the first few. So the default route's address comes first,
+    followed by those of VPNs, and the bridges of containers and virtual machines come last.
+    """
+    interfaces = _interface_by_ip()
+    default = _default_route_ip(version)
+    usable = [
+        text
+        for text, ip in zip(interfaces, map(ip_address, interfaces), strict=True)
+        if ip.version == version and not (ip.is_loopback or ip.is_link_local)
     ]
+    return sorted(
+        usable, key=lambda ip: (ip != default, not is_vpn(ip), interfaces[ip].startswith(_BRIDGES))
+    )
+
+
+def is_bridge(host: str) -> bool:
+    """Return True if `host` is this machine's address on a bridge for containers or VMs."""
+    return _interface_by_ip().get(host, "").startswith(_BRIDGES)
 
 
 def _default_route_ip(version: int) -> str | None:
@@ -93,6 +149,9 @@ def outward(ip: str) -> str:
 
 
 def with_ipv6(listen: tuple[str, ...]) -> tuple[str, ...]:
-    """Add IPv6 to the default listen address if this machine has no IPv4 default route."""
-    needs_ipv6 = listen == (EVERY_IPV4,) and _default_route_ip(4) is None and network_ips(6)
+    """Add IPv6 to the default listen address if the default route or the VPN has no IPv4."""
+    if listen != (EVERY_IPV4,) or not (ipv6 := network_ips(6)):
+        return listen
+    is_vpn_ipv6_only = any(map(is_vpn, ipv6)) and not any(map(is_vpn, network_ips(4)))
+    needs_ipv6 = _default_route_ip(4) is None or is_vpn_ipv6_only
     return (EVERY_IPV6, EVERY_IPV4) if needs_ipv6 else listen

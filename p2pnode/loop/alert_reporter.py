@@ -136,7 +136,7 @@ class AlertReporter:
         if status.peers:
             self._is_peer_overdue = False
         elif self._is_peer_overdue:
-            alerts.append(no_peers_alert(self._directory))
+            alerts.append(no_peers_alert(status))
         raised, _ = self._tracker.update(alerts)
         for alert in filter(self._is_news, raised):
             self._shown_codes.add(alert.code)

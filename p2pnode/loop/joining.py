@@ -7,8 +7,9 @@ variable that the daemon reads too.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -102,3 +103,15 @@ def report_membership(directory: Path, *, is_daemon: bool) -> None:
                 f"keep it secret: until {date(answer['expires'])}, it lets up to {answer['uses']} "
                 "nodes read and change the model"
             )
+            warn_of_reach(answer)
+
+
+def warn_of_reach(document: Mapping[str, Any]) -> None:
+    """Show the warning in the node's answer to `invite`, if there is one."""
+    if document["warning"]:
+        _warn_once(document["warning"])
+
+
+@lru_cache(maxsize=1)  # A script may invite right after `join` has printed an invitation.
+def _warn_once(warning: str) -> None:
+    notify(f"warning: {warning}")

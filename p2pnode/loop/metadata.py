@@ -18,10 +18,12 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.joining import find_invitation
 from p2pnode.loop.notices import notify
 from p2pnode.loop.swarm import resolve_data_dir
+from p2pnode.monitoring.alerts import REMINDER_S
 from p2pnode.monitoring.doctor.invitations import Targets
 from p2pnode.monitoring.doctor.stopped import credentials
 from p2pnode.network.access import key_file
 from p2pnode.network.access.keyring import Keyring
+from p2pnode.network.reach import describe_no_response
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.storage.metadata import parse_metadata, stored_metadata, validate_metadata
@@ -123,7 +125,7 @@ def _fetch(
     seed, admission, _ = credentials(directory, Config(data_dir=directory), keyring, targets)
     identity = DialIdentity(seed, b"", admission=admission)
     deadline = time.monotonic() + wait_s
-    is_first_attempt = True
+    remind_at = 0.0
     while True:
         with ThreadPoolExecutor(1) as thread:  # A notebook's thread has an event loop already.
             header, is_refused = thread.submit(
@@ -140,12 +142,12 @@ def _fetch(
             )
         if time.monotonic() >= deadline:
             raise ConfigError(
-                "the inviting member did not send the swarm's metadata; check that it is running, "
-                "and see `p2pnode doctor INVITATION`",
+                f"the swarm's metadata did not arrive: {describe_no_response(invitation)}; see "
+                "`p2pnode doctor INVITATION`",
                 code=ErrorCode.METADATA_UNAVAILABLE,
                 subject="invitation",
             )
-        if is_first_attempt:
-            notify("waiting for the inviting member to send the swarm's metadata")
-            is_first_attempt = False
+        if time.monotonic() >= remind_at:
+            notify(f"waiting for the swarm's metadata: {describe_no_response(invitation)}")
+            remind_at = time.monotonic() + REMINDER_S
         time.sleep(RETRY_DELAY_S)

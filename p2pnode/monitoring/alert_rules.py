@@ -26,11 +26,13 @@ from p2pnode.monitoring.status import (
     StoragePart,
     TrainerState,
 )
-from p2pnode.network.status import AccessState, NatMapping, ReachabilityState, UpnpState
+from p2pnode.network.reach import describe_limit, guest_remedy, list_endpoints
+from p2pnode.network.status import JoinStatus, NatMapping, ReachabilityState, UpnpState
 from p2pnode.protocols.api.jobs import Measure
 
 # How long a node may have no peers before that is reported. A node that is joining a swarm knows a
-# member's address, so it should connect sooner. Not tuned.
+# member's address, so it should connect sooner, and is reported at once if all addresses fail.
+# Not tuned.
 NO_PEERS_GRACE_S = 60.0
 JOINING_GRACE_S = 15.0
 # A conflict normally ends with one download of a checkpoint. Not tuned.
@@ -417,15 +419,49 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
         )
 
 
-def no_peers_alert(directory: Path) -> Alert:
+def no_peers_alert(status: NodeStatus) -> Alert:
     """Return the alert for a node without peers. A training loop may raise it before the node."""
-    doctor = command("doctor", directory)
+    doctor = command("doctor", Path(status.data_dir))
+    if status.joining is not None:
+        return _not_admitted_alert(status, status.joining, doctor)
     return _alert(
         AlertCode.NO_PEERS,
         Severity.WARNING,
         "no peer is connected",
         remedy=f"invite a peer, or join with a peer's invitation; {doctor} checks the connections",
     )
+
+
+def _not_admitted_alert(status: NodeStatus, joining: JoinStatus, doctor: str) -> Alert:
+    problems = ["no member has admitted this node yet, so it trains alone"]
+    if joining.failed:
+        problems.append(f"dialing {list_endpoints(joining.failed)} failed ({joining.error})")
+    elif joining.pending:
+        problems.append(f"no response yet from {list_endpoints(joining.pending)}")
+    refusals = [
+        refusal
+        for refusal in status.refusals
+        if refusal.kind in (RefusalKind.NOT_ADMITTED, RefusalKind.HANDSHAKE, RefusalKind.BANNED)
+    ]
+    if refusals:  # A member was reached, so the network is not the problem.
+        remedy = refusals[0].reason
+    else:
+        problems += filter(None, [describe_limit(joining.reach)])
+        remedy = guest_remedy(joining.reach)
+    return _alert(
+        AlertCode.NOT_ADMITTED,
+        Severity.WARNING,
+        "; ".join(problems),
+        remedy=f"{remedy}; {doctor} checks the connections",
+    )
+
+
+def _is_overdue(status: NodeStatus) -> bool:
+    """Return True if a node should have a peer by now."""
+    joining = status.joining
+    if joining is None:
+        return status.uptime_s > NO_PEERS_GRACE_S
+    return status.uptime_s > JOINING_GRACE_S or bool(joining.failed and not joining.pending)
 
 
 def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
@@ -451,9 +487,8 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
             remedy=remedy,
             subject=refusal.peer_id,
         )
-    grace_s = JOINING_GRACE_S if status.access is AccessState.JOINING else NO_PEERS_GRACE_S
-    if not status.peers and status.uptime_s > grace_s:
-        yield no_peers_alert(Path(status.data_dir))
+    if not status.peers and _is_overdue(status):
+        yield no_peers_alert(status)
     for source in status.discovery:
         if source.error:
             yield _alert(

@@ -8,11 +8,14 @@ documented in docs/alerts.md.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
 log = logging.getLogger(__name__)
+
+REMINDER_S = 60.0  # Interval at which `not-admitted` is repeated.
 
 
 class AlertCode(StrEnum):
@@ -55,6 +58,7 @@ class AlertCode(StrEnum):
 
     # Connectivity
     DUPLICATE_IDENTITY = "duplicate-identity"
+    NOT_ADMITTED = "not-admitted"
     NO_PEERS = "no-peers"
     LINK_REFUSED = "link-refused"
     DISCOVERY_FAILING = "discovery-failing"
@@ -103,9 +107,12 @@ class AlertTracker:
     """Finds the changes between successive lists of alerts.
 
     An alert is identified by its code and subject, so a new message alone is not a change.
+    `not-admitted` appears again every `REMINDER_S`, because the node seems to work meanwhile.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._remind_at = 0.0
         self._active: dict[tuple[AlertCode, str | None], Alert] = {}
 
     def update(self, alerts: Iterable[Alert]) -> tuple[list[Alert], list[Alert]]:
@@ -117,12 +124,17 @@ class AlertTracker:
             for key, alert in self._active.items()
             if key not in previous or alert.severity.log_level > previous[key].severity.log_level
         ]
+        if (reminder := self._active.get((AlertCode.NOT_ADMITTED, None))) is not None:
+            if reminder not in raised and self._clock() >= self._remind_at:
+                raised.append(reminder)
+            if reminder in raised:
+                self._remind_at = self._clock() + REMINDER_S
         cleared = [alert for key, alert in previous.items() if key not in self._active]
         return raised, cleared
 
 
 class AlertLog:
-    """Logs each alert once when it appears and once when it clears."""
+    """Logs each alert when it appears and when it clears."""
 
     def __init__(self) -> None:
         self._tracker = AlertTracker()

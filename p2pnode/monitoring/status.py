@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from p2pnode.monitoring.alerts import Alert
-from p2pnode.network.status import AccessState, DiscoveryStatus, NatStatus
+from p2pnode.network.status import AccessState, DiscoveryStatus, JoinStatus, NatStatus
 from p2pnode.protocols.api.jobs import Measure
 
 SHORT_ID_LENGTH = 8  # The last characters of a peer id, which are also a node's default name.
@@ -529,6 +529,7 @@ class NodeStatus:
 
     # Membership
     access: AccessState | None = None
+    joining: JoinStatus | None = None  # None once a member has admitted this node.
     allowed: tuple[str, ...] = ()
     banned: tuple[BannedPeer, ...] = ()
     members: tuple[MemberStatus, ...] = ()  # This node first.

@@ -15,6 +15,43 @@ class AccessState(StrEnum):
     WAITING = "waiting"  # It needs an invitation.
     BANNED = "banned"
 
+    @property
+    def is_admitted(self) -> bool:
+        """False until a member has admitted the node for the first time."""
+        return self not in (AccessState.JOINING, AccessState.WAITING)
+
+
+class Reach(StrEnum):
+    """From where an invitation or an address can be used, narrowest first."""
+
+    NOWHERE = "nowhere"  # There is no address.
+    MACHINE = "machine"
+    LOCAL = "local"  # The local network.
+    VPN = "vpn"  # An overlay VPN, and possibly the local network.
+    INTERNET = "internet"
+
+    @property
+    def width(self) -> int:
+        """A number that is higher for a wider reach."""
+        return list(Reach).index(self)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JoinStatus:
+    """The attempts of a node that no member has admitted yet.
+
+    Attributes:
+        reach: From where the invitation's addresses can be dialed.
+        failed: The addresses that the node was given and has dialed in vain.
+        pending: The other addresses that it was given.
+        error: Why the last dial failed.
+    """
+
+    reach: Reach = Reach.NOWHERE
+    failed: tuple[str, ...] = ()
+    pending: tuple[str, ...] = ()
+    error: str | None = None
+
 
 class ReachabilityState(StrEnum):
     """Whether relays could dial this node directly (AutoNAT)."""

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import random
 import secrets
+import sqlite3
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
@@ -25,13 +26,15 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.monitoring.sinks.base import NodeInfo
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder
 from p2pnode.network.access import key_file
-from p2pnode.network.access.joining import join_or_create, settle, undo_join
+from p2pnode.network.access.joining import all_relays, join_or_create, settle, undo_join
 from p2pnode.network.access.keyring import Keyring
+from p2pnode.network.access.offline import note_relays
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.discovery.interface import NodeContext
 from p2pnode.network.discovery.registry import enabled_sources
 from p2pnode.network.discovery.runner import Discovery
 from p2pnode.network.discovery.sources import StaticAddresses
+from p2pnode.network.reach import describe_limit, list_endpoints
 from p2pnode.network.status import AccessState
 from p2pnode.network.transport import Transport
 from p2pnode.node.access_writer import AccessWriter
@@ -43,6 +46,7 @@ from p2pnode.node.data_cap import DailyDataCap
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.history_writer import HistoryWriter
+from p2pnode.node.join_attempts import join_reach
 from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.ledger_writer import LedgerWriter
 from p2pnode.node.open_weights import OpenWeights
@@ -157,7 +161,7 @@ class _Services:
 
 
 class _NodeBuilder:
-    """Builds one node. Its config gains the swarm's name and mode on the way."""
+    """Builds one node. Its config gains the swarm's name, mode and relays on the way."""
 
     def __init__(
         self,
@@ -231,6 +235,12 @@ class _NodeBuilder:
         writer = self._watch_access(access, disk) if isinstance(access, Access) else None
         for address in access.join:
             addresses.add(address)
+        if isinstance(access, Access):
+            self._config = replace(self._config, via=all_relays(self._config, access.keyring))
+            with suppress(sqlite3.Error):  # Other writes report a failing disk.
+                note_relays(store, self._config.via)
+            if access.status is AccessState.JOINING:
+                _log_joining(access)
         if access.status is AccessState.WAITING:
             peer = peer_text(Identity(store.seed).peer)
             log.warning("waiting for admission: a member must run `p2pnode peers allow %s`", peer)
@@ -317,7 +327,9 @@ class _NodeBuilder:
         )
         # Initial weights are fetched over libp2p only.
         access = membership.access if self._overrides.transport is None else None
-        sync: Callable[[], Awaitable[bool]] = partial(sync_initial_weights, config, store, access)
+        sync: Callable[[], Awaitable[bool]] = partial(
+            sync_initial_weights, config, store, access, self._driver.join_attempts.record
+        )
         if open_weights is not None:
             sync = open_weights.sync
             settings = replace(settings, shares_initial_weights=True)
@@ -410,7 +422,9 @@ class _NodeBuilder:
             saved_state=lambda: core.saved_state(time.monotonic()),
         )
         jobs = self._training_queue(services, core, checkpoints)
-        history = HistoryWriter(services.info, is_share=ready.is_share)
+        history = HistoryWriter(
+            services.info, is_share=ready.is_share, is_admitted=lambda: access.status.is_admitted
+        )
         self._stack.push_async_callback(history.write)
         intake = None
         if ready.buffer is not None:
@@ -472,6 +486,13 @@ class _NodeBuilder:
             ledger_jobs=ledger_jobs,
             best=best,
         )
+
+
+def _log_joining(access: Access) -> None:
+    """Log the invitation's limits. They deserve a warning only if its addresses fail."""
+    at = f" at {list_endpoints(access.join)}" if access.join else ""
+    limit = describe_limit(join_reach(access))
+    log.info("joining swarm '%s'%s%s", access.swarm, at, f"; {limit}" if limit else "")
 
 
 def _node_info(config: Config, store: Store) -> NodeInfo:

@@ -16,6 +16,7 @@ import math
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any
 
 from p2pnode.monitoring.status import RefusalKind
@@ -25,6 +26,7 @@ from p2pnode.network.fault_log import until_woken
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.transport import Transport
 from p2pnode.node.components import Components
+from p2pnode.node.join_attempts import JoinAttempts
 from p2pnode.node.report_log import CheckpointEvents, log_report
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
@@ -66,6 +68,7 @@ class CoreDriver:
         errors: Number of unexpected exceptions.
         blobs_failure: Why peers' models can't be written, or None.
         refusals: Peers that persistently refuse a link.
+        join_attempts: The dials that failed before this node was admitted.
         model_differences: For peers whose models compute another function, how they differ.
         merged_with: Authors of the last merge, whether or not it was kept.
         contributors: How often each member's updates, models or checkpoints were taken over.
@@ -84,6 +87,7 @@ class CoreDriver:
         self._identity_in_use_at = -math.inf
         self._warned_about_own_address = False
         self.refusals: dict[PeerId, RefusedLink] = {}
+        self.join_attempts = JoinAttempts()
         self.model_differences: dict[PeerId, str] = {}
         self._replaced: set[PeerId] = set()  # Members, each of which is reported once.
         self.merged_with: tuple[PeerId, ...] = ()
@@ -203,6 +207,8 @@ class CoreDriver:
         self._set_timer(parts)
 
     def _track_links(self, event: Event, parts: Components) -> None:
+        if isinstance(event, DialFailed) and not parts.access.status.is_admitted:
+            self.join_attempts.record(event.addresses, event.reason)
         match event:
             case PeerUp(peer, address):
                 self.links[peer] = address
@@ -354,7 +360,10 @@ class CoreDriver:
                 min(elsewhere),
                 COPIED_DIRECTORY,
             )
-        self.post_event(Join(addresses))
+        # The core keeps the last few addresses of each peer, but sources list the best first.
+        by_peer = groupby(addresses, key=lambda address: address.rpartition("/p2p/")[2])
+        ordered = (address for _, group in by_peer for address in reversed(list(group)))
+        self.post_event(Join(tuple(ordered)))
 
     async def reconnect_after_sleep(self, transport: Transport) -> None:
         """Close all links after system sleep, because peers have timed out. The core redials."""

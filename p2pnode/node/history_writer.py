@@ -39,13 +39,16 @@ class HistoryWriter:
     Args:
         node: The node's identity and data directory.
         is_share: As for `LearningLog`.
+        is_admitted: As for `LearningLog`.
 
     Attributes:
         is_idle: True while the node has nothing to learn.
     """
 
-    def __init__(self, node: NodeInfo, *, is_share: bool) -> None:
-        self._learning_log = LearningLog(is_share=is_share)
+    def __init__(
+        self, node: NodeInfo, *, is_share: bool, is_admitted: Callable[[], bool] = lambda: True
+    ) -> None:
+        self._learning_log = LearningLog(is_share=is_share, is_admitted=is_admitted)
         self._directory = node.data_dir
         self._identity = {"id": node.peer_id, "name": node.name}
         self._pending_rows: list[Figures] = []

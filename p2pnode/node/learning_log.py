@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from p2pnode.protocols.wire.identity import PeerId, peer_text
@@ -19,9 +19,11 @@ class LearningLog:
 
     Args:
         is_share: True if the task's metric is a fraction, which is then shown as a percentage.
+        is_admitted: Returns False while no member has admitted the node.
     """
 
-    def __init__(self, *, is_share: bool) -> None:
+    def __init__(self, *, is_share: bool, is_admitted: Callable[[], bool] = lambda: True) -> None:
+        self._is_admitted = is_admitted
         self._is_share = is_share
         self._logged_at = time.monotonic()
         self._best_logged_at = -LINE_S
@@ -71,7 +73,8 @@ class LearningLog:
         self._logged_at = time.monotonic()
         loss = figures["train_loss"]
         log.info(
-            "learning: %s%s; train loss %s after %s steps here; %s merges, %s peers",
+            "%s: %s%s; train loss %s after %s steps here; %s merges, %s peers",
+            "learning" if self._is_admitted() else "training alone, not admitted yet",
             self._last_score_text,
             f" ({self._best_score_text})" if self._best_score_text else "",
             "unknown" if loss is None else f"{loss:.4g}",

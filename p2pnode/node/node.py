@@ -29,6 +29,7 @@ from p2pnode.monitoring.status import (
     TrainerState,
 )
 from p2pnode.network.access.admin import AccessAdmin
+from p2pnode.network.access.inviting import Routes
 from p2pnode.network.access.joining import join_addresses
 from p2pnode.network.discovery.sources import StaticAddresses
 from p2pnode.node import dial_diagnosis
@@ -212,10 +213,11 @@ class Node:
             driver.spawn(parts.ledger_writer.run())
         driver.post_early_events()
         log.info(
-            "node %s of swarm '%s' trains on %s and listens on %s",
+            "node %s of swarm '%s' trains on %s%s and listens on %s",
             self.peer_id,
             self.config.swarm,
             parts.ready.device,
+            "" if parts.access.status.is_admitted else ", alone until a member admits it,",
             ", ".join(self.addresses),
         )
 
@@ -406,7 +408,9 @@ class Node:
     @property
     def admission(self) -> AccessAdmin:
         """Invites, allows and bans members. Raises `RuntimeError` unless the node is running."""
-        return AccessAdmin(self._running.access, self.addresses, self._driver.post_event)
+        parts = self._running
+        routes = Routes(self.addresses, parts.config.via, self._driver.snapshot().known)
+        return AccessAdmin(parts.access, routes, self._driver.post_event)
 
     def _limit_bandwidth(self, capped_bytes_per_s: float) -> None:
         """Pass the lowest of the data cap's rate and the rate limits to a ledger mode."""

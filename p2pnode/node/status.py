@@ -252,6 +252,7 @@ def _with_membership(
     return replace(
         status,
         access=AccessState.BANNED if is_banned else access.status,
+        joining=driver.join_attempts.status(access),
         allowed=tuple(peer_text(peer) for peer in access.allowed),
         banned=tuple(
             BannedPeer(peer_id=peer_text(ban.member), by=peer_text(ban.by))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from hashlib import sha256
@@ -78,9 +78,15 @@ async def start_trainer(
 
 
 async def sync_initial_weights(
-    config: Config, store: Store, access: Access | OpenAccess | None
+    config: Config,
+    store: Store,
+    access: Access | OpenAccess | None,
+    on_unreachable: Callable[[Sequence[str], str], None],
 ) -> bool:
-    """Fetch the swarm's initial weights from the inviter, once. Return True if they differ."""
+    """Fetch the swarm's initial weights from a member, once. Return True if they differ.
+
+    See `fetch_initial_weights` for `on_unreachable`.
+    """
     if not isinstance(access, Access):
         return False
     if not access.join or access.keyring.created or (store.directory / SWARM_WEIGHTS_FILE).exists():
@@ -94,7 +100,7 @@ async def sync_initial_weights(
     admission.changed = lambda change: None
     identity = DialIdentity(store.seed, b"", admission=admission, bounds=config.bounds)
     if weights_differ := await fetch_initial_weights(
-        identity, access.join[:ADDRESSES_MAX], store.directory
+        identity, access.join[:ADDRESSES_MAX], store.directory, on_unreachable
     ):
         log.info(
             "the swarm began with other weights than this node's; it takes them over if they fit "

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from p2pnode.config.config import Config
@@ -25,6 +26,7 @@ from p2pnode.monitoring.doctor.running import check_running
 from p2pnode.monitoring.doctor.stopped import credentials, recent_peers
 from p2pnode.monitoring.status import NodeStatus
 from p2pnode.network.access import key_file
+from p2pnode.network.access.joining import all_relays
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.dial_trace import ADDRESSES_MAX, DIAGNOSIS_S_MAX, DialStep, DialTrace
 from p2pnode.network.status import AccessState, ReachabilityState
@@ -87,6 +89,7 @@ class _Examination:
     async def run(self) -> None:
         await self._check_machine()
         self._load_keyring()
+        self._config = replace(self._config, via=all_relays(self._config, self._keyring))
         targets = self._choose_targets()
         await self._check_network(targets)
         self._findings += self._list_untested()

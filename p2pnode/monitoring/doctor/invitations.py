@@ -13,6 +13,7 @@ from p2pnode.config.invitation import Invitation, check_time, date, decode
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.doctor.finding import Finding, FindingCode, fail, ok
 from p2pnode.network.access.keyring import Keyring
+from p2pnode.network.reach import describe_limit, invitation_reach
 
 _ASK_AGAIN = "ask a member to run `p2pnode invite`"
 
@@ -62,9 +63,10 @@ def _check_invitation(invitation: Invitation, keyring: Keyring | None) -> Findin
         return fail(
             "invitation", error.code, text, f"set the clock if it is wrong, or {_ASK_AGAIN}"
         )
-    if not invitation.addresses:
+    if not invitation.join:
         text = f"{name} contains no address"
         remedy = f"start the inviting node, then {_ASK_AGAIN}"
         return fail("invitation", FindingCode.INVITATION_WITHOUT_ADDRESS, text, remedy)
     expiry = f" until {date(invitation.expires)}" if invitation.secret else ""
-    return ok("invitation", f"{name} is valid{expiry}")
+    limit = describe_limit(invitation_reach(invitation))  # The dials show whether it matters.
+    return ok("invitation", f"{name} is valid{expiry}" + (f"; {limit}" if limit else ""))

@@ -44,6 +44,7 @@ _CHECKS = {
     AlertCode.NO_BYZANTINE_BOUND: "swarm",
     AlertCode.SWARM_OUTGROWN: "swarm",
     AlertCode.DUPLICATE_IDENTITY: "identity",
+    AlertCode.NOT_ADMITTED: "peers",
     AlertCode.NO_PEERS: "peers",
     AlertCode.LINK_REFUSED: "peers",
     AlertCode.DISCOVERY_FAILING: "discovery",
@@ -73,7 +74,7 @@ def check_running(status: NodeStatus) -> Iterator[Finding]:
         yield ok("trainer", "the training process is waiting for new samples")
     if status.peers:
         yield ok("peers", f"active peers: {status.peers}")
-    elif not seen[AlertCode.NO_PEERS]:
+    elif not (seen[AlertCode.NO_PEERS] or seen[AlertCode.NOT_ADMITTED]):
         text = f"no peer is connected yet, {status.uptime_s:.0f} s after the start"
         yield unknown("peers", text, "check again in a minute")
     for source in status.discovery:

@@ -14,7 +14,7 @@ from p2pnode.config.invitation import (
     encode,
 )
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.network.access.inviting import address_string, invitation_document, invite
+from p2pnode.network.access.inviting import Routes, address_string, invitation_document, invite
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.protocols.api.events import Allow, BanPeers, Event
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
@@ -48,18 +48,18 @@ class AccessAdmin:
 
     Args:
         access: This node's access state.
-        addresses: This node's multiaddrs, for invitations.
+        routes: The addresses and relays for invitations.
         post_event: Delivers an event to the core.
     """
 
     def __init__(
         self,
         access: Access | OpenAccess,
-        addresses: tuple[str, ...],
+        routes: Routes,
         post_event: Callable[[Event], None],
     ) -> None:
         self._access = access
-        self._addresses = addresses
+        self._routes = routes
         self._post_event = post_event
 
     @property
@@ -88,7 +88,7 @@ class AccessAdmin:
         Raises:
             ConfigError: An argument is out of range, or this node may invite no more nodes.
         """
-        return invite(self._member_access, self._addresses, seconds, uses)
+        return invite(self._member_access, self._routes, seconds, uses)
 
     def allow(self, peer_id: str) -> str:
         """Admit a peer on this node without an invitation, even if it is banned.
@@ -103,7 +103,7 @@ class AccessAdmin:
         peer = parse_other_peer(peer_id, access.peer)
         access.allow(peer)
         self._post_event(Allow(peer))
-        return address_string(access, self._addresses)
+        return address_string(access, self._routes)
 
     def ban(self, peer_id: str, *, all_invited: bool = False) -> list[str]:
         """Ban a peer from the whole swarm. This also revokes all existing invitations.

@@ -4,39 +4,57 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
+from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.invitation import (
     LIFE_S,
     LIFE_S_MAX,
+    RELAYS_MAX,
     USES,
     Invitation,
     decode,
     encode,
+    is_relay_address,
 )
+from p2pnode.config.multiaddr import is_vpn, packed
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.policy import Access
-from p2pnode.network.addresses import LOOPBACK
-from p2pnode.protocols.wire.members import USES_MAX
-
-_PRIVATE_PREFIXES = (
-    "/ip4/10.",
-    "/ip4/192.168.",
-    "/ip4/172.",
-    "/ip4/169.254.",
-    "/ip6/fe80:",
-    "/ip6/fd",
+from p2pnode.network.reach import (
+    address_host,
+    address_reach,
+    invitation_reach,
+    inviter_warning,
+    widest_reach,
 )
+from p2pnode.network.status import Reach
+from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.protocols.wire.members import USES_MAX
+from p2pnode.protocols.wire.messages import Contact
 
 
-def invite(
-    access: Access, addresses: Sequence[str], seconds: float = LIFE_S, uses: int = USES
-) -> str:
+@dataclass(frozen=True, slots=True)
+class Routes:
+    """The ways to the swarm that an invitation can name.
+
+    Attributes:
+        addresses: This node's multiaddrs, with /p2p/.
+        relays: The multiaddrs, with /p2p/, of this node's relays.
+        peers: The addresses that other peers have reported, most recently reached first.
+    """
+
+    addresses: Sequence[str] = ()
+    relays: Sequence[str] = ()
+    peers: Sequence[Contact] = ()
+
+
+def invite(access: Access, routes: Routes, seconds: float = LIFE_S, uses: int = USES) -> str:
     """Create an invitation.
 
     Args:
         access: The access state of the inviting member.
-        addresses: The member's multiaddrs, with /p2p/.
+        routes: Where a guest can find this member and others.
         seconds: How long the invitation is valid.
         uses: How many nodes the invitation admits.
 
@@ -57,7 +75,7 @@ def invite(
             subject="--uses",
         )
     expires = int(time.time() + seconds)
-    invitation = access.keyring.invite(access.identity, _rank_addresses(addresses), expires, uses)
+    invitation = access.keyring.invite(access.identity, (), expires, uses)
     if access.peer in access.roster.members and not access.roster.has_room(invitation.invite):
         raise ConfigError(
             "the invitation that this node joined with is used up, counting the nodes that its "
@@ -65,7 +83,8 @@ def invite(
             "--uses`)",
             code=ErrorCode.INVITATION_USED_UP,
         )
-    return encode(invitation)
+    invitation = _with_routes(invitation, routes)
+    return encode(replace(invitation, members=_choose_members(access, invitation, routes.peers)))
 
 
 def invitation_document(text: str) -> dict[str, Any]:
@@ -76,28 +95,73 @@ def invitation_document(text: str) -> dict[str, Any]:
         "swarm": invitation.swarm,
         "expires": invitation.expires,
         "uses": invitation.uses,
-        "addresses": list(invitation.addresses),
+        "addresses": list(invitation.join),
+        "relays": list(invitation.relays),
+        "reach": invitation_reach(invitation).value,
+        "warning": inviter_warning(invitation),
     }
 
 
-def address_string(access: Access, addresses: Sequence[str]) -> str:
+def address_string(access: Access, routes: Routes) -> str:
     """Return a join string without a secret, for a peer that was allowed by its peer id."""
     ring = access.keyring
     invitation = Invitation(
         swarm=ring.swarm,
         swarm_id=ring.swarm_id,
         peer=access.peer,
-        addresses=_rank_addresses(addresses),
+        addresses=(),
         expires=0,
         swarm_mode=ring.swarm_mode,
     )
-    return encode(invitation)
+    return encode(_with_routes(invitation, routes))
 
 
-def _rank_addresses(addresses: Sequence[str]) -> tuple[str, ...]:
-    """Strip the /p2p/ part and put public addresses first. Loopback is only a last resort."""
-    bare = [address.rpartition("/p2p/")[0] for address in addresses]
-    external = [address for address in bare if not address.startswith(LOOPBACK)]
+def _with_routes(invitation: Invitation, routes: Routes) -> Invitation:
+    """Add the inviter's addresses and relays."""
+    relays = tuple(filter(is_relay_address, routes.relays))[:RELAYS_MAX]
+    addresses = _rank_addresses(invitation.peer, routes.addresses, relays)
+    has_vpn_address = any(is_vpn(address_host(address)) for address in addresses)
+    return replace(invitation, addresses=addresses, relays=relays, has_vpn_address=has_vpn_address)
+
+
+def _choose_members(
+    access: Access, invitation: Invitation, peers: Sequence[Contact]
+) -> tuple[Contact, ...]:
+    """Return the other members that a guest could dial, those with the widest reach first."""
+    is_one_machine = widest_reach(invitation.addresses) is Reach.MACHINE
+    members: list[Contact] = []
+    for contact in peers:
+        if contact.peer not in access.roster.members or contact.peer in access.roster.banned:
+            continue
+        addresses = _rank_addresses(contact.peer, contact.addresses, invitation.relays)
+        if widest_reach(addresses) is Reach.MACHINE and not is_one_machine:
+            addresses = ()
+        if addresses or invitation.relays:
+            members.append(Contact(contact.peer, addresses))
+    members.sort(key=lambda member: widest_reach(member.addresses) is not Reach.INTERNET)
+    return tuple(members)
+
+
+def _rank_addresses(
+    peer: PeerId, addresses: Sequence[str], relays: Sequence[str]
+) -> tuple[str, ...]:
+    """Strip the /p2p/ part and put public addresses first. Loopback is only a last resort.
+
+    Addresses through `relays` are left out, because a guest derives them. Private addresses keep
+    the order in which their node has ranked them.
+    """
+    circuits = {relay + CIRCUIT for relay in relays}
+    bare = (address.removesuffix(f"/p2p/{peer_text(peer)}") for address in addresses)
+    usable = [address for address in bare if address not in circuits and _is_valid(address)]
+    external = [address for address in usable if address_reach(address) is not Reach.MACHINE]
     return tuple(
-        sorted(external or bare, key=lambda address: address.startswith(_PRIVATE_PREFIXES))
+        sorted(external or usable, key=lambda address: address_reach(address) is not Reach.INTERNET)
     )
+
+
+def _is_valid(address: str) -> bool:
+    """Return False for text that a peer has reported, but that is no multiaddr."""
+    try:
+        return bool(packed(address))
+    except ValueError:
+        return False

@@ -79,6 +79,8 @@ def join_or_create(
             subject="swarm",
         )
     ring = _apply_configured_mode(config, ring, store)
+    if invitation is not None:
+        ring = _keep_relays(ring, invitation, store)
 
     if ring.invitation:
         invitations.append(ring.invitation)
@@ -151,6 +153,21 @@ def _apply_configured_mode(config: Config, ring: Keyring, store: Store) -> Keyri
         ring = replace(ring, swarm_mode=swarm_mode)
         _save(store, ring)
     return ring
+
+
+def _keep_relays(ring: Keyring, invitation: Invitation, store: Store) -> Keyring:
+    """Save the invitation's relays, so that this node stays reachable without the inviter."""
+    peer = Identity(store.seed).peer
+    relays = tuple(relay for relay in invitation.relays if not relay.endswith(peer_text(peer)))
+    if invitation.peer != peer and relays != ring.relays:
+        ring = replace(ring, relays=relays)
+        _save(store, ring)
+    return ring
+
+
+def all_relays(config: Config, ring: Keyring | None) -> tuple[str, ...]:
+    """Return the relays in `via`, followed by those that the node keeps from its invitation."""
+    return tuple(dict.fromkeys((*config.via, *(ring.relays if ring else ()))))
 
 
 def _longest_valid(invitations: Sequence[Invitation]) -> Invitation | None:

@@ -41,6 +41,7 @@ def save(directory: Path, ring: Keyring) -> None:
         "invitation": invitations.encode(ring.invitation) if ring.invitation else None,
         "created": ring.created.hex(),
         "exchange": ring.swarm_mode.encode().hex(),
+        "relays": list(ring.relays),
     }
     write_atomically(directory / FILE, add_checksum(FILE, json.dumps(document)))
 
@@ -103,6 +104,7 @@ def _parse(document: dict[str, Any]) -> Keyring:
         invitation=invitation,
         created=bytes.fromhex(document["created"]),
         swarm_mode=SwarmMode.decode(bytes.fromhex(document["exchange"])),
+        relays=tuple(filter(invitations.is_relay_address, document.get("relays", ()))),
     )
 
 

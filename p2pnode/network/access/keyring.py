@@ -80,6 +80,7 @@ class Keyring:
         invitation: The invitation to join with, until the node is admitted.
         created: On the creator's node, the nonce that `swarm_id` was derived from.
         swarm_mode: The mode and the settings that all members share.
+        relays: The relays of the last invitation that this node was given.
     """
 
     swarm: str
@@ -88,6 +89,7 @@ class Keyring:
     invitation: Invitation | None = None
     created: bytes = b""
     swarm_mode: SwarmMode = MODELS_MODE
+    relays: tuple[str, ...] = ()
 
     def plus(self, keys: Iterable[Key]) -> Keyring:
         """Return a keyring with `keys` added, keeping the newest `KEYS_MAX`."""

@@ -15,7 +15,8 @@ from p2pnode.config.config import Config
 from p2pnode.errors import NotRunning
 from p2pnode.network.access import key_file
 from p2pnode.network.access.admin import AccessAdmin
-from p2pnode.network.access.joining import load_roster, save_change
+from p2pnode.network.access.inviting import Routes
+from p2pnode.network.access.joining import all_relays, load_roster, save_change
 from p2pnode.network.access.policy import Access
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.api.events import BanPeers, Event
@@ -27,6 +28,7 @@ from p2pnode.storage.directory import suggest_start
 from p2pnode.storage.store import Store
 
 ADDRESSES_NOTE = "addresses"  # The store's key for this node's last known addresses.
+RELAYS_NOTE = "relays"  # For the relays of its last run, which a flag may have named.
 
 
 def note_addresses(store: Store, addresses: Sequence[str]) -> None:
@@ -34,9 +36,16 @@ def note_addresses(store: Store, addresses: Sequence[str]) -> None:
     store.put_note(ADDRESSES_NOTE, json.dumps(list(addresses)))
 
 
+def note_relays(store: Store, relays: Sequence[str]) -> None:
+    """Save this node's relays for offline invitations. Raises `sqlite3.Error`."""
+    text = json.dumps(list(relays))
+    if text != (store.note(RELAYS_NOTE) or "[]"):
+        store.put_note(RELAYS_NOTE, text)
+
+
 @contextlib.contextmanager
-def offline_access(config: Config) -> Iterator[tuple[Access, tuple[str, ...]]]:
-    """Yield the access state and the last known addresses of a stopped node.
+def offline_access(config: Config) -> Iterator[tuple[Access, Routes]]:
+    """Yield the access state and the last known routes of a stopped node.
 
     Raises:
         NotRunning: The data directory does not belong to a private swarm.
@@ -52,13 +61,15 @@ def offline_access(config: Config) -> Iterator[tuple[Access, tuple[str, ...]]]:
         access = Access(Identity(store.seed), ring, load_roster(store, ring), store.allowed())
         access.roster.ends = store.ledger.ends_of
         access.changed = partial(save_change, store, access)
-        yield access, tuple(json.loads(store.note(ADDRESSES_NOTE) or "[]"))
+        addresses = json.loads(store.note(ADDRESSES_NOTE) or "[]")
+        relays = json.loads(store.note(RELAYS_NOTE) or "[]") or all_relays(config, ring)
+        yield access, Routes(addresses, relays, store.peers())
 
 
 def do_offline(config: Config, request: dict[str, Any]) -> dict[str, Any]:
     """Handle a request like `AccessAdmin.do`, for a stopped node. Raises `ConfigError`."""
-    with offline_access(config) as (access, addresses):
-        admin = AccessAdmin(access, addresses, partial(_apply_to_roster, access))
+    with offline_access(config) as (access, routes):
+        admin = AccessAdmin(access, routes, partial(_apply_to_roster, access))
         return {**admin.do(request), "at_rest": True}
 
 

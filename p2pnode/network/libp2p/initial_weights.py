@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -30,6 +30,7 @@ from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.stream.net_stream import NetStream
 
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
+from p2pnode.network.dial_trace import DialFault
 from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
 from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, open_stream
 from p2pnode.network.libp2p.host.shaping import ByteMeter
@@ -123,9 +124,14 @@ async def _send_file(stream: NetStream, path: Path, size: int, meter: ByteMeter)
 
 
 async def fetch_initial_weights(
-    identity: DialIdentity, addresses: Sequence[str], directory: Path
+    identity: DialIdentity,
+    addresses: Sequence[str],
+    directory: Path,
+    on_unreachable: Callable[[Sequence[str], str], None] | None = None,
 ) -> bool:
     """Download the swarm's initial weights into `directory` from a member at `addresses`.
+
+    If no member can be reached, `on_unreachable` is called with the addresses and a reason.
 
     Returns:
         True if weights were downloaded. False if no member responded, or if this node already has
@@ -135,7 +141,11 @@ async def fetch_initial_weights(
     # Before the dial, because a member closes a connection that stays silent for long.
     local = await asyncio.to_thread(_digest_and_size, directory / INITIAL_WEIGHTS_FILE)
     fetch = partial(_fetch, identity, directory, local, trio.Lock(), fetched)
-    await diagnose_dials(replace(identity, instead_of_link=fetch), addresses)
+    traces = await diagnose_dials(replace(identity, instead_of_link=fetch), addresses)
+    # A member that refuses this node or interrupts the download counts as `BROKEN`.
+    is_unreachable = all(trace.fault not in ("", DialFault.BROKEN) for trace in traces)
+    if on_unreachable is not None and traces and is_unreachable:
+        on_unreachable(addresses, traces[0].detail or traces[0].fault)
     return any(fetched)
 
 
@@ -198,7 +208,7 @@ async def fetch_header(identity: DialIdentity, addresses: Sequence[str]) -> tupl
                 header = header or await _request_header(identity.admission, connection)
             except LinkRefused:
                 is_refused = True
-        return True
+        return bool(header)  # Another member may have it.
 
     await diagnose_dials(replace(identity, instead_of_link=fetch), addresses)
     return header, is_refused

@@ -19,7 +19,7 @@ from pathlib import Path
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
-from p2pnode.config.multiaddr import network_ips
+from p2pnode.config.multiaddr import is_bridge, network_ips
 from p2pnode.config.rates import Rates
 from p2pnode.errors import ConfigError, ErrorCode, TransportError
 from p2pnode.network.addresses import LISTEN_EXAMPLE
@@ -220,6 +220,7 @@ class Libp2pTransport(Transport):
         """Return the bound addresses with wildcards expanded. Fall back to loopback."""
         bound = [str(address) for address in self._engine.listen_addresses]
         expanded = [address for pattern in bound for address in _expand_wildcard(pattern)]
+        expanded.sort(key=lambda address: is_bridge(address.split("/")[2]))  # Across IP versions.
         loopback = [
             address.replace("/0.0.0.0/", "/127.0.0.1/").replace("/::/", "/::1/")
             for address in bound

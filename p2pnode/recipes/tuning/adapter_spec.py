@@ -17,9 +17,11 @@ from p2pnode.config.config import Config
 from p2pnode.config.invitation import decode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.notices import notify
+from p2pnode.monitoring.alerts import REMINDER_S
 from p2pnode.monitoring.doctor.invitations import read_targets
 from p2pnode.monitoring.doctor.stopped import credentials
 from p2pnode.network.access import key_file
+from p2pnode.network.reach import describe_no_response
 from p2pnode.storage.directory import (
     INITIAL_WEIGHTS_FILE,
     SWARM_WEIGHTS_FILE,
@@ -80,7 +82,7 @@ def _parse_spec(path: Path) -> AdapterSpec:
 
 
 def fetch_adapter_spec(invitation: str, directory: Path) -> AdapterSpec:
-    """Return the spec of the invitation's swarm. This blocks until the inviting member responds.
+    """Return the spec of the invitation's swarm. This blocks until a member responds.
 
     Raises:
         ConfigError: The invitation is unusable, `directory` belongs to another swarm, or the swarm
@@ -108,6 +110,7 @@ def fetch_adapter_spec(invitation: str, directory: Path) -> AdapterSpec:
     load_seed(directory)
     seed, admission, _ = credentials(directory, Config(data_dir=directory), None, targets)
     (directory / SWARM_WEIGHTS_FILE).unlink(missing_ok=True)  # It may be from another swarm.
+    remind_at = 0.0
     while True:
         asyncio.run(
             fetch_initial_weights(
@@ -116,7 +119,10 @@ def fetch_adapter_spec(invitation: str, directory: Path) -> AdapterSpec:
         )
         if (directory / SWARM_WEIGHTS_FILE).exists():
             break
-        notify("the inviting member has not responded yet; see `p2pnode doctor INVITATION`")
+        if time.monotonic() >= remind_at:
+            problem = describe_no_response(decode(invitation))
+            notify(f"warning: not admitted yet: {problem}; see `p2pnode doctor INVITATION`")
+            remind_at = time.monotonic() + REMINDER_S
         time.sleep(FETCH_RETRY_DELAY_S)
     # Keep the node from fetching them again.
     (directory / SWARM_WEIGHTS_FILE).replace(directory / INITIAL_WEIGHTS_FILE)

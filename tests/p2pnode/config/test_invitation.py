@@ -31,6 +31,7 @@ from p2pnode.config.invitation import (
 from p2pnode.errors import ConfigError, ErrorCode, redact
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX, USES_MAX
+from p2pnode.protocols.wire.messages import Contact
 from tests.support import letters
 from tests.support.errors import raises
 
@@ -275,6 +276,24 @@ def test_typical_invitation_is_short() -> None:
         len(encode(Invitation("x", bytes(8), bytes(32), (), 0)).removeprefix(PREFIX))
         >= CHARACTERS_MIN
     )
+
+
+def test_relay_and_three_members_fit_and_each_member_is_dialed_through_the_relay() -> None:
+    relay = f"/ip4/45.0.0.1/tcp/443/p2p/{peer_text(Identity(bytes(32)).peer)}"
+    peers = [Identity(bytes([number]) * 32).peer for number in range(1, 6)]
+    members = tuple(Contact(peer, ("/ip4/192.168.1.2/tcp/4001",)) for peer in peers)
+    full = replace(ONE, relays=(relay,), members=members, has_vpn_address=True)
+    decoded = decode(encode(full))
+    assert decoded == replace(full, members=members[:3])
+    for peer in (PEER, *peers[:3]):
+        assert f"{relay}/p2p-circuit/p2p/{peer_text(peer)}" in decoded.join
+
+    for length in range(1, 65):
+        crowded = replace(full, swarm="x" * length, addresses=(RELAY, *ONE.addresses * 5))
+        assert decode(encode(crowded)).relays == (relay,)
+
+    with raises(ErrorCode.MALFORMED_INVITATION):
+        decode(encode(replace(ONE, relays=("/ip4/45.0.0.1/tcp/443",))))
 
 
 def test_omits_addresses_that_do_not_fit() -> None:

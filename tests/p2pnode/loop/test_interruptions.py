@@ -270,6 +270,6 @@ def test_invited_loop_reports_missing_peers_after_its_first_rounds(
 
         def has_warned() -> bool:
             trained(model, guest, 20)
-            return f"[{p2pnode.AlertCode.NO_PEERS}]" in capsys.readouterr().err
+            return f"[{p2pnode.AlertCode.NOT_ADMITTED}]" in capsys.readouterr().err
 
         wait_for(has_warned, "the warning")

@@ -92,6 +92,10 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     ),
     AlertCode.SWARM_OUTGROWN: ({"ledger": {"outgrown": True}}, "modest"),
     AlertCode.DUPLICATE_IDENTITY: ({"identity_in_use_s": 42.0}, "42 s"),
+    AlertCode.NOT_ADMITTED: (
+        {"peers": 0, "joining": {"reach": "local", "failed": ["/ip4/192.168.1.2/tcp/4001"]}},
+        "192.168.1.2:4001",
+    ),
     AlertCode.NO_PEERS: ({"peers": 0, "uptime_s": 100.0}, "peer"),
     AlertCode.LINK_REFUSED: ({"refusals": [REFUSAL]}, "another swarm"),
     AlertCode.DISCOVERY_FAILING: (
@@ -120,6 +124,37 @@ def test_a_healthy_or_starting_node_has_no_alerts() -> None:
     assert status_with(uptime_s=1e6).alerts == ()
     assert status_with(peers=0, uptime_s=20.0).alerts == ()
     assert status_with(state="starting", peer_id=None, peers=0, uptime_s=100.0).alerts == ()
+
+
+def test_a_guest_is_not_warned_while_an_address_may_still_respond() -> None:
+    joining = {
+        "reach": "local",
+        "failed": ["/ip4/10.0.0.1/tcp/1"],
+        "pending": ["/ip4/10.0.0.2/tcp/1"],
+    }
+    assert status_with(peers=0, uptime_s=5.0, joining=joining).alerts == ()
+    [alert] = status_with(peers=0, uptime_s=20.0, joining=joining).alerts
+    assert alert.code is AlertCode.NOT_ADMITTED
+
+
+def test_a_refused_guest_is_not_advised_to_fix_its_network() -> None:
+    joining = {"reach": "local", "failed": ["/ip4/10.0.0.1/tcp/1"]}
+    alerts = status_with(peers=0, joining=joining, refusals=[REFUSAL]).alerts
+    [alert] = (alert for alert in alerts if alert.code is AlertCode.NOT_ADMITTED)
+    assert "another swarm" in alert.remedy
+    assert "--via" not in str(alert)
+
+
+def test_only_not_admitted_is_repeated_each_minute() -> None:
+    alerts = status_with(**TRIGGERS[AlertCode.NOT_ADMITTED][0], errors=1).alerts
+    now = 0.0
+    tracker = AlertTracker(lambda: now)
+    raised = []
+    for second in range(0, 130, 2):
+        now = float(second)
+        raised += [(second, alert.code) for alert in tracker.update(alerts)[0]]
+    assert [at for at, code in raised if code is AlertCode.NOT_ADMITTED] == [0, 60, 120]
+    assert [at for at, code in raised if code is AlertCode.INTERNAL_ERRORS] == [0]
 
 
 @pytest.mark.parametrize("code", AlertCode)

@@ -19,7 +19,7 @@ from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.admin import AccessAdmin
-from p2pnode.network.access.inviting import address_string, invite
+from p2pnode.network.access.inviting import Routes, address_string, invite
 from p2pnode.network.access.joining import join_addresses, join_or_create, refusal_hint, save_change
 from p2pnode.network.access.key_file import FILE
 from p2pnode.network.access.offline import _apply_to_roster, do_offline, note_addresses
@@ -61,7 +61,7 @@ class Directory:
 
     @staticmethod
     def ban(access: Access, peer: PeerId) -> None:
-        AccessAdmin(access, (), partial(_apply_to_roster, access)).ban(peer_text(peer))
+        AccessAdmin(access, Routes(), partial(_apply_to_roster, access)).ban(peer_text(peer))
 
     @property
     def peer(self) -> PeerId:
@@ -132,7 +132,7 @@ def test_new_node_creates_swarm_and_resumes_it(alice: Directory) -> None:
 
 def test_invitation_is_saved_until_node_is_admitted(alice: Directory, bob: Directory) -> None:
     host = alice.enter(swarm="greenhouse")
-    text = invite(host, [alice.address])
+    text = invite(host, Routes([alice.address]))
     guest = bob.enter(join=[text])
     assert (guest.swarm, guest.status, guest.join) == (
         "greenhouse",
@@ -155,7 +155,7 @@ def test_invitation_is_saved_until_node_is_admitted(alice: Directory, bob: Direc
 
 def test_member_starts_with_expired_invitation(alice: Directory, bob: Directory) -> None:
     host = alice.enter()
-    text = invite(host, [alice.address])
+    text = invite(host, Routes([alice.address]))
     assert meet(bob.enter(join=[text]), host)
     old = encode(replace(decode(text), expires=1_600_000_000))
     with raises(ErrorCode.EXPIRED_INVITATION) as caught:
@@ -179,7 +179,7 @@ def test_saved_invitation_that_expired_is_reported(alice: Directory, bob: Direct
     key_file.save(bob.path, keyring.Keyring(ring.swarm, ring.swarm_id, (), stale))
     with raises(ErrorCode.EXPIRED_INVITATION):
         bob.enter()
-    fresh = invite(alice.enter(), [alice.address])
+    fresh = invite(alice.enter(), Routes([alice.address]))
     assert bob.enter(join=[fresh]).status == AccessState.JOINING
 
 
@@ -188,13 +188,13 @@ def test_creator_may_switch_swarms_only_while_alone(
 ) -> None:
     carol = directory("carol")
     bob.enter(swarm="mine")
-    text = invite(alice.enter(swarm="greenhouse"), [alice.address])
+    text = invite(alice.enter(swarm="greenhouse"), Routes([alice.address]))
     with raises(ErrorCode.CONFLICTING_SETTINGS, "swarm"):
         bob.enter(join=[text], swarm="mine")
     assert bob.enter(join=[text]).swarm == "greenhouse"
     (bob.path / FILE).unlink()
     bobs_swarm = bob.enter(swarm="mine")
-    assert meet(carol.enter(join=[invite(bobs_swarm, [bob.address])]), bobs_swarm)
+    assert meet(carol.enter(join=[invite(bobs_swarm, Routes([bob.address]))]), bobs_swarm)
     with raises(ErrorCode.WRONG_SWARM, "data_dir"):
         bob.enter(join=[text])
 
@@ -202,7 +202,7 @@ def test_creator_may_switch_swarms_only_while_alone(
 def test_allowed_peer_joins_with_string_without_secret(alice: Directory, bob: Directory) -> None:
     host = alice.enter(swarm="greenhouse")
     host.allow(bob.peer)
-    text = address_string(host, [alice.address])
+    text = address_string(host, Routes([alice.address]))
     assert decode(text).secret == b""
     guest = bob.enter(join=[text])
     assert (guest.status, guest.join) == (AccessState.WAITING, (alice.address,))
@@ -251,8 +251,8 @@ def test_invalid_join_settings_are_rejected(
     carol = directory("carol")
     texts = {
         "{address}": alice.address,
-        "{invitation}": invite(alice.enter(), [alice.address]),
-        "{other}": invite(carol.enter(), [carol.address]),
+        "{invitation}": invite(alice.enter(), Routes([alice.address])),
+        "{other}": invite(carol.enter(), Routes([carol.address])),
     }
     if "join" in settings:
         settings = {**settings, "join": [texts[text] for text in settings["join"]]}
@@ -303,7 +303,7 @@ def test_outdated_key_file_is_replaced_only_by_invitation(alice: Directory, bob:
     with raises(ErrorCode.OUTDATED_SWARM_KEY):
         bob.enter()
     host = alice.enter(swarm="greenhouse")
-    guest = bob.enter(join=[invite(host, [alice.address])])
+    guest = bob.enter(join=[invite(host, Routes([alice.address]))])
     assert meet(guest, host)
     bob.again()
     assert (bob.enter().status, bob.enter().swarm) == (AccessState.INVITED, "greenhouse")
@@ -314,7 +314,7 @@ def test_used_up_invitation_is_reported(
 ) -> None:
     host = alice.enter()
     carol = directory("carol")
-    text = invite(host, [alice.address], uses=1)
+    text = invite(host, Routes([alice.address]), uses=1)
     guest = bob.enter(join=[text])
     late = carol.enter(join=[text])
     assert meet(guest, host)
@@ -324,14 +324,14 @@ def test_used_up_invitation_is_reported(
         in refusal_hint(late)
     )
     with raises(ErrorCode.INVITATION_USED_UP):
-        invite(guest, [bob.address])
-    assert decode(invite(host, [alice.address], uses=7)).uses == 7
+        invite(guest, Routes([bob.address]))
+    assert decode(invite(host, Routes([alice.address]), uses=7)).uses == 7
 
 
 @pytest.mark.parametrize("uses", [-1, 0, USES_MAX + 1])
 def test_out_of_range_uses_are_rejected(alice: Directory, uses: int) -> None:
     with raises(ErrorCode.INVALID_VALUE, "--uses"):
-        invite(alice.enter(), [alice.address], uses=uses)
+        invite(alice.enter(), Routes([alice.address]), uses=uses)
 
 
 def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
@@ -371,10 +371,10 @@ def test_offline_ban_covers_same_invitation_but_never_creator(
     host = alice.enter()
     carol = directory("carol")
     dave = directory("dave")
-    text = invite(host, [alice.address])
+    text = invite(host, Routes([alice.address]))
     for node in (bob, carol):
         assert meet(node.enter(join=[text]), host)
-    assert meet(dave.enter(join=[invite(host, [alice.address])]), host)
+    assert meet(dave.enter(join=[invite(host, Routes([alice.address]))]), host)
     for node in (alice, bob, carol, dave):
         if node is not alice:
             assert meet(node.enter(), host), "every member learns of the others"
@@ -394,7 +394,7 @@ def test_offline_ban_covers_same_invitation_but_never_creator(
 
 def test_running_node_accepts_only_own_swarms_invitation(alice: Directory, bob: Directory) -> None:
     host = alice.enter()
-    text = invite(host, [alice.address])
+    text = invite(host, Routes([alice.address]))
     assert join_addresses(text, host) == (alice.address,)
     assert join_addresses(alice.address, None) == (alice.address,)
     for other in (bob.enter(), OpenAccess("x"), None):
@@ -405,16 +405,16 @@ def test_running_node_accepts_only_own_swarms_invitation(alice: Directory, bob: 
 def test_invitation_lists_public_addresses_first(alice: Directory) -> None:
     host = alice.enter()
     end = f"/p2p/{peer_text(alice.peer)}"
-    given = ["/ip4/127.0.0.1/tcp/1", "/ip4/192.168.1.5/tcp/1", "/ip4/203.0.113.5/tcp/1"]
-    assert decode(invite(host, [address + end for address in given])).addresses == (
+    given = ["/ip4/127.0.0.1/tcp/1", "/ip4/192.168.1.5/tcp/1", "/ip4/45.0.0.5/tcp/1"]
+    assert decode(invite(host, Routes([address + end for address in given]))).addresses == (
         given[2],
         given[1],
     )
-    assert decode(invite(host, [given[0] + end])).addresses == (given[0],)
+    assert decode(invite(host, Routes([given[0] + end]))).addresses == (given[0],)
 
 
 def test_config_repr_and_errors_hide_invitation(alice: Directory, tmp_path: Path) -> None:
-    text = invite(alice.enter(), [alice.address])
+    text = invite(alice.enter(), Routes([alice.address]))
     config = Config(join=[text], data_dir=tmp_path)  # type: ignore[arg-type]
     assert text[20:60] not in repr(config)
     for wrong in (

@@ -1,0 +1,131 @@
+"""Tell from where an invitation can be used, and explain it to the users on both sides.
+
+The verdict comes from the addresses alone, so a firewall can still block an invitation that reaches
+the internet. A guest is therefore warned only when its dials fail; the inviter is warned at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from ipaddress import ip_address
+
+from p2pnode.config.addresses import CIRCUIT
+from p2pnode.config.invitation import Invitation
+from p2pnode.network.status import Reach
+
+NAMED_MAX = 8  # Addresses in one message.
+
+_LOCAL_DOMAINS = (".local", ".lan", ".home.arpa", ".internal")
+_TAILSCALE_DOMAIN = ".ts.net"
+_PLACES = {
+    Reach.MACHINE: "on the inviter's machine",
+    Reach.LOCAL: "in the inviter's local network",
+    Reach.VPN: "in the inviter's VPN or local network",
+}
+_REMEDIES = (
+    "run `p2pnode relay` on a public machine and pass its address by --via, or set "
+    "public_network=true on both sides, or share a VPN such as Tailscale or WireGuard, or forward "
+    "a port on the router and set `announce` (see docs/networks.md)"
+)
+
+
+def address_host(address: str) -> str:
+    """Return the first IP address or name in a multiaddr, or an empty string."""
+    return "".join(address.split("/")[2:3])
+
+
+def address_reach(address: str) -> Reach:
+    """Return from where a multiaddr can be dialed. For a relayed one, that depends on the relay."""
+    host = address_host(address)
+    try:
+        ip = ip_address(host)
+    except ValueError:
+        return _name_reach(host.lower().removesuffix("."))
+    if ip.is_loopback:
+        return Reach.MACHINE
+    return Reach.INTERNET if ip.is_global else Reach.LOCAL
+
+
+def _name_reach(name: str) -> Reach:
+    if name == "localhost":
+        return Reach.MACHINE
+    if name.endswith(_TAILSCALE_DOMAIN):
+        return Reach.VPN
+    is_local = "." not in name or name.endswith(_LOCAL_DOMAINS)
+    return Reach.LOCAL if is_local else Reach.INTERNET
+
+
+def widest_reach(addresses: Iterable[str]) -> Reach:
+    """Return the widest reach of any of these multiaddrs."""
+    return max(map(address_reach, addresses), key=lambda reach: reach.width, default=Reach.NOWHERE)
+
+
+def invitation_reach(invitation: Invitation) -> Reach:
+    """Return from where a guest can dial at least one member that the invitation names."""
+    reach = widest_reach(invitation.join)
+    return Reach.VPN if reach is Reach.LOCAL and invitation.has_vpn_address else reach
+
+
+def inviter_warning(invitation: Invitation) -> str | None:
+    """Return the warning to print with an invitation, or None if it reaches the internet."""
+    reach = invitation_reach(invitation)
+    if reach is Reach.INTERNET:
+        return None
+    if reach is Reach.NOWHERE:
+        return "this invitation names no address; start the node, and invite again"
+    addresses = list_endpoints(invitation.join)
+    if reach is Reach.MACHINE:
+        return (
+            f"this invitation works only on this machine ({addresses}); for other machines, "
+            "connect to a network and listen on /ip4/0.0.0.0/tcp/0, then invite again"
+        )
+    place = "your VPN or local network" if reach is Reach.VPN else "your local network"
+    return (
+        f"this invitation works only in {place}, because it has no public address and no public "
+        f"relay ({addresses}); for a guest elsewhere, {_REMEDIES}, then invite again"
+    )
+
+
+def describe_limit(reach: Reach) -> str | None:
+    """Return where a guest can use an invitation, or None if it can do so anywhere."""
+    if reach is Reach.NOWHERE:
+        return "the invitation names no address"
+    return f"the invitation works only {_PLACES[reach]}" if reach in _PLACES else None
+
+
+def guest_remedy(reach: Reach) -> str:
+    """Return what a guest can do if no member responds at the addresses of its invitation."""
+    is_running = "check that the inviter or another member is running"
+    if reach is Reach.INTERNET:
+        return f"{is_running}, and that no firewall blocks these addresses"
+    if reach is Reach.NOWHERE:
+        return f"{is_running}, and ask for a new invitation"
+    connect = (
+        "connect this machine to that VPN, and " if reach is Reach.VPN else "if you are there, "
+    )
+    return (
+        f"{connect}{is_running}; otherwise the inviter must {_REMEDIES}, and send a new invitation"
+    )
+
+
+def describe_no_response(invitation: Invitation) -> str:
+    """Return the problem and the remedy for a guest whose dials have all failed."""
+    reach = invitation_reach(invitation)
+    problem = f"no member responds at {list_endpoints(invitation.join) or 'any address'}"
+    return "; ".join(filter(None, (problem, describe_limit(reach), guest_remedy(reach))))
+
+
+def list_endpoints(addresses: Iterable[str]) -> str:
+    """Return the hosts and ports in multiaddrs, for a message."""
+    endpoints = list(dict.fromkeys(map(_endpoint, addresses)))
+    omitted = len(endpoints) - NAMED_MAX
+    text = ", ".join(endpoints[:NAMED_MAX]) + (f" and {omitted} more" if omitted > 0 else "")
+    return "".join(filter(str.isprintable, text))  # Peers have chosen some of the names.
+
+
+def _endpoint(address: str) -> str:
+    match address.split("/"):
+        case ["", family, host, "tcp", port, *_]:
+            endpoint = f"[{host}]:{port}" if family == "ip6" else f"{host}:{port}"
+            return f"the relay {endpoint}" if CIRCUIT in address else endpoint
+    return address

@@ -1,0 +1,56 @@
+"""Record the failed dials of a node that no member has admitted yet, for its status."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from p2pnode.network.access.policy import Access, OpenAccess
+from p2pnode.network.reach import invitation_reach, widest_reach
+from p2pnode.network.reasons import LinkFailure
+from p2pnode.network.status import JoinStatus, Reach
+
+FAILED_MAX = 256  # Discovery can supply any number of addresses.
+
+# No dial took place.
+_SKIPPED = frozenset(
+    {
+        LinkFailure.ALREADY_CONNECTED,
+        LinkFailure.ALREADY_DIALING,
+        LinkFailure.TOO_MANY_DIALS,
+        LinkFailure.BACKING_OFF,
+    }
+)
+
+
+class JoinAttempts:
+    """The addresses that have failed since the start, and the last reason."""
+
+    def __init__(self) -> None:
+        self._failed: set[str] = set()
+        self._error: str | None = None
+
+    def record(self, addresses: Iterable[str], reason: str) -> None:
+        """Record that a dial to `addresses` has failed."""
+        if reason in _SKIPPED:
+            return
+        self._error = str(reason)
+        if len(self._failed) < FAILED_MAX:
+            self._failed.update(addresses)
+
+    def status(self, access: Access | OpenAccess) -> JoinStatus | None:
+        """Return the attempts to reach the node's join addresses, or None once it is admitted."""
+        if not isinstance(access, Access) or access.status.is_admitted:
+            return None
+        return JoinStatus(
+            reach=join_reach(access),
+            failed=tuple(address for address in access.join if address in self._failed),
+            pending=tuple(address for address in access.join if address not in self._failed),
+            error=self._error,
+        )
+
+
+def join_reach(access: Access) -> Reach:
+    """Return the reach of a node's invitation and of its other join addresses."""
+    invitation = access.keyring.invitation
+    reaches = [widest_reach(access.join), *([invitation_reach(invitation)] if invitation else [])]
+    return max(reaches, key=lambda reach: reach.width)
