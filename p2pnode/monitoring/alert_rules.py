@@ -434,18 +434,19 @@ def no_peers_alert(status: NodeStatus) -> Alert:
 
 def _not_admitted_alert(status: NodeStatus, joining: JoinStatus, doctor: str) -> Alert:
     problems = ["no member has admitted this node yet, so it trains alone"]
-    if joining.failed:
-        problems.append(f"dialing {list_endpoints(joining.failed)} failed ({joining.error})")
-    elif joining.pending:
-        problems.append(f"no response yet from {list_endpoints(joining.pending)}")
     refusals = [
         refusal
         for refusal in status.refusals
         if refusal.kind in (RefusalKind.NOT_ADMITTED, RefusalKind.HANDSHAKE, RefusalKind.BANNED)
     ]
     if refusals:  # A member was reached, so the network is not the problem.
+        problems.append(f"{refusals[0].peer_id} has refused it")
         remedy = refusals[0].reason
     else:
+        if joining.failed:
+            problems.append(f"dialing {list_endpoints(joining.failed)} failed ({joining.error})")
+        if joining.pending:
+            problems.append(f"no response yet from {list_endpoints(joining.pending)}")
         problems += filter(None, [describe_limit(joining.reach)])
         remedy = guest_remedy(joining.reach)
     return _alert(

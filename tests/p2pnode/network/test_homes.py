@@ -78,7 +78,8 @@ def test_both_sides_are_warned_across_homes_but_no_guest_in_the_same_home(
     near = town.daemon("near", home, *SLOW, "--join", alice["join"])
     wait_for_link(town, "near", alice["peer_id"])
     assert AlertCode.NOT_ADMITTED not in str(near["warning"])
-    assert "WARNING" not in (tmp_path / "near.log").read_text()
+    near_log = (tmp_path / "near.log").read_text()
+    assert not any(text in near_log for text in (AlertCode.NOT_ADMITTED, *REMEDIES))
 
 
 def test_guests_keep_the_relay_and_admit_others_while_the_inviter_is_off(

@@ -108,7 +108,9 @@ async def test_ban_reaches_all_members_including_absent_ones(
                 assert stale.status().access == AccessState.JOINING
                 refused = "the invitation has expired, is used up, or a ban"
                 await until(lambda: refused in caplog.text)
-                logged = [line for line in caplog.messages if refused in line]
+                logged = [
+                    line for line in caplog.messages if refused in line and "[link-refused]" in line
+                ]
                 assert len(logged) == 1, "logged only once"
                 with raises(ErrorCode.NOT_ADMITTED):
                     stale.admission.invite()
