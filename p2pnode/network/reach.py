@@ -23,9 +23,9 @@ _PLACES = {
     Reach.VPN: "in the inviter's VPN or local network",
 }
 _REMEDIES = (
-    "run `p2pnode relay` on a public machine and pass its address by --via, or set "
-    "public_network=true on both sides, or share a VPN such as Tailscale or WireGuard, or forward "
-    "a port on the router and set `announce` (see docs/networks.md)"
+    "run `p2pnode relay` on a public machine and pass its address by --via, or pass "
+    "--public-network (public_network=true) on both sides, or share a VPN such as Tailscale or "
+    "WireGuard, or forward a port on the router and set `announce` (see docs/networks.md)"
 )
 
 
