@@ -24,6 +24,7 @@ class DialStep(StrEnum):
     ADDRESS = "address"
     NAME = "name"
     CONNECT = "connect"
+    TUNNEL = "tunnel"  # Only if the connection leads through a proxy.
     HANDSHAKE = "handshake"
     RELAY = "relay"
     ECHO = "echo"
@@ -43,6 +44,11 @@ class DialFault(StrEnum):
     NO_ROUTE = "no_route"
     FORBIDDEN = "forbidden"  # Blocked by this machine's firewall.
     NO_SOCKET = "no_socket"  # Any other error from connect(2).
+    PROXY_UNREACHABLE = "proxy_unreachable"
+    PROXY_LOGIN = "proxy_login"  # HTTP status 407: credentials are missing or wrong.
+    PROXY_FORBIDS = "proxy_forbids"  # HTTP status 403: its rules forbid the host or the port.
+    PROXY_NO_TUNNEL = "proxy_no_tunnel"  # Any other response from the proxy, or none.
+    TUNNEL_BROKEN = "tunnel_broken"  # The tunnel is open, but the handshake fails.
     NO_REPLY = "no_reply"  # Connected, but received no data.
     CLOSED = "closed"  # Connected, but closed immediately.
     NO_LIBP2P = "no_libp2p"  # Another kind of server responded.
@@ -76,6 +82,7 @@ class DialTrace:
         failed: The `DialStep` that failed, or an empty string.
         fault: The `DialFault` of the failed step, or an empty string.
         detail: Specifics of the fault, for the user.
+        proxy: The proxy that is preferred for this address or was used, without credentials.
         ping_ms: Round-trip time of a libp2p ping.
         agent: The agent version in the peer's identify response.
         protocols: The protocols in the peer's identify response.
@@ -91,6 +98,7 @@ class DialTrace:
     failed: str = ""
     fault: str = ""
     detail: str = ""
+    proxy: str = ""
     ping_ms: float | None = None
     agent: str = ""
     protocols: tuple[str, ...] = ()

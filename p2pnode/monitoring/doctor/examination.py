@@ -22,6 +22,7 @@ from p2pnode.monitoring.doctor.finding import Finding, FindingCode, Level, fail,
 from p2pnode.monitoring.doctor.invitations import Targets, read_targets
 from p2pnode.monitoring.doctor.listening import check_listen, check_mdns, check_reach
 from p2pnode.monitoring.doctor.machine import check_clock, check_descriptors
+from p2pnode.monitoring.doctor.proxy import check_proxy, check_tunnel
 from p2pnode.monitoring.doctor.running import check_running
 from p2pnode.monitoring.doctor.stopped import credentials, recent_peers
 from p2pnode.monitoring.status import NodeStatus
@@ -156,7 +157,14 @@ class _Examination:
             component_check = _guarded("daemon", check_running(status))
         else:
             component_check = _guarded("mdns", check_mdns(config))
-        listen_findings, component_findings, peer_findings, relay_findings = await asyncio.gather(
+        (
+            proxy_findings,
+            listen_findings,
+            component_findings,
+            peer_findings,
+            relay_findings,
+        ) = await asyncio.gather(
+            _guarded("proxy", check_proxy()),
             _guarded("listen", self._check_listen()),
             component_check,
             _guarded("peer", self._check_peers(targets), timeout_s=DIAL_TIMEOUT_S),
@@ -171,7 +179,7 @@ class _Examination:
             text = "this node can't find peers: it has no address to join, no relay and no mDNS"
             remedy = "use --join with an invitation or an address; a swarm's first node needs none"
             self._findings.append(warn("sources", FindingCode.NO_PEER_SOURCES, text, remedy))
-        self._findings += relay_findings + peer_findings
+        self._findings += proxy_findings + relay_findings + peer_findings
 
     async def _check_listen(self) -> list[Finding]:
         if self._is_daemon_unresponsive:
@@ -185,8 +193,9 @@ class _Examination:
             return [unknown("peer", "no peer was dialed, because the daemon does not respond")]
         traces, swarm = await self._dial(targets)
         self._large_packets_work = any(DialStep.ECHO in trace.passed for trace in traces)
-        findings = []
+        findings: list[Finding] = []
         for trace in traces:
+            findings += check_tunnel(trace)
             findings.append(peers.check_peer(trace, swarm))
             findings += peers.check_peer_clock(trace, time.time())
         return findings
@@ -195,7 +204,11 @@ class _Examination:
         if self._is_daemon_unresponsive or not self._config.via:
             return []
         traces, _ = await self._dial(Targets(self._config.via))
-        return [peers.check_relay(trace) for trace in traces]
+        findings: list[Finding] = []
+        for trace in traces:
+            findings += check_tunnel(trace)
+            findings.append(peers.check_relay(trace))
+        return findings
 
     async def _dial(self, targets: Targets) -> tuple[list[DialTrace], str]:
         """Return a trace for each target, and the name of this node's swarm.

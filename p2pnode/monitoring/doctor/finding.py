@@ -45,6 +45,7 @@ class FindingCode(StrEnum):
     LOCAL_NETWORK_ONLY = "local-network-only"
     NO_LOCAL_NETWORK = "no-local-network"
     MDNS_FAILING = "mdns-failing"
+    PROXY_NOT_USED = "proxy-not-used"
 
     # Invitations, peers and relays
     INVITATION_TO_OTHER_SWARM = "invitation-to-other-swarm"

@@ -51,6 +51,31 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
         "{address} is not an address that can be dialed ({detail})",
         "paste the whole line that the other node's `p2pnode run` printed",
     ),
+    # The proxy opens no tunnel, and there is no direct route
+    DialFault.PROXY_UNREACHABLE: (
+        "the proxy {proxy} can't be reached, so neither can {host} port {port} ({detail})",
+        "check the proxy's host and port in that variable",
+    ),
+    DialFault.PROXY_LOGIN: (
+        "the proxy {proxy} needs a valid user name and password ({detail})",
+        "put USER:PASSWORD@ before the proxy's host in that variable; for NTLM or Kerberos, run a "
+        "local proxy such as px or cntlm",
+    ),
+    DialFault.PROXY_FORBIDS: (
+        "the proxy {proxy} forbids connections to {host} port {port} ({detail})",
+        "most proxies allow only port 443: use a relay there (`p2pnode relay --port 443`), or ask "
+        "the proxy's administrator to allow this destination",
+    ),
+    DialFault.PROXY_NO_TUNNEL: (
+        "the proxy {proxy} opens no tunnel to {host} port {port} ({detail})",
+        "check that the other side is running and reachable from the Internet, and that the "
+        "proxy's address and scheme (http or socks5) are right",
+    ),
+    DialFault.TUNNEL_BROKEN: (
+        "the proxy {proxy} opens a tunnel to {at}, but the handshake fails in it ({detail})",
+        "p2pnode's encryption is not TLS: if the proxy inspects TLS, ask its administrator to "
+        "exempt this destination, or add it to NO_PROXY; otherwise check the address",
+    ),
     # Connected, but the peer is not authenticated
     DialFault.NO_REPLY: (
         "{at} accepts the connection and then sends nothing",
@@ -198,7 +223,7 @@ def check_relay(trace: DialTrace) -> Finding:
         text = f"{node} does not list its protocols"
         return warn("relay", FindingCode.NOT_A_RELAY, text, "check its log", about=trace.address)
     text = f"{node} answers, but doesn't serve as a relay"
-    remedy = "start it with `p2pnode run --relay`, or name another with --via"
+    remedy = "start it with `p2pnode relay`, or name another with --via"
     return fail("relay", FindingCode.NOT_A_RELAY, text, remedy, about=trace.address)
 
 
@@ -228,6 +253,7 @@ def _explain_failure(check: str, trace: DialTrace, swarm: str) -> Finding:
         "who": f"{_peer_name(trace)} at {location}",
         "agent": f" ({trace.agent})" if trace.agent else "",
         "swarm": swarm,
+        "proxy": trace.proxy,
         "detail": trace.detail or "no answer in time",
     }
     report = warn if fault in _HARMLESS_FAULTS else fail

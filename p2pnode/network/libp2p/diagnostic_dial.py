@@ -60,8 +60,9 @@ from p2pnode.network.libp2p.host.host import (
     root_cause_text,
     running,
 )
-from p2pnode.network.libp2p.host.tcp import SafeTCP
+from p2pnode.network.libp2p.host.tcp import SafeTCP, is_proxied
 from p2pnode.network.libp2p.host.trio_thread import TrioThread
+from p2pnode.network.libp2p.host.tunnel import HEAD_START_S
 from p2pnode.network.libp2p.links.dial_errors import unexpected_peer
 from p2pnode.network.libp2p.links.handshake import (
     ECHO_BYTES,
@@ -75,6 +76,7 @@ from p2pnode.network.libp2p.links.handshake import (
 from p2pnode.network.libp2p.links.link import LENGTH_BYTES, FrameReader
 from p2pnode.network.libp2p.services.relay_client import RelayUnavailable, open_circuit
 from p2pnode.network.limits import TransportLimits
+from p2pnode.network.proxy import Route
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.encoding import different_encodings
 from p2pnode.protocols.errors import OtherVersion, RemoteError
@@ -219,18 +221,7 @@ class _DiagnosticDial:
     async def _connect(self) -> SwarmConn:
         with self._run_step(DialStep.ADDRESS):
             target = self._parse_address()
-        with self._run_step(DialStep.NAME):
-            try:
-                await trio.socket.getaddrinfo(target.host, target.port)
-            except (OSError, UnicodeError) as error:
-                raise DialStepFailed(
-                    DialFault.NO_NAME, getattr(error, "strerror", "") or str(error)
-                ) from None
-        with self._run_step(DialStep.CONNECT):
-            try:
-                raw = await self.tcp.dial(Multiaddr(self.trace.address.partition("/p2p/")[0]))
-            except (OSError, BaseLibp2pError) as error:
-                raise socket_fault(error) from None
+        raw = await self._open_tcp(target)
         connection = await self._secure(raw, target.relay or target.peer, target)
         if target.relay:
             circuit = self.trace.address.partition(CIRCUIT)[0] + CIRCUIT
@@ -243,6 +234,29 @@ class _DiagnosticDial:
                 raise DialStepFailed(DialFault.NO_RELAY, str(error)) from error
             connection = await self._secure(raw, target.peer, None)
         return connection
+
+    async def _open_tcp(self, target: DialTarget) -> IRawConnection:
+        dialer = self.tcp.proxy_dialer
+        route = dialer.proxy.route(target.host, target.port) if dialer else Route.DIRECT_ONLY
+        if dialer and route is Route.PROXY_FIRST:
+            self.trace.proxy = str(dialer.proxy)
+        if route is Route.DIRECT_ONLY:  # A proxy may know names that this machine doesn't.
+            with self._run_step(DialStep.NAME):
+                try:
+                    await trio.socket.getaddrinfo(target.host, target.port)
+                except (OSError, UnicodeError) as error:
+                    raise DialStepFailed(
+                        DialFault.NO_NAME, getattr(error, "strerror", "") or str(error)
+                    ) from None
+        with self._run_step(DialStep.CONNECT, STEP_S_MAX + HEAD_START_S):
+            try:
+                raw = await self.tcp.dial(Multiaddr(self.trace.address.partition("/p2p/")[0]))
+            except (OSError, BaseLibp2pError) as error:
+                raise socket_fault(error) from None
+        if dialer and is_proxied(raw):
+            self.trace.proxy = str(dialer.proxy)
+            self.trace.passed += (DialStep.TUNNEL,)
+        return raw
 
     async def _examine(self, connection: SwarmConn) -> None:
         identity = self.identity
@@ -307,6 +321,8 @@ class _DiagnosticDial:
                 raise DialStepFailed(
                     DialFault.OWN_ADDRESS if is_local_peer else DialFault.OTHER_PEER, other
                 ) from error
+            if is_proxied(raw):
+                raise DialStepFailed(DialFault.TUNNEL_BROKEN, root_cause_text(error)) from error
             if server is None:
                 raise DialStepFailed(DialFault.BROKEN, root_cause_text(error)) from error
             raise await identify_server(server, error) from error

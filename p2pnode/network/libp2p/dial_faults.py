@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import re
+import socket
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -17,6 +18,7 @@ from p2pnode.network.libp2p.host.host import (
     causes,
     root_cause_text,
 )
+from p2pnode.network.libp2p.host.tunnel import ProxyFailure
 
 IDENTIFY_S_MAX = 2.0  # For the server's first bytes.
 IDENTIFY_BYTES = 64  # Enough to tell HTTP from SSH.
@@ -58,6 +60,10 @@ def socket_fault(error: BaseException) -> DialStepFailed:
     reason = causes(error)[-1]
     while isinstance(reason, BaseExceptionGroup):  # A name may have several addresses.
         reason = reason.exceptions[0]
+    if isinstance(reason, ProxyFailure):
+        return DialStepFailed(reason.fault, reason.detail)
+    if isinstance(reason, socket.gaierror):
+        return DialStepFailed(DialFault.NO_NAME, reason.strerror or "")
     return DialStepFailed(
         _FAULTS_BY_ERRNO.get(getattr(reason, "errno", None), DialFault.NO_SOCKET),
         getattr(reason, "strerror", "") or str(reason),

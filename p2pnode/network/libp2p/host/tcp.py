@@ -13,10 +13,11 @@ import socket
 import struct
 import sys
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import trio
-from libp2p.abc import IRawConnection
+from libp2p.io.abc import ReadWriteCloser
 from libp2p.io.exceptions import ConnectionClosedError, IOException
 from libp2p.io.trio import TrioTCPStream
 from libp2p.network.connection.raw_connection import RawConnection
@@ -26,7 +27,9 @@ from multiaddr import Multiaddr
 
 from p2pnode.network.libp2p.host.inbound import InboundConnection, InboundLimiter
 from p2pnode.network.libp2p.host.shaping import ByteMeter
+from p2pnode.network.libp2p.host.tunnel import DirectDial, ProxyDialer
 from p2pnode.network.limits import TransportLimits
+from p2pnode.network.proxy import Route
 from p2pnode.network.reasons import LinkFailure
 
 # Read size on a pending connection, whatever length it announces: one Noise message.
@@ -49,17 +52,28 @@ class CountingStream(TrioTCPStream):
 
     Attributes:
         inbound: The limiter's entry for this connection, or None if it is outbound.
+        is_proxied: Whether the connection leads through a proxy.
     """
 
     def __init__(
-        self, stream: trio.SocketStream, tcp: SafeTCP, inbound: InboundConnection | None = None
+        self,
+        stream: trio.SocketStream,
+        tcp: SafeTCP,
+        inbound: InboundConnection | None = None,
+        *,
+        is_proxied: bool = False,
     ) -> None:
         super().__init__(stream)
         self.inbound = inbound
+        self.is_proxied = is_proxied
         self._tcp = tcp
         # py-libp2p does not expect the four-part address of an IPv6 socket.
         self._cached_remote_address = inbound.remote if inbound else stream.socket.getpeername()[:2]
         set_keepalive(stream.socket, tcp.limits.keepalive_s_max)
+
+    def get_remote_address(self) -> tuple[str, int] | None:
+        """Return None for a tunnel, so that the proxy's address is not mistaken for the peer's."""
+        return None if self.is_proxied else super().get_remote_address()
 
     async def read(self, n: int | None = None) -> bytes:
         """Read up to `n` bytes. Return no bytes at the end, or when a limit is exceeded."""
@@ -101,6 +115,12 @@ class CountingStream(TrioTCPStream):
         except trio.ClosedResourceError:
             return
         self._tcp.meter.sent(len(data))
+
+
+def is_proxied(raw: ReadWriteCloser) -> bool:
+    """Return True if `raw` is a TCP connection through a proxy."""
+    stream = getattr(raw, "stream", None)
+    return isinstance(stream, CountingStream) and stream.is_proxied
 
 
 def set_keepalive(sock: Any, seconds: float) -> None:
@@ -236,9 +256,10 @@ class SafeTCP(TCP):
         self.limits = limits or TransportLimits()
         self.limiter = InboundLimiter(self.limits)
         self.meter = meter or ByteMeter()
+        self.proxy_dialer = ProxyDialer.from_environment(self.limits.tcp_connect_s_max)
         self.listen_error: tuple[str, OSError] | None = None
 
-    async def dial(self, maddr: Multiaddr) -> IRawConnection:
+    async def dial(self, maddr: Multiaddr, *, use_proxy: bool = True) -> RawConnection:
         """Connect to `maddr`. Raises `OpenConnectionError` or `TooSlowError`.
 
         This uses the system's resolver, so /etc/hosts and `.local` names work. py-libp2p would only
@@ -248,15 +269,35 @@ class SafeTCP(TCP):
             raise OpenConnectionError(LinkFailure.DATA_CAP_REACHED)
         _, _, host, _, port, *_ = str(maddr).split("/")
         try:
+            dial_directly = partial(trio.open_tcp_stream, host, int(port))
+            if use_proxy and self.may_use_proxy(host, int(port)):
+                return await self.connect(host, int(port), dial_directly)
             with trio.fail_after(self.limits.tcp_connect_s_max):
-                stream = await trio.open_tcp_stream(host, int(port))
+                return self.adopt(await dial_directly())
         except (OSError, ValueError) as error:
             raise OpenConnectionError(f"no connection to {maddr}") from error
+
+    def may_use_proxy(self, host: str, port: int) -> bool:
+        """Return True if a proxy is set, and the destination is not exempt from it."""
+        dialer = self.proxy_dialer
+        return dialer is not None and dialer.proxy.route(host, port) is not Route.DIRECT_ONLY
+
+    async def connect(self, host: str, port: int, dial_directly: DirectDial) -> RawConnection:
+        """Connect through the proxy, if one applies, or with `dial_directly`. Raises `OSError`."""
+        if self.proxy_dialer is None or not self.may_use_proxy(host, port):
+            return self.adopt(await dial_directly())
+        stream, is_proxied = await self.proxy_dialer.connect(host, port, dial_directly)
+        return self.adopt(stream, is_proxied=is_proxied)
+
+    def adopt(
+        self, stream: trio.SocketStream, *, initiator: bool = True, is_proxied: bool = False
+    ) -> RawConnection:
+        """Meter an outbound connection. Raises `OSError` if it has already ended."""
         try:
-            return RawConnection(CountingStream(stream, self), initiator=True)
-        except OSError as error:  # The connection has already ended.
-            await trio.aclose_forcefully(stream)
-            raise OpenConnectionError(f"the connection to {maddr} broke: {error}") from error
+            return RawConnection(CountingStream(stream, self, is_proxied=is_proxied), initiator)
+        except OSError:
+            stream.socket.close()
+            raise
 
     def create_listener(self, handler_function: Any) -> TCPListener:
         return SafeListener(self, handler_function)

@@ -27,9 +27,11 @@ from p2pnode.config.addresses import CIRCUIT
 from p2pnode.network.libp2p.host.host import (
     ANSWER_S_MAX,
     FAULTS,
+    get_yamux,
     open_stream,
     request_response,
 )
+from p2pnode.network.libp2p.host.tcp import is_proxied
 from p2pnode.network.libp2p.links.dial_errors import describe_dial_error
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.links.link import PeerLink
@@ -224,7 +226,9 @@ class AutoNat:
                 if wanted:
                     await self._reserve(relay, connection)
                     self._announce()
-            if trio.current_time() >= relay.next_dial_back_at:
+            # Through a proxy, the relay would dial back the proxy's address.
+            is_direct = not is_proxied(get_yamux(connection).session.raw)
+            if is_direct and trio.current_time() >= relay.next_dial_back_at:
                 try:
                     await self._request_dial_back(relay, connection)
                 except FAULTS as error:

@@ -205,7 +205,8 @@ class HolePuncher:
             await write_message(stream, self._connect_message())
         with trio.fail_after(MESSAGE_S_MAX + ADDRESSES_MAX * DIRECT_S_MAX):
             sync = await read_message(stream, HolePunch)
-        if sync.type != HolePunch.SYNC:
+        # Without an observed endpoint, as behind a proxy, the peer has nothing to dial.
+        if sync.type != HolePunch.SYNC or not self._relay_client.observed_endpoints:
             return
         self._joined_attempts += 1
         try:

@@ -21,7 +21,6 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, TypeVar
 
 import trio
@@ -53,7 +52,7 @@ from p2pnode.network.libp2p.host.host import (
     shielded,
     write_message,
 )
-from p2pnode.network.libp2p.host.tcp import CountingStream, SafeTCP
+from p2pnode.network.libp2p.host.tcp import SafeTCP, is_proxied
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.services.relay_server import HOP, STOP
 
@@ -179,17 +178,27 @@ class RelayClient:
     async def _dial(self, address: str, peer: ID) -> SwarmConn:
         """Connect from `dial_port` and record the observed endpoint.
 
-        If TIME_WAIT blocks that port, connect from any port instead.
+        If TIME_WAIT blocks that port, connect from any port instead. Nothing is observed then, nor
+        through a proxy, because no hole punch could reach this node at that endpoint.
         """
-        dial = partial(dial_from, self._engine.tcp, Multiaddr(address))
-        swarm = self._engine.host.swarm
-        try:
-            raw = await dial(port=self.dial_port())
-        except OSError as error:
-            if error.errno not in (errno.EADDRNOTAVAIL, errno.EADDRINUSE):
-                raise
-            return await swarm.upgrade_outbound_raw_conn(await dial(port=0), peer)
-        connection = await swarm.upgrade_outbound_raw_conn(raw, peer)
+        location = Multiaddr(address)
+        is_from_dial_port = True
+
+        async def dial_directly() -> trio.SocketStream:
+            nonlocal is_from_dial_port
+            try:
+                return await _open_from(location, self.dial_port())
+            except OSError as error:
+                if error.errno not in (errno.EADDRNOTAVAIL, errno.EADDRINUSE):
+                    raise
+            is_from_dial_port = False
+            return await _open_from(location, 0)
+
+        _, _, host, _, port, *_ = address.split("/")
+        raw = await self._engine.tcp.connect(host, int(port), dial_directly)
+        connection = await self._engine.host.swarm.upgrade_outbound_raw_conn(raw, peer)
+        if is_proxied(raw) or not is_from_dial_port:
+            return connection
         try:
             with self._engine.connections.hold(connection):
                 observed = await observed_endpoint(connection)
@@ -277,8 +286,12 @@ async def dial_from(
 ) -> RawConnection:
     """Open a TCP connection from the local `port`. Over IPv6, any port is used.
 
-    Raises `OSError` or `ValueError`.
+    This never uses a proxy. Raises `OSError` or `ValueError`.
     """
+    return tcp.adopt(await _open_from(address, port), initiator=initiator)
+
+
+async def _open_from(address: Multiaddr, port: int) -> trio.SocketStream:
     host_protocol = next(protocol.name for protocol in address.protocols())
     family = _ADDRESS_FAMILIES.get(host_protocol, socket.AF_UNSPEC)
     host = str(address.value_for_protocol(host_protocol))
@@ -290,7 +303,7 @@ async def dial_from(
         if family == socket.AF_INET:
             await share_port(sock).bind(("0.0.0.0", port))  # noqa: S104 - to dial from
         await sock.connect(target)
-        return RawConnection(CountingStream(trio.SocketStream(sock), tcp), initiator)
+        return trio.SocketStream(sock)
     except BaseException:
         sock.close()
         raise

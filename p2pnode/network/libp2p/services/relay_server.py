@@ -38,7 +38,6 @@ from p2pnode.config.rates import Rates
 from p2pnode.network.libp2p.host.host import (
     FAULTS,
     circuit_address,
-    connect,
     disconnect,
     open_stream,
     read_message,
@@ -353,7 +352,10 @@ class RelayServer:
             with trio.move_on_after(self.limits.dial_back_s_max):
                 for address in addresses:
                     with suppress(*FAULTS):
-                        await disconnect(await connect(self._engine.host, address, peer))
+                        # What a proxy can reach says nothing about other peers.
+                        raw = await self._engine.tcp.dial(address, use_proxy=False)
+                        swarm = self._engine.host.swarm
+                        await disconnect(await swarm.upgrade_outbound_raw_conn(raw, peer))
                         response.dialResponse.status = NatMessage.OK
                         response.dialResponse.addr = address.to_bytes()
                         return

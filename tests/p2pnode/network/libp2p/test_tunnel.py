@@ -1,0 +1,235 @@
+"""Connections through real proxies, and what `doctor` reports about them.
+
+These tests are marked `long` because CI installs the proxies only before those.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+import trio
+
+from p2pnode.config.addresses import CIRCUIT
+from p2pnode.monitoring.doctor.examination import examine
+from p2pnode.monitoring.doctor.finding import Finding, Level
+from p2pnode.network.dial_trace import DialFault
+from p2pnode.network.libp2p.host.host import get_yamux
+from p2pnode.network.libp2p.host.tcp import is_proxied
+from p2pnode.network.libp2p.host.tunnel import open_tunnel
+from p2pnode.network.proxy import Proxy
+from p2pnode.network.status import ReachabilityState
+from p2pnode.protocols.api.events import DialFailed, PeerUp
+from tests.support import doctor
+from tests.support.hospital import (
+    GATE,
+    PASSWORD,
+    PROXY_PORT,
+    PUBLIC_NAME,
+    USER,
+    Hospital,
+    hospital_network,
+    unset_proxy_variables,
+)
+from tests.support.namespaces import namespace as namespace
+from tests.support.nat_lab import PUBLIC
+from tests.support.relay_process import send_chunks
+from tests.support.relays import NOWHERE, Relays, inner, link
+from tests.support.transports import Node
+from tests.support.waiting import COME_S, until
+
+pytestmark = pytest.mark.long
+
+HTTPS_PORT = f"/ip4/{PUBLIC}/tcp/443"
+OTHER_PORT = f"/ip4/{PUBLIC}/tcp/4001"
+
+
+@pytest.fixture
+def hospital(
+    namespace: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Hospital]:
+    unset_proxy_variables(monkeypatch)
+    with hospital_network(tmp_path) as network:
+        yield network
+
+
+@pytest.fixture
+async def world(hospital: Hospital) -> AsyncIterator[Relays]:
+    relays = Relays()
+    yield relays
+    await relays.close()
+
+
+def with_login(url: str, password: str = PASSWORD) -> str:
+    return url.replace("://", f"://{USER}:{password}@")
+
+
+def uses_proxy(node: Node, peer: Node) -> bool:
+    return is_proxied(get_yamux(inner(node)._links[peer.peer].connection).session.raw)
+
+
+@pytest.mark.parametrize(("variable", "scheme"), [("HTTPS_PROXY", "http"), ("all_proxy", "socks5")])
+async def test_links_through_proxy_that_resolves_the_name(
+    hospital: Hospital,
+    world: Relays,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    variable: str,
+    scheme: str,
+) -> None:
+    caplog.set_level(logging.DEBUG, "p2pnode")
+    monkeypatch.setenv(variable, with_login(hospital.start_proxy(scheme, login=True)))
+    with hospital.being_outside():
+        outside = await world.add(1, [HTTPS_PORT], announce=[f"/dns4/{PUBLIC_NAME}/tcp/443"])
+    ward = await world.add(2)
+    ward.transport.dial(None, outside.transport.addresses)
+    await ward.next(PeerUp)
+    await outside.next(PeerUp)
+    await send_chunks(ward, outside, 4)
+    await send_chunks(outside, ward, 4)
+    assert PASSWORD not in caplog.text
+
+
+async def test_uses_relay_through_proxy_without_observing_addresses(
+    hospital: Hospital, world: Relays, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hospital.drop_direct_connections()
+    monkeypatch.setenv("https_proxy", hospital.start_proxy())
+    with hospital.being_outside():
+        relay = await world.relay(listen=HTTPS_PORT)
+        home = await world.hidden(1, relay)
+    ward = await world.add(2, announce=NOWHERE, via=relay.transport.addresses)
+    await ward.transport.meet(bytes(32))
+    assert ward.transport.addresses[0] in await home.transport.meet(bytes(32))
+    await link(home, ward)
+    await send_chunks(home, ward, 4)
+    await until(lambda: inner(ward).nat_status().direct_upgrades_failed, "the end of the upgrade")
+    status = inner(ward).nat_status()
+    assert (status.seen_as, status.reachability) == ((), ReachabilityState.UNKNOWN)
+    assert inner(home).nat_status().seen_as
+    assert CIRCUIT in ward.all(PeerUp)[-1].address
+
+
+@pytest.mark.parametrize(
+    ("listen", "bypass", "is_running"),
+    [
+        pytest.param(OTHER_PORT, "", True, id="port refused"),
+        pytest.param(HTTPS_PORT, "", False, id="proxy down"),
+        pytest.param(HTTPS_PORT, "example.org,45.0.0.0/8", True, id="NO_PROXY"),
+        pytest.param(f"/ip4/{GATE}/tcp/443", "", True, id="local network"),
+    ],
+)
+async def test_connects_directly_while_proxy_is_set(
+    hospital: Hospital,
+    world: Relays,
+    monkeypatch: pytest.MonkeyPatch,
+    listen: str,
+    bypass: str,
+    is_running: bool,
+) -> None:
+    hospital.allow_direct_connections()
+    monkeypatch.setenv("HTTPS_PROXY", hospital.start_proxy() if is_running else f"{GATE}:1")
+    monkeypatch.setenv("no_proxy", bypass)
+    with hospital.being_outside():
+        outside = await world.add(1, [listen])
+    ward = await world.add(2)
+    ward.transport.dial(None, outside.transport.addresses)
+    await ward.next(PeerUp)
+    assert not uses_proxy(ward, outside)
+
+
+async def test_failed_dial_names_proxy_but_not_password(
+    hospital: Hospital,
+    world: Relays,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    hospital.drop_direct_connections()
+    url = hospital.start_proxy(login=True)
+    monkeypatch.setenv("HTTPS_PROXY", with_login(url))
+    ward = await world.add(2)
+    ward.transport.dial(None, (f"{OTHER_PORT}/p2p/{doctor.NOBODY}",))
+    reason = (await ward.next(DialFailed)).reason
+    for text in (reason, caplog.text):
+        assert (url in text, "403" in text, PASSWORD in text) == (True, True, False), text
+
+
+async def run_doctor(hospital: Hospital, tmp_path: Path, listen: str) -> list[Finding]:
+    async with AsyncExitStack() as stack:
+        with hospital.being_outside():
+            address = await stack.enter_async_context(doctor.member(doctor.hello(), listen=listen))
+        directory = doctor.directory_of(tmp_path)
+        return await examine(directory, doctor.config_of(directory), [address])
+
+
+@pytest.mark.parametrize(
+    ("scheme", "password", "listen", "fault"),
+    [
+        ("http", PASSWORD, HTTPS_PORT, None),
+        ("http", PASSWORD, OTHER_PORT, DialFault.PROXY_FORBIDS),
+        ("http", "", HTTPS_PORT, DialFault.PROXY_LOGIN),
+        ("http", f"not{PASSWORD}", HTTPS_PORT, DialFault.PROXY_LOGIN),
+        ("socks5", PASSWORD, OTHER_PORT, None),
+        ("socks5", "", HTTPS_PORT, DialFault.PROXY_LOGIN),
+        ("socks5", f"not{PASSWORD}", HTTPS_PORT, DialFault.PROXY_LOGIN),
+    ],
+)
+async def test_doctor_explains_response_of_proxy(
+    hospital: Hospital,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    scheme: str,
+    password: str,
+    listen: str,
+    fault: DialFault | None,
+) -> None:
+    url = hospital.start_proxy(scheme, login=True)
+    monkeypatch.setenv("ALL_PROXY", with_login(url, password) if password else url)
+    findings = await run_doctor(hospital, tmp_path, listen)
+    peer = doctor.named(findings, "peer")
+    doctor.assert_finding(doctor.named(findings, "proxy", ""), Level.OK, None, url)
+    if fault is None:
+        doctor.assert_finding(doctor.named(findings, "proxy", peer.about), Level.OK, None, url)
+        doctor.assert_finding(peer, Level.OK, None)
+    else:
+        doctor.assert_finding(peer, Level.FAIL, fault, url)
+    assert PASSWORD not in repr(findings)
+
+
+@pytest.mark.parametrize("scheme", ["http", "socks5"])
+async def test_doctor_reports_unreachable_proxy(
+    hospital: Hospital, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str
+) -> None:
+    monkeypatch.setenv("https_proxy", f"{scheme}://{GATE}:{PROXY_PORT}")
+    findings = await run_doctor(hospital, tmp_path, HTTPS_PORT)
+    doctor.assert_finding(doctor.named(findings, "proxy"), Level.WARN, DialFault.PROXY_UNREACHABLE)
+    doctor.assert_finding(doctor.named(findings, "peer"), Level.FAIL, DialFault.PROXY_UNREACHABLE)
+
+
+async def test_doctor_reports_tunnel_that_carries_no_handshake(
+    namespace: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unset_proxy_variables(monkeypatch)
+    response = b"HTTP/1.1 200 OK\r\n\r\n" + b"HTTP/1.1 400 Bad Request\r\n" * 4
+    async with doctor.server(response, close=False) as proxy:
+        monkeypatch.setenv("https_proxy", f"127.0.0.1:{proxy.split('/')[4]}")
+        directory = doctor.directory_of(tmp_path)
+        address = f"{HTTPS_PORT}/p2p/{doctor.NOBODY}"
+        findings = await examine(directory, doctor.config_of(directory), [address])
+    doctor.assert_finding(doctor.named(findings, "peer"), Level.FAIL, DialFault.TUNNEL_BROKEN)
+
+
+async def test_keeps_bytes_that_arrive_with_response_of_proxy() -> None:
+    async def first_bytes(port: int) -> bytes:
+        proxy = Proxy(variable="https_proxy", scheme="http", host="127.0.0.1", port=port)
+        async with await open_tunnel(proxy, PUBLIC, 443, COME_S) as stream:
+            with trio.fail_after(COME_S):
+                return bytes(await stream.receive_some())
+
+    async with doctor.server(b"HTTP/1.0 200 OK\r\nA: b\r\n\r\nhello", close=False) as address:
+        port = int(address.split("/")[4])
+        assert await asyncio.to_thread(trio.run, first_bytes, port) == b"hello"
