@@ -16,7 +16,7 @@ from typing import Annotated, Any
 
 import typer
 
-from p2pnode.cli import status_view
+from p2pnode.cli import roster_view, status_view
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir
 from p2pnode.cli.render import Document, ExitStatus, Screen, counted, duration, table
 from p2pnode.config.config import check_peer
@@ -105,10 +105,11 @@ def peers(
     """List connected peers; allow or ban one."""
     if ctx.invoked_subcommand is not None:
         return
-    document = ask(data_directory(data_dir, file=config), {"do": "peers"})
+    directory = data_directory(data_dir, file=config)
+    document = ask(directory, {"do": "peers"})
     links = [from_json(LinkStatus, peer) for peer in document["peers"]]
     lines = [line for link in links for line in status_view.peer_lines(link)]
-    lines += status_view.roster_lines(document["roster"])
+    lines += roster_view.roster_lines(document["roster"], directory)
     notes = [] if document["peers"] else ["no peers yet; the node keeps trying"]
     notes += [f"banned: {ban['peer_id']}, by {ban['by']}" for ban in document["banned"]]
     Screen(as_json).answer(document, "\n".join(lines), "\n".join(notes))
@@ -137,43 +138,72 @@ def allow(
 def ban(
     ctx: typer.Context,
     peer: PeerText,
-    all_invited: Annotated[
+    keep: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="ID",
+            help="Keep this member, and those that it brought; remove the rest. May be repeated.",
+        ),
+    ] = None,
+    remove_all: Annotated[
         bool | None,
         typer.Option(
-            "--all-invited/--only",
-            help="Also ban members that joined by the same invitation. [default: ask]",
+            "--all/--only",
+            help="Remove all members that the peer brought, or none of them. [default: ask]",
         ),
     ] = None,
     data_dir: DataDir = None,
     config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Ban one peer from the swarm, for all members.
+    """Ban a peer from the swarm, and remove the members that it brought.
 
-    They change the swarm's key, so that the peer can't return under another id, and all invitations
-    become void. What it contributed until now stays in the model.
+    The swarm's key changes, so that none of them can return under another id, and all invitations
+    become void. What the peer contributed until now stays in the model.
     """
     screen = Screen(as_json)
-    if all_invited is None:
-        others = request({"do": "came_with", "peer": peer}, data_dir, config, ctx)["came_with"]
-        if others:
-            names = {
-                member["peer_id"]: member["name"]
-                for member in _roster(data_directory(data_dir, file=config))
-            }
-            listed = ", ".join(names.get(other, other) for other in others)
-            screen.message(f"joined with the same invitation, or were invited by those: {listed}")
-        can_prompt = bool(others) and sys.stdin.isatty() and not as_json
-        all_invited = can_prompt and typer.confirm(
-            f"Ban {counted(len(others), 'other')} as well?", err=True
+    if keep and remove_all is not None:
+        raise ConfigError(
+            "--keep, --all and --only exclude each other; give one of them",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="--keep",
         )
-    document = request(
-        {"do": "ban", "peer": peer, "all_invited": all_invited}, data_dir, config, ctx
-    )
+    data_dir, config = _with_group_flags(data_dir, config, ctx)
+    directory = data_directory(data_dir, file=config)
+    subtree = request({"do": "subtree", "peer": peer}, data_dir, config, ctx)["subtree"]
+    if remove_all is False:
+        keep = subtree
+    elif subtree and not keep and not remove_all:
+        keep = _ask_whom_to_keep(subtree, directory, screen, can_ask=not as_json)
+    kept = [resolve_peer(text, directory) for text in keep or ()]
+    document = request({"do": "ban", "peer": peer, "keep": kept}, data_dir, config, ctx)
+    message = f"banned: {document['banned'][0]}"
+    if document["removed"]:
+        message += f", and removed {counted(len(document['removed']), 'member')} that it brought"
     when = " when the daemon runs" if "at_rest" in document else ""
-    screen.answer(
-        document, message=f"banned: {', '.join(document['banned'])}; members learn of it{when}"
-    )
+    screen.answer(document, message=f"{message}; members learn of it{when}")
+
+
+def _ask_whom_to_keep(
+    subtree: list[str], directory: Path, screen: Screen, *, can_ask: bool
+) -> list[str]:
+    """List the members that a ban would remove, and return those that the user keeps."""
+    names = {member["peer_id"]: member["name"] for member in _roster(directory)}
+    screen.message(f"this peer has brought {counted(len(subtree), 'member')}:")
+    for member in subtree:
+        screen.message(f"  {member}  {names.get(member, '')}".rstrip())
+    if not (can_ask and sys.stdin.isatty()):
+        raise ConfigError(
+            "nobody was banned, because the ban would remove other members; add --all to remove "
+            "them, --only to keep them, or --keep ID for each member to keep",
+            code=ErrorCode.NO_TERMINAL,
+            subject="--all",
+        )
+    answer = typer.prompt(
+        "Members to keep (names or ids with commas between them, `all` or `none`)", err=True
+    ).strip()
+    choices: dict[str, list[str]] = {"all": subtree, "none": []}
+    return choices.get(answer, [text.strip() for text in answer.split(",")])
 
 
 def invite(
@@ -182,9 +212,7 @@ def invite(
     ] = "7d",
     uses: Annotated[
         int,
-        typer.Option(
-            metavar="NODES", help="How many nodes it admits, with those that they invite."
-        ),
+        typer.Option(metavar="NODES", help="How many nodes it admits."),
     ] = USES,
     data_dir: DataDir = None,
     config: ConfigFile = None,
@@ -224,9 +252,7 @@ def request(
 
     Flags that were given to the group `peers` also apply to its subcommands.
     """
-    group_flags: Document = ctx.parent.params if ctx is not None and ctx.parent is not None else {}
-    data_dir = data_dir or group_flags.get("data_dir")
-    file = file or group_flags.get("config")
+    data_dir, file = _with_group_flags(data_dir, file, ctx)
     directory = data_directory(data_dir, file=file)
     if "peer" in payload:
         payload["peer"] = resolve_peer(payload["peer"], directory)
@@ -239,6 +265,13 @@ def request(
         from p2pnode.network.access.offline import do_offline
 
         return do_offline(load({"data_dir": data_dir}, file=file), payload)
+
+
+def _with_group_flags(
+    data_dir: Path | None, file: Path | None, ctx: typer.Context | None
+) -> tuple[Path | None, Path | None]:
+    flags: Document = ctx.parent.params if ctx is not None and ctx.parent is not None else {}
+    return data_dir or flags.get("data_dir"), file or flags.get("config")
 
 
 def resolve_peer(text: str, directory: Path) -> str:

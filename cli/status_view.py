@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from datetime import datetime
 from pathlib import Path
 
 from p2pnode.cli.render import (
     UNKNOWN,
-    Document,
     count,
     counted,
     duration,
@@ -309,18 +307,6 @@ def peer_lines(link: LinkStatus) -> list[str]:
         f"  {exchanges}, last exchange {_ago(link.last_exchange_s)}",
         f"  {quality}, {size(link.bytes_sent)} sent, {size(link.bytes_received)} received",
     ]
-
-
-def roster_lines(roster: Iterable[Document]) -> list[str]:
-    """Return a line for each member, with its inviter and the time at which it joined."""
-    lines = []
-    for member in roster:
-        if member["invited_by"]:
-            joined = datetime.fromtimestamp(member["at"]).astimezone().strftime("%Y-%m-%d %H:%M")
-            lines.append(f"{member['name']}  invited by {member['inviter']}, joined {joined}")
-        else:
-            lines.append(f"{member['name']}  created the swarm")
-    return lines
 
 
 def member_rows(members: Iterable[MemberStatus]) -> list[tuple[str, ...]]:

@@ -153,7 +153,7 @@ class ErrorCode(StrEnum):
     TRANSPORT_FAILED = "transport-failed"
     WRONG_SWARM = "wrong-swarm"  # An invitation or a data directory belongs to another swarm.
     INVITATION_REQUIRED = "invitation-required"
-    INVITATION_USED_UP = "invitation-used-up"
+    CANNOT_ALLOW = "cannot-allow"
     NOT_ADMITTED = "not-admitted"  # The request needs a node that is already a member.
     OPEN_SWARM = "open-swarm"  # An open swarm has no invitations or bans.
     CANNOT_BAN_CREATOR = "cannot-ban-creator"

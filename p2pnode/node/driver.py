@@ -30,7 +30,16 @@ from p2pnode.node.join_attempts import JoinAttempts
 from p2pnode.node.report_log import CheckpointEvents, log_report
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
-from p2pnode.protocols.api.events import DialFailed, Event, Frame, Join, PeerDown, PeerUp, Tick
+from p2pnode.protocols.api.events import (
+    DialFailed,
+    Event,
+    Frame,
+    Join,
+    PeerDown,
+    PeerUp,
+    StillHere,
+    Tick,
+)
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
 from p2pnode.protocols.wire.members import Admission, Ban
@@ -303,8 +312,7 @@ class CoreDriver:
                 parts.history.on_report(effect)
                 log_report(effect, self.links.get(effect.peer, "-") if effect.peer else "-")
 
-    @staticmethod
-    def _store_record(record: fx.StoreRecord, parts: Components) -> None:
+    def _store_record(self, record: fx.StoreRecord, parts: Components) -> None:
         """Log and save a membership record."""
         access = parts.access
         assert isinstance(access, Access), "an open swarm has no records"
@@ -322,6 +330,8 @@ class CoreDriver:
                     peer_text(invite.by),
                 )
         access.recorded(record)
+        if isinstance(record.content, Admission):  # Only new members can take this node's seat.
+            asyncio.get_running_loop().call_soon(self.on_transport_event, StillHere(time.time()))
 
     def _try_blobs(self, change: Callable[[], None]) -> bool:
         """Apply `change`, and return True on success. A failure loses only the one model."""

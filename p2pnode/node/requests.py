@@ -93,7 +93,7 @@ async def handle_request(
             return dict(to_json(node.finish()))
         case {"do": "diagnose", "addresses": list(addresses)}:
             return {"traces": await node.trace_dials(addresses)}
-        case {"do": "invite" | "allow" | "ban" | "came_with"}:
+        case {"do": "invite" | "allow" | "ban" | "subtree"}:
             return node.admission.do(request)
         case {"do": "export" | "join" | "diagnose" as action}:
             raise ConfigError(

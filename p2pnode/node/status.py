@@ -467,6 +467,15 @@ def roster_rows(parts: Components, core: CoreStatus) -> list[dict[str, Any]]:
         is_this_node = peer == parts.identity.peer
         return parts.info.name if is_this_node and parts.info.name else member_name(core, peer)
 
+    roster = parts.access.roster
+
+    def brought_by(peer: PeerId) -> str | None:
+        """Return the nearest member to which `peer` is charged."""
+        parent = roster.parents.get(peer)
+        while parent is not None and parent not in roster.members:
+            parent = roster.parents.get(parent)
+        return None if parent is None else peer_text(parent)
+
     return [
         {
             "peer_id": peer_text(admission.member),
@@ -475,8 +484,10 @@ def roster_rows(parts: Components, core: CoreStatus) -> list[dict[str, Any]]:
             "inviter": None if admission.is_creator else name(admission.invite.by),
             "invitation": admission.invite.id.hex(),
             "at": admission.at,
+            "brought_by": brought_by(admission.member),
+            "dormant": admission.member in roster.dormant,
         }
-        for admission in parts.access.roster.members.values()
+        for admission in roster.members.values()
     ]
 
 

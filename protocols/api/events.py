@@ -102,10 +102,24 @@ class Admit:
 
 @dataclass(frozen=True, slots=True)
 class BanPeers:
-    """The user banned `peers` from the whole swarm. `secret` is the swarm's next key."""
+    """The user banned `peers` from the whole swarm, at Unix time `at`.
+
+    Attributes:
+        secret: The swarm's next key.
+        kept: The members of their subtrees that stay.
+    """
 
     peers: tuple[PeerId, ...]
     secret: bytes = field(repr=False)
+    kept: tuple[PeerId, ...] = ()
+    at: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class StillHere:
+    """This node is running at Unix time `at`. It signs a check-in if one is due."""
+
+    at: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,6 +235,7 @@ Event = (
     | Leave
     | Admit
     | BanPeers
+    | StillHere
     | Allow
     | BulkAllowed
     | PauseModels

@@ -29,6 +29,7 @@ from p2pnode.protocols.api.events import (
     PeerDown,
     PeerUp,
     Reachable,
+    StillHere,
     Tick,
 )
 from p2pnode.protocols.api.links import Link, LinkState, new_link
@@ -43,7 +44,12 @@ from p2pnode.protocols.membership.handshake import Handshake
 from p2pnode.protocols.membership.hyparview import Membership
 from p2pnode.protocols.membership.peer_scores import PeerScores
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.membership.roster_sync import BANNED_TEXT, UNINVITED_TEXT, RosterSync
+from p2pnode.protocols.membership.roster_sync import (
+    BANNED_TEXT,
+    REMOVED_TEXT,
+    UNINVITED_TEXT,
+    RosterSync,
+)
 from p2pnode.protocols.modes import make_modes
 from p2pnode.protocols.transfer.blob_refs import BlobRefs
 from p2pnode.protocols.transfer.blob_server import BlobServer
@@ -250,10 +256,13 @@ class Core:
             case Admit(peer, invite, ticket, at):
                 self._roster.admit(peer, invite, ticket, at, turn)
                 self._enforce_bans(turn)
-            case BanPeers(peers, secret):
-                self._roster.ban(peers, secret, turn)
+            case BanPeers():
+                self._roster.ban(event, turn)
                 # Banning a locally allowed peer changes no member, so force the check.
                 self._roster_changes = -1
+                self._enforce_bans(turn)
+            case StillHere(at):
+                self._roster.check_in(at, turn)
                 self._enforce_bans(turn)
             case Allow(peer):
                 self._roster.allow(peer)
@@ -375,6 +384,10 @@ class Core:
             if link is not None and link.state is not LinkState.CLOSING:
                 self._membership.close(link, CloseReason.FAULT, BANNED_TEXT, turn)
         for link in list(self._links.values()):
+            is_working = link.handshake.is_member and link.state is not LinkState.CLOSING
+            if is_working and not self._roster.is_welcome(link.peer):
+                self._membership.address_book.forget(link.peer)
+                self._membership.close(link, CloseReason.FAULT, REMOVED_TEXT, turn)
             self._accept_if_member(link, turn)
         for mode in self._modes:
             mode.tick(turn)

@@ -13,6 +13,9 @@ from any peer. It voids whole blocks of `log_block` steps, so that an author can
 small rollbacks. Compacted entries cannot be voided. If that leaves two nodes with different
 entries, their histories conflict (see `history`), and one adopts the other's checkpoint.
 
+**Retired authors** have lost their seat in the roster. Their entries stay, but no node accepts any
+more. So their logs are compacted at once, and a peer that lacks entries fetches a checkpoint.
+
 **The local log.** Each start of a node begins a new log, so a restored backup cannot contradict
 anything. New entries are in the sum at once, but are not sent until `sign` has signed them. The
 node also begins a new log if it gives up entries for a checkpoint, or if a peer knows later or
@@ -173,7 +176,9 @@ class Ledger(LogTable):
     def _restore_batches(self, batches: Iterable[SignedBatch]) -> None:
         for batch in batches:
             is_next = batch.first == self.count(batch.log)
-            if is_next and batch.end <= self.void_from(batch.log) and self._has_room(batch):
+            is_valid = batch.end <= self.void_from(batch.log) or self._is_retired(batch.log)
+            is_valid &= batch.end <= self._disputed.get(batch.log, STEPS_MAX)
+            if is_next and is_valid and self._has_room(batch):
                 self._store(batch, unpack_batch(batch, self._code, self._limits))
 
     # Contents
@@ -224,6 +229,12 @@ class Ledger(LogTable):
         """Return the step from which a fork or a ban voids a log, or else `STEPS_MAX`."""
         ban_step = None if author_of(name) == self._me else self._members.end_of(name)
         return min(self._disputed.get(name, STEPS_MAX), STEPS_MAX if ban_step is None else ban_step)
+
+    def _is_retired(self, name: LogId) -> bool:
+        """Return True if a log's author has lost its seat without a ban. Its entries stay."""
+        author = author_of(name)
+        members = self._members
+        return author != self._me and author not in members and not members.is_expelled(author)
 
     def wants(self, tag: bytes) -> bool:
         """Return True if the next entry of the log with this tag would be stored."""
@@ -404,12 +415,14 @@ class Ledger(LogTable):
 
     def apply_membership(self) -> LedgerChange:
         """Roll back entries of banned authors. If a ban was lifted, peers send them again."""
-        known = set(self._member_tags.values())
-        for member in (*self._members.members, *self._members.banned):
-            if member not in known:
-                self._member_tags[self.author_tag(member)] = member
+        known = {author: tag for tag, author in self._member_tags.items()}
+        self._member_tags = {
+            known.get(author) or self.author_tag(author): author
+            for author in (*self._members.members, *self._members.banned, *self._members.removed)
+        }
+        self._closed = {name for name in self.live if self._is_retired(name)}
         retracted: list[PackedRange] = []
-        for name in sorted(self.live):
+        for name in sorted(self.live.keys() - self._closed):
             if self.count(name) > (void_from := self.void_from(name)):
                 retracted += self.ranges_of(self._truncate(name, void_from))
         return LedgerChange(retract=tuple(retracted))

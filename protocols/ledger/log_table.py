@@ -90,6 +90,7 @@ class LogTable:
         self._recently_forgotten: dict[LogId, None] = {}
         self._forgotten_hash = 0
         self._arrivals = 0
+        self._closed: set[LogId] = set()  # Logs to compact as soon as they are in the sum.
         self._by_tag: dict[bytes, AuthorLog] = {}
         self._by_author: dict[PeerId, dict[LogId, AuthorLog]] = {}
 
@@ -213,6 +214,7 @@ class LogTable:
         Returns:
             The logs that have been forgotten.
         """
+        self._compact_closed(applied)
         bytes_max = self._limits.ledger_bytes_max
         if is_lean:
             bytes_max = min(bytes_max, self._limits.ledger_lean_bytes_max)
@@ -246,6 +248,15 @@ class LogTable:
         for name in names:
             self._arrivals += 1
             self.logs[name].last_arrival = self._arrivals
+
+    def _compact_closed(self, applied: Mapping[LogId, int]) -> None:
+        self._closed = {name for name in self._closed if name in self.live}
+        for name in sorted(self._closed):
+            log = self.live[name]
+            if applied.get(name, 0) >= log.count:
+                self._release(log.compact(log.count))
+                del self.live[name]
+                self.compactions += 1
 
     def _drop_oldest(
         self, applied: Mapping[LogId, int], *, bytes_max: float, live_max: float

@@ -4,12 +4,15 @@ Members are *ranked*: first the creator, then those whom the creator admitted, t
 first of these admitted, and so on. Timestamps only order members with the same admitter, so a false
 date gains no rank over anyone else's members.
 
-1. An admission is valid if its signer and the inviter are already members, no ban voids it, and the
-   invitation has room. An invitation admits `uses` identities, including those that they invite.
-2. Bans apply in the order of their signers' ranks, unless the signer is banned by then. If two
-   members ban each other, the senior one stays. The creator cannot be banned.
-3. A ban lists the members that the banned member had admitted and that stay (`Ban.kept`). Its other
-   admissions are void, whatever their dates: they use no room, and their subjects cannot ban.
+1. An admission is valid if both its *sponsors*, the admitter and the inviter, were admitted. Of
+   several admissions, the one that the member has named in its check-in is preferred.
+2. Bans apply in the order of their signers' ranks, unless the signer is out by then. If two members
+   ban each other, the senior one stays. The creator cannot be banned.
+3. A ban *removes* everyone whom the banned member has sponsored, whatever the dates, and those whom
+   they have sponsored. Only the members that it lists (`Ban.kept`) stay, with their own subtrees.
+
+Honest admitters enforce an invitation's `uses`. Further admissions are valid, because voiding some
+would let a member displace others. They are charged to the admitter instead of the inviter.
 
 The result depends only on the set of records, not on their order of arrival: the records form a
 grow-only set (Shapiro et al. 2011), and these rules resolve its conflicts.
@@ -19,132 +22,150 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from enum import IntEnum
 from heapq import heappop, heappush
 
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.members import Admission, Ban, Invite
+from p2pnode.protocols.wire.members import Admission, Ban, CheckIn, Invite
 
-Bans = Mapping[PeerId, Sequence[Ban]]  # By banned member.
-
-_CREATOR_RANK = -1
+Bans = Mapping[PeerId, Sequence[Ban]]  # By the member that they ban or remove.
 
 
-def _sponsors(admission: Admission) -> set[PeerId]:
-    """Return the admitter and the inviter. The creator has neither."""
-    return {admission.by, admission.invite.by} - {admission.member}
+class _Preference(IntEnum):
+    """The order in which admissions are considered."""
+
+    CREATOR = 0
+    USUAL = 1
+    DISOWNED = 2  # The member's check-in names another admission.
+    REMOVED = 3
 
 
 class Ranking:
-    """Everyone who was validly admitted, including banned members, in order of rank.
+    """Everyone who was validly admitted, including banned and removed members, in order of rank.
 
     Args:
         admissions: All known admissions, by record id.
         banned: The bans that are known to be valid.
-        capacity: Limit on the number of members.
+        check_ins: Each member's latest check-in.
 
     Attributes:
-        admissions: The record id of each member's valid admission.
+        admissions: Each member's valid admission.
+        record_ids: The id of that record.
+        parents: The sponsor to which each member is charged. The creator has none.
+        removed: The members that are out because a sponsor was banned, with those bans.
         sponsors: Members that have invited or admitted another.
     """
 
-    def __init__(self, admissions: Mapping[bytes, Admission], banned: Bans, capacity: int) -> None:
-        self.admissions: dict[PeerId, bytes] = {}
+    def __init__(
+        self,
+        admissions: Mapping[bytes, Admission],
+        banned: Bans,
+        check_ins: Mapping[PeerId, CheckIn],
+    ) -> None:
+        self.admissions: dict[PeerId, Admission] = {}
+        self.record_ids: dict[PeerId, bytes] = {}
+        self.parents: dict[PeerId, PeerId] = {}
+        self.removed: dict[PeerId, list[Ban]] = {}
         self.sponsors: set[PeerId] = set()
-        self._capacity = capacity
+        self._banned = banned
+        self._check_ins = check_ins
         self._uses: Counter[bytes] = Counter()  # By the invitation's signature.
-        # The chain of invitations behind each member, starting with its own.
-        self._chains: dict[PeerId, tuple[Invite, ...]] = {}
-        self._rank(admissions, banned)
+        self._rank(admissions)
 
     def __contains__(self, peer: object) -> bool:
         return peer in self.admissions
 
     def has_room(self, invite: Invite) -> bool:
-        """Return True if the invitation and all those behind it can admit another identity."""
-        chain = (invite, *self._chains.get(invite.by, ()))
-        has_uses = all(self._uses[link.signature] < link.uses for link in chain)
-        return has_uses and len(self.admissions) < self._capacity
+        """Return True if the invitation has admitted fewer identities than it allows."""
+        return self._uses[invite.signature] < invite.uses
 
-    def came_with(self, peer: PeerId) -> list[PeerId]:
-        """Return the others who joined through the same invitation as `peer`, even indirectly."""
-        chain = self._chains.get(peer)
-        if not chain:
-            return []
-        return [
-            other
-            for other, invites in self._chains.items()
-            if other != peer and chain[0] in invites
-        ]
-
-    def _rank(self, admissions: Mapping[bytes, Admission], banned: Bans) -> None:
-        # A heap, ordered by the admitter's rank, then the time, then the record id.
-        ready: list[tuple[int, int, bytes, Admission]] = []
-        waiting_for: defaultdict[PeerId, list[tuple[bytes, Admission]]] = defaultdict(list)
+    def _rank(self, admissions: Mapping[bytes, Admission]) -> None:
+        # A heap, ordered by preference, the admitter's rank, the time, and the record id.
+        ready: list[tuple[_Preference, int, int, bytes]] = []
+        waiting_for: defaultdict[PeerId, list[bytes]] = defaultdict(list)
         for record_id, admission in admissions.items():
             if admission.is_creator:
-                heappush(ready, (_CREATOR_RANK, admission.at, record_id, admission))
+                heappush(ready, (_Preference.CREATOR, 0, admission.at, record_id))
             else:
                 for peer in {admission.by, admission.invite.by}:
-                    waiting_for[peer].append((record_id, admission))
+                    waiting_for[peer].append(record_id)
 
         ranks: dict[PeerId, int] = {}
         while ready:
-            _, _, record_id, admission = heappop(ready)
-            if not self._is_valid(admission, banned):
+            record_id = heappop(ready)[-1]
+            member = admissions[record_id].member
+            if member in ranks:
                 continue
-            ranks[admission.member] = len(ranks)
-            self._admit(record_id, admission)
-            for other_id, other in waiting_for.pop(admission.member, ()):
+            ranks[member] = len(ranks)
+            self._admit(record_id, admissions[record_id])
+            for other_id in waiting_for.pop(member, ()):
+                other = admissions[other_id]
                 if other.by in ranks and other.invite.by in ranks:
-                    heappush(ready, (ranks[other.by], other.at, other_id, other))
+                    preference = self._preference(other_id, other)
+                    heappush(ready, (preference, ranks[other.by], other.at, other_id))
 
-    def _is_valid(self, admission: Admission, banned: Bans) -> bool:
-        if admission.member in self.admissions:
-            return False
-        for sponsor in _sponsors(admission):
-            if not all(ban.keeps(admission.member) for ban in banned.get(sponsor, ())):
-                return False
-        return admission.is_creator or self.has_room(admission.invite)
+    def _preference(self, record_id: bytes, admission: Admission) -> _Preference:
+        if self._bans_against(admission):
+            return _Preference.REMOVED
+        check_in = self._check_ins.get(admission.member)
+        is_disowned = check_in is not None and check_in.admission != record_id
+        return _Preference.DISOWNED if is_disowned else _Preference.USUAL
+
+    def _bans_against(self, admission: Admission) -> list[Ban]:
+        """Return the bans of its sponsors, or of theirs, that do not keep the admitted member."""
+        bans = dict.fromkeys(
+            ban
+            for sponsor in admission.sponsors
+            for ban in (*self._banned.get(sponsor, ()), *self.removed.get(sponsor, ()))
+        )
+        return [ban for ban in bans if not ban.keeps(admission.member)]
 
     def _admit(self, record_id: bytes, admission: Admission) -> None:
+        member = admission.member
+        self.admissions[member] = admission
+        self.record_ids[member] = record_id
+        if admission.is_creator:
+            return
+        self.parents[member] = self._parent(admission)
+        self.sponsors.update(admission.sponsors)
+        if bans := self._bans_against(admission):
+            self.removed[member] = bans
+        else:
+            self._uses[admission.invite.signature] += 1
+
+    def _parent(self, admission: Admission) -> PeerId:
+        """Return the inviter, unless the admitter may have made the member up."""
         invite = admission.invite
-        chain = () if admission.is_creator else (invite, *self._chains[invite.by])
-        self._chains[admission.member] = chain
-        self.admissions[admission.member] = record_id
-        self._uses.update(link.signature for link in chain)
-        self.sponsors |= _sponsors(admission)
+        if admission.by == invite.by or not self.has_room(invite):
+            return admission.by
+        # Whoever joined with this invitation knows its secret, and so may those below it.
+        peer: PeerId | None = admission.by
+        while peer is not None and self.admissions[peer].invite.key != invite.key:
+            peer = self.parents.get(peer)
+        return invite.by if peer is None else admission.by
 
 
 def decide(
-    admissions: Mapping[bytes, Admission], bans: Mapping[bytes, Ban], capacity: int
+    admissions: Mapping[bytes, Admission],
+    bans: Mapping[bytes, Ban],
+    check_ins: Mapping[PeerId, CheckIn],
 ) -> tuple[Ranking, Bans]:
     """Apply the three rules to records keyed by id. Return the ranking and the valid bans."""
     by_signer: defaultdict[PeerId, list[Ban]] = defaultdict(list)
     for record_id in sorted(bans):
         by_signer[bans[record_id].by].append(bans[record_id])
     banned: dict[PeerId, list[Ban]] = {}
-    ranking = Ranking(admissions, banned, capacity)
+    ranking = Ranking(admissions, banned, check_ins)
     creator = next(iter(ranking.admissions), None)
     while True:
-        signers = (peer for peer in ranking.admissions if peer in by_signer and peer not in banned)
-        signer = next(signers, None)
-        if signer is None:
+        for signer in ranking.admissions:
+            if signer not in by_signer or signer in banned or signer in ranking.removed:
+                continue
+            valid = [ban for ban in by_signer.pop(signer) if ban.member not in (signer, creator)]
+            for ban in valid:
+                banned.setdefault(ban.member, []).append(ban)
+            if any(ban.member in ranking.sponsors for ban in valid):
+                break
+        else:
             return ranking, banned
-        valid = [ban for ban in by_signer.pop(signer) if ban.member not in (signer, creator)]
-        for ban in valid:
-            banned.setdefault(ban.member, []).append(ban)
-        if _voids_an_admission(valid, ranking, admissions):
-            ranking = Ranking(admissions, banned, capacity)
-
-
-def _voids_an_admission(
-    bans: Sequence[Ban], ranking: Ranking, admissions: Mapping[bytes, Admission]
-) -> bool:
-    sponsor_bans = {ban.member: ban for ban in bans if ban.member in ranking.sponsors}
-    if not sponsor_bans:
-        return False
-    for member, record_id in ranking.admissions.items():
-        for sponsor in _sponsors(admissions[record_id]):
-            if sponsor in sponsor_bans and not sponsor_bans[sponsor].keeps(member):
-                return True
-    return False
+        ranking = Ranking(admissions, banned, check_ins)

@@ -8,20 +8,21 @@ A ban states how many entries of each of the banned member's logs are valid. Its
 contributions stay, but it cannot add backdated ones. A ban also contains the swarm's next key, so
 it is shown only to members.
 
-Invalid records are kept too, because a later ban can make them valid. If there are too many, each
-signer keeps an equal share, so that no member can evict the records of others.
+The roster has `roster_max` seats, which `seats` shares out. The records of retired and removed
+identities are not exchanged. Some are kept as spares, because a later record can make them valid.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.membership.ranking import Bans, Ranking, decide
 from p2pnode.protocols.membership.record_exchange import VersionedRecord
+from p2pnode.protocols.membership.seats import InvitationTree
 from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.identity import (
     KEY_BYTES,
@@ -42,6 +43,7 @@ from p2pnode.protocols.wire.members import (
     SKEW_S_MAX,
     Admission,
     Ban,
+    CheckIn,
     Invite,
     MembershipRecord,
     check_invite,
@@ -53,8 +55,9 @@ from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
 from p2pnode.protocols.wire.signatures import check_record, sign_record
 
 EARLY_MAX = 64  # Records to keep whose signer is not known yet. Not tuned.
+CHECK_IN_S = 7 * 86_400  # Interval between a member's check-ins; see `seats.DORMANT_S`.
 ParsedRecord = tuple[SignedRecord, MembershipRecord]
-T = TypeVar("T", Admission, Ban)
+T = TypeVar("T", Admission, Ban, CheckIn)
 Table = dict[bytes, tuple[SignedRecord, T]]  # By record id: the short hash of the body.
 
 
@@ -71,7 +74,10 @@ class Roster:
         members: Each member's admission, in order of rank. It is replaced rather than modified, so
             other threads may read it.
         banned: The valid bans, by banned member. Other threads may read this too.
-        changes: Incremented whenever `members` or `banned` changes.
+        removed: The members that are out because a sponsor was banned, with those bans.
+        parents: The sponsor to which each member is charged. The creator has none.
+        dormant: The members that have been inactive for long. They retire first.
+        changes: Incremented whenever `members`, `banned` or `removed` changes.
         ends: Returns the length of each of an author's logs. The ledger sets this.
     """
 
@@ -87,12 +93,17 @@ class Roster:
         self._verify = verify
         self._admissions: Table[Admission] = {}
         self._bans: Table[Ban] = {}
+        self._check_ins: Table[CheckIn] = {}  # The latest of each member.
         self._early: dict[bytes, ParsedRecord] = {}  # Their signers are not known yet.
         self._invites: set[Invite] = set()  # Their signatures are verified.
-        self._ranking = Ranking({}, {}, 0)
-        self._known: frozenset[PeerId] = frozenset()  # Admitted, if bans are disregarded.
+        self._ranking = Ranking({}, {}, {})
+        self._seated: Mapping[PeerId, bytes] = {}  # The id of each one's admission.
+        self._ranks: Mapping[PeerId, int] = {}  # Of everyone admitted, if bans are disregarded.
         self.members: Mapping[PeerId, Admission] = {}
         self.banned: Mapping[PeerId, Sequence[Ban]] = {}
+        self.removed: Mapping[PeerId, Sequence[Ban]] = {}
+        self.parents: Mapping[PeerId, PeerId] = {}
+        self.dormant: Collection[PeerId] = ()
         self.changes = 0
         self.ends: Callable[[PeerId], Mapping[LogId, int]] = lambda author: {}
         for kind, record in records:
@@ -115,33 +126,53 @@ class Roster:
             return None
         return min((ban.end_of(log) for ban in self.banned.get(author, ())), default=0)
 
+    def is_expelled(self, peer: PeerId) -> bool:
+        """Return True if `peer` was banned, or removed by the ban of a sponsor."""
+        return peer in self.banned or peer in self.removed
+
     def records_for(self, kind: RecordKind, peer: PeerId) -> dict[bytes, VersionedRecord]:
         """Return the records of this kind that `peer` may see, by id."""
-        if peer in self.banned or (kind is not RecordKind.ADMISSION and peer not in self.members):
+        if peer in self.banned or (kind is RecordKind.BAN and peer not in self.members):
             return {}  # A non-member may be a banned member with a new identity.
+        return {key: VersionedRecord(record) for key, (record, _) in self._exchanged(kind).items()}
+
+    def _exchanged(self, kind: RecordKind) -> Mapping[bytes, ParsedRecord]:
         if kind is RecordKind.BAN:
+            return self._bans
+        if kind is RecordKind.CHECK_IN:
             return {
-                record_id: VersionedRecord(record) for record_id, (record, _) in self._bans.items()
+                key: item for key, item in self._check_ins.items() if item[1].by in self._seated
             }
-        return {
-            record_id: VersionedRecord(self._admissions[record_id][0])
-            for record_id in self._ranking.admissions.values()
-        }
+        return {key: self._admissions[key] for key in self._seated.values()}
 
     def may_appeal(self, peer: PeerId) -> bool:
-        """Return True if only junior members banned `peer`, so that its own bans would win."""
-        if not (bans := self.banned.get(peer)):
-            return False
-        ranks = {member: rank for rank, member in enumerate(self._ranking.admissions)}
-        return peer in ranks and all(ranks.get(ban.by, 0) > ranks[peer] for ban in bans)
+        """Return True if only junior members expelled `peer`, so that its own bans would win."""
+        bans = [*self.banned.get(peer, ()), *self.removed.get(peer, ())]
+        ranks = self._ranks
+        return bool(bans) and peer in ranks and all(ranks.get(b.by, 0) > ranks[peer] for b in bans)
 
-    def came_with(self, peer: PeerId) -> list[PeerId]:
-        """Return the members who joined through the same invitation as `peer`."""
-        return [other for other in self._ranking.came_with(peer) if other in self.members]
+    def subtree(self, peer: PeerId, kept: Collection[PeerId] = ()) -> list[PeerId]:
+        """Return the members that a ban of `peer` would remove if it keeps `kept`."""
+        out = {peer: None}
+        for member, admission in self._ranking.admissions.items():
+            if member not in kept and not out.keys().isdisjoint(admission.sponsors):
+                out[member] = None
+        return [member for member in out if member != peer and member in self.members]
 
     def has_room(self, invite: Invite) -> bool:
         """Return True if the invitation can admit another identity. This is thread-safe."""
         return self._ranking.has_room(invite)
+
+    def has_seat_below(self, sponsor: PeerId, at: float) -> bool:
+        """Return True if an identity that `sponsor` admits at Unix time `at` would get a seat."""
+        if len(self._seated) < self._limits.roster_max:
+            return True
+        newcomer = PeerId(bytes(KEY_BYTES))
+        admission = Admission(newcomer, Invite(sponsor, b"", 1, 0, b""), sponsor, int(at), b"")
+        admissions = _contents(self._admissions) | {b"": admission}
+        latest = {check_in.by: check_in for _, check_in in self._check_ins.values()}
+        ranking, banned = decide(admissions, _contents(self._bans), latest)
+        return newcomer in InvitationTree(ranking, banned, latest).seat(self._limits.roster_max)
 
     # Records of all members
 
@@ -159,11 +190,8 @@ class Roster:
         try:
             for record in records:
                 record_id = short_hash(record.body)
-                if (
-                    record_id not in before
-                    and record_id not in self._admissions
-                    and record_id not in self._early
-                ):
+                tables = (self._admissions, self._bans, self._check_ins, self._early)
+                if not any(record_id in table for table in tables):
                     self._add_pending(kind, record)
         except RemoteError as error:
             fault = error
@@ -177,19 +205,15 @@ class Roster:
     @property
     def _valid_records(self) -> dict[bytes, ParsedRecord]:
         """The records that members exchange, by id."""
-        admissions = {
-            record_id: self._admissions[record_id]
-            for record_id in self._ranking.admissions.values()
+        return {
+            key: item for kind in MEMBERSHIP_DECODERS for key, item in self._exchanged(kind).items()
         }
-        return {**admissions, **self._bans}
 
     @property
     def signatures(self) -> frozenset[bytes]:
         """The signatures of all records that are worth storing."""
-        return frozenset(
-            record.signature
-            for record, _ in (*self._admissions.values(), *self._valid_records.values())
-        )
+        records = (*self._admissions.values(), *self._bans.values(), *self._check_ins.values())
+        return frozenset(record.signature for record, _ in records)
 
     def _add_pending(self, kind: RecordKind, record: SignedRecord) -> None:
         content: MembershipRecord = MEMBERSHIP_DECODERS[kind].unpack(record.body, self._limits)
@@ -221,71 +245,83 @@ class Roster:
     def _decide(self) -> None:
         """Process the pending records, and recompute the members."""
         pending = self._early
-        self._early = {}
         admissions = _select(pending, Admission)
-        bans = _select(pending, Ban)
         has_creator = any(admission.is_creator for _, admission in admissions.values())
-        signers = {admission.by for _, admission in admissions.values()}
-        signers |= {ban.by for _, ban in bans.values()}
-        if has_creator or signers & self._known:
-            self._recompute(self._admissions | admissions, self._bans | bans)
-        else:
-            self._early = {
-                key: item for key, item in pending.items() if key in admissions or key in bans
-            }
+        if has_creator or any(content.by in self._ranks for _, content in pending.values()):
+            self._recompute(
+                self._admissions | admissions,
+                _without_repeats(self._bans | _select(pending, Ban)),
+                _latest(self._check_ins | _select(pending, CheckIn)),
+            )
         while len(self._early) > EARLY_MAX:
             del self._early[next(iter(self._early))]
 
-    def _recompute(self, admissions: Table[Admission], bans: Table[Ban]) -> None:
+    def _recompute(
+        self, admissions: Table[Admission], bans: Table[Ban], check_ins: Table[CheckIn]
+    ) -> None:
         """Derive the members from these records, and drop the records that exceed the limits."""
-        bans = _without_repeats(bans)
-        ranking, banned = self._apply_rules(admissions, bans)
-        records: dict[bytes, ParsedRecord] = {**admissions, **bans}
-        self._known = frozenset(ranking.admissions)
-        # A signer may be excluded only by a ban that turns out to be void later.
-        if any(content.by not in ranking for _, content in records.values()):
-            without_bans, _ = self._apply_rules(admissions, {})
-            self._known |= without_bans.admissions.keys()
-        self._early = {key: item for key, item in records.items() if item[1].by not in self._known}
-
+        latest = {check_in.by: check_in for _, check_in in check_ins.values()}
+        known = Ranking(_contents(admissions), {}, latest)
+        records: dict[bytes, ParsedRecord] = {**admissions, **bans, **check_ins}
+        self._ranks = {peer: rank for rank, peer in enumerate(known.admissions)}
+        self._early = {key: item for key, item in records.items() if item[1].by not in known}
+        admissions = {key: item for key, item in admissions.items() if key not in self._early}
         self._bans = {key: item for key, item in bans.items() if key not in self._early}
-        if len(self._bans) > self._limits.bans_max:
-            self._bans = self._most_useful(self._bans, ranking, banned)
-            ranking, banned = self._apply_rules(admissions, self._bans)
-        valid = {key: admissions[key] for key in ranking.admissions.values()}
-        spare = {
+
+        ranking, banned, tree = self._seat(_contents(admissions), latest)
+        self._seated = {
+            peer: key for peer, key in ranking.record_ids.items() if peer in tree.needed
+        }
+        valid = {key: admissions[key] for key in self._seated.values()}
+        # Without its ban, which is dropped some day, a banned member's spare would readmit it.
+        spares = {
             key: item
             for key, item in admissions.items()
-            if key not in valid and key not in self._early
+            if key not in valid and item[1].member not in banned
         }
-        self._admissions = valid | _fair_share(spare, self._limits.roster_max)
+        self._admissions = _newest_of_each_signer(spares, self._limits.roster_max) | valid
+        admitted = {admission.member for _, admission in self._admissions.values()}
+        self._check_ins = {key: item for key, item in check_ins.items() if item[1].by in admitted}
         self._invites = {admission.invite for _, admission in self._admissions.values()}
         self._ranking = ranking
+        self.parents = ranking.parents
+        self.dormant = tree.dormant
 
         members = {
-            admission.member: admission
-            for _, admission in valid.values()
-            if admission.member not in banned
+            peer: admission
+            for peer, admission in ranking.admissions.items()
+            if peer not in banned and peer not in ranking.removed
         }
-        if members != self.members or banned != self.banned:
-            self.members = members
+        if (members, banned, ranking.removed) != (self.members, self.banned, self.removed):
+            self.removed = ranking.removed
             self.banned = banned
+            self.members = members
             self.changes += 1
 
-    def _most_useful(self, bans: Table[Ban], ranking: Ranking, banned: Bans) -> Table[Ban]:
-        """Select `bans_max` bans, preferring valid bans of peers that were actually admitted."""
-        valid = {ban for peer, peer_bans in banned.items() if peer in ranking for ban in peer_bans}
-        useful = {key: item for key, item in bans.items() if item[1] in valid}
-        others = {key: item for key, item in bans.items() if key not in useful}
-        kept = _fair_share(useful, self._limits.bans_max)
-        return kept | _fair_share(others, self._limits.bans_max - len(kept))
+    def _seat(
+        self, admissions: Mapping[bytes, Admission], check_ins: Mapping[PeerId, CheckIn]
+    ) -> tuple[Ranking, Bans, InvitationTree]:
+        """Apply the rules, and leave out admissions and bans until the rest fit."""
+        while True:
+            ranking, banned = decide(admissions, _contents(self._bans), check_ins)
+            tree = InvitationTree(ranking, banned, check_ins)
+            retired = tree.needed - tree.seat(self._limits.roster_max)
+            if retired:
+                admissions = {
+                    key: one for key, one in admissions.items() if one.member not in retired
+                }
+            elif len(self._bans) > self._limits.bans_max:
+                self._bans = self._most_useful(ranking, banned, tree)
+            else:
+                return ranking, banned, tree
 
-    def _apply_rules(self, admissions: Table[Admission], bans: Table[Ban]) -> tuple[Ranking, Bans]:
-        return decide(
-            {key: admission for key, (_, admission) in admissions.items()},
-            {key: ban for key, (_, ban) in bans.items()},
-            capacity=self._limits.roster_max,
-        )
+    def _most_useful(self, ranking: Ranking, banned: Bans, tree: InvitationTree) -> Table[Ban]:
+        """Select `bans_max` bans, preferring valid bans of peers that have a seat."""
+        valid = {ban for peer, peer_bans in banned.items() if peer in ranking for ban in peer_bans}
+        useful = {key: item for key, item in self._bans.items() if item[1] in valid}
+        others = {key: item for key, item in self._bans.items() if key not in useful}
+        kept = _fair_share(useful, tree, self._limits.bans_max)
+        return kept | _fair_share(others, tree, self._limits.bans_max - len(kept))
 
     # Own records
 
@@ -309,27 +345,63 @@ class Roster:
         return sign_record(identity, RecordKind.ADMISSION, self.swarm_id, admission)
 
     def ban(
-        self, identity: Identity, members: Sequence[PeerId], secret: bytes
+        self,
+        identity: Identity,
+        members: Sequence[PeerId],
+        secret: bytes,
+        *,
+        kept: Sequence[PeerId] = (),
+        at: float = 0.0,
     ) -> list[SignedRecord]:
-        """Sign a ban for each of `members`. `secret` is the swarm's next key."""
+        """Sign a ban for each of `members`, at Unix time `at`.
+
+        Args:
+            identity: The signer, who always stays.
+            members: The peers to ban.
+            secret: The swarm's next key.
+            kept: The members of their subtrees that stay, with their own subtrees.
+            at: Unix time.
+        """
         assert len(secret) <= SECRET_BYTES_MAX, "the key is too long"
         records = []
         for member in members:
-            kept = [
-                peer
-                for peer, admission in self.members.items()
-                if member in (admission.by, admission.invite.by) and peer not in members
-            ]
+            subtree = set(self.subtree(member))
+            listed = [peer for peer in dict.fromkeys((identity.peer, *kept)) if peer in subtree]
             logs = sorted(self.ends(member).items())[-ENDS_MAX:]
             ban = Ban(
                 member=member,
                 by=identity.peer,
                 secret=secret,
                 ends=b"".join(END.pack(log[KEY_BYTES:], count) for log, count in logs),
-                kept=b"".join(short_hash(peer) for peer in kept[:KEPT_MAX]),
+                kept=b"".join(short_hash(peer) for peer in listed[:KEPT_MAX]),
+                at=int(at),
             )
             records.append(sign_record(identity, RecordKind.BAN, self.swarm_id, ban))
         return records
+
+    def check_in(self, identity: Identity, at: float) -> SignedRecord | None:
+        """Sign a check-in at Unix time `at`, or return None if none is due."""
+        peer = identity.peer
+        own = (key for key, (_, admission) in self._admissions.items() if admission.member == peer)
+        admission = self._seated.get(peer) or next(own, None)
+        if admission is None or self.is_expelled(peer):
+            return None
+        last = next((item for _, item in self._check_ins.values() if item.by == peer), None)
+        if last is not None and last.admission == admission and at < last.at + CHECK_IN_S:
+            return None
+        check_in = CheckIn(peer, max(int(at), 0 if last is None else last.at + 1), admission)
+        return sign_record(identity, RecordKind.CHECK_IN, self.swarm_id, check_in)
+
+
+def _contents(records: Table[T]) -> dict[bytes, T]:
+    return {key: content for key, (_, content) in records.items()}
+
+
+def _latest(check_ins: Table[CheckIn]) -> Table[CheckIn]:
+    """Keep each member's latest check-in."""
+    by_time = sorted(check_ins, key=lambda key: (check_ins[key][1].at, key))
+    latest = {check_ins[key][1].by: key for key in by_time}
+    return {key: check_ins[key] for key in latest.values()}
 
 
 def _select(records: Mapping[bytes, ParsedRecord], content_type: type[T]) -> Table[T]:
@@ -349,14 +421,24 @@ def _without_repeats(bans: Table[Ban]) -> Table[Ban]:
     return {record_id: bans[record_id] for record_id in lowest.values()}
 
 
-def _fair_share(records: Table[T], limit: int) -> Table[T]:
-    """Select up to `limit` records, taking one from each signer in turn."""
-    if len(records) <= limit:
-        return records
+def _fair_share(bans: Table[Ban], tree: InvitationTree, limit: int) -> Table[Ban]:
+    """Select up to `limit` bans: the newest of each signer, and equally many of each branch."""
+    shares = Counter(tree.share(Counter(ban.by for _, ban in bans.values()), limit))
+    selected = {}
+    for key in sorted(bans, key=lambda key: (-bans[key][1].at, key)):
+        signer = bans[key][1].by
+        if shares[signer]:
+            shares[signer] -= 1
+            selected[key] = bans[key]
+    return selected
+
+
+def _newest_of_each_signer(spares: Table[Admission], limit: int) -> Table[Admission]:
+    """Select up to `limit` admissions, taking the last to arrive from each signer in turn."""
     counts: Counter[PeerId] = Counter()
-    ranked = []
-    for record_id in sorted(records):
-        _, content = records[record_id]
-        ranked.append((counts[content.by], record_id))
-        counts[content.by] += 1
-    return {record_id: records[record_id] for _, record_id in sorted(ranked)[:limit]}
+    turns = {}
+    for key, (_, admission) in reversed(spares.items()):
+        turns[key] = counts[admission.by]
+        counts[admission.by] += 1
+    selected = set(sorted(turns, key=turns.__getitem__)[:limit])
+    return {key: item for key, item in spares.items() if key in selected}

@@ -1,4 +1,4 @@
-"""Spread a swarm's admissions and bans among its members.
+"""Spread a swarm's admissions, bans and check-ins among its members.
 
 A new record is pushed at once over every open link. In addition, two nodes reconcile their records
 when they connect, so that a member that was offline catches up (Demers et al. 1987). A ban
@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
 from p2pnode.protocols.api.effects import StoreRecord
+from p2pnode.protocols.api.events import BanPeers
 from p2pnode.protocols.api.links import Link, LinkState
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 from p2pnode.protocols.api.turn import Turn
@@ -33,6 +34,7 @@ RECORDS_PER_CHARGE = 4
 PUSHES_PER_S = 2.0
 PUSH_BURST = 64.0
 BANNED_TEXT = "it is banned from this swarm"  # A banned member learns nothing else.
+REMOVED_TEXT = "your inviter was banned, or the swarm is full; ask for a new invitation"
 UNINVITED_TEXT = (
     "your invitation has let in as many as it may, or its maker is no member any more; ask for a "
     "new one"
@@ -68,7 +70,7 @@ class RosterSync:
 
     def is_welcome(self, peer: PeerId) -> bool:
         """Return True if `peer` is a member, or the user has allowed it on this node."""
-        return peer in self.roster or peer in self._allowed
+        return peer in self.roster or (peer in self._allowed and peer not in self.roster.removed)
 
     # User decisions
 
@@ -83,12 +85,20 @@ class RosterSync:
         if record is not None:
             self._add(RecordKind.ADMISSION, [record], None, turn)
 
-    def ban(self, members: Sequence[PeerId], secret: bytes, turn: Turn) -> None:
-        """Ban `members` from the swarm. `secret` is the swarm's next key."""
-        for member in members:
+    def ban(self, request: BanPeers, turn: Turn) -> None:
+        """Ban members from the swarm, and remove their subtrees."""
+        for member in request.peers:
             self._allowed.pop(member, None)
-        self._add(RecordKind.BAN, self.roster.ban(self._identity, members, secret), None, turn)
+        records = self.roster.ban(
+            self._identity, request.peers, request.secret, kept=request.kept, at=request.at
+        )
+        self._add(RecordKind.BAN, records, None, turn)
         self._update_barred()
+
+    def check_in(self, at: float, turn: Turn) -> None:
+        """Keep this node's seat, by signing a check-in if one is due at Unix time `at`."""
+        if (record := self.roster.check_in(self._identity, at)) is not None:
+            self._add(RecordKind.CHECK_IN, [record], None, turn)
 
     # Messages
 
@@ -152,9 +162,10 @@ class RosterSync:
                 self._exchanges[kind].send(link.peer, records, turn)
 
     def _catch_up(self, newcomers: Iterable[PeerId], turn: Turn) -> None:
-        """Send bans to new members whose links were open before their admission."""
+        """Send bans and check-ins to new members whose links were open before their admission."""
         for peer in newcomers:
             link = self._links.get(peer)
             if link is not None and link.state is LinkState.OPEN:
-                bans = self.roster.records_for(RecordKind.BAN, peer)
-                self._exchanges[RecordKind.BAN].send(peer, bans.values(), turn)
+                for kind in (RecordKind.BAN, RecordKind.CHECK_IN):
+                    records = self.roster.records_for(kind, peer)
+                    self._exchanges[kind].send(peer, records.values(), turn)

@@ -263,21 +263,30 @@ class PrivacyBudgetMode(LearningMode):
         """Store a record if it is new. Raise `RemoteError` if it is malformed or forged."""
         record = _DECODER.unpack(signed.body, self._limits)
         author = record.author
-        active = self._context.active
         known = self._records.get(author, {}).get(record.start)
         if (known and record.steps <= known[0].steps) or author not in self._context.members:
             return
         is_new_author = author not in self._records and author != self._me
         needs_eviction = is_new_author and len(self._records) >= self._limits.members_max
-        if needs_eviction and author not in active:
+        evicted = self._choose_evicted(author) if needs_eviction else None
+        if needs_eviction and evicted is None:
             return
         check_record(signed, author, KIND, self._context.scope, self._context.identity.verify)
-        if needs_eviction:
-            evicted = next(other for other in reversed(self._records) if other not in active)
+        if evicted is not None:
             del self._records[evicted]
         if author == self._me:
             self._reported = merge_histories(self._reported, record.history)
         self._store(record, signed)
+
+    def _choose_evicted(self, newcomer: PeerId) -> PeerId | None:
+        """Return the author whose records make room for those of `newcomer`, if there is one."""
+        members = self._context.members
+        active = self._context.active
+        others = [author for author in self._records if author not in active]
+        gone = [author for author in others if author not in members or author in members.dormant]
+        if gone and newcomer not in members.dormant:
+            return gone[0]
+        return others[-1] if newcomer in active else None
 
     def _store(self, record: PrivacyBudgetRecord, signed: SignedRecord) -> None:
         by_start = self._records.setdefault(record.author, {})

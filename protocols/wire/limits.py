@@ -96,8 +96,8 @@ class Limits:
     scores_max: int = 1024
 
     # membership records
-    roster_max: int = 1024  # Admission records, 250 bytes each. Not tuned.
-    bans_max: int = 256  # Stored bans. Valid bans of admitted peers are kept first. Not tuned.
+    roster_max: int = 1024  # Seats, 400 bytes each. Beyond them, identities retire. Not tuned.
+    bans_max: int = 1024  # Stored bans: one for each seat. Those of seated peers are kept first.
 
     # presence: records of members about themselves
     # Members whose records are stored, 300 bytes each. A larger graph would be unreadable.

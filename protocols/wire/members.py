@@ -1,4 +1,4 @@
-"""Invitations, admissions and bans, and the bytes that their signatures cover.
+"""Invitations, admissions, bans and check-ins, and the bytes that their signatures cover.
 
 `membership.roster` decides what effect they have.
 """
@@ -45,7 +45,7 @@ class Invite:
 
     Attributes:
         key: The invitation's public key. Only its holders can sign tickets with it.
-        uses: Number of identities that it admits.
+        uses: Number of identities that it admits directly.
         expires: Unix time.
     """
 
@@ -80,15 +80,20 @@ class Admission:
         """Return True if this is a creator's own record."""
         return self.member == self.by == self.invite.by
 
+    @property
+    def sponsors(self) -> tuple[PeerId, ...]:
+        """The inviter and the admitter, who may be the same. The creator has neither."""
+        return () if self.is_creator else (self.invite.by, self.by)
+
 
 @dataclass(frozen=True, slots=True)
 class Ban:
-    """A record that `by` banned `member`.
+    """A record that `by` banned `member` at Unix time `at`.
 
     Attributes:
         secret: The swarm's next key.
         ends: How many entries of each of the member's logs are valid, packed with `END`.
-        kept: Short hashes of the members that it had admitted and that stay.
+        kept: Short hashes of the members of its subtree that stay.
     """
 
     member: PeerId
@@ -96,6 +101,7 @@ class Ban:
     secret: Annotated[bytes, Cap(SECRET_BYTES_MAX)] = field(repr=False)
     ends: Annotated[bytes, Cap(ENDS_MAX * END.size)]
     kept: Annotated[bytes, Cap(KEPT_MAX * RECORD_TAG_BYTES)]
+    at: Annotated[int, Cap(EXPIRY_MAX)] = 0
 
     def end_of(self, log: LogId) -> int:
         """Return how many entries of a log of the banned member count."""
@@ -105,7 +111,7 @@ class Ban:
         return ends.get(log[KEY_BYTES:], 0)
 
     def keeps(self, member: PeerId) -> bool:
-        """Return True if `member`, whom the banned member had admitted, stays."""
+        """Return True if `member`, who is in the banned member's subtree, stays."""
         tag = short_hash(member)
         offset = self.kept.find(tag)
         while offset > 0 and offset % RECORD_TAG_BYTES:  # This match straddles two tags.
@@ -113,16 +119,32 @@ class Ban:
         return offset >= 0
 
 
-MembershipRecord = Admission | Ban
-MEMBERSHIP_DECODERS: Mapping[RecordKind, RecordDecoder[Admission] | RecordDecoder[Ban]] = {
+@dataclass(frozen=True, slots=True)
+class CheckIn:
+    """A record that the member `by` was running at Unix time `at`.
+
+    Attributes:
+        admission: The id of the admission with which it joined, so that no other member can claim
+            it with a second admission.
+    """
+
+    by: PeerId
+    at: Annotated[int, Cap(EXPIRY_MAX)]
+    admission: Annotated[bytes, exactly(RECORD_TAG_BYTES)]
+
+
+MembershipRecord = Admission | Ban | CheckIn
+MEMBERSHIP_DECODERS: Mapping[
+    RecordKind, RecordDecoder[Admission] | RecordDecoder[Ban] | RecordDecoder[CheckIn]
+] = {
     RecordKind.ADMISSION: RecordDecoder(Admission),
     RecordKind.BAN: RecordDecoder(Ban),
+    RecordKind.CHECK_IN: RecordDecoder(CheckIn),
 }
-
-
 KINDS: Mapping[type, RecordKind] = {
     Admission: RecordKind.ADMISSION,
     Ban: RecordKind.BAN,
+    CheckIn: RecordKind.CHECK_IN,
 }
 
 

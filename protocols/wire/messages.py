@@ -382,6 +382,7 @@ class RecordKind(IntEnum):
     PRESENCE = 0  # A member's name and progress.
     ADMISSION = 1
     BAN = 2
+    CHECK_IN = 3
     PRIVACY_BUDGET = 4
 
 

@@ -111,8 +111,8 @@ def test_commands_reach_running_node_despite_invalid_config(alice: Path, text: s
         return {
             "status": to_json(status_with()),
             "peers": {"peers": [], "roster": [], "banned": []},
-            "came_with": {"came_with": []},
-            "ban": {"banned": [SOMEBODY]},
+            "subtree": {"subtree": []},
+            "ban": {"banned": [SOMEBODY], "removed": []},
             "stop": {"pid": ended_process(), "saves": False},
         }.get(request["do"], {})
 
@@ -123,7 +123,7 @@ def test_commands_reach_running_node_despite_invalid_config(alice: Path, text: s
             for verb in (["status"], ["peers"], ["peers", "ban", SOMEBODY], ["stop"])
         ]
     assert [done.returncode for done in ended] == [ExitStatus.OK] * 4, ended
-    assert list(dict.fromkeys(asked)) == ["status", "peers", "came_with", "ban", "stop"]
+    assert list(dict.fromkeys(asked)) == ["status", "peers", "subtree", "ban", "stop"]
 
 
 def test_stop_fails_if_model_was_not_saved(alice: Path) -> None:

@@ -374,26 +374,6 @@ def test_formats_metric_and_data_problem(known: dict[str, Any], expected: str) -
     assert re.search(expected, "\n".join(shown(document(**known))))
 
 
-def test_roster_shows_inviters() -> None:
-    came = {
-        "peer_id": "12D3KooWbob",
-        "name": "bob",
-        "invited_by": "12D3KooWalice",
-        "inviter": "alice",
-        "at": 1_800_000_000,
-    }
-    creator = {
-        "peer_id": "12D3KooWalice",
-        "name": "alice",
-        "invited_by": None,
-        "inviter": None,
-        "at": 0,
-    }
-    first, second = status_view.roster_lines([creator, came])
-    assert first == "alice  created the swarm"
-    assert re.fullmatch(r"bob  invited by alice, joined 2027-01-1\d \d\d:\d\d", second)
-
-
 def test_suggests_ban_command_for_harmful_peer() -> None:
     (line,) = [
         line

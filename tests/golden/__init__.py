@@ -49,6 +49,7 @@ from p2pnode.protocols.wire.members import (
     USES_MAX,
     Admission,
     Ban,
+    CheckIn,
     short_hash,
     sign_creator_admission,
     sign_invite,
@@ -171,6 +172,7 @@ def _members() -> dict[str, Message]:
         Ban(PEER, KEY.peer, *rest)
         for rest in ((b"s" * SECRET_BYTES_MAX, ends, kept), (b"", b"", b""))
     )
+    check_in = CheckIn(KEY.peer, 1_800_000_000, short_hash(b"admission"))
     admissions = (
         sign_creator_admission(KEY, CREATED),
         sign_record(KEY, RecordKind.ADMISSION, swarm, let_in),
@@ -181,6 +183,9 @@ def _members() -> dict[str, Message]:
         "ban": Records(ban, (sign_record(KEY, ban, swarm, usual),), b""),
         "ban least": Records(ban, (sign_record(KEY, ban, swarm, least),), b""),
         "ban largest": Records(ban, (sign_record(KEY, ban, swarm, most),), b""),
+        "check-in": Records(
+            RecordKind.CHECK_IN, (sign_record(KEY, RecordKind.CHECK_IN, swarm, check_in),), b""
+        ),
         "records wanted": Records(RecordKind.ADMISSION, (), bytes(RECORD_VECTOR_BYTES_MAX)),
         "record marks": RecordVersionVector(ban, short_hash(b"one") + short_hash(b"other")),
         "record marks full": RecordVersionVector(

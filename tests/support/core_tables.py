@@ -88,6 +88,7 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         ),
         "admissions": (len(roster.roster._admissions), 2 * limits.roster_max),
         "bans": (len(roster.roster._bans), limits.bans_max),
+        "check-ins": (len(roster.roster._check_ins), 2 * limits.roster_max),
         "early records": (len(roster.roster._early), EARLY_MAX),
         "allowed": (len(roster._allowed), limits.bans_max),
         "health": (members.failure_detector.health, limits.health_score_max),

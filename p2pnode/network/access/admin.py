@@ -5,7 +5,8 @@ Each request updates the admission check first, and then the core, which informs
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from p2pnode.config.invitation import (
@@ -15,8 +16,8 @@ from p2pnode.config.invitation import (
 )
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.inviting import Routes, address_string, invitation_document, invite
-from p2pnode.network.access.policy import Access, OpenAccess
-from p2pnode.protocols.api.events import Allow, BanPeers, Event
+from p2pnode.network.access.policy import ALLOWED_MAX, Access, OpenAccess
+from p2pnode.protocols.api.events import Allow, BanPeers, Event, StillHere
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
 
 
@@ -38,6 +39,27 @@ def parse_other_peer(text: str, local_peer: PeerId) -> PeerId:
             subject="peer",
         )
     return peer
+
+
+def _objection_to_allowing(peer: PeerId, access: Access) -> str:
+    """Return why `peer` would not become a member whose updates count, or an empty string."""
+    roster = access.roster
+    if peer in roster.members:
+        return ""
+    if peer in roster.banned:
+        return (
+            "that peer is banned, so its updates would count nowhere; it can join from a new data "
+            "directory"
+        )
+    if peer in roster.removed:
+        return "that peer was removed when its inviter was banned; send it a new invitation"
+    if access.peer not in roster.members:
+        return "this node is not a member now, so it cannot admit one; ask another member"
+    if not roster.has_seat_below(access.peer, time.time()):
+        return "the swarm is full; `p2pnode peers` shows who brought most members"
+    if len(access.allowed) >= ALLOWED_MAX:
+        return f"{ALLOWED_MAX} allowed peers have not joined yet; send an invitation instead"
+    return ""
 
 
 class AccessAdmin:
@@ -73,10 +95,7 @@ class AccessAdmin:
         if not self._access.keyring.keys:
             received = self._access.unused_invitation
             return encode(received) if received else None
-        try:
-            return self.invite()
-        except ConfigError:  # The invitation that this node joined with is used up.
-            return None
+        return self.invite()
 
     def invite(self, seconds: float = LIFE_S, uses: int = USES) -> str:
         """Create an invitation. Anyone who has it can join, so treat it like a password.
@@ -86,67 +105,84 @@ class AccessAdmin:
             uses: How many nodes the invitation admits.
 
         Raises:
-            ConfigError: An argument is out of range, or this node may invite no more nodes.
+            ConfigError: An argument is out of range.
         """
         return invite(self._member_access, self._routes, seconds, uses)
 
     def allow(self, peer_id: str) -> str:
-        """Admit a peer on this node without an invitation, even if it is banned.
+        """Admit a peer on this node without an invitation.
 
         Returns:
             The string that the peer joins with. It contains no secret.
 
         Raises:
-            ConfigError: The peer id is invalid.
+            ConfigError: The peer id is invalid, or the peer could not become a member.
         """
         access = self._member_access
         peer = parse_other_peer(peer_id, access.peer)
+        if len(access.allowed) >= ALLOWED_MAX // 4:  # Members no longer need their rows.
+            for member in access.roster.members.keys() & access.allowed:
+                access.disallow(member)
+        if objection := _objection_to_allowing(peer, access):
+            raise ConfigError(objection, code=ErrorCode.CANNOT_ALLOW, subject=peer_id)
         access.allow(peer)
         self._post_event(Allow(peer))
         return address_string(access, self._routes)
 
-    def ban(self, peer_id: str, *, all_invited: bool = False) -> list[str]:
-        """Ban a peer from the whole swarm. This also revokes all existing invitations.
+    def ban(self, peer_id: str, *, keep: Sequence[str] = ()) -> list[str]:
+        """Ban a peer from the whole swarm, and remove its `subtree`.
+
+        This also revokes all existing invitations.
 
         Args:
             peer_id: The peer to ban.
-            all_invited: Also ban all peers that joined with the same invitation.
+            keep: Members of its subtree that stay, with their own subtrees.
 
         Returns:
-            The ids of the banned peers.
+            The ids of the members that are removed with it.
 
         Raises:
-            ConfigError: The peer id is invalid, or the ban would include the swarm's creator.
+            ConfigError: A peer id is invalid, the peer is the swarm's creator, or a member in
+                `keep` is not in its subtree.
         """
         access = self._member_access
-        peers = [parse_other_peer(peer_id, access.peer)]
-        if all_invited:
-            peers += self._came_with(peer_id)
-        creator = next(iter(access.roster.members), None)
-        if creator in peers:
+        peer = parse_other_peer(peer_id, access.peer)
+        if peer == next(iter(access.roster.members), None):
             raise ConfigError(
                 "nobody can ban the creator of a swarm; export the model and create a new swarm "
                 "without it",
                 code=ErrorCode.CANNOT_BAN_CREATOR,
             )
-        for peer in set(peers) & set(access.allowed):
-            access.disallow(peer)
-        self._post_event(BanPeers(tuple(peers), access.keyring.new_key().encode()))
-        return [peer_text(peer) for peer in peers]
+        kept = tuple(parse_other_peer(text, access.peer) for text in keep)
+        if strangers := set(kept) - set(access.roster.subtree(peer)):
+            raise ConfigError(
+                f"{peer_text(min(strangers))} was not brought in by that peer, so the ban does not "
+                "affect it; leave it out of --keep",
+                code=ErrorCode.UNKNOWN_PEER,
+                subject="--keep",
+            )
+        removed = access.roster.subtree(peer, {access.peer, *kept})
+        for other in {peer, *removed} & set(access.allowed):
+            access.disallow(other)
+        key = access.keyring.new_key().encode()
+        self._post_event(BanPeers((peer,), key, kept, at=time.time()))
+        return [peer_text(other) for other in removed]
 
-    def _came_with(self, peer_id: str) -> list[PeerId]:
-        """Return the other peers that joined through the same invitation, even indirectly."""
+    def subtree(self, peer_id: str) -> list[str]:
+        """Return the members that a peer has invited or admitted, even indirectly.
+
+        This node and its own subtree are left out, because they stay if it bans the peer.
+        """
         access = self._member_access
-        return [
-            peer
-            for peer in access.roster.came_with(parse_other_peer(peer_id, access.peer))
-            if peer != access.peer
-        ]
+        peer = parse_other_peer(peer_id, access.peer)
+        return [peer_text(other) for other in access.roster.subtree(peer, {access.peer})]
 
     def restore(self) -> None:
-        """Pass the allowed peers to the core after a restart."""
+        """Pass the allowed peers to the core after a restart, and let it check in."""
         for peer in self._access.allowed:
             self._post_event(Allow(peer))
+        if isinstance(self._access, Access):
+            self._post_event(StillHere(time.time()))
 
     @property
     def _member_access(self) -> Access:
@@ -173,7 +209,9 @@ class AccessAdmin:
             case {"do": "allow", "peer": str(peer)}:
                 return {"allowed": peer, "join": self.allow(peer)}
             case {"do": "ban", "peer": str(peer)}:
-                return {"banned": self.ban(peer, all_invited=request.get("all_invited") is True)}
-            case {"do": "came_with", "peer": str(peer)}:
-                return {"came_with": [peer_text(other) for other in self._came_with(peer)]}
+                keep = request.get("keep", [])
+                if isinstance(keep, list) and all(isinstance(text, str) for text in keep):
+                    return {"banned": [peer], "removed": self.ban(peer, keep=keep)}
+            case {"do": "subtree", "peer": str(peer)}:
+                return {"subtree": self.subtree(peer)}
         raise ConfigError(f"'{request['do']}' lacks its peer", code=ErrorCode.INVALID_REQUEST)

@@ -59,7 +59,7 @@ def invite(access: Access, routes: Routes, seconds: float = LIFE_S, uses: int = 
         uses: How many nodes the invitation admits.
 
     Raises:
-        ConfigError: `seconds` or `uses` is out of range, or this node may invite no more nodes.
+        ConfigError: `seconds` or `uses` is out of range.
     """
     if not 1 <= seconds <= LIFE_S_MAX:
         raise ConfigError(
@@ -76,13 +76,6 @@ def invite(access: Access, routes: Routes, seconds: float = LIFE_S, uses: int = 
         )
     expires = int(time.time() + seconds)
     invitation = access.keyring.invite(access.identity, (), expires, uses)
-    if access.peer in access.roster.members and not access.roster.has_room(invitation.invite):
-        raise ConfigError(
-            "the invitation that this node joined with is used up, counting the nodes that its "
-            "users invited; ask the member who created it to invite the newcomer (`p2pnode invite "
-            "--uses`)",
-            code=ErrorCode.INVITATION_USED_UP,
-        )
     invitation = _with_routes(invitation, routes)
     return encode(replace(invitation, members=_choose_members(access, invitation, routes.peers)))
 

@@ -77,9 +77,8 @@ def _apply_to_roster(access: Access, event: Event) -> None:
     """Record an event in the roster, as the core would in a running node."""
     turn = Turn(0.0)
     sync = RosterSync(access.identity, access.roster, LAPTOP, {})
-    match event:
-        case BanPeers(peers, secret):
-            sync.ban(peers, secret, turn)
+    if isinstance(event, BanPeers):
+        sync.ban(event, turn)
     for record in turn.effects:
         assert isinstance(record, StoreRecord), "nobody is connected"
         access.recorded(record)

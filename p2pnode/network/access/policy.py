@@ -8,7 +8,7 @@ of these holds:
    it was offline.
 3. It has an invitation that a member signed, that was derived from this node's keys, and that has
    neither expired nor been used up.
-4. The user allowed its peer id on this node.
+4. The user allowed its peer id on this node, and no ban has removed it.
 
 In the last three cases the peer receives the keys, unless it is banned. The dialer checks the
 listener by the same rules. A node without keys trusts a peer that proves the secret of its
@@ -218,7 +218,7 @@ class Access:
             return None
         has_all_keys = self._proves_all_keys(keyring, received, DIALER, peer)
         is_member = peer in self.roster.members
-        is_allowed = peer in self._allowed
+        is_allowed = peer in self._allowed and peer not in self.roster.removed
         invitation = self._verify_invitation(keyring, received, peer)
         # A peer that appeals receives no keys, and the core accepts only bans from it.
         may_appeal = self.roster.may_appeal(peer)
@@ -230,7 +230,8 @@ class Access:
                 self.admitted(peer, invitation.invite, invitation.ticket)
             elif is_allowed:
                 self._admit_allowed(peer)
-        keys = () if has_all_keys or peer in self.roster.banned else keyring.keys
+        is_trusted = (is_member or invitation or is_allowed) and peer not in self.roster.banned
+        keys = keyring.keys if is_trusted and not has_all_keys else ()
         return self._message(keyring, LISTENER, peer, invitation, keys)
 
     def would_admit(self, peer: PeerId, credentials: bytes) -> bool:
@@ -240,7 +241,7 @@ class Access:
         if received is None or not keyring.keys:
             return False
         if peer in self._allowed or peer in self.roster.banned:
-            return peer in self._allowed
+            return peer in self._allowed and peer not in self.roster.removed
         return peer in self.roster.members or bool(self._verify_invitation(keyring, received, peer))
 
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
@@ -353,8 +354,6 @@ class Access:
     def allow(self, peer: PeerId) -> None:
         """Admit `peer` on this node from now on, without proofs and even if it is banned."""
         with self._lock:
-            if len(self._allowed) >= ALLOWED_MAX:
-                return
             self._allowed |= {peer}
         self.changed(AccessChange(allowed=peer))
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.settings import ScalarsSettings
 from p2pnode.protocols.membership.roster import Roster
+from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import RecordKind
 from tests.support.core import (
     SWARM_ID,
@@ -137,3 +140,39 @@ def test_entries_of_non_members_do_not_count() -> None:
     assert [entries(swarm, number, OUT) for number in range(3)] == [0] * 3
     swarm.pause()
     swarm.settle(20, (0, 1, 2))
+
+
+def test_entries_of_retired_authors_stay_and_reach_newcomers() -> None:
+    """Node 3 loses its seat to the newcomer, who never learns that it was a member."""
+    limits = replace(LAPTOP, roster_max=4)
+    rosters = [roster_of(OUT, 1, 2, limits=limits) for _ in range(4)]
+    swarm = make_swarm([*rosters, Roster(SWARM_ID, limits=limits)])
+    for number in (1, 2, OUT):
+        meet(swarm, number, 0)
+    swarm.run(8)
+    contributed = entries(swarm, 0, OUT)
+    swarm.at(swarm.now, 0, arrival(NEWCOMER, by=0))
+    swarm.run(0.1)
+    assert identity(OUT).peer not in rosters[1]
+    meet(swarm, NEWCOMER, 0)
+    swarm.run(8)
+    swarm.pause()
+    swarm.settle(60, (0, 1, 2, NEWCOMER))
+    assert entries(swarm, NEWCOMER, OUT) >= contributed > 0
+
+
+def test_one_ban_rolls_back_the_entries_of_a_subtree() -> None:
+    swarm = make_swarm([*(roster_of(1, 2, OUT) for _ in range(4)), Roster(SWARM_ID)])
+    for number in (1, 2, OUT):
+        meet(swarm, number, 0)
+    swarm.run(2)
+    swarm.at(swarm.now, OUT, arrival(NEWCOMER, by=OUT))
+    swarm.run(0.1)
+    meet(swarm, NEWCOMER, OUT, 0)
+    swarm.run(8)
+    assert entries(swarm, 1, NEWCOMER) > 0
+    ban(swarm, 0)
+    swarm.run(2)
+    swarm.pause()
+    swarm.settle(20, (0, 1, 2))
+    assert entries(swarm, 1, NEWCOMER) == 0

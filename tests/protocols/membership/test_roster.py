@@ -86,13 +86,18 @@ class Swarm:
             self.put(ADMISSION, record)
         return record is not None
 
-    def ban(self, by: int, *members: int, ends: dict[int, int] | None = None) -> None:
+    def ban(
+        self, by: int, *members: int, ends: dict[int, int] | None = None, kept: tuple[int, ...] = ()
+    ) -> None:
         counts = ends or {}
         self.roster.ends = lambda author: {
             log_id(author, start): count for start, count in counts.items()
         }
         for record in self.roster.ban(
-            identity(by), [identity(member).peer for member in members], b"next key"
+            identity(by),
+            [identity(member).peer for member in members],
+            b"next key",
+            kept=[identity(member).peer for member in kept],
         ):
             self.put(BAN, record)
 
@@ -125,25 +130,15 @@ def test_members_are_the_creator_and_invited_peers() -> None:
     assert swarm.roster.members[identity(3).peer].invite.by == identity(2).peer
 
 
-def test_invitation_uses_include_indirect_invitees() -> None:
+def test_invitation_counts_only_its_direct_uses() -> None:
     swarm = Swarm()
-    invite = swarm.invite(0, uses=3)
+    invite = swarm.invite(0, uses=2)
     assert swarm.admit(1, invite)
-    wide = swarm.invite(1, uses=1000)
-    assert all(swarm.admit(member, wide, by=1) for member in (2, 3))
-    assert not swarm.admit(4, wide, by=1), "the invitation's own limit does not override this"
-    assert not swarm.admit(4, invite)
-    assert swarm.admit(4, swarm.invite(0))
-
-
-def test_member_cannot_admit_more_than_its_invitation_allows() -> None:
-    swarm = Swarm()
-    swarm.admit(1, swarm.invite(0, uses=5))
-    attacker = identity(1)
-    names = [identity(number) for number in range(100, 400)]
-    invite = invitation(attacker, 1000)
-    swarm.roster.add(ADMISSION, [admission(name.peer, invite, attacker, 101) for name in names])
-    assert len(swarm.roster.members) == 1 + 5
+    wide = swarm.invite(1, uses=10)
+    assert all(swarm.admit(member, wide, by=1) for member in range(10, 20))
+    assert not swarm.admit(20, wide, by=1)
+    assert swarm.admit(2, invite)
+    assert not swarm.admit(3, invite)
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -201,12 +196,35 @@ def test_ban_keeps_listed_members_and_voids_backdated_admissions() -> None:
     swarm.admit(1, swarm.invite(0), at=10)
     invite = swarm.invite(1)
     swarm.admit(2, invite, by=1, at=20)
-    swarm.ban(0, 1)
+    swarm.ban(0, 1, kept=(2,))
     assert swarm.members == {0, 2}
     swarm.put(ADMISSION, admission(identity(3).peer, invite, identity(1), 15))
     assert swarm.members == {0, 2}
     assert swarm.admit(3, swarm.invite(0)), "admitted by another member's invitation"
     assert swarm.members == {0, 2, 3}
+
+
+def test_ban_removes_the_subtree_except_for_kept_branches() -> None:
+    swarm = Swarm()
+    for member, inviter in {1: 0, 2: 1, 3: 2, 4: 3, 5: 2, 6: 5, 7: 0}.items():
+        assert swarm.admit(member, swarm.invite(inviter), by=inviter)
+    assert len(swarm.roster.subtree(identity(1).peer)) == 5
+    swarm.ban(7, 1, kept=(3,))
+    assert swarm.members == {0, 3, 4, 7}
+    assert not swarm.roster.records_for(BAN, identity(2).peer), "it holds the next key"
+    newcomer = Roster(SWARM_ID)
+    for kind in (ADMISSION, BAN):
+        records = swarm.roster.records_for(kind, CREATOR.peer).values()
+        newcomer.add(kind, [record.signed for record in records])
+    assert numbers(newcomer) == {0, 3, 4, 7}
+
+
+def test_member_that_bans_its_inviter_stays() -> None:
+    swarm = Swarm()
+    for member, inviter in {1: 0, 2: 1, 3: 1, 4: 2}.items():
+        assert swarm.admit(member, swarm.invite(inviter), by=inviter)
+    swarm.ban(2, 1)
+    assert swarm.members == {0, 2, 4}
 
 
 # --- attacks by members ---------------------------------------------------------------------------
@@ -236,22 +254,20 @@ def test_sybils_do_not_displace_other_members() -> None:
     for name in range(30, 50):
         swarm.put(ADMISSION, admission(identity(name).peer, invite, identity(1), 101))
     assert swarm.members >= {*honest}
-    assert len(swarm.members) == 1 + 20
     swarm.ban(0, 1)
-    assert swarm.members == {0, *honest} - {1} | swarm.members - {*honest}
+    assert swarm.members == {0, *honest} - {1}
 
 
-def test_displaced_member_returns_when_the_sybils_sponsor_is_banned() -> None:
+def test_second_admission_does_not_capture_a_member() -> None:
     swarm = Swarm()
-    invite = swarm.invite(0, uses=4)
-    swarm.admit(1, invite, at=1)
-    swarm.admit(2, swarm.invite(0), at=2)
-    swarm.admit(3, invite, by=2)
-    for name in (30, 31, 32):
-        swarm.put(ADMISSION, admission(identity(name).peer, invite, identity(1), 101))
-    assert 3 not in swarm.members, "its sponsor joined later"
-    swarm.ban(0, 1, 30, 31, 32)
-    assert swarm.members == {0, 2, 3}
+    for member, inviter in {1: 0, 2: 0, 3: 2}.items():
+        swarm.admit(member, swarm.invite(inviter), by=inviter, at=member)
+    check_in = swarm.roster.check_in(identity(3), 10)
+    assert check_in is not None
+    swarm.put(RecordKind.CHECK_IN, check_in)
+    swarm.put(ADMISSION, admission(identity(3).peer, swarm.invite(1), identity(1), 0))
+    assert swarm.roster.parents[identity(3).peer] == identity(2).peer
+    assert not swarm.roster.subtree(identity(1).peer)
 
 
 def test_falsely_banned_members_return_when_the_signer_is_banned() -> None:
@@ -310,16 +326,6 @@ def test_ban_limits_the_valid_entries_of_each_log() -> None:
     swarm.ban(0, 1, ends={5: 40, 6: 7})
     assert [swarm.roster.end_of(log_id(peer, start)) for start in (4, 5, 6, 7)] == [0, 40, 7, 0]
     assert swarm.roster.end_of(log_id(identity(9).peer, 5)) == 0, "the author was never admitted"
-
-
-def test_came_with_lists_users_of_the_same_invitation() -> None:
-    swarm = Swarm()
-    invite = swarm.invite(0)
-    for member in (1, 2):
-        swarm.admit(member, invite)
-    swarm.admit(3, swarm.invite(2))
-    swarm.admit(4, swarm.invite(0))
-    assert [identity(n).peer for n in (2, 3)] == swarm.roster.came_with(identity(1).peer)
 
 
 @pytest.mark.parametrize(

@@ -84,6 +84,7 @@ def test_golden_records_are_signed_by_their_makers_for_one_swarm_and_kind() -> N
         "PRESENCE": 3,
         "ADMISSION": 2,
         "BAN": 3,
+        "CHECK_IN": 1,
     }
     maker = golden.KEY.peer
     for kind, record in signed:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import json
 import stat
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -12,7 +15,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import typer
 
+from p2pnode.cli import control
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import LIFE_S_MAX, Invitation, decode, encode
 from p2pnode.config.template import render_config_file
@@ -23,7 +28,7 @@ from p2pnode.network.access.inviting import Routes, address_string, invite
 from p2pnode.network.access.joining import join_addresses, join_or_create, refusal_hint, save_change
 from p2pnode.network.access.key_file import FILE
 from p2pnode.network.access.offline import _apply_to_roster, do_offline, note_addresses
-from p2pnode.network.access.policy import Access, OpenAccess
+from p2pnode.network.access.policy import ALLOWED_MAX, Access, OpenAccess
 from p2pnode.network.status import AccessState
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
@@ -34,6 +39,7 @@ from p2pnode.storage.directory import KEY_FILE, prepare_directory
 from p2pnode.storage.durable import write_atomically
 from p2pnode.storage.store import Store
 from tests.support.errors import raises
+from tests.support.processes import p2pnode
 
 HERE = "/ip4/192.0.2.7/tcp/4001"
 
@@ -323,8 +329,7 @@ def test_used_up_invitation_is_reported(
         "the invitation has expired, is used up, or a ban has ended it; ask for a new one"
         in refusal_hint(late)
     )
-    with raises(ErrorCode.INVITATION_USED_UP):
-        invite(guest, Routes([bob.address]))
+    assert meet(directory("dave").enter(join=[invite(guest, Routes([bob.address]))]), guest)
     assert decode(invite(host, Routes([alice.address]), uses=7)).uses == 7
 
 
@@ -349,7 +354,11 @@ def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
     assert (invitation.join, invitation.uses, made["uses"]) == ((alice.address,), 3, 3)
     assert invitation.secret == access.keyring.secret(invitation.invite.id, invitation.expires)
     assert decode(do_offline(config, {"do": "allow", "peer": peer})["join"]).secret == b""
-    assert do_offline(config, {"do": "ban", "peer": peer}) == {"banned": [peer], "at_rest": True}
+    assert do_offline(config, {"do": "ban", "peer": peer}) == {
+        "banned": [peer],
+        "removed": [],
+        "at_rest": True,
+    }
     for request, code, subject in (
         ({"do": "ban", "peer": "p2pnode1" + "x" * 44}, ErrorCode.UNKNOWN_PEER, "peer"),
         ({"do": "allow", "peer": peer_text(alice.peer)}, ErrorCode.INVALID_VALUE, "peer"),
@@ -365,31 +374,104 @@ def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
     assert len(again.keyring.keys) == 2
 
 
-def test_offline_ban_covers_same_invitation_but_never_creator(
+@pytest.fixture
+def brought(directory: Callable[[str], Directory], alice: Directory, bob: Directory) -> list[str]:
+    """Return the ids of two members that Bob has invited. All nodes are stopped."""
+    host = alice.enter()
+    inviter = bob.enter(join=[invite(host, Routes([alice.address]))])
+    assert meet(inviter, host)
+    guests = [directory("carol"), directory("dave")]
+    for guest in guests:
+        assert meet(guest.enter(join=[invite(inviter, Routes([bob.address]))]), host)
+    for node in (alice, bob, *guests):
+        node.store.close()
+    return [peer_text(guest.peer) for guest in guests]
+
+
+def peers_command(node: Directory, *args: str) -> subprocess.CompletedProcess[str]:
+    return p2pnode("peers", "--data-dir", node.path, *args)
+
+
+@pytest.mark.parametrize(("flag", "stay"), [("--all", 0), ("--keep", 1), ("--only", 2)])
+def test_ban_removes_the_subtree_except_for_kept_members(
+    alice: Directory, bob: Directory, brought: list[str], flag: str, stay: int
+) -> None:
+    flags = [flag, brought[0]] if flag == "--keep" else [flag]
+    done = peers_command(alice, "ban", peer_text(bob.peer), *flags, "--json")
+    assert sorted(json.loads(done.stdout)["removed"]) == sorted(brought[stay:])
+    alice.again()
+    assert {*map(peer_text, alice.enter().roster.members)} == {
+        peer_text(alice.peer),
+        *brought[:stay],
+    }
+
+
+def test_ban_without_a_choice_lists_the_subtree_and_bans_nobody(
+    alice: Directory, bob: Directory, brought: list[str]
+) -> None:
+    done = peers_command(alice, "ban", peer_text(bob.peer))
+    assert done.returncode
+    assert all(word in done.stderr for word in (*brought, "--all", "--keep"))
+    alice.again()
+    assert len(alice.enter().roster.members) == 4
+
+
+def test_ban_asks_whom_to_keep(
+    alice: Directory, bob: Directory, brought: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    typed = io.StringIO(f"{brought[1]}\n")
+    monkeypatch.setattr(typed, "isatty", lambda: True)
+    monkeypatch.setattr(sys, "stdin", typed)
+    context = typer.Context(typer.main.get_command(control.group))
+    control.ban(context, peer_text(bob.peer), data_dir=alice.path)
+    alice.again()
+    assert [*map(peer_text, alice.enter().roster.removed)] == [brought[0]]
+
+
+@pytest.mark.usefixtures("brought")
+def test_creator_cannot_be_banned(alice: Directory, bob: Directory) -> None:
+    with raises(ErrorCode.CANNOT_BAN_CREATOR):
+        do_offline(bob.config(), {"do": "ban", "peer": peer_text(alice.peer)})
+
+
+def test_allow_fails_for_a_peer_whose_updates_would_not_count(
+    alice: Directory, bob: Directory, brought: list[str]
+) -> None:
+    do_offline(alice.config(), {"do": "ban", "peer": peer_text(bob.peer)})
+    for peer in (peer_text(bob.peer), brought[0]):
+        with raises(ErrorCode.CANNOT_ALLOW):
+            do_offline(alice.config(), {"do": "allow", "peer": peer})
+
+
+def test_removed_member_gets_no_key_until_it_is_invited_again(
     directory: Callable[[str], Directory], alice: Directory, bob: Directory
 ) -> None:
     host = alice.enter()
+    inviter = bob.enter(join=[invite(host, Routes([alice.address]))])
+    assert meet(inviter, host)
     carol = directory("carol")
-    dave = directory("dave")
-    text = invite(host, Routes([alice.address]))
-    for node in (bob, carol):
-        assert meet(node.enter(join=[text]), host)
-    assert meet(dave.enter(join=[invite(host, Routes([alice.address]))]), host)
-    for node in (alice, bob, carol, dave):
-        if node is not alice:
-            assert meet(node.enter(), host), "every member learns of the others"
-        node.store.close()
-    with raises(ErrorCode.CANNOT_BAN_CREATOR):
-        do_offline(bob.config(), {"do": "ban", "peer": peer_text(alice.peer)})
-    assert do_offline(alice.config(), {"do": "came_with", "peer": peer_text(bob.peer)})[
-        "came_with"
-    ] == [peer_text(carol.peer)]
-    banned = do_offline(
-        alice.config(), {"do": "ban", "peer": peer_text(bob.peer), "all_invited": True}
-    )["banned"]
-    assert banned == [peer_text(bob.peer), peer_text(carol.peer)]
-    alice.again()
-    assert {*alice.enter().roster.members} == {alice.peer, dave.peer}
+    guest = carol.enter(join=[invite(inviter, Routes([bob.address]))])
+    assert meet(guest, host)
+    alice.ban(host, bob.peer)
+    host.allow(carol.peer)  # As on a node that allowed it before the ban arrived.
+    assert not meet(guest, host)
+    assert not host.roster.records_for(RecordKind.BAN, carol.peer)
+    assert host.keyring.keys[-1] not in guest.keyring.keys
+    carol.again()
+    guest = carol.enter(join=[invite(host, Routes([alice.address]))])
+    assert meet(guest, host)
+    assert carol.peer in host.roster.members
+    assert guest.keyring.keys == host.keyring.keys
+
+
+def test_allowed_peers_are_bounded(alice: Directory) -> None:
+    access = alice.enter()
+    access.changed = lambda change: None
+    admin = AccessAdmin(access, Routes(()), lambda event: None)
+    for number in range(ALLOWED_MAX):
+        access.allow(PeerId(number.to_bytes(32, "big")))
+    with raises(ErrorCode.CANNOT_ALLOW):
+        admin.allow(peer_text(Identity(bytes(32)).peer))
 
 
 def test_running_node_accepts_only_own_swarms_invitation(alice: Directory, bob: Directory) -> None:

@@ -140,8 +140,6 @@ async def test_single_use_invitation_admits_one_node(
         async with make("bob", join=[invitation]) as bob:
             await until(lambda: len(alice.roster) == len(bob.roster) == 2)
             assert [row["invited_by"] for row in bob.roster] == [None, alice.peer_id]
-            with raises(ErrorCode.INVITATION_USED_UP):
-                bob.admission.invite()
             async with make("carol", join=[invitation]) as carol:
                 await until(
                     lambda: (
@@ -151,7 +149,26 @@ async def test_single_use_invitation_admits_one_node(
                 )
                 assert not peers(carol)
                 assert carol.status().access == AccessState.JOINING
-            assert bob.admission.invitation is None, "it cannot invite peers"
+
+
+async def test_members_invite_allow_and_ban_without_the_creator(make: Make) -> None:
+    async with make("alice") as alice:
+        invitation = alice.admission.invite(uses=1)
+        async with make("bob", join=[invitation]) as bob:
+            await until(lambda: len(bob.roster) == 2)
+    carol_directory = make("carol").config.data_dir
+    prepare_directory(carol_directory)
+    async with make("bob") as bob:
+        where = bob.admission.allow(peer_id(carol_directory))
+        async with make("carol", join=[where]) as carol:
+            await until(lambda: len(carol.roster) == 3)
+            async with make("dave", join=[carol.admission.invite()]) as dave:
+                await until(lambda: len(bob.roster) == 4 and dave.peer_id in peers(bob))
+                assert [row["brought_by"] for row in bob.roster[2:]] == [bob.peer_id, carol.peer_id]
+                assert bob.admission.ban(carol.peer_id) == [dave.peer_id]
+                await until(lambda: not peers(bob))
+                assert (len(bob.roster), keys(bob), keys(carol), keys(dave)) == (2, 2, 1, 1)
+        assert bob.status().errors == 0
 
 
 async def test_failed_task_load_keeps_previous_swarm(make: Make, tmp_path: Path) -> None:
@@ -229,7 +246,7 @@ async def test_offline_ban_spreads_after_restart(make: Make) -> None:
         await until(lambda: len(peers(alice)) == len(peers(bob)) == len(peers(eve)) == 2)
         await alice.stop()
         made = do_offline(alice.config, {"do": "ban", "peer": eve.peer_id})
-        assert made == {"banned": [eve.peer_id], "at_rest": True}
+        assert made == {"banned": [eve.peer_id], "removed": [], "at_rest": True}
         assert eve.peer_id in peers(bob), "Bob has not received the ban yet"
         async with make("alice") as alice:
             await alice.join(bob.addresses[0])
