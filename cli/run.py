@@ -273,7 +273,7 @@ def _announce(node: Node, screen: Screen) -> None:
         if warning:
             log.warning("%s", warning)
     else:
-        when = "" if join else ", once a member has admitted this node"
+        when = "" if join and status.joining is None else ", once a member has admitted this node"
         screen.text(
             f"{command('invite', node.config.data_dir)} prints an invitation for others{when}"
         )

@@ -100,6 +100,11 @@ def guest_remedy(reach: Reach) -> str:
         return f"{is_running}, and that no firewall blocks these addresses"
     if reach is Reach.NOWHERE:
         return f"{is_running}, and ask for a new invitation"
+    if reach is Reach.MACHINE:
+        return (
+            f"if you are there, {is_running}; otherwise the inviter must listen on "
+            "/ip4/0.0.0.0/tcp/0, and send a new invitation"
+        )
     connect = (
         "connect this machine to that VPN, and " if reach is Reach.VPN else "if you are there, "
     )

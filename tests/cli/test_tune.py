@@ -122,6 +122,8 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
         second_result = json.loads(second.stdout)
     assert first.returncode == 0
     assert "only 18 samples" in second.stderr
+    assert ours["warning"] in stderr_path.read_text()
+    assert "not admitted" not in second.stderr
     assert ours["after"]["local"]["answer"] == "blue"
     assert ours["after"]["shared"]["loss"] < ours["before"]["base"]["loss"] / 2
     assert second_result["before"]["shared"]["loss"] != second_result["before"]["base"]["loss"], (

@@ -31,6 +31,7 @@ from p2pnode.network.access.joining import all_relays
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.dial_trace import ADDRESSES_MAX, DIAGNOSIS_S_MAX, DialStep, DialTrace
 from p2pnode.network.status import AccessState, ReachabilityState
+from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage.checkpoints import DIRECTORY, list_checkpoints
 from p2pnode.storage.lock import lock_holder, unreleased_elsewhere
 
@@ -193,12 +194,26 @@ class _Examination:
             return [unknown("peer", "no peer was dialed, because the daemon does not respond")]
         traces, swarm = await self._dial(targets)
         self._large_packets_work = any(DialStep.ECHO in trace.passed for trace in traces)
+        optional = await self._optional_peers(targets) if any(trace.ok for trace in traces) else ()
         findings: list[Finding] = []
         for trace in traces:
             findings += check_tunnel(trace)
-            findings.append(peers.check_peer(trace, swarm))
+            finding = peers.check_peer(trace, swarm)
+            if trace.peer in optional and trace.failed in (DialStep.CONNECT, DialStep.RELAY):
+                finding = replace(finding, level=Level.WARN)
+            findings.append(finding)
             findings += peers.check_peer_clock(trace, time.time())
         return findings
+
+    async def _optional_peers(self, targets: Targets) -> set[str]:
+        """Return the members of which some may be unreachable, as long as one responds."""
+        if targets.invitation is not None:
+            others = (member.peer for member in targets.invitation.members)
+            return set(map(peer_text, (targets.invitation.peer, *others)))
+        if self._given or self._status is None:
+            return set()
+        answer = await ask_async(self._directory, {"do": "peers"}, STATUS_TIMEOUT_S)
+        return {member["peer_id"] for member in answer["roster"]}
 
     async def _check_relays(self) -> list[Finding]:
         if self._is_daemon_unresponsive or not self._config.via:

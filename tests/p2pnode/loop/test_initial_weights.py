@@ -14,7 +14,7 @@ from torch import nn
 
 import p2pnode
 from p2pnode.config.invitation import decode
-from p2pnode.monitoring.client import fetch_status
+from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access
 from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
@@ -110,6 +110,30 @@ def test_daemon_adopts_initial_weights_of_a_loop_and_non_member_gets_none(
     assert (tmp_path / "b" / INITIAL_WEIGHTS_FILE).read_bytes() == (
         tmp_path / "a" / INITIAL_WEIGHTS_FILE
     ).read_bytes()
+
+
+def test_newcomer_fetches_initial_weights_from_another_member_if_the_inviter_is_offline(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    models = [adapted(seed, torch.float32) for seed in (1, 2, 3)]
+    with p2pnode.join(models[0], data_dir=tmp_path / "a", config=ALONE) as creator:
+        first = creator.invite()
+        assert capsys.readouterr().err.count("works only on this machine") == 1
+        with p2pnode.join(models[1], invitation=first, data_dir=tmp_path / "b", config=ALONE) as b:
+            wait_for(lambda: decode(creator.invite()).members, "an invitation that names b")
+            wait_for(lambda: len(ask(tmp_path / "b", {"do": "peers"})["roster"]) == 2, "the roster")
+            second = creator.invite()
+            creator.close(wait_s=0)
+            with p2pnode.join(
+                models[2], invitation=second, data_dir=tmp_path / "c", config=ALONE
+            ) as newcomer:
+                wait_for(lambda: newcomer.status().peers, "a link")
+                newcomer.close(wait_s=0)
+            b.close(wait_s=0)
+    assert (tmp_path / "c" / INITIAL_WEIGHTS_FILE).read_bytes() == (
+        tmp_path / "a" / INITIAL_WEIGHTS_FILE
+    ).read_bytes()
+    assert p2pnode.AlertCode.NOT_ADMITTED not in capsys.readouterr().err
 
 
 def test_newcomer_fetches_initial_weights_at_its_next_start_if_the_inviter_was_offline(

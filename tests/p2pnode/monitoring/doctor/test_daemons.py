@@ -13,16 +13,20 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from p2pnode.config.invitation import decode, encode
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor import examination
 from p2pnode.monitoring.doctor.examination import examine
 from p2pnode.monitoring.doctor.finding import FindingCode, Level
 from p2pnode.network.dial_trace import DialFault
+from p2pnode.protocols.wire.identity import peer_from_text
+from p2pnode.protocols.wire.messages import Contact
 from tests.support.commands import command
 from tests.support.doctor import NOBODY, assert_finding, config_of, named
 from tests.support.processes import P2PNODE, P2PNODE_PLAIN, ROOT, environment
@@ -188,6 +192,19 @@ def test_valid_invitation_passes_without_creating_files(
     assert "✓" not in done.stdout, "plain output without a terminal"
     assert pair[1][20:] not in done.stdout + done.stderr
     assert not (tmp_path / "new").exists(), "nothing is created"
+
+
+@pytest.mark.long
+def test_invitation_passes_if_one_of_its_members_is_offline(
+    pair: tuple[Path, str], tmp_path: Path
+) -> None:
+    offline = Contact(peer_from_text(NOBODY), ("/ip4/127.0.0.1/tcp/1",))
+    text = encode(replace(decode(pair[1]), members=(offline,)))
+    done = command("doctor", text, "--data-dir", tmp_path / "new", "--json", P2PNODE_MDNS="false")
+    levels = [
+        found["level"] for found in json.loads(done.stdout)["findings"] if found["id"] == "peer"
+    ]
+    assert (done.returncode, levels) == (0, ["ok", "warn"])
 
 
 @pytest.mark.long
