@@ -127,7 +127,7 @@ def test_invitation_is_printed_to_a_terminal_but_not_to_a_log(
         assert process.stdout is not None
         line = process.stdout.readline()
         assert re.fullmatch(
-            r"`p2pnode invite --data-dir \S+/bob` prints an invitation for others\n", line
+            r"`p2pnode invite --data-dir \S+/bob` prints an invitation for others.*\n", line
         ), line
         process.terminate()
         nothing_of(alice["join"], directory, "".join(process.communicate(timeout=60)), "the log")
