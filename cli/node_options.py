@@ -77,8 +77,7 @@ Via = Annotated[
     typer.Option(
         metavar="MULTIADDR",
         help=(
-            "A public relay (a node with --relay) that makes us reachable from afar; may be "
-            "repeated."
+            "A public relay (`p2pnode relay`) that makes us reachable from afar; may be repeated."
         ),
     ),
 ]

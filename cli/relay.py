@@ -28,7 +28,6 @@ from p2pnode.config.multiaddr import network_ips
 from p2pnode.config.rates import RATE_MIN
 from p2pnode.config.units import format_size, parse_rate, parse_size
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.network.libp2p.unused import skip_unused_modules
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.signals import ignore
 from p2pnode.storage.directory import load_seed, prepare_directory, unusable_directory
@@ -118,7 +117,6 @@ def relay(
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="--port",
         )
-    skip_unused_modules()
     from p2pnode.network.libp2p.relay import relay_transport
     from p2pnode.network.libp2p.services.relay_server import RelayLimits
 

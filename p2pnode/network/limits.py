@@ -73,6 +73,7 @@ class TransportLimits:
     pending_s_min: float = 1.0
     # Bytes that a pending connection may send. Handshake, identify, pings and hello take 5 KiB.
     pending_bytes_max: int = 256 * 1024
+    socket_read_bytes_max: int = 256 * 1024  # Per read on other connections: one chunk.
     handshake_s_max: float = 10.0  # To establish Noise and Yamux, in either direction.
     link_setup_s_max: float = 10.0  # From Yamux to a link. Then an unused connection is closed.
     # Inbound, from one IPv4 address or IPv6 /64: a household or lab behind one NAT.

@@ -129,6 +129,17 @@ def test_unit_passes_systemd_verification(tmp_path: Path, directory: str) -> Non
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd isn't installed here")
+def test_relay_unit_passes_systemd_verification(tmp_path: Path) -> None:
+    path = tmp_path / "p2pnode-relay.service"
+    text = (ROOT / "deploy" / path.name).read_text()
+    path.write_text(text.replace("/opt/p2pnode/bin/python", "/bin/sh"))
+    done = subprocess.run(
+        ["systemd-analyze", "verify", "--man=no", path], capture_output=True, text=True
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 @pytest.mark.parametrize("user", [False, True])
 @pytest.mark.parametrize("groups", [["video", "render"], ["video"], []])
 def test_unit_leaves_gpus_accessible(
@@ -147,7 +158,7 @@ def _command_lines() -> list[list[str]]:
     """Return the `p2pnode` command lines in deploy/."""
     unit = re.findall(
         r"^ExecStart=\S+ -m p2pnode (.*)",
-        (ROOT / "deploy/p2pnode.service").read_text(),
+        "".join(path.read_text() for path in ROOT.glob("deploy/*.service")),
         re.MULTILINE,
     )
     image = re.findall(
@@ -159,14 +170,14 @@ def _command_lines() -> list[list[str]]:
         r"^ +command: (\[.*\])", (ROOT / "deploy/compose.yaml").read_text(), re.MULTILINE
     )
     lists = [json.loads(text) for text in (*image, *swarm)]
-    return [line.split() for line in unit] + [
+    return [line.removesuffix("$RELAY_FLAGS").split() for line in unit] + [
         words[1:] if words[0] == "p2pnode" else words for words in lists
     ]
 
 
 def test_deploy_files_use_valid_command_lines() -> None:
     lines = _command_lines()
-    assert len(lines) == 6, "unit, health check, image, and three nodes"
+    assert len(lines) == 7, "two units, health check, image, and three nodes"
     verb: Any = typer.main.get_command(commands.application())
     for name, *flags in lines:
         verb.commands[name].make_context(name, list(flags))  # raises for an unknown flag

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pnode.protocols.api.events import Frame
+from p2pnode.protocols.api.events import Frame, PeerDown
 from tests.support.processes import ROOT, environment
 from tests.support.transports import Node
 from tests.support.waiting import COME_S, until
@@ -71,4 +71,8 @@ async def send_chunks(sender: Node, receiver: Node, count: int) -> None:
     for _ in range(count):
         await until(lambda: not sender.transport.has_bulk_queued(receiver.peer), "an empty queue")
         assert sender.transport.send(receiver.peer, CHUNK, bulk=True)
-    await receiver.next(Frame, before + count, 10 * COME_S)
+    await receiver.until(
+        lambda: len(receiver.all(Frame)) >= before + count or bool(receiver.all(PeerDown)),
+        2 * COME_S,
+    )
+    assert not receiver.all(PeerDown), receiver.all(PeerDown)

@@ -52,4 +52,5 @@ def _transport_limits(limits: RelayLimits) -> TransportLimits:
         address_accepts_burst=2 * per_address,
         # Windows never grow, so a circuit buffers at most 512 KiB. This allows 4 MB/s at 65 ms.
         stream_window_bytes_max=YAMUX_WINDOW_BYTES,
+        socket_read_bytes_max=32 * 1024,  # Every connection keeps its last read.
     )

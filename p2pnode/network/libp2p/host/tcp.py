@@ -34,7 +34,6 @@ from p2pnode.network.reasons import LinkFailure
 
 # Read size on a pending connection, whatever length it announces: one Noise message.
 PENDING_READ_BYTES = 64 * 1024
-LINK_READ_BYTES = 256 * 1024  # Read size on other connections: one chunk.
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # The value for SO_LINGER.
 NO_DESCRIPTORS = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 NO_DESCRIPTORS_LOG_S = 60.0  # Minimum interval between warnings about file descriptors.
@@ -78,7 +77,7 @@ class CountingStream(TrioTCPStream):
     async def read(self, n: int | None = None) -> bytes:
         """Read up to `n` bytes. Return no bytes at the end, or when a limit is exceeded."""
         pending = self.inbound is not None and self.inbound.pending
-        size_max = PENDING_READ_BYTES if pending else LINK_READ_BYTES
+        size_max = PENDING_READ_BYTES if pending else self._tcp.limits.socket_read_bytes_max
         try:
             # There is only one reader, so no lock is needed.
             data = bytes(

@@ -161,6 +161,9 @@ class NoiseSession(SecureSession):
                 self._decrypted = self._noise.decrypt(encrypted[begin:end])
                 self._decrypted_at = 0
                 return True
+            # Free the consumed message, because a relay has many connections that wait here.
+            self._decrypted = b""
+            self._decrypted_at = 0
             received = await self.raw.read(RECV_BYTES)
             if not received:
                 return False

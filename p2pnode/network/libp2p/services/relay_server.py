@@ -294,6 +294,7 @@ class RelayServer:
                         break
                     wait_s = limiter.spend(size, now)
                     await write.write(data)
+                    del data  # Otherwise every waiting circuit would hold a piece.
                     self.bytes_relayed += size
                     await trio.sleep(
                         max(wait_s, self._rate_limiter.spend(size, trio.current_time()))
