@@ -23,7 +23,7 @@ from p2pnode.protocols.encoding.tensors import blocks
 from p2pnode.protocols.sparse.model import BaseSparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EntryRange, PrefixHash
-from p2pnode.protocols.wire.identity import LogId
+from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.training.validation import SumValidator
 
 # Training moves the average parameter by less than 1. A larger change than this is absurd, unless
@@ -64,6 +64,9 @@ class LedgerRounds:
     def is_on_probation(self) -> bool:
         """True if the sum stems from a checkpoint that has not proved itself yet."""
         return self._probation is not None
+
+    def note_branches(self, branches: Sequence[tuple[PeerId, PeerId]]) -> None:
+        """Record `Apply.branches`, if this mode screens entries. Call this before `apply`."""
 
     def apply(
         self, add: Sequence[EntryRange], retract: Sequence[EntryRange], forget: Sequence[LogId] = ()

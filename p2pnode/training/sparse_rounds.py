@@ -155,6 +155,10 @@ class SparseRounds(LedgerRounds):
             self._round.fragments = 0  # A round without entries would look like the last one.
         self.outliers.finish()
 
+    def note_branches(self, branches: Sequence[tuple[PeerId, PeerId]]) -> None:
+        """See `LedgerRounds`."""
+        self.outliers.note_branches(branches)
+
     def apply(
         self, add: Sequence[EntryRange], retract: Sequence[EntryRange], forget: Sequence[LogId] = ()
     ) -> None:

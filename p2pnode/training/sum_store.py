@@ -72,7 +72,8 @@ class SumStore:
     def answer(self, request: Request[Any]) -> Any:
         """Carry out any `EntryRequest` except `TrainLocally`, and return its result."""
         match request:
-            case Apply(add, retract, forget):
+            case Apply(add, retract, forget, branches):
+                self.rounds.note_branches(branches)
                 self.rounds.apply(add, retract, forget)
                 return Applied()
             case Fingerprint():

@@ -320,11 +320,14 @@ class Apply(Request[Applied]):
         retract: Entries to remove first.
         forget: Logs whose entries stay in the sum, but which are dropped from its entry counts
             before anything is added.
+        branches: Authors in `add`, each with the member that it came through, if there is one.
+            See `Roster.branch_of`.
     """
 
     add: tuple[EntryRange, ...]
     retract: tuple[EntryRange, ...] = ()
     forget: tuple[LogId, ...] = ()
+    branches: tuple[tuple[PeerId, PeerId], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

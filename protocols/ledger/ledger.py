@@ -236,6 +236,12 @@ class Ledger(LogTable):
         members = self._members
         return author != self._me and author not in members and not members.is_expelled(author)
 
+    def branches(self, names: Iterable[LogId]) -> tuple[tuple[PeerId, PeerId], ...]:
+        """Return the authors of these logs that came through another member, and that member."""
+        authors = sorted({author_of(name) for name in names})
+        pairs = ((author, self._members.branch_of(author, self._me)) for author in authors)
+        return tuple((author, branch) for author, branch in pairs if branch != author)
+
     def wants(self, tag: bytes) -> bool:
         """Return True if the next entry of the log with this tag would be stored."""
         name = self.resolve(tag)

@@ -159,6 +159,20 @@ class Roster:
                 out[member] = None
         return [member for member in out if member != peer and member in self.members]
 
+    def branch_of(self, peer: PeerId, viewer: PeerId) -> PeerId:
+        """Return the member that `peer` came through, as `viewer` sees it. That may be `peer`.
+
+        It is the highest ancestor of `peer` that is neither `viewer` nor one of its ancestors. So
+        all identities that one member has made up share a branch.
+        """
+        trusted = {viewer}
+        while viewer in self.parents:
+            viewer = self.parents[viewer]
+            trusted.add(viewer)
+        while peer in self.parents and self.parents[peer] not in trusted:
+            peer = self.parents[peer]
+        return peer
+
     def has_room(self, invite: Invite) -> bool:
         """Return True if the invitation can admit another identity. This is thread-safe."""
         return self._ranking.has_room(invite)

@@ -11,6 +11,9 @@ not confirmed. A member is then ignored for one of two reasons:
 2. **Size.** Its updates stay above the limit of `size_limit`, and no check shows that they are
    harmless. The limit is lower for updates that are nearly the opposite of everyone else's.
 
+Authors of large updates share one case if they are in the same branch of the invitation tree, so
+that made-up identities cannot exhaust the cases.
+
 When it starts to ignore a member, the node returns to its best recent model. If it is in conflict
 with all of its peers, it is the outlier itself. It is then *isolated*: it trains alone and stops
 publishing. A node with validation data retries ignored members, with exponential backoff.
@@ -75,7 +78,7 @@ class _Case:
         next_step: The step of the next check.
         figures: The evidence for ignoring them, or None while they are only held back.
         review_until: Until this step, the case ends as soon as the updates are within the limit.
-            It has exactly one member during that time.
+            Its first member is the one that is measured.
         own_size: The size of this node's own updates at the previous check.
     """
 
@@ -173,6 +176,11 @@ class OutlierFilter:
         self._heard_at_step = steps
         self._is_screening = True
 
+    def note_branches(self, branches: Sequence[tuple[PeerId, PeerId]]) -> None:
+        """Record through which member each of the next entries' authors came."""
+        for author, branch in branches:
+            self._sizes.note_branch(author, branch)
+
     def screen(self, entries: Sequence[EntryRange]) -> None:
         """Hold back the authors of large changes. Call this before the entries are added."""
         by_author: dict[PeerId, list[EntryRange]] = defaultdict(list)
@@ -210,6 +218,7 @@ class OutlierFilter:
         if not self._has_ended_round and age - new_steps <= UNTRAINED_AGE_MAX:
             self._conflicts.untrained_loss = loss
         self._has_ended_round = True
+        self._sizes.begin_round()
         self._sizes.measure_own_change()
         for case in list(self._cases):
             self._review(case)
@@ -284,6 +293,15 @@ class OutlierFilter:
 
     # Opening a case
 
+    def _case_of_branch(self, author: PeerId) -> _Case | None:
+        """Return a case about the size of updates from an author's branch, if there is one."""
+        branch = self._sizes.branch_of(author)
+        for case in self._cases:
+            branches = map(self._sizes.branch_of, case.exclusion.members)
+            if case.reason is not _Reason.CONFLICT and branch in branches:
+                return case
+        return None
+
     def _find_reason(self, author: PeerId, spans: Sequence[EntryRange]) -> _Reason | None:
         is_backlog = self._sizes.is_backlog(spans)
         if self._sizes.is_large(author):
@@ -295,6 +313,9 @@ class OutlierFilter:
         return None
 
     def _hold_back(self, author: PeerId, reason: _Reason) -> None:
+        if (shared := self._case_of_branch(author)) is not None:
+            self._model.extend_exclusion(shared.exclusion, [author])
+            return
         self._make_room()
         if len(self._cases) >= CASES_MAX:
             return  # If so many updates are large, this node's own are probably small.
@@ -441,12 +462,12 @@ class OutlierFilter:
         """An ignored member is accepted only if the limit has grown, as it does in a warm-up."""
         if case.figures is not None and self._sizes.own_size < RAISE_FACTOR * case.own_size:
             return False
-        [author] = case.exclusion.members
+        author = next(iter(case.exclusion.members))
         return self._excess(case) <= 1 and not self._sizes.is_large(author)
 
     def _excess(self, case: _Case) -> float:
         """Return the size of one member's held updates, as a multiple of the limit."""
-        [author] = case.exclusion.members
+        author = next(iter(case.exclusion.members))
         return self._sizes.excess(
             author,
             case.exclusion.change,
@@ -455,7 +476,7 @@ class OutlierFilter:
         )
 
     def _size_figures(self, case: _Case) -> Figures:
-        [author] = case.exclusion.members
+        author = next(iter(case.exclusion.members))
         size = self._sizes.relative_size(author)
         if case.reason is _Reason.OPPOSITE:
             size = max(size, OPPOSITE_SIZE)  # As it was when the updates were first held back.

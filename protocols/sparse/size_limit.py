@@ -10,12 +10,16 @@ Several updates that arrive together may add up to the limit times the square ro
 as the steps of a random walk do. The backlog of an honest member stays below that. Nor may they
 move a single parameter very far. Updates that arrive one by one are limited only one by one.
 
+Made-up identities share a *branch* of the invitation tree. A branch has one vote in each median,
+and the authors of a branch that publish in one round share at most the weight of the whole swarm.
+
 Source: Sun et al. 2019, arXiv 1911.07963 (norm bounding).
 """
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from statistics import median_low
 
@@ -39,6 +43,7 @@ PARAMETER_CHANGE_MAX = 16.0
 # that only listens has no size of its own to compare with.
 ROUNDING_NOISE_MAX = 1e-5
 PEERS_MAX = 512
+BRANCH_ROWS_MAX = 4096  # More than the roster has seats.
 
 
 class SizeLimit:
@@ -56,6 +61,8 @@ class SizeLimit:
         self.own_size = 0.0
         self._model = model
         self._weight_of = weight_of
+        self._branches: dict[PeerId, PeerId] = {}
+        self._publishing: defaultdict[PeerId, set[PeerId]] = defaultdict(set)  # By branch.
         # For each author, the squared norm of its latest entry for each slice.
         self._squares: dict[PeerId, NDArray[np.float32]] = {}
         self._factors: dict[PeerId, float] = {}
@@ -68,6 +75,19 @@ class SizeLimit:
         noise_max = ROUNDING_NOISE_MAX * (self._base_norm + self._learned)
         if math.isfinite(progress) and progress > noise_max:
             self.own_size = max(self.own_size, progress)
+
+    def note_branch(self, author: PeerId, branch: PeerId) -> None:
+        """Record that an author, which came through the member `branch`, has published."""
+        remember(self._branches, author, branch, BRANCH_ROWS_MAX)
+        self._publishing[branch].add(author)
+
+    def branch_of(self, author: PeerId) -> PeerId:
+        """Return the member that an author came through, or else the author."""
+        return self._branches.get(author, author)
+
+    def begin_round(self) -> None:
+        """Count the publishing authors of each branch again."""
+        self._publishing.clear()
 
     def record(self, author: PeerId, spans: Sequence[EntryRange]) -> None:
         """Record an author's new entries.
@@ -148,11 +168,17 @@ class SizeLimit:
         return 0.0 if squares is None else math.sqrt(squares.sum())
 
     def _other_sizes(self, author: PeerId) -> list[float]:
-        others = (other for other in self._squares if other != author)
-        return [self._norm(other) / self._weight_of(other) for other in others]
+        """Return the median size in each other branch."""
+        sizes: defaultdict[PeerId, list[float]] = defaultdict(list)
+        for other in self._squares:
+            sizes[self.branch_of(other)].append(self._norm(other) / self._weight_of(other))
+        sizes.pop(self.branch_of(author), None)
+        return [median_low(branch) for branch in sizes.values()]
 
     def _limit(self, author: PeerId, *, is_backlog: bool) -> float:
         """Return the largest norm of one update. A minority of other authors cannot raise it."""
         usual = max(self.own_size, median_low([self.own_size, *self._other_sizes(author)]))
         weight = 1.0 if is_backlog else self._weight_of(author)
+        if sharing := len(self._publishing.get(self.branch_of(author), ())):
+            weight = min(weight, 1 / sharing)
         return SIZE_FACTOR * self._factors.get(author, 1.0) * usual * weight

@@ -1,6 +1,6 @@
 """Membership by invitation: the first node creates the swarm and invites all others.
 
-Entries of uninvited peers, such as an attacker's fake identities, don't count in such a swarm.
+An attacker's fake identities count in such a swarm only if the attacker invites them.
 """
 
 from __future__ import annotations
@@ -32,24 +32,20 @@ class InvitedMembers:
     def __init__(self, keys: Sequence[Identity], limits: Limits) -> None:
         creator = keys[0]
         number = bytes(INVITATION_KEY_BYTES)
-        seed = b"of this run"
         self._limits = limits
         self._verify = creator.verify
         self._id = swarm_id_of(creator.peer, number)
-        invite = sign_invite(creator, self._id, seed, USES_MAX, EXPIRY_MAX)
-        kind = RecordKind.ADMISSION
-        tickets = (
-            (key.peer, position, sign_ticket(seed, self._id, key.peer, creator.peer))
-            for position, key in enumerate(keys[1:], 1)
-        )
-        admissions = (
-            Admission(peer, invite, creator.peer, position, ticket)
-            for peer, position, ticket in tickets
-        )
-        self._records = [
-            sign_creator_admission(creator, number),
-            *(sign_record(creator, kind, self._id, admission) for admission in admissions),
-        ]
+        self._records = [sign_creator_admission(creator, number)]
+        self.invite(creator, keys[1:])
+
+    def invite(self, host: Identity, guests: Sequence[Identity]) -> None:
+        """Let `host` invite and admit `guests`, before any node starts."""
+        seed = b"of this run"
+        invite = sign_invite(host, self._id, seed, USES_MAX, EXPIRY_MAX)
+        for position, guest in enumerate(guests, 1):
+            ticket = sign_ticket(seed, self._id, guest.peer, host.peer)
+            admission = Admission(guest.peer, invite, host.peer, position, ticket)
+            self._records.append(sign_record(host, RecordKind.ADMISSION, self._id, admission))
 
     def roster(self, stored: Iterable[Record]) -> Roster:
         """Return the roster of a node that has also `stored` these records on its disk."""

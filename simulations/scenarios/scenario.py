@@ -136,6 +136,7 @@ class Faults:
     ban_entries: int = within(0)  # Node 0 bans a poisoner after this many entries; 0 means never.
     # Node 0 creates the swarm and invites the others; uninvited peers don't count.
     invited: bool = False
+    names_invited: bool = False  # Each poisoner invites its `names`, so that they count.
 
     # Outliers in `sparse` mode: the last members prepare their data differently, or publish
     # malicious updates. See simulations/training/members.py.

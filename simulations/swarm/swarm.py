@@ -86,6 +86,9 @@ class SimulatedSwarm:
             Contact(key.peer, (address_of(i, key.peer),)) for i, key in enumerate(self._keys)
         ]
         self._members = InvitedMembers(self._keys, environment.limits) if scenario.invited else None
+        if self._members is not None and scenario.names_invited:
+            for index in scenario.poisoning:
+                self._members.invite(self._keys[index], self._fake_identities(index))
         attackers = range(scenario.honest_nodes, scenario.nodes)
         self.byzantine = frozenset(attackers)
         self.excluded = self.byzantine.union(
@@ -103,6 +106,7 @@ class SimulatedSwarm:
         self.observers: LedgerObservers | None = None
         if code is not None:
             byzantine = frozenset(self._keys[index].peer for index in self.excluded)
+            byzantine |= {key.peer for i in scenario.poisoning for key in self._fake_identities(i)}
             checks = environment.checks
             self.observers = LedgerObservers(
                 LedgerChecks(checks, environment.limits, code, byzantine),
@@ -227,11 +231,7 @@ class SimulatedSwarm:
         scope = environment.checks.scope
         code = environment.learners.code
         if index in scenario.poisoning:
-            fake_identities = [
-                Identity(environment.world.secret("made up", index, number))
-                for number in range(scenario.names)
-            ]
-            tamper = sybil_copies(fake_identities, scope)
+            tamper = sybil_copies(self._fake_identities(index), scope)
         else:
             assert code is not None, "only entries can be tampered with"
             equivocates = index >= scenario.nodes - scenario.equivocators
@@ -242,6 +242,10 @@ class SimulatedSwarm:
                 else garbage(key, scope, code, randomness)
             )
         return partial(handle_with_tampering, core, key.peer, environment.limits, tamper)
+
+    def _fake_identities(self, index: int) -> list[Identity]:
+        secrets = (self._world.secret("made up", index, n) for n in range(self._scenario.names))
+        return [Identity(secret) for secret in secrets]
 
     def ban_poisoners(self) -> None:
         """Have the first node ban the poisoners that have published enough entries."""

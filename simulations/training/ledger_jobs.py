@@ -86,7 +86,8 @@ class SimulatedLedgerJobs:
             case TrainLocally():
                 self.model.sum.log = effect.log
                 return self.model.train(effect)
-            case Apply(add, retract, forget):
+            case Apply(add, retract, forget, branches):
+                self.model.rounds.note_branches(branches)
                 try:
                     self.model.change(add, retract, forget)
                 except ValueError as error:
