@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from benchmarks.measure_flood import flood
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build, load
@@ -275,3 +276,11 @@ def test_sybil_entries_count_only_in_an_open_swarm() -> None:
     assert invited.accuracy_mean > opened.accuracy_mean + 0.05
     invited_entries, opened_entries = (result.ledger.entries for result in found if result.ledger)
     assert opened_entries > 3 * invited_entries
+
+
+@pytest.mark.long
+def test_invited_sybils_share_one_size_limit() -> None:
+    """With a limit for each identity, the accuracy stayed below 0.5."""
+    result = run(flood(20, is_banned=False, seed=1, hidden=16))
+    assert result.ok, result.violations
+    assert result.series[-1].accuracy_mean > 0.7
