@@ -106,7 +106,8 @@ class SimulatedSwarm:
         self.observers: LedgerObservers | None = None
         if code is not None:
             byzantine = frozenset(self._keys[index].peer for index in self.excluded)
-            byzantine |= {key.peer for i in scenario.poisoning for key in self._fake_identities(i)}
+            for index in scenario.poisoning if scenario.names_invited else ():
+                byzantine |= {key.peer for key in self._fake_identities(index)}
             checks = environment.checks
             self.observers = LedgerObservers(
                 LedgerChecks(checks, environment.limits, code, byzantine),
