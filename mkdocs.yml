@@ -26,6 +26,7 @@ nav:
       - docs/is-my-data-safe.md
       - docs/privacy.md
       - docs/networks.md
+      - docs/public-network.md
       - docs/new-swarm.md
       - docs/bad-links-and-power.md
       - docs/in-production.md

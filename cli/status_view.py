@@ -114,6 +114,11 @@ def _format_nat(nat: NatStatus) -> str:
         parts.append(f"mapped by the router at {nat.upnp.address}")
     if nat.relays:
         parts.append(f"reached by {counted(len(nat.relays), 'relay')}")
+    if nat.public_network is not None:
+        state = "announced" if nat.public_network.announced else "not announced yet"
+        parts.append(f"{state} in the public network")
+    if nat.hole_punch_failed:
+        parts.append(f"hole punching to {counted(len(nat.hole_punch_failed), 'peer')} failed")
     return ", ".join(parts)
 
 

@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.cli.argv import read_invitations
-from p2pnode.cli.node_options import Name, Sets, assignments
+from p2pnode.cli.node_options import Name, PublicNetwork, Sets, assignments
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Document, Screen, counted, size
 from p2pnode.config.invitation import Invitation, decode, is_invitation
+from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.reach import invitation_reach, inviter_warning
 from p2pnode.recipes.tuning.examples import read_examples
@@ -89,6 +90,7 @@ def tune(
         bool, typer.Option(help="Stay in the swarm after the last step, until Ctrl-C.")
     ] = True,
     name: Name = None,
+    public_network: PublicNetwork = None,
     sets: Sets = None,
     as_json: AsJson = False,
 ) -> None:
@@ -107,6 +109,8 @@ def tune(
     config: dict[str, object] = {**assignments(sets), "mode": "sparse"}
     if name:
         config["name"] = name
+    if public_network:
+        config["public_network"] = True
     if steps is None:
         steps = EPOCHS * math.ceil(len(training) / batch_size)
     flags = {"revision": revision, "rank": rank, "layers": layers and sorted(layers.split(","))}
@@ -118,7 +122,8 @@ def tune(
 
     directory = out.absolute() / "node"
     try:
-        spec = _resolve_spec(source, invitation, directory, creator_flags)
+        bootstrap = load({**config, "data_dir": directory}).bootstrap_peers
+        spec = _resolve_spec(source, invitation, directory, creator_flags, bootstrap)
         model, tokenizer = load_model(spec, seed=seed)
         swarm = TuningSwarm(
             model,
@@ -164,7 +169,11 @@ def _check_packages() -> None:
 
 
 def _resolve_spec(
-    source: str, invitation: str | None, directory: Path, creator_flags: dict[str, Any]
+    source: str,
+    invitation: str | None,
+    directory: Path,
+    creator_flags: dict[str, Any],
+    bootstrap: tuple[str, ...],
 ) -> AdapterSpec:
     """Return what this swarm tunes. `creator_flags` take effect only when a swarm is created."""
     from p2pnode.recipes.tuning.adapter_spec import (
@@ -181,7 +190,7 @@ def _resolve_spec(
                 code=ErrorCode.UNUSED_SETTING,
                 subject=flag,
             )
-        return fetch_adapter_spec(invitation, directory)
+        return fetch_adapter_spec(invitation, directory, bootstrap)
     stored = read_adapter_spec(directory)
     if stored is None:
         return AdapterSpec(source, **creator_flags)

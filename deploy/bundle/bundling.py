@@ -51,7 +51,6 @@ STUBBED_MODULES = (
     "cbor2",
     "coincurve",
     "Crypto",
-    "dns",
     "fastecdsa",
     "httpx",
     "mmh3",

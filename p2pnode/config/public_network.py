@@ -21,6 +21,18 @@ PUBLIC_NETWORK_REVEALS = (
     "other nodes belong to its swarm. They don't learn the swarm's name, its keys, models or data."
 )
 
+HOLE_PUNCH_REMEDY = (
+    "on either side, enable UPnP or forward a TCP port on the router; or run `p2pnode relay` on a "
+    "public machine and name it with --via; or connect both machines by a VPN"
+)
+BLOCKED_REMEDY = (
+    "allow DNS and outgoing TCP connections, mostly to port 4001; or name a relay with --via"
+)
+OPT_IN_REMEDY = (
+    "to use the public network, pass --public-network or set P2PNODE_PUBLIC_NETWORK=true; "
+    "strangers' servers then learn this node's IP addresses and peer id, and who is in its swarm"
+)
+
 _PEER_ID = "(?:12D3KooW|Qm)[1-9A-HJ-NP-Za-km-z]{44}"  # An Ed25519 key, or the hash of an RSA key.
 SERVER_ADDRESS = re.compile(rf"/(?:ip4|dns4?)/[\w.-]+/tcp/\d{{1,5}}/p2p/{_PEER_ID}", re.ASCII)
 DNSADDR = re.compile(rf"/dnsaddr/(?P<name>[\w.-]+)(?P<peer>/p2p/{_PEER_ID})?", re.ASCII)

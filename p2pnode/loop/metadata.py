@@ -14,6 +14,7 @@ from typing import Any
 
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import Invitation, check_time, decode, is_invitation
+from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.joining import find_invitation
 from p2pnode.loop.notices import notify
@@ -123,7 +124,9 @@ def _fetch(
     check_time(invitation, time.time())
     targets = Targets(invitation.join, invitation)
     seed, admission, _ = credentials(directory, Config(data_dir=directory), keyring, targets)
-    identity = DialIdentity(seed, b"", admission=admission)
+    bootstrap = load({"data_dir": directory}).bootstrap_peers
+    identity = DialIdentity(seed, b"", admission=admission, bootstrap=bootstrap)
+    no_response = describe_no_response(invitation, uses_public_network=bool(bootstrap))
     deadline = time.monotonic() + wait_s
     remind_at = 0.0
     while True:
@@ -142,12 +145,12 @@ def _fetch(
             )
         if time.monotonic() >= deadline:
             raise ConfigError(
-                f"the swarm's metadata did not arrive: {describe_no_response(invitation)}; see "
+                f"the swarm's metadata did not arrive: {no_response}; see "
                 "`p2pnode doctor INVITATION`",
                 code=ErrorCode.METADATA_UNAVAILABLE,
                 subject="invitation",
             )
         if time.monotonic() >= remind_at:
-            notify(f"waiting for the swarm's metadata: {describe_no_response(invitation)}")
+            notify(f"waiting for the swarm's metadata: {no_response}")
             remind_at = time.monotonic() + REMINDER_S
         time.sleep(RETRY_DELAY_S)

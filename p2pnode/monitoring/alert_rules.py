@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from p2pnode.config.config import command
+from p2pnode.config.public_network import BLOCKED_REMEDY, HOLE_PUNCH_REMEDY
 from p2pnode.errors import redact
 from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
 from p2pnode.monitoring.harm_text import describe_figures, likely_causes, list_names
@@ -27,7 +28,7 @@ from p2pnode.monitoring.status import (
     TrainerState,
 )
 from p2pnode.network.reach import describe_limit, guest_remedy, list_endpoints
-from p2pnode.network.status import JoinStatus, NatMapping, ReachabilityState, UpnpState
+from p2pnode.network.status import JoinStatus, NatMapping, NatStatus, ReachabilityState, UpnpState
 from p2pnode.protocols.api.jobs import Measure
 
 # How long a node may have no peers before that is reported. A node that is joining a swarm knows a
@@ -448,7 +449,10 @@ def _not_admitted_alert(status: NodeStatus, joining: JoinStatus, doctor: str) ->
         if joining.pending:
             problems.append(f"no response yet from {list_endpoints(joining.pending)}")
         problems += filter(None, [describe_limit(joining.reach)])
-        remedy = guest_remedy(joining.reach)
+        nat = status.nat or NatStatus()
+        remedy = guest_remedy(joining.reach, uses_public_network=nat.public_network is not None)
+        if nat.hole_punch_failed:
+            remedy = HOLE_PUNCH_REMEDY
     return _alert(
         AlertCode.NOT_ADMITTED,
         Severity.WARNING,
@@ -501,6 +505,28 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
             )
 
 
+def _public_network_alerts(status: NodeStatus, nat: NatStatus) -> Iterator[Alert]:
+    cause = "one of the two routers uses symmetric NAT, or a firewall interferes"
+    if nat.mapping is NatMapping.DIFFERS:
+        cause = "this node's router uses a new port for each destination (symmetric NAT)"
+    for peer in nat.hole_punch_failed:
+        yield _alert(
+            AlertCode.HOLE_PUNCH_FAILED,
+            Severity.WARNING,
+            f"hole punching to {peer} failed, and a public relay can't carry a link: {cause}",
+            remedy=HOLE_PUNCH_REMEDY,
+            subject=peer,
+        )
+    public = nat.public_network
+    if public and (public.error or (not public.announced and status.uptime_s > NO_PEERS_GRACE_S)):
+        yield _alert(
+            AlertCode.PUBLIC_NETWORK_FAILING,
+            Severity.WARNING,
+            public.error or "no server of the public network serves this node as a relay",
+            remedy=BLOCKED_REMEDY,
+        )
+
+
 def _nat_alerts(status: NodeStatus) -> Iterator[Alert]:
     nat = status.nat
     if nat is None:
@@ -512,12 +538,13 @@ def _nat_alerts(status: NodeStatus) -> Iterator[Alert]:
             "a router or firewall blocks incoming connections, and no relay serves this node",
             remedy="forward a port on the router, or name another relay with --via",
         )
+    yield from _public_network_alerts(status, nat)
     if nat.mapping is NatMapping.DIFFERS:
         yield _alert(
             AlertCode.SYMMETRIC_NAT,
             Severity.INFO,
-            "the router uses a new port for each destination (symmetric NAT), so links stay "
-            "relayed",
+            "the router uses a new port for each destination (symmetric NAT), so hole punching "
+            "fails",
             remedy="forward a port on the router to allow direct links",
         )
     upnp = nat.upnp

@@ -64,6 +64,8 @@ class AlertCode(StrEnum):
     DISCOVERY_FAILING = "discovery-failing"
     UNREACHABLE = "unreachable"
     SYMMETRIC_NAT = "symmetric-nat"
+    HOLE_PUNCH_FAILED = "hole-punch-failed"
+    PUBLIC_NETWORK_FAILING = "public-network-failing"
     UPNP_FAILED = "upnp-failed"
     RELAY_FAILING = "relay-failing"
 

@@ -14,6 +14,7 @@ from typing import Any, Self
 # Addresses per request: more than a user types, and the request stays under a minute.
 ADDRESSES_MAX = 16
 DIAGNOSIS_S_MAX = 25.0  # For all steps of one address, if each of them is slow.
+PUBLIC_DIAGNOSIS_S_MAX = 45.0  # The same, with a lookup in the public network.
 STEP_S_MAX = 5.0  # For one step. A slow connection or a busy peer takes 1 to 2 s.
 DETAIL_CHARACTERS_MAX = 200  # Texts from the peer or the system are truncated to this.
 
@@ -27,6 +28,8 @@ class DialStep(StrEnum):
     TUNNEL = "tunnel"  # Only if the connection leads through a proxy.
     HANDSHAKE = "handshake"
     RELAY = "relay"
+    LOOKUP = "lookup"
+    HOLE_PUNCH = "hole_punch"
     ECHO = "echo"
     PROTOCOL = "protocol"
     ADMISSION = "admission"
@@ -59,6 +62,10 @@ class DialFault(StrEnum):
     BROKEN = "broken"  # The handshake or the connection failed.
     NO_YAMUX = "no_yamux"
     NO_RELAY = "no_relay"  # The relay did not open a circuit.
+    NEEDS_PUBLIC_NETWORK = "needs_public_network"  # This node has not opted in.
+    NO_PUBLIC_NETWORK = "no_public_network"  # No DHT server responded.
+    NOT_ANNOUNCED = "not_announced"  # No public relay leads to the peer.
+    HOLE_PUNCH_FAILED = "hole_punch_failed"
     OTHER_SWARM = "other_swarm"
     OPEN_SWARM = "open_swarm"  # The peer's swarm is open, but this node's is private.
     NOT_LET_IN = "not_let_in"

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from ipaddress import ip_address
 
-from p2pnode.config.addresses import CIRCUIT
+from p2pnode.config.addresses import CIRCUIT, is_on_public_network
 from p2pnode.config.invitation import Invitation
+from p2pnode.config.public_network import OPT_IN_REMEDY
 from p2pnode.network.status import Reach
 
 NAMED_MAX = 8  # Addresses in one message.
@@ -21,6 +22,7 @@ _PLACES = {
     Reach.MACHINE: "on the inviter's machine",
     Reach.LOCAL: "in the inviter's local network",
     Reach.VPN: "in the inviter's VPN or local network",
+    Reach.PUBLIC_NETWORK: "through the public libp2p network, or in the inviter's own network",
 }
 _REMEDIES = (
     "run `p2pnode relay` on a public machine and pass its address by --via, or pass "
@@ -36,6 +38,8 @@ def address_host(address: str) -> str:
 
 def address_reach(address: str) -> Reach:
     """Return from where a multiaddr can be dialed. For a relayed one, that depends on the relay."""
+    if is_on_public_network(address):
+        return Reach.PUBLIC_NETWORK
     host = address_host(address)
     try:
         ip = ip_address(host)
@@ -73,6 +77,8 @@ def inviter_warning(invitation: Invitation) -> str | None:
         return None
     if reach is Reach.NOWHERE:
         return "this invitation names no address; start the node, and invite again"
+    if reach is Reach.PUBLIC_NETWORK:
+        return "a guest outside your own network must also pass --public-network"
     addresses = list_endpoints(invitation.join)
     if reach is Reach.MACHINE:
         return (
@@ -93,9 +99,11 @@ def describe_limit(reach: Reach) -> str | None:
     return f"the invitation works only {_PLACES[reach]}" if reach in _PLACES else None
 
 
-def guest_remedy(reach: Reach) -> str:
+def guest_remedy(reach: Reach, *, uses_public_network: bool) -> str:
     """Return what a guest can do if no member responds at the addresses of its invitation."""
     is_running = "check that the inviter or another member is running"
+    if reach is Reach.PUBLIC_NETWORK:
+        return is_running if uses_public_network else OPT_IN_REMEDY
     if reach is Reach.INTERNET:
         return f"{is_running}, and that no firewall blocks these addresses"
     if reach is Reach.NOWHERE:
@@ -113,11 +121,12 @@ def guest_remedy(reach: Reach) -> str:
     )
 
 
-def describe_no_response(invitation: Invitation) -> str:
+def describe_no_response(invitation: Invitation, *, uses_public_network: bool) -> str:
     """Return the problem and the remedy for a guest whose dials have all failed."""
     reach = invitation_reach(invitation)
     problem = f"no member responds at {list_endpoints(invitation.join) or 'any address'}"
-    return "; ".join(filter(None, (problem, describe_limit(reach), guest_remedy(reach))))
+    remedy = guest_remedy(reach, uses_public_network=uses_public_network)
+    return "; ".join(filter(None, (problem, describe_limit(reach), remedy)))
 
 
 def list_endpoints(addresses: Iterable[str]) -> str:
@@ -133,4 +142,4 @@ def _endpoint(address: str) -> str:
         case ["", family, host, "tcp", port, *_]:
             endpoint = f"[{host}]:{port}" if family == "ip6" else f"{host}:{port}"
             return f"the relay {endpoint}" if CIRCUIT in address else endpoint
-    return address
+    return "the public network" if is_on_public_network(address) else address

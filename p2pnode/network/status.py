@@ -28,6 +28,7 @@ class Reach(StrEnum):
     MACHINE = "machine"
     LOCAL = "local"  # The local network.
     VPN = "vpn"  # An overlay VPN, and possibly the local network.
+    PUBLIC_NETWORK = "public-network"  # Also elsewhere, for nodes that use the public network.
     INTERNET = "internet"
 
     @property
@@ -113,6 +114,21 @@ class RelayServiceStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PublicNetworkStatus:
+    """This node's presence in the public libp2p network.
+
+    Attributes:
+        servers: The number of DHT servers that responded to the last lookup.
+        announced: The addresses that members can look up. Empty until a relay serves this node.
+        error: Why the last lookup failed. None after a success and before the first lookup.
+    """
+
+    servers: int = 0
+    announced: tuple[str, ...] = ()
+    error: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NatStatus:
     """How peers can reach this node.
 
@@ -122,6 +138,9 @@ class NatStatus:
         relays: Circuit addresses at which this node holds a reservation.
         relay_nodes: Every known relay, with or without a reservation.
         direct_upgrades: Relayed links that hole punching made direct.
+        hole_punch_failed: Peers that responded through a relay that is too limited for a link, and
+            to which no direct connection could be opened.
+        public_network: None unless the `public_network` setting is on.
         serves: None unless this node is itself a relay.
     """
 
@@ -133,6 +152,8 @@ class NatStatus:
     relay_nodes: tuple[RelayStatus, ...] = ()
     direct_upgrades: int = 0
     direct_upgrades_failed: int = 0
+    hole_punch_failed: tuple[str, ...] = ()
+    public_network: PublicNetworkStatus | None = None
     serves: RelayServiceStatus | None = None
     upnp: UpnpStatus | None = None
 

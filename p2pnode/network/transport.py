@@ -135,6 +135,14 @@ class Transport(ABC):
         """
         return ()
 
+    async def meet_in_public(self) -> tuple[str, ...]:
+        """Return the addresses of the members that are announced in the public libp2p network.
+
+        Raises:
+            OSError: No server responded.
+        """
+        return ()
+
     @abstractmethod
     def traffic(self) -> dict[PeerId, Traffic]:
         """Return the counters of each open link."""

@@ -48,7 +48,12 @@ async def trace_dials(
     swarm = swarm_digest(parts.config.swarm)
     schema = parts.ready.schema_digest
     identity = DialIdentity(
-        parts.disk.store.seed, swarm, schema, parts.access, bounds=parts.config.bounds
+        parts.disk.store.seed,
+        swarm,
+        schema,
+        parts.access,
+        bounds=parts.config.bounds,
+        bootstrap=parts.config.bootstrap_peers,
     )
     throwaway = replace(identity, seed=os.urandom(len(identity.seed)), is_linked=True)
     connected_ids = set(map(peer_text, connected))

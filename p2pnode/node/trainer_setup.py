@@ -98,7 +98,9 @@ async def sync_initial_weights(
     # The swarm's keys come with the first link, once the node has started.
     admission = copy.copy(access)
     admission.changed = lambda change: None
-    identity = DialIdentity(store.seed, b"", admission=admission, bounds=config.bounds)
+    identity = DialIdentity(
+        store.seed, b"", admission=admission, bounds=config.bounds, bootstrap=config.bootstrap_peers
+    )
     if weights_differ := await fetch_initial_weights(
         identity, access.join[:ADDRESSES_MAX], store.directory, on_unreachable
     ):

@@ -101,7 +101,9 @@ async def _start_libp2p(
     await import_in_thread("p2pnode.network.libp2p.transport")
     from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 
-    reachability = Reachability(config.announce, config.via, config.relay, config.upnp)
+    reachability = Reachability(
+        config.announce, config.via, config.relay, config.upnp, bootstrap=config.bootstrap_peers
+    )
     transport = Libp2pTransport(
         store.seed,
         listen,

@@ -29,7 +29,7 @@ from p2pnode.monitoring.status import NodeStatus
 from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import all_relays
 from p2pnode.network.access.keyring import Keyring
-from p2pnode.network.dial_trace import ADDRESSES_MAX, DIAGNOSIS_S_MAX, DialStep, DialTrace
+from p2pnode.network.dial_trace import ADDRESSES_MAX, PUBLIC_DIAGNOSIS_S_MAX, DialStep, DialTrace
 from p2pnode.network.status import AccessState, ReachabilityState
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage.checkpoints import DIRECTORY, list_checkpoints
@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 
 STATUS_TIMEOUT_S = 10.0  # A daemon under load answers in a second or two.
 CHECK_TIMEOUT_S = 10.0  # Local checks have shorter timeouts of their own.
-DIAL_TIMEOUT_S = DIAGNOSIS_S_MAX + 10.0  # Dials run concurrently, after libp2p is imported.
+DIAL_TIMEOUT_S = PUBLIC_DIAGNOSIS_S_MAX + 10.0  # Dials run concurrently, after libp2p is imported.
 TOTAL_TIMEOUT_S = STATUS_TIMEOUT_S + DIAL_TIMEOUT_S + 5.0
 _OVERLOADED = "this machine is overloaded; try again"
 
@@ -244,7 +244,14 @@ class _Examination:
         seed, admission, swarm = credentials(self._directory, config, self._keyring, targets)
         checkpoints = list_checkpoints(self._directory / DIRECTORY, [])
         schema = bytes.fromhex(checkpoints[0].schema) if checkpoints else None
-        identity = DialIdentity(seed, swarm_digest(swarm), schema, admission, bounds=config.bounds)
+        identity = DialIdentity(
+            seed,
+            swarm_digest(swarm),
+            schema,
+            admission,
+            bounds=config.bounds,
+            bootstrap=config.bootstrap_peers,
+        )
         return await diagnose_dials(identity, addresses), swarm
 
     def _list_untested(self) -> list[Finding]:

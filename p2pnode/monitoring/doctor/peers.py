@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from p2pnode.config.public_network import BLOCKED_REMEDY, HOLE_PUNCH_REMEDY, OPT_IN_REMEDY
 from p2pnode.monitoring.doctor.finding import Code, Finding, FindingCode, fail, ok, warn
 from p2pnode.monitoring.doctor.listening import is_own_network_address
 from p2pnode.monitoring.status import SHORT_ID_LENGTH
@@ -115,6 +116,19 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
     DialFault.NO_RELAY: (
         "the relay at {at} answers, but opens no circuit ({detail})",
         "is the peer behind it running?",
+    ),
+    DialFault.NEEDS_PUBLIC_NETWORK: (
+        "the peer is reachable through the public libp2p network, which this node doesn't use",
+        OPT_IN_REMEDY,
+    ),
+    DialFault.NO_PUBLIC_NETWORK: ("{detail}", BLOCKED_REMEDY),
+    DialFault.NOT_ANNOUNCED: (
+        "no public relay leads to the peer ({detail})",
+        "check that it is running, and that its `p2pnode status` shows it in the public network",
+    ),
+    DialFault.HOLE_PUNCH_FAILED: (
+        "the peer answers through a public relay, but hole punching fails, as behind symmetric NAT",
+        HOLE_PUNCH_REMEDY,
     ),
     # The right peer, but the two nodes are incompatible
     DialFault.OTHER_SWARM: (
@@ -265,6 +279,8 @@ def _peer_name(trace: DialTrace) -> str:
 
 
 def _location(trace: DialTrace) -> str:
+    if DialStep.HOLE_PUNCH in trace.passed:
+        return "the far end of a punched hole"
     target = parse_dial_target(trace.address)
     if target is None:
         return trace.address

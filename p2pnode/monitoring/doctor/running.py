@@ -50,6 +50,8 @@ _CHECKS = {
     AlertCode.DISCOVERY_FAILING: "discovery",
     AlertCode.UNREACHABLE: "nat",
     AlertCode.SYMMETRIC_NAT: "nat",
+    AlertCode.HOLE_PUNCH_FAILED: "nat",
+    AlertCode.PUBLIC_NETWORK_FAILING: "discovery",
     AlertCode.UPNP_FAILED: "upnp",
     AlertCode.RELAY_FAILING: "relay",
 }

@@ -20,6 +20,7 @@ from p2pnode.config.invitation import (
     find_targets,
     is_invitation,
 )
+from p2pnode.config.public_network import PUBLIC_NETWORK_REVEALS
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, SwarmMode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file, keyring
@@ -63,6 +64,8 @@ def join_or_create(
         )
         return OpenAccess(config.swarm, tuple(multiaddrs), config.swarm_mode(creates))
 
+    if config.public_network:
+        log.warning("using the public libp2p network. %s", PUBLIC_NETWORK_REVEALS)
     invitation = _longest_valid(invitations)
     ring = _load_keyring(store, is_replaceable=invitation is not None)
     if invitation is not None:

@@ -16,6 +16,7 @@ SOURCES: Mapping[str, str] = {
     "remembered": "p2pnode.network.discovery.sources:KnownPeers",
     "mdns": "p2pnode.network.discovery.mdns:MdnsSource",
     "dht": "p2pnode.network.discovery.sources:DhtSource",
+    "public": "p2pnode.network.discovery.sources:PublicNetworkSource",
 }
 
 

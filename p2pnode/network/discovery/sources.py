@@ -30,6 +30,23 @@ class DhtSource:
         return await self._node.transport.meet(self._node.rendezvous)
 
 
+class PublicNetworkSource:
+    """Finds members that announce themselves in the DHT of the public libp2p network."""
+
+    announces = False  # The transport announces this node whenever its relays change.
+
+    def __init__(self, node: NodeContext) -> None:
+        self._transport = node.transport
+
+    @staticmethod
+    def enabled(config: Config) -> bool:
+        return config.public_network
+
+    async def find(self) -> Sequence[str]:
+        """Raises `OSError` if no server responds."""
+        return await self._transport.meet_in_public()
+
+
 class StaticAddresses:
     """Addresses that the user provided. They are kept even if no peer responds there."""
 

@@ -36,12 +36,13 @@ from libp2p.protocol_muxer.exceptions import MultiselectClientError
 from libp2p.transport.exceptions import MuxerUpgradeFailure
 from multiaddr import Multiaddr
 
-from p2pnode.config.addresses import CIRCUIT
+from p2pnode.config.addresses import CIRCUIT, is_on_public_network
 from p2pnode.config.multiaddr import packed
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.dial_trace import (
     DETAIL_CHARACTERS_MAX,
     DIAGNOSIS_S_MAX,
+    PUBLIC_DIAGNOSIS_S_MAX,
     STEP_S_MAX,
     DialFault,
     DialStep,
@@ -74,6 +75,8 @@ from p2pnode.network.libp2p.links.handshake import (
     side_protocol,
 )
 from p2pnode.network.libp2p.links.link import LENGTH_BYTES, FrameReader
+from p2pnode.network.libp2p.services.limited_circuits import HolePunchFailed, PunchingDialer
+from p2pnode.network.libp2p.services.public_dht import PublicDht
 from p2pnode.network.libp2p.services.relay_client import RelayUnavailable, open_circuit
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.proxy import Route
@@ -134,6 +137,7 @@ class DialIdentity:
         bounds: The limits for decoding the peer's hello.
         is_linked: Whether the daemon has a link to the peer. If so, `seed` must be a temporary key,
             and no link is requested.
+        bootstrap: The entry points of the public network, if the user has opted in.
         instead_of_link: Replaces all steps after connecting, and sets its own deadlines. If it
             returns True, the dials to all other addresses are cancelled.
     """
@@ -144,6 +148,7 @@ class DialIdentity:
     admission: AdmissionCheck = OPEN
     bounds: Limits = LAPTOP
     is_linked: bool = False
+    bootstrap: tuple[str, ...] = ()
     instead_of_link: Callable[[SwarmConn], Awaitable[bool]] | None = None
 
 
@@ -184,8 +189,9 @@ class _DiagnosticDial:
     async def run(self, all_dials: trio.CancelScope) -> None:
         alternative = self.identity.instead_of_link
         try:
-            with trio.fail_after(DIAGNOSIS_S_MAX):
-                connection = await self._connect()
+            is_public = is_on_public_network(self.trace.address)
+            with trio.fail_after(PUBLIC_DIAGNOSIS_S_MAX if is_public else DIAGNOSIS_S_MAX):
+                connection = await (self._connect_in_public() if is_public else self._connect())
                 if alternative is None:
                     await self._examine(connection)
             if alternative is not None and await alternative(connection):
@@ -232,6 +238,9 @@ class _DiagnosticDial:
                 raise DialStepFailed(DialFault.NO_RELAY, "it doesn't serve as a relay") from error
             except RelayUnavailable as error:
                 raise DialStepFailed(DialFault.NO_RELAY, str(error)) from error
+            if raw.is_limited:
+                await raw.close()
+                return await self._punch([circuit])
             connection = await self._secure(raw, target.peer, None)
         return connection
 
@@ -257,6 +266,36 @@ class _DiagnosticDial:
             self.trace.proxy = str(dialer.proxy)
             self.trace.passed += (DialStep.TUNNEL,)
         return raw
+
+    async def _connect_in_public(self) -> SwarmConn:
+        """Look up the peer's relays in the public DHT, and punch a hole through one of them."""
+        identity = self.identity
+        with self._run_step(DialStep.ADDRESS):
+            self.trace.peer = self.trace.address.rpartition("/p2p/")[2]
+            if peer_from_text(self.trace.peer) == Identity(identity.seed).peer:
+                raise DialStepFailed(DialFault.OURSELVES)
+            if not identity.bootstrap:
+                raise DialStepFailed(DialFault.NEEDS_PUBLIC_NETWORK)
+        with self._run_step(DialStep.LOOKUP, PUBLIC_DIAGNOSIS_S_MAX):
+            dht = PublicDht(identity.bootstrap, identity.admission.tag)
+            try:
+                members = await dht.find_members(self.host)
+            except OSError as error:
+                raise DialStepFailed(DialFault.NO_PUBLIC_NETWORK, str(error)) from error
+        addresses = members.get(ID.from_base58(self.trace.peer), [])
+        return await self._punch([address for address in addresses if CIRCUIT in address])
+
+    async def _punch(self, addresses: list[str]) -> SwarmConn:
+        dialer = PunchingDialer(self.host, self.tcp, self.identity.admission.tag)
+        try:
+            with self._run_step(DialStep.HOLE_PUNCH, DIAGNOSIS_S_MAX):
+                connection = await dialer.dial(addresses, ID.from_base58(self.trace.peer))
+        except HolePunchFailed as error:
+            raise DialStepFailed(DialFault.HOLE_PUNCH_FAILED) from error
+        except RelayUnavailable as error:
+            raise DialStepFailed(DialFault.NOT_ANNOUNCED, str(error)) from error
+        self.connections.append(connection)
+        return connection
 
     async def _examine(self, connection: SwarmConn) -> None:
         identity = self.identity

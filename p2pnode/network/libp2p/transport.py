@@ -16,9 +16,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
+from libp2p.network.connection.swarm_connection import SwarmConn
+from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
+from p2pnode.config.addresses import is_on_public_network
 from p2pnode.config.multiaddr import is_bridge, network_ips
 from p2pnode.config.rates import Rates
 from p2pnode.errors import ConfigError, ErrorCode, TransportError
@@ -34,11 +37,18 @@ from p2pnode.network.libp2p.links.state import EngineEvent
 from p2pnode.network.libp2p.services.autonat import AutoNat
 from p2pnode.network.libp2p.services.dht_client import DhtClient
 from p2pnode.network.libp2p.services.hole_punching import HolePuncher
-from p2pnode.network.libp2p.services.relay_client import RelayClient
+from p2pnode.network.libp2p.services.limited_circuits import LimitedCircuits
+from p2pnode.network.libp2p.services.public_network import PublicNetwork
+from p2pnode.network.libp2p.services.relay_client import (
+    CircuitLimited,
+    RelayClient,
+    RelayUnavailable,
+)
 from p2pnode.network.libp2p.services.relay_server import RelayLimits, RelayServer
 from p2pnode.network.libp2p.services.upnp import PortMapping
 from p2pnode.network.limits import TransportLimits, check_frame
 from p2pnode.network.open_files import raise_file_limit
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.status import NatStatus
 from p2pnode.network.traffic import DataCap, Flow, Traffic
 from p2pnode.network.transport import OnEvent, Transport
@@ -67,6 +77,8 @@ class Reachability:
         via: Multiaddrs, with /p2p/, of public relays to use.
         relay: Whether to serve as a relay for any peer.
         upnp: Whether to ask the router for a port mapping.
+        bootstrap: Multiaddrs of servers of the public libp2p network. Without any, that network is
+            never contacted.
         relay_limits: How much peers may use this node if it is a relay.
     """
 
@@ -74,6 +86,7 @@ class Reachability:
     via: Sequence[str] = ()
     relay: bool = False
     upnp: bool = False
+    bootstrap: Sequence[str] = ()
     relay_limits: RelayLimits = field(default_factory=RelayLimits)
 
 
@@ -124,7 +137,7 @@ class Libp2pTransport(Transport):
             emit=lambda event: self._events.post(self._on_trio_event, event),
             wake_soon=self._calls.post,
         )
-        self._add_services(reachability, rates)
+        self._add_services(reachability, rates, tag=admission.tag if admission else "")
         if directory is not None and admission is not None:
             self._engine.services.append(
                 partial(serve_initial_weights, self._engine, admission, directory)
@@ -166,23 +179,38 @@ class Libp2pTransport(Transport):
             raise TransportError(
                 "libp2p did not start: run again with LIBP2P_DEBUG=DEBUG to see why"
             ) from failure
-        self._addresses = self._addresses or self._with_peer_id(self._direct_addresses())
+        initial = (*self._nat.lookup_addresses, *self._direct_addresses())
+        self._addresses = self._addresses or self._with_peer_id(initial)
         self._map_port()
         if self._via:
             with contextlib.suppress(TimeoutError, BridgeClosed):
                 async with asyncio.timeout(FIRST_RELAY_S_MAX):
                     await self._thread.call(self._nat.relays_tried.wait)
 
-    def _add_services(self, reachability: Reachability, rates: Rates) -> None:
+    def _add_services(self, reachability: Reachability, rates: Rates, *, tag: str) -> None:
         """Add the relay client and server, AutoNAT, hole punching and the DHT to the engine."""
         engine = self._engine
         is_relay = reachability.relay
         self._via = tuple(map(_parse_relay_address, reachability.via))
         relay_client = RelayClient(engine)
-        engine.dial_circuit = relay_client.dial_circuit
+        self._relay_client = relay_client
+        engine.dial_circuit = self._dial_circuit
         self._nat = AutoNat(
-            engine, relay_client, direct=self._direct_addresses, via=self._via, is_relay=is_relay
+            engine,
+            relay_client,
+            direct=self._direct_addresses,
+            via=self._via,
+            is_relay=is_relay,
+            uses_public_network=bool(reachability.bootstrap),
         )
+        self._circuits = LimitedCircuits(engine, relay_client, tag)
+        engine.services.append(self._circuits.run)
+        self._public: PublicNetwork | None = None
+        if reachability.bootstrap:
+            self._public = PublicNetwork(
+                engine, self._nat, self._circuits, bootstrap=reachability.bootstrap, tag=tag
+            )
+            engine.services.append(self._public.run)
         self._hole_puncher = HolePuncher(engine, relay_client, self._nat.reachable)
         self._dht = DhtClient(engine, self._via, lambda: self.addresses, serves=is_relay)
         self._relay: RelayServer | None = None
@@ -192,6 +220,17 @@ class Libp2pTransport(Transport):
         engine.services += [relay_client.run, self._nat.run, self._hole_puncher.run, self._dht.run]
         if self._relay is not None:
             engine.services.append(self._relay.run)
+
+    async def _dial_circuit(self, address: str, peer: ID) -> SwarmConn:
+        """Connect through a relay, or with its help if it is too limited. Runs in trio."""
+        if is_on_public_network(address):
+            if self._public is None:
+                raise RelayUnavailable(LinkFailure.NEEDS_PUBLIC_NETWORK)
+            return await self._public.dial(peer)
+        try:
+            return await self._relay_client.dial_circuit(address, peer)
+        except CircuitLimited:
+            return await self._circuits.dial([address], peer)
 
     def _map_port(self) -> None:
         """Start UPnP, unless it is off, an address is announced, or only loopback is bound."""
@@ -232,6 +271,10 @@ class Libp2pTransport(Transport):
 
     async def meet(self, rendezvous: bytes) -> tuple[str, ...]:
         return await self._thread.call(self._dht.meet, rendezvous)
+
+    async def meet_in_public(self) -> tuple[str, ...]:
+        assert self._public is not None, "the caller checks the setting"
+        return await self._thread.call(self._public.find_members)
 
     def _wake_asyncio(self, drain: Callable[[], None]) -> None:
         assert self._loop is not None
@@ -308,6 +351,8 @@ class Libp2pTransport(Transport):
             self._nat.status,
             direct_upgrades=self._hole_puncher.upgraded,
             direct_upgrades_failed=self._hole_puncher.failed,
+            hole_punch_failed=self._circuits.unreachable_peers,
+            public_network=None if self._public is None else self._public.status(),
             serves=None if self._relay is None else self._relay.status(),
             upnp=None if self._mapping is None else self._mapping.status(),
         )

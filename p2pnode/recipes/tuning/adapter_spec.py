@@ -81,8 +81,15 @@ def _parse_spec(path: Path) -> AdapterSpec:
     )
 
 
-def fetch_adapter_spec(invitation: str, directory: Path) -> AdapterSpec:
+def fetch_adapter_spec(
+    invitation: str, directory: Path, bootstrap: tuple[str, ...] = ()
+) -> AdapterSpec:
     """Return the spec of the invitation's swarm. This blocks until a member responds.
+
+    Args:
+        invitation: The invitation's text.
+        directory: The node's data directory.
+        bootstrap: The entry points of the public network, if the user has opted in.
 
     Raises:
         ConfigError: The invitation is unusable, `directory` belongs to another swarm, or the swarm
@@ -110,17 +117,14 @@ def fetch_adapter_spec(invitation: str, directory: Path) -> AdapterSpec:
     load_seed(directory)
     seed, admission, _ = credentials(directory, Config(data_dir=directory), None, targets)
     (directory / SWARM_WEIGHTS_FILE).unlink(missing_ok=True)  # It may be from another swarm.
+    identity = DialIdentity(seed, b"", admission=admission, bootstrap=bootstrap)
     remind_at = 0.0
     while True:
-        asyncio.run(
-            fetch_initial_weights(
-                DialIdentity(seed, b"", admission=admission), targets.addresses, directory
-            )
-        )
+        asyncio.run(fetch_initial_weights(identity, targets.addresses, directory))
         if (directory / SWARM_WEIGHTS_FILE).exists():
             break
         if time.monotonic() >= remind_at:
-            problem = describe_no_response(decode(invitation))
+            problem = describe_no_response(decode(invitation), uses_public_network=bool(bootstrap))
             notify(f"warning: not admitted yet: {problem}; see `p2pnode doctor INVITATION`")
             remind_at = time.monotonic() + REMINDER_S
         time.sleep(FETCH_RETRY_DELAY_S)

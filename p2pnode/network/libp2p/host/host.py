@@ -34,7 +34,8 @@ in `tests/p2pnode/network/libp2p/test_host.py`. Other modules refer to these num
 13. The task that reads a connection also writes its responses, so two peers with full windows
     deadlock. `SafeYamux` queues the responses and keeps reading.
 14. A handshake parses keys of any type and size: a fake RSA key of 64 kB blocks the network thread
-    for a minute. `SafeNoise` accepts only Ed25519 keys, by their prefix and length.
+    for a minute. `SafeNoise` accepts only Ed25519 keys, by their prefix and length, unless this
+    node dials an RSA peer id (`rsa_handshake.py`).
 15. Pings are answered at any rate, and every peer that sent one is remembered forever.
     `answer_pings` limits the rate and keeps no state.
 """
@@ -98,6 +99,7 @@ from noise.connection import NoiseConnection
 
 from p2pnode.network.libp2p.host import VERSION
 from p2pnode.network.libp2p.host.inbound import HANDSHAKE_TIMEOUT, InboundConnection
+from p2pnode.network.libp2p.host.rsa_handshake import is_hashed, secure_rsa_server
 from p2pnode.network.libp2p.host.tcp import SafeListener, SafeTCP
 from p2pnode.network.libp2p.host.yamux import NoiseSession, SafeYamux
 from p2pnode.network.limits import TransportLimits
@@ -261,6 +263,12 @@ class SafeNoise(NoiseTransport):
     def get_pattern(self) -> PatternXX:
         return _CheckedPattern(self.local_peer, self.libp2p_privkey, self.noise_privkey)
 
+    async def secure_outbound(self, conn: IRawConnection, peer_id: ID) -> ISecureConn:
+        if is_hashed(peer_id):
+            pattern = PatternXX(self.local_peer, self.libp2p_privkey, self.noise_privkey)
+            return await secure_rsa_server(pattern, conn, peer_id)
+        return await super().secure_outbound(conn, peer_id)
+
 
 class IdleConnector(AutoConnector):
     """Never dials on its own (fix 9)."""
@@ -390,6 +398,13 @@ class SafeHost(BasicHost):
             self._handlers.unlisted.add(protocol)
         self.set_stream_handler(protocol, handle)
 
+    def open_connection(self, peer: ID) -> SwarmConn | None:
+        """Return the oldest open connection to `peer`, if there is one."""
+        for connection in self.swarm.get_connections(peer):
+            if isinstance(connection, SwarmConn) and not connection.is_closed:
+                return connection
+        return None
+
     async def _swarm_stream_handler(self, net_stream: INetStream) -> None:
         try:
             await super()._swarm_stream_handler(net_stream)
@@ -424,6 +439,8 @@ def make_host(seed: bytes, tcp: SafeTCP, limits: TransportLimits) -> SafeHost:
     upgrader.muxer_multistream = SafeMuxer(limits)
     config = ConnectionConfig(
         max_connections=limits.connections_max,
+        # Above this, the oldest are closed. Each hole punch has its own connection to a relay.
+        max_connections_per_peer=limits.address_connections_max,
         min_connections=0,  # All slots are available to inbound connections.
         low_watermark=0,
         # Never prune. `IdleConnections` decides what to close.
@@ -530,11 +547,15 @@ class Circuit(RawConnection):
 
     Attributes:
         address: The peer's relayed address, up to and including /p2p-circuit.
+        is_limited: Whether the relay allows too little time or too few bytes for a link.
     """
 
-    def __init__(self, stream: NetStream, address: str, *, initiator: bool) -> None:
+    def __init__(
+        self, stream: NetStream, address: str, *, initiator: bool, is_limited: bool = False
+    ) -> None:
         super().__init__(stream, initiator, ConnectionType.RELAYED)
         self.address = address
+        self.is_limited = is_limited
         self._reading = trio.CancelScope()
         self._closed = False
 

@@ -330,6 +330,8 @@ class Engine:
         reader = FrameReader(control)
         hello = self._make_hello(pending.number, self._admission.credentials(peer))
         remote = await request_link(control, reader, hello, self._admission, peer)
+        if CIRCUIT in address:  # The relay may only have helped to punch a hole.
+            address = remote_address(connection)
         address = f"{address}/p2p/{peer_text(peer)}"
         link = self._new_link(peer, address, control=reader, bulk=bulk)
         while (relayed := self._links.get(peer)) is not None:  # This dial upgrades a relayed link.

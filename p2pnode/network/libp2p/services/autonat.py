@@ -23,7 +23,7 @@ from libp2p.protocol_muxer.exceptions import MultiselectClientError
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage
 from multiaddr import Multiaddr
 
-from p2pnode.config.addresses import CIRCUIT
+from p2pnode.config.addresses import CIRCUIT, PUBLIC_NETWORK
 from p2pnode.network.libp2p.host.host import (
     ANSWER_S_MAX,
     FAULTS,
@@ -73,6 +73,7 @@ class RelayNode:
     Attributes:
         address: The relay's multiaddr, with /p2p/.
         configured: True if the relay is in `via`, and False if it was found among the members.
+        in_public_network: Whether the relay is a stranger's. Only the public DHT learns of it.
         connected: Whether a connection to the relay is open.
         reachable: The address at which the relay dialed this node, if any.
         verdict: Whether the relay could dial this node, or None if it has not tried yet.
@@ -85,6 +86,7 @@ class RelayNode:
 
     address: str
     configured: bool
+    in_public_network: bool = False
     connected: bool = False
     reachable: str = ""
     verdict: bool | None = None
@@ -117,8 +119,10 @@ class AutoNat:
         direct: Returns the current listen or announce addresses, without /p2p/.
         via: Multiaddrs of the configured relays.
         is_relay: Whether this node is a relay itself. If so, it makes no reservations.
+        uses_public_network: Whether members can look this node up in the public DHT.
 
     Attributes:
+        lookup_addresses: The address that refers peers to the public DHT, if this node uses it.
         relays_tried: Set once every configured relay has been tried.
         status: The reachability and the state of each relay.
     """
@@ -131,7 +135,9 @@ class AutoNat:
         direct: Callable[[], tuple[str, ...]],
         via: tuple[str, ...],
         is_relay: bool,
+        uses_public_network: bool = False,
     ) -> None:
+        self.lookup_addresses = (PUBLIC_NETWORK,) if uses_public_network else ()
         self._direct = direct
         # The external address from UPnP, without /p2p/.
         self._mapped: tuple[str, ...] = ()
@@ -170,6 +176,12 @@ class AutoNat:
         listened = [address for address in self._direct() if is_public(address)]
         return list(dict.fromkeys([*self._verified(), *self._mapped, *listened]))
 
+    def global_addresses(self) -> list[str]:
+        """Return the reachable and the relayed addresses that mean something on the internet."""
+        relayed = [relay.address + CIRCUIT for relay in self._relays if relay.reserved]
+        addresses = [*self.reachable(), *relayed]
+        return [address for address in addresses if is_global(address.split("/")[2])]
+
     def _verified(self) -> list[str]:
         """Return the addresses at which relays have dialed this node."""
         return [relay.reachable for relay in self._relays if relay.reachable]
@@ -183,10 +195,27 @@ class AutoNat:
 
     # Relays
 
+    async def use_public_relay(self, address: str) -> None:
+        """Use a server of the public network as a relay, and return once it fails or refuses."""
+        relay = RelayNode(address, configured=False, in_public_network=True)
+        if any(other.peer == relay.peer for other in self._relays):
+            return
+        self._relays.append(relay)
+        try:
+            await self._maintain(relay)
+        finally:
+            self._relays.remove(relay)
+            self._relay_client.observed_endpoints.pop(relay.peer, None)
+            self._announce()
+
+    async def _maintain_member_relay(self, relay: RelayNode) -> None:
+        await self._maintain(relay)
+        self._relays.remove(relay)
+
     async def _maintain(self, relay: RelayNode) -> None:
         """Use a relay and reconnect to it.
 
-        One that is not configured is dropped if it keeps failing.
+        Returns if one that is not configured keeps failing, or a public one fails once.
         """
         delay_s = RETRY_S_MIN
         while relay.configured or relay.failures < FAILURES_MAX:
@@ -205,13 +234,14 @@ class AutoNat:
                 was_stable = trio.current_time() > started_at + RENEW_S
                 relay.failures = 0 if was_stable else relay.failures + 1
                 self._mark_tried(relay)
+            if relay.in_public_network and relay.error:
+                return
             delay_s = RETRY_S_MIN if relay.failures <= 1 else min(2 * delay_s, RETRY_S_MAX)
             if not relay.error:
                 next_dial_back_s = relay.next_dial_back_at - trio.current_time()
                 relay.failures = 0
                 delay_s = max(RETRY_S_MAX, next_dial_back_s) if self.public else RETRY_S_MAX
             await trio.sleep(delay_s * random.uniform(0.7, 1.3))
-        self._relays.remove(relay)
 
     async def _use(self, relay: RelayNode, connection: SwarmConn) -> bool:
         """Renew the reservation and request dial-backs for as long as the relay is needed.
@@ -300,7 +330,7 @@ class AutoNat:
             if not is_known and await self._offers_relay(link):
                 relay = RelayNode(link.address, configured=False)
                 self._relays.append(relay)
-                nursery.start_soon(self._maintain, relay)
+                nursery.start_soon(self._maintain_member_relay, relay)
                 return
 
     async def _offers_relay(self, link: PeerLink) -> bool:
@@ -325,7 +355,11 @@ class AutoNat:
         peer_id = peer_text(self._engine.peer)
         verified = self._verified()
         relayed = [relay.address + CIRCUIT for relay in self._relays if relay.reserved]
-        addresses = dict.fromkeys([*verified, *self._mapped, *relayed, *self._direct()])
+        # A member that has not opted in must never dial a stranger's relay.
+        public = {relay.address + CIRCUIT for relay in self._relays if relay.in_public_network}
+        indirect = [address for address in relayed if address not in public]
+        indirect += self.lookup_addresses
+        addresses = dict.fromkeys([*verified, *self._mapped, *indirect, *self._direct()])
         announced = tuple(f"{address}/p2p/{peer_id}" for address in addresses)
         self.status = self._status(verified, relayed)
         if self._announced is not None and announced != self._announced:

@@ -164,13 +164,8 @@ class DhtClient:
     @asynccontextmanager
     async def _connect(self, address: Multiaddr, peer: ID) -> AsyncIterator[SwarmConn]:
         """Yield any open connection to `peer`, or else a temporary one."""
-        connections = self._engine.host.swarm.get_connections(peer)
-        existing = [
-            candidate
-            for candidate in connections
-            if isinstance(candidate, SwarmConn) and not candidate.is_closed
-        ]
-        connection = existing[0] if existing else await connect(self._engine.host, address, peer)
+        existing = self._engine.host.open_connection(peer)
+        connection = existing or await connect(self._engine.host, address, peer)
         try:
             with self._engine.connections.hold(connection):
                 yield connection

@@ -43,6 +43,7 @@ from p2pnode.network.libp2p.host.host import (
     read_message,
     write_message,
 )
+from p2pnode.network.libp2p.host.tcp import SafeTCP
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.links.link import PeerLink
 from p2pnode.network.libp2p.services.relay_client import (
@@ -116,9 +117,7 @@ class HolePuncher:
         return [f"/ip4/{ip}/tcp/{port}" for ip, port in observed] if len(observed) == 1 else []
 
     def _connect_message(self) -> HolePunch:
-        addresses = (self._reachable() + self._punchable_addresses())[-ADDRESSES_MAX:]
-        encoded = [Multiaddr(address).to_bytes() for address in addresses]
-        return HolePunch(type=HolePunch.CONNECT, ObsAddrs=encoded)
+        return connect_message(self._reachable() + self._punchable_addresses())
 
     # Starting an attempt
 
@@ -145,7 +144,7 @@ class HolePuncher:
             stream = await open_stream(link.connection, DCUTR, MESSAGE_S_MAX)
             started_at = trio.current_time()
             await write_message(stream, self._connect_message())
-            addresses = _dialable(
+            addresses = dialable(
                 list((await read_message(stream, HolePunch)).ObsAddrs),
                 circuit_address(link.connection),
             )
@@ -201,7 +200,7 @@ class HolePuncher:
         self._requests[connection] = num_requests + 1
         with trio.fail_after(MESSAGE_S_MAX):
             connect = await read_message(stream, HolePunch)
-            addresses = _dialable(list(connect.ObsAddrs), relay)
+            addresses = dialable(list(connect.ObsAddrs), relay)
             await write_message(stream, self._connect_message())
         with trio.fail_after(MESSAGE_S_MAX + ADDRESSES_MAX * DIRECT_S_MAX):
             sync = await read_message(stream, HolePunch)
@@ -232,40 +231,48 @@ class HolePuncher:
             peer_from_text(str(peer)), f"/ip4/{ip}/tcp/{port}", direct
         )
 
-    # Both sides
-
     async def _open_simultaneously(
         self, addresses: list[Multiaddr], *, initiator: bool
     ) -> RawConnection | None:
-        """Dial the peer while it dials this node. Return None if no SYN gets through."""
-        connections: list[RawConnection] = []
-
-        async def dial(address: Multiaddr, all_dials: trio.CancelScope) -> None:
-            while True:
-                try:
-                    raw = await dial_from(
-                        self._engine.tcp,
-                        address,
-                        port=self._relay_client.dial_port(),
-                        initiator=initiator,
-                    )
-                except (OSError, ValueError):
-                    await trio.sleep(RETRY_S)
-                else:
-                    connections.append(raw)
-                    all_dials.cancel()
-                    return
-
-        with trio.move_on_after(PUNCH_S_MAX):
-            async with trio.open_nursery() as nursery:
-                for address in addresses:
-                    nursery.start_soon(dial, address, nursery.cancel_scope)
-        for raw in connections[1:]:
-            await raw.close()
-        return connections[0] if connections else None
+        port = self._relay_client.dial_port()
+        return await open_simultaneously(
+            self._engine.tcp, addresses, port=port, initiator=initiator
+        )
 
 
-def _dialable(encoded: list[bytes], relay: str) -> list[Multiaddr]:
+async def open_simultaneously(
+    tcp: SafeTCP, addresses: list[Multiaddr], *, port: int, initiator: bool
+) -> RawConnection | None:
+    """Dial the peer from `port` while it dials this node. Return None if no SYN gets through."""
+    connections: list[RawConnection] = []
+
+    async def dial(address: Multiaddr, all_dials: trio.CancelScope) -> None:
+        while True:
+            try:
+                raw = await dial_from(tcp, address, port=port, initiator=initiator)
+            except (OSError, ValueError):
+                await trio.sleep(RETRY_S)
+            else:
+                connections.append(raw)
+                all_dials.cancel()
+                return
+
+    with trio.move_on_after(PUNCH_S_MAX):
+        async with trio.open_nursery() as nursery:
+            for address in addresses:
+                nursery.start_soon(dial, address, nursery.cancel_scope)
+    for raw in connections[1:]:
+        await raw.close()
+    return connections[0] if connections else None
+
+
+def connect_message(addresses: list[str]) -> HolePunch:
+    """Return the message that offers this node's last `ADDRESSES_MAX` addresses to the peer."""
+    encoded = [Multiaddr(address).to_bytes() for address in addresses[-ADDRESSES_MAX:]]
+    return HolePunch(type=HolePunch.CONNECT, ObsAddrs=encoded)
+
+
+def dialable(encoded: list[bytes], relay: str) -> list[Multiaddr]:
     """Return the peer's IPv4 addresses that may be dialed, given the relay's address."""
     is_relay_private = bool(relay) and not is_global(relay.split("/")[2])
     addresses = []

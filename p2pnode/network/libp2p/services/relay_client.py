@@ -60,6 +60,9 @@ from p2pnode.network.libp2p.services.relay_server import HOP, STOP
 INBOUND_CIRCUITS_MAX = 16
 OBSERVED_MAX = 16  # Relays whose observed endpoint is remembered.
 STOP_REQUEST_S_MAX = 10.0  # For a relay's request to accept a circuit.
+# A circuit with lower limits can't carry a link. Public relays allow 128 KiB and 120 s.
+LINK_BYTES_MIN = 1_000_000
+LINK_S_MIN = 300
 REFUSALS = {
     Status.NO_RESERVATION: "the relay has no way to that peer",
     Status.CONNECTION_FAILED: "the peer doesn't answer the relay",
@@ -84,6 +87,10 @@ class RelayUnavailable(OSError):
     """A relay refused a request, or cannot be used right now."""
 
 
+class CircuitLimited(RelayUnavailable):
+    """The relay's circuits suffice only for setting up a direct connection."""
+
+
 def check_accepted(response: HopMessage) -> None:
     """Raise `RelayUnavailable` if the response is a refusal."""
     if response.status != Status.OK:
@@ -102,12 +109,15 @@ async def open_circuit(relay: SwarmConn, peer: ID, address: str) -> Circuit:
         await write_message(
             stream, HopMessage(type=HopMessage.CONNECT, peer=PeerId(id=peer.to_bytes()))
         )
-        check_accepted(await read_message(stream, HopMessage))
+        response = await read_message(stream, HopMessage)
+        check_accepted(response)
     except BaseException:
         with shielded():
             await stream.reset()
         raise
-    return Circuit(stream, address, initiator=True)
+    limit = response.limit  # Zero means unlimited.
+    is_limited = 0 < limit.data < LINK_BYTES_MIN or 0 < limit.duration < LINK_S_MIN
+    return Circuit(stream, address, initiator=True, is_limited=is_limited)
 
 
 @dataclass(slots=True)
@@ -242,6 +252,8 @@ class RelayClient:
         async with self.connect(relay) as relay_connection:
             circuit = await open_circuit(relay_connection, peer, relay + CIRCUIT)
             try:
+                if circuit.is_limited:
+                    raise CircuitLimited("the relay's limits are too low for a link")
                 connection = await self._engine.host.swarm.upgrade_outbound_raw_conn(circuit, peer)
                 task_status.started(connection)
                 await connection.event_closed.wait()
