@@ -28,6 +28,7 @@ from p2pnode.monitoring.status import (
     TrainerState,
 )
 from p2pnode.network.reach import describe_limit, guest_remedy, list_endpoints
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.status import JoinStatus, NatMapping, NatStatus, ReachabilityState, UpnpState
 from p2pnode.protocols.api.jobs import Measure
 
@@ -451,7 +452,7 @@ def _not_admitted_alert(status: NodeStatus, joining: JoinStatus, doctor: str) ->
         problems += filter(None, [describe_limit(joining.reach)])
         nat = status.nat or NatStatus()
         remedy = guest_remedy(joining.reach, uses_public_network=nat.public_network is not None)
-        if nat.hole_punch_failed:
+        if nat.hole_punch_failed or joining.error == LinkFailure.HOLE_PUNCH_FAILED:
             remedy = HOLE_PUNCH_REMEDY
     return _alert(
         AlertCode.NOT_ADMITTED,

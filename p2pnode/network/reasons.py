@@ -31,10 +31,7 @@ class LinkFailure(StrEnum):
         "machine, and join again; if this node has replaced it, join with another member's "
         "invitation"
     )
-    NEEDS_PUBLIC_NETWORK = (
-        "it is reachable through the public libp2p network, which this node doesn't use without "
-        "--public-network"
-    )
+    NEEDS_PUBLIC_NETWORK = "this node doesn't use the public network without --public-network"
     NOT_ANNOUNCED = "the public network has no record of it; it may be offline or still starting"
     HOLE_PUNCH_FAILED = (
         "it answers through a public relay, but the routers let no direct connection through"

@@ -275,7 +275,9 @@ class _DiagnosticDial:
             if peer_from_text(self.trace.peer) == Identity(identity.seed).peer:
                 raise DialStepFailed(DialFault.OURSELVES)
             if not identity.bootstrap:
-                raise DialStepFailed(DialFault.NEEDS_PUBLIC_NETWORK)
+                raise DialStepFailed(
+                    DialFault.NEEDS_PUBLIC_NETWORK, LinkFailure.NEEDS_PUBLIC_NETWORK
+                )
         with self._run_step(DialStep.LOOKUP, PUBLIC_DIAGNOSIS_S_MAX):
             dht = PublicDht(identity.bootstrap, identity.admission.tag)
             try:
@@ -291,7 +293,7 @@ class _DiagnosticDial:
             with self._run_step(DialStep.HOLE_PUNCH, DIAGNOSIS_S_MAX):
                 connection = await dialer.dial(addresses, ID.from_base58(self.trace.peer))
         except HolePunchFailed as error:
-            raise DialStepFailed(DialFault.HOLE_PUNCH_FAILED) from error
+            raise DialStepFailed(DialFault.HOLE_PUNCH_FAILED, str(error)) from error
         except RelayUnavailable as error:
             raise DialStepFailed(DialFault.NOT_ANNOUNCED, str(error)) from error
         self.connections.append(connection)

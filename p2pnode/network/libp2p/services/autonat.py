@@ -251,14 +251,14 @@ class AutoNat:
         """
         while not connection.is_closed:
             async with self._reserving:
-                others = sum(other.reserved for other in self._relays if other is not relay)
-                wanted = not self.public and not self._is_relay and others < RESERVATIONS_MAX
-                if wanted:
+                if self._needs(relay):
                     await self._reserve(relay, connection)
                     self._announce()
             # Through a proxy, the relay would dial back the proxy's address.
             is_direct = not is_proxied(get_yamux(connection).session.raw)
-            if is_direct and trio.current_time() >= relay.next_dial_back_at:
+            is_due = is_direct and trio.current_time() >= relay.next_dial_back_at
+            # A stranger's verdict must not make this node give up its reservations.
+            if is_due and not relay.in_public_network:
                 try:
                     await self._request_dial_back(relay, connection)
                 except FAULTS as error:
@@ -266,12 +266,23 @@ class AutoNat:
                         "a dial-back request failed: %s",
                         describe_dial_error(error),
                     )
-            if not wanted or self.public:
+            if not (relay.reserved and self._needs(relay)):
                 return True
             self._mark_tried(relay)
             with trio.move_on_after(RENEW_S * random.uniform(0.8, 1.0)):
                 await connection.event_closed.wait()
         return False
+
+    def _needs(self, relay: RelayNode) -> bool:
+        """Return True if this node should hold a reservation at `relay`."""
+        if relay.in_public_network:
+            return True  # Invitations may name no other way to this node.
+        others = sum(
+            other.reserved and not other.in_public_network
+            for other in self._relays
+            if other is not relay
+        )
+        return not self.public and not self._is_relay and others < RESERVATIONS_MAX
 
     async def _request_dial_back(self, relay: RelayNode, connection: SwarmConn) -> None:
         """Ask the relay to dial this node, and record the result."""
@@ -315,11 +326,12 @@ class AutoNat:
 
     async def _search_members(self, nursery: trio.Nursery) -> None:
         """Look for a relay among the members that were dialed at public addresses."""
-        member_relays = [relay for relay in self._relays if not relay.configured]
+        relays = [relay for relay in self._relays if not relay.in_public_network]
+        member_relays = [relay for relay in relays if not relay.configured]
         if (
             self.public
             or len(member_relays) >= MEMBER_RELAYS_MAX
-            or any(relay.reserved for relay in self._relays)
+            or any(relay.reserved for relay in relays)
         ):
             return
         for link in self._engine.links():

@@ -42,7 +42,12 @@ from p2pnode.network.libp2p.host.host import (
 )
 from p2pnode.network.libp2p.links.dial_errors import describe_dial_error
 from p2pnode.network.libp2p.services.dht_client import distance
-from p2pnode.network.libp2p.services.dht_server import KAD, KadLimits, decode_multiaddr
+from p2pnode.network.libp2p.services.dht_server import (
+    KAD,
+    PEER_ID_BYTES_MAX,
+    KadLimits,
+    decode_multiaddr,
+)
 from p2pnode.network.libp2p.services.relay_client import is_global
 
 CLOSEST = 10  # Servers that store a record. IPFS uses 20, but renews only once a day.
@@ -55,6 +60,7 @@ LOOKUP_S_MAX = 25.0
 PROVIDERS_MAX = 64  # Members that are read from one response, and kept per lookup.
 # Per peer. Servers list every transport, and keep a member's former relays for a day.
 ADDRESSES_MAX = 32
+PARSED_MAX = 512  # Distinct addresses of members per lookup. Parsing blocks the network thread.
 DNS_S_MAX = 5.0
 DNS_DEPTH_MAX = 3  # bootstrap.libp2p.io needs two levels.
 DNS_RECORDS_MAX = 16  # Per name.
@@ -107,6 +113,7 @@ class IterativeLookup:
     failure: str = "no bootstrap peer has a TCP address"
     _candidates: list[Server] = field(default_factory=list)
     _queried: set[Server] = field(default_factory=set)
+    _parsed: dict[bytes, str] = field(default_factory=dict)
 
     def add_servers(self, servers: Iterable[Server]) -> None:
         """Add servers that may be queried. A wrong address for a peer doesn't hide a right one."""
@@ -136,10 +143,19 @@ class IterativeLookup:
             self.responded = sorted([*self.responded, server], key=self._distance)
         self.add_servers(filter(None, map(_read_server, response.closerPeers[:REFERRALS_MAX])))
         for provider in response.providerPeers[:PROVIDERS_MAX]:
-            peer = ID(bytes(provider.id))
+            peer = ID(bytes(provider.id[:PEER_ID_BYTES_MAX]))
             if peer in self.members or len(self.members) < PROVIDERS_MAX:
-                addresses = [*self.members.get(peer, ()), *_read_member_addresses(provider)]
+                usable = filter(None, map(self._parse, provider.addrs[:ADDRESSES_MAX]))
+                addresses = [*self.members.get(peer, ()), *usable]
                 self.members[peer] = list(dict.fromkeys(addresses))[:ADDRESSES_MAX]
+
+    def _parse(self, raw: bytes) -> str:
+        """Return a member's address as text, or an empty string if it must not be dialed."""
+        has_room = len(self._parsed) < PARSED_MAX and len(raw) <= _LIMITS.address_bytes_max
+        if raw not in self._parsed and has_room:
+            match = _MEMBER_ADDRESS.fullmatch(decode_multiaddr(raw))
+            self._parsed[raw] = match[0] if match and is_global(match["ip"]) else ""
+        return self._parsed.get(raw, "")
 
     def _has_responded(self, peer: ID) -> bool:
         return any(server.peer == peer for server in self.responded)
@@ -149,16 +165,11 @@ class IterativeLookup:
 
 
 def _read_server(entry: Message.Peer) -> Server | None:
+    peer = ID(bytes(entry.id[:PEER_ID_BYTES_MAX]))
     for target in map(endpoint, entry.addrs[:ADDRESSES_MAX]):
         if target is not None and ":" not in target[0] and is_global(target[0]):
-            return Server(ID(bytes(entry.id[:64])), f"/ip4/{target[0]}/tcp/{target[1]}")
+            return Server(peer, f"/ip4/{target[0]}/tcp/{target[1]}")
     return None
-
-
-def _read_member_addresses(entry: Message.Peer) -> list[str]:
-    short = (raw for raw in entry.addrs[:ADDRESSES_MAX] if len(raw) <= _LIMITS.address_bytes_max)
-    matches = (_MEMBER_ADDRESS.fullmatch(decode_multiaddr(raw)) for raw in short)
-    return [match[0] for match in matches if match and is_global(match["ip"])]
 
 
 class PublicDht:
