@@ -22,8 +22,8 @@ PUBLIC_NETWORK_REVEALS = (
 )
 
 HOLE_PUNCH_REMEDY = (
-    "on either side, enable UPnP or forward a TCP port on the router; or run `p2pnode relay` on a "
-    "public machine and name it with --via; or connect both machines by a VPN"
+    "enable UPnP or forward a TCP port on a router (the inviter's, until the guest is admitted); "
+    "or run `p2pnode relay` on a public machine and name it with --via; or share a VPN"
 )
 BLOCKED_REMEDY = (
     "allow DNS and outgoing TCP connections, mostly to port 4001; or name a relay with --via"

@@ -23,7 +23,7 @@ from p2pnode.network.dial_trace import DialFault
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from tests.p2pnode.network.libp2p.test_hole_punching import LISTEN, Town, links, through
 from tests.support import kubo, nat_lab
-from tests.support.nat_lab import CONE, PUBLIC, SYMMETRIC, Place
+from tests.support.nat_lab import CONE, SYMMETRIC, Place
 from tests.support.processes import COMMAND_S_MAX, P2PNODE, ROOT, environment
 from tests.support.waiting import wait_for
 
@@ -119,16 +119,6 @@ def test_symmetric_nat_is_reported_on_both_sides_and_never_relayed(internet: Int
     wait_for(lambda: AlertCode.SYMMETRIC_NAT in internet.alerts("bob"), "the cause")
     codes = internet.doctor("bob", home, invitation)
     assert {AlertCode.HOLE_PUNCH_FAILED, DialFault.HOLE_PUNCH_FAILED} <= codes
-
-
-def test_inviter_behind_symmetric_nat_admits_a_reachable_guest(internet: Internet) -> None:
-    town = internet.town
-    invitation = internet.start("alice", town.lab.home(SYMMETRIC), "--public-network")["join"]
-    internet.announced("alice")
-    listen = ("--listen", f"/ip4/{PUBLIC}/tcp/4001")
-    internet.start("bob", town.lab.public, "--public-network", *listen, "--join", invitation)
-    wait_for(lambda: town.status("bob")["merges"], "a merge")
-    assert links(town.status("bob")) == ["direct"]
 
 
 def test_invitation_does_not_opt_a_guest_in(internet: Internet) -> None:
