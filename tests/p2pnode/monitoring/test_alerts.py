@@ -103,6 +103,8 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         "no route",
     ),
     AlertCode.UNREACHABLE: ({"nat": {"reachability": "private"}}, "relay"),
+    AlertCode.HOLE_PUNCH_FAILED: ({"nat": {"hole_punch_failed": ["12D3KooW"]}}, "12D3KooW"),
+    AlertCode.PUBLIC_NETWORK_FAILING: ({"nat": {"public_network": {"error": "no DNS"}}}, "no DNS"),
     AlertCode.SYMMETRIC_NAT: ({"nat": {"mapping": "differs"}}, "NAT"),
     AlertCode.UPNP_FAILED: (
         {"nat": {"upnp": {"state": "failed", "error": "no router"}}},
