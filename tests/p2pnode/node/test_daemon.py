@@ -297,7 +297,7 @@ def test_control_api_handles_and_validates_requests(
     peer = peer_text(Identity(b"s" * 32).peer)
     where = decode(ask(node.directory, {"do": "allow", "peer": peer})["join"])
     assert (where.join, where.secret) == ((address,), b"")
-    assert ask(node.directory, {"do": "ban", "peer": peer}) == {"banned": [peer]}
+    assert ask(node.directory, {"do": "ban", "peer": peer}) == {"banned": [peer], "removed": []}
     status = node.status()
     assert (status["access"], status["allowed"]) == ("invited", [])
     assert status["banned"] == [{"peer_id": peer, "by": status["peer_id"]}]
