@@ -30,7 +30,6 @@ from p2pnode.errors import (
     TransportError,
     redact,
 )
-from p2pnode.network.libp2p.unused import skip_unused_modules
 from p2pnode.signals import WARNING_SIGNALS, ignore
 
 THREADS_S = 2.0  # Time for a task's threads to finish.
@@ -50,6 +49,8 @@ def main() -> NoReturn:
     if sys.argv[1:2] in (["run"], ["tune"]):  # They outlive a scheduler's warning.
         ignore(WARNING_SIGNALS)
     if sys.argv[1:2] == ["relay"]:
+        from p2pnode.network.libp2p.unused import skip_unused_modules
+
         skip_unused_modules()
     hide_invitations()
     from p2pnode.cli.commands import application

@@ -192,6 +192,7 @@ def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
         "repair",
         "disjoint_classes",
         "poisoners",
+        "names_invited",
     }
     never |= {
         "attack",
