@@ -53,7 +53,7 @@ class Ranking:
         record_ids: The id of that record.
         parents: The sponsor to which each member is charged. The creator has none.
         removed: The members that are out because a sponsor was banned, with those bans.
-        sponsors: Members that have invited or admitted another.
+        sponsored: The members that each sponsor has invited or admitted.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class Ranking:
         self.record_ids: dict[PeerId, bytes] = {}
         self.parents: dict[PeerId, PeerId] = {}
         self.removed: dict[PeerId, list[Ban]] = {}
-        self.sponsors: set[PeerId] = set()
+        self.sponsored: dict[PeerId, set[PeerId]] = {}
         self._banned = banned
         self._check_ins = check_ins
         self._uses: Counter[bytes] = Counter()  # By the invitation's signature.
@@ -78,6 +78,17 @@ class Ranking:
     def has_room(self, invite: Invite) -> bool:
         """Return True if the invitation has admitted fewer identities than it allows."""
         return self._uses[invite.signature] < invite.uses
+
+    def removed_by(self, ban: Ban) -> set[PeerId]:
+        """Return the members whose current admissions `ban` ends."""
+        removed: set[PeerId] = set()
+        sponsors = [ban.member]
+        while sponsors:
+            for member in self.sponsored.get(sponsors.pop(), ()):
+                if member not in removed and not ban.keeps(member):
+                    removed.add(member)
+                    sponsors.append(member)
+        return removed
 
     def _rank(self, admissions: Mapping[bytes, Admission]) -> None:
         # A heap, ordered by preference, the admitter's rank, the time, and the record id.
@@ -127,7 +138,8 @@ class Ranking:
         if admission.is_creator:
             return
         self.parents[member] = self._parent(admission)
-        self.sponsors.update(admission.sponsors)
+        for sponsor in admission.sponsors:
+            self.sponsored.setdefault(sponsor, set()).add(member)
         if bans := self._bans_against(admission):
             self.removed[member] = bans
         else:
@@ -158,14 +170,18 @@ def decide(
     ranking = Ranking(admissions, banned, check_ins)
     creator = next(iter(ranking.admissions), None)
     while True:
+        # Ranking again after each ban would let a flood of bans cost seconds per record.
+        removed = set(ranking.removed)
+        is_outdated = False
         for signer in ranking.admissions:
-            if signer not in by_signer or signer in banned or signer in ranking.removed:
+            if signer not in by_signer or signer in banned or signer in removed:
                 continue
-            valid = [ban for ban in by_signer.pop(signer) if ban.member not in (signer, creator)]
-            for ban in valid:
-                banned.setdefault(ban.member, []).append(ban)
-            if any(ban.member in ranking.sponsors for ban in valid):
-                break
-        else:
+            for ban in by_signer.pop(signer):
+                if ban.member not in (signer, creator):
+                    banned.setdefault(ban.member, []).append(ban)
+                    removed |= ranking.removed_by(ban)
+                    is_outdated |= ban.member in ranking.sponsored
+        if not is_outdated:
             return ranking, banned
+        # A skipped signer may have another admission. Its bans apply in the next pass.
         ranking = Ranking(admissions, banned, check_ins)

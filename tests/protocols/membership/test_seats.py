@@ -7,10 +7,12 @@ import random
 from collections.abc import Iterable
 from dataclasses import replace
 from hashlib import sha512
+from unittest.mock import Mock
 
 import pytest
 
 from p2pnode.network.access.keyring import KEYS_MAX, Keyring
+from p2pnode.protocols.membership.ranking import Ranking
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
@@ -202,3 +204,30 @@ def test_three_new_identities_a_day_for_five_years(are_banned: bool) -> None:
     for source, target in ((stale, roster), (roster, stale), (roster, newcomer)):
         synchronize(source, target)
     assert members == roster.members == stale.members == newcomer.members
+
+
+@pytest.mark.parametrize("shape", ["side by side", "each bans its inviter"])
+def test_flood_of_banned_sponsors_takes_few_rankings(
+    shape: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    history = History(LAPTOP)
+    keys = [history.admit(identity(0))]
+    admissions = []
+    pairs = []
+    for _ in range(40):
+        signer, sponsor, guest = history.key(), history.key(), history.key()
+        if shape == "side by side":
+            invited = [(signer, keys[0]), (sponsor, signer), (guest, sponsor)]
+        else:
+            invited = [(sponsor, keys[-1]), (signer, sponsor), (guest, sponsor)]
+        admissions += [history.admission(*pair, NOW + turn) for turn, pair in enumerate(invited)]
+        keys.append(signer)
+        pairs += [(signer, sponsor), (guest, signer)]
+    history.put(ADMISSION, admissions)
+    bans = [history.roster.ban(by, [member.peer], b"key")[0] for by, member in pairs]
+
+    rankings = Mock(wraps=Ranking)
+    monkeypatch.setattr("p2pnode.protocols.membership.ranking.Ranking", rankings)
+    history.put(BAN, bans)
+    assert history.roster.members.keys() == peers([identity(0), *keys])
+    assert rankings.call_count <= 2
