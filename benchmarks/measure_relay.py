@@ -2,9 +2,9 @@
 
     python -m benchmarks.measure_relay
 
-As many nodes as the relay accepts make a reservation. They form pairs, which fills all circuits,
-and every node sends to its partner as fast as it can. The relay's rate limit is low, so that the
-buffers of all circuits are full in both directions.
+As many nodes as the relay accepts make a reservation. Pairs of them fill all circuits,
+and each of these sends to its partner as fast as it can. The relay's rate limit is low, so that
+the buffers of all circuits are full in both directions.
 """
 
 from __future__ import annotations
@@ -34,13 +34,14 @@ async def measure(directory: Path) -> None:
             print(f"{NODES} nodes: {relay.peak_mib():.1f} MiB", flush=True)
 
             pairs = list(zip(world.nodes[::2], world.nodes[1::2], strict=True))
+            del pairs[relay.printed["limits"]["circuits_max"] :]
             for first, second in pairs:
                 await link(first, second)
             directions = pairs + [(second, first) for first, second in pairs]
             await asyncio.gather(
                 *(send_chunks(sender, receiver, CHUNKS_PER_NODE) for sender, receiver in directions)
             )
-            relayed_mib = NODES * CHUNKS_PER_NODE * len(CHUNK) / 2**20
+            relayed_mib = len(directions) * CHUNKS_PER_NODE * len(CHUNK) / 2**20
             print(f"{len(pairs)} circuits, {relayed_mib:.0f} MiB: peak {relay.peak_mib():.1f} MiB")
             print(f"torch loaded: {relay.has_loaded('torch')}")
         finally:

@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from p2pnode.network.libp2p.transport import Libp2pTransport
 
 DEFAULT_PORT = 4001  # The customary port of libp2p.
+DEFAULT_CIRCUITS = 16  # A congested one takes 0.7 MiB, and the relay must stay under 100 MiB.
+LIMIT_MAX = 10**15  # Bytes. Clients receive a circuit's limit as a 64-bit integer.
 PORT_MAX = 65_535
 PORT_FILE = "relay.port"
 REPORT_S = 60.0  # Minimum interval between log lines about the load.
@@ -93,7 +95,7 @@ def relay(
         int | None, _count_option("The same, for one IP address. [default: 8]")
     ] = None,
     max_circuits: Annotated[
-        int | None, _count_option("Relayed connections at a time. [default: 32]")
+        int | None, _count_option("Relayed connections at a time. [default: 16]")
     ] = None,
     max_rate: Annotated[
         str | None, _size_option("Relayed bytes per second, in total. [default: 16 MB]")
@@ -123,7 +125,7 @@ def relay(
     given: dict[str, Any] = {
         "reservations_max": max_nodes,
         "reservations_per_address_max": max_nodes_per_address,
-        "circuits_max": max_circuits,
+        "circuits_max": max_circuits or DEFAULT_CIRCUITS,
         "bytes_per_s": _parse_limit(max_rate, "--max-rate"),
         "circuit_bytes_per_s": _parse_limit(max_circuit_rate, "--max-circuit-rate"),
         "circuit_bytes_max": _parse_limit(max_circuit_size, "--max-circuit-size"),
@@ -145,9 +147,9 @@ def _parse_limit(text: str | None, flag: str) -> int | None:
     if text is None:
         return None
     value = parse_rate(text, flag) if flag.endswith("-rate") else parse_size(text, flag)
-    if value < RATE_MIN:
+    if not RATE_MIN <= value <= LIMIT_MAX:
         raise ConfigError(
-            f"{flag} is {format_size(value)}; give {format_size(RATE_MIN)} or more",
+            f"{flag} is {text}; give {format_size(RATE_MIN)} to {format_size(LIMIT_MAX)}",
             code=ErrorCode.INVALID_VALUE,
             subject=flag,
         )

@@ -15,6 +15,7 @@ import hypothesis
 import pytest
 
 from p2pnode.network import fault_log
+from p2pnode.network.proxy import PROXY_VARIABLES
 from tests.support import socket_leaks
 
 HERE = Path(__file__).resolve().parent
@@ -31,6 +32,12 @@ hypothesis.settings.load_profile("any machine")
 # Containers often set this. Each of the hundreds of subprocesses would then recompile p2pnode.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+# Nodes under test must not use this machine's proxy. Only package downloads keep it.
+for variable in PROXY_VARIABLES:
+    if proxy_url := os.environ.pop(variable, ""):
+        os.environ.setdefault("PIP_PROXY", proxy_url)
+        os.environ.setdefault("npm_config_https_proxy", proxy_url)
 
 # The models are tiny, and torch's threads spin while they wait for each other.
 os.environ.setdefault("OMP_NUM_THREADS", "1")

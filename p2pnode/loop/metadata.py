@@ -86,7 +86,7 @@ def swarm_metadata(
         decoded = decode(text) if text and is_invitation(text) else None
         found = _find(resolve_data_dir(data_dir, swarm), decoded, wait_s)
     elif task.directory is not None:
-        found = _find(task.directory, None, wait_s)
+        found = _find(task.directory, None, wait_s, task.bootstrap)
     if found is None:
         return own.to_dict()
 
@@ -103,8 +103,16 @@ def swarm_metadata(
     return values
 
 
-def _find(directory: Path, invitation: Invitation | None, wait_s: float) -> Metadata | None:
-    """Return the swarm's metadata, or None if this node is going to choose it."""
+def _find(
+    directory: Path,
+    invitation: Invitation | None,
+    wait_s: float,
+    bootstrap: tuple[str, ...] | None = None,
+) -> Metadata | None:
+    """Return the swarm's metadata, or None if this node is going to choose it.
+
+    Without `bootstrap`, the settings of `directory` decide whether the public network is used.
+    """
     keyring = key_file.load(directory)
     if keyring is not None and invitation is not None and keyring.swarm_id != invitation.swarm_id:
         keyring = None
@@ -112,11 +120,19 @@ def _find(directory: Path, invitation: Invitation | None, wait_s: float) -> Meta
         if keyring.keys or (directory / SWARM_WEIGHTS_FILE).exists():
             return stored_metadata(directory)
         invitation = invitation or keyring.invitation
-    return None if invitation is None else _fetch(directory, keyring, invitation, wait_s)
+    if invitation is None:
+        return None
+    if bootstrap is None:
+        bootstrap = load({"data_dir": directory}).bootstrap_peers
+    return _fetch(directory, keyring, invitation, wait_s, bootstrap)
 
 
 def _fetch(
-    directory: Path, keyring: Keyring | None, invitation: Invitation, wait_s: float
+    directory: Path,
+    keyring: Keyring | None,
+    invitation: Invitation,
+    wait_s: float,
+    bootstrap: tuple[str, ...],
 ) -> Metadata:
     from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
     from p2pnode.network.libp2p.initial_weights import fetch_header
@@ -124,7 +140,6 @@ def _fetch(
     check_time(invitation, time.time())
     targets = Targets(invitation.join, invitation)
     seed, admission, _ = credentials(directory, Config(data_dir=directory), keyring, targets)
-    bootstrap = load({"data_dir": directory}).bootstrap_peers
     identity = DialIdentity(seed, b"", admission=admission, bootstrap=bootstrap)
     no_response = describe_no_response(invitation, uses_public_network=bool(bootstrap))
     deadline = time.monotonic() + wait_s

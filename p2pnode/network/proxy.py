@@ -91,7 +91,11 @@ def proxy_from_environment(environ: Mapping[str, str] = os.environ) -> Proxy | N
     try:
         parts = urlsplit(f"//{location}")
         host = parts.hostname
-        port = parts.port or DEFAULT_PORTS.get(scheme)
+        port = DEFAULT_PORTS.get(scheme) if parts.port is None else parts.port
+        # The host is shown, and a mistyped value may have a password in it.
+        is_host = host and (_HOST_NAME.fullmatch(host) or _parse_ip(host))
+        if not is_host or parts.netloc.endswith(":"):
+            host = None
     except ValueError:
         host = port = None
     if scheme not in DEFAULT_PORTS or not host or not port:

@@ -20,7 +20,7 @@ from itertools import groupby
 from typing import Any
 
 from p2pnode.monitoring.status import RefusalKind
-from p2pnode.network.access.joining import refusal_hint
+from p2pnode.network.access.joining import is_stranger, refusal_hint
 from p2pnode.network.access.policy import Access
 from p2pnode.network.fault_log import until_woken
 from p2pnode.network.reasons import LinkFailure
@@ -224,8 +224,9 @@ class CoreDriver:
             case PeerDown(peer):
                 parts.uploads.forget(peer)
             case DialFailed(bytes() as peer, _, LinkFailure.NOT_ADMITTED as reason):
-                hint = refusal_hint(parts.access)
-                self._record_refusal(peer, RefusalKind.NOT_ADMITTED, f"{reason}: {hint}")
+                if not is_stranger(parts.access, peer):  # A guest refuses all until it is admitted.
+                    hint = refusal_hint(parts.access)
+                    self._record_refusal(peer, RefusalKind.NOT_ADMITTED, f"{reason}: {hint}")
             case DialFailed(
                 bytes() as peer,
                 _,

@@ -204,6 +204,7 @@ def trainer_settings(
         byzantine_max=config.byzantine_max,
         cycle_s=config.cycle_s,
         is_invited=not config.open,
+        bootstrap=config.bootstrap_peers,
         private=config.private,
         has_run=store.note(START_NOTE) is not None,
     )

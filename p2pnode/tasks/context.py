@@ -16,18 +16,20 @@ class TaskContext:
     Attributes:
         directory: The node's data directory. None if there is no swarm with a creator: in an open
             swarm, in a simulation and in `p2pnode check`.
+        bootstrap: The entry points of the public network, if the node has opted in.
     """
 
     directory: Path | None
+    bootstrap: tuple[str, ...]
 
 
 current_task: ContextVar[TaskContext | None] = ContextVar("current_task", default=None)
 
 
 @contextmanager
-def task_context(directory: Path | None) -> Iterator[None]:
+def task_context(directory: Path | None, bootstrap: tuple[str, ...] = ()) -> Iterator[None]:
     """Set `current_task` while a task's file is imported and its function is called."""
-    token = current_task.set(TaskContext(directory))
+    token = current_task.set(TaskContext(directory, bootstrap))
     try:
         yield
     finally:

@@ -175,6 +175,7 @@ def make(
     *,
     is_known: bool = False,
     directory: Path | None = None,
+    bootstrap: tuple[str, ...] = (),
 ) -> Task:
     """Call the task function for `shard`, and validate the result.
 
@@ -189,6 +190,7 @@ def make(
         is_known: Whether the task has passed validation for another shard. If so, only the training
             data is checked.
         directory: See `TaskContext.directory`.
+        bootstrap: See `TaskContext.bootstrap`.
 
     Raises:
         ConfigError: The function failed, or returned an invalid task.
@@ -197,7 +199,7 @@ def make(
 
     from p2pnode.tasks.validation import validate
 
-    with task_context(directory):
+    with task_context(directory, bootstrap):
         function = load_task(spec)
     name = spec if isinstance(spec, str) else getattr(spec, "__qualname__", repr(spec))
     _check_signature(name, function, shard)
@@ -212,7 +214,7 @@ def make(
             torch.default_generator.manual_seed(init_seed)
         with (
             _reporting_user_errors(f"task '{name}' failed", "correct it and start again"),
-            task_context(directory),
+            task_context(directory, bootstrap),
         ):
             task = function(shard)
         return validate(name, task, first_order, is_known=is_known)

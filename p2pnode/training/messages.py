@@ -90,6 +90,7 @@ class TrainerSettings:
         author: This node's peer id. Only the modes with a ledger need it.
         is_invited: Whether the swarm admits by invitation. Its initial weights are then kept next
             to the blob directory.
+        bootstrap: The entry points of the public network, for a task that calls `swarm_metadata`.
         shares_initial_weights: Whether they are kept there although the swarm is open.
         has_run: Whether the node was started before.
     """
@@ -115,6 +116,7 @@ class TrainerSettings:
     byzantine_max: int = 0
     cycle_s: float = 0.0
     is_invited: bool = False
+    bootstrap: tuple[str, ...] = ()
     shares_initial_weights: bool = False
     private: Private | None = None
     has_run: bool = False

@@ -103,7 +103,14 @@ class TrainingSession:
         )
         directory = blobs.parent if settings.is_invited else None
         first_order = may_use_gradients(settings.mode)
-        task = make(settings.task, shard, settings.init_seed, first_order, directory=directory)
+        task = make(
+            settings.task,
+            shard,
+            settings.init_seed,
+            first_order,
+            directory=directory,
+            bootstrap=settings.bootstrap,
+        )
         self._data_list = _name_of_list(task.train_data, settings.task)
         settings = _with_resolved_mode(settings, task)
         learner_type = learner_for(settings.mode)

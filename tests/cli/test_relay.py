@@ -87,6 +87,7 @@ async def test_refuses_nodes_above_limit(tmp_path: Path, world: Relays) -> None:
         ("--announce example.org:70000", ErrorCode.INVALID_ADDRESS),
         ("--announce /", ErrorCode.INVALID_ADDRESS),
         ("--listen 4001", ErrorCode.INVALID_ADDRESS),
+        ("--max-circuit-size 99999999TB", ErrorCode.INVALID_VALUE),
         ("--max-rate 0", ErrorCode.INVALID_VALUE),
         ("--port 443 --listen /ip4/127.0.0.1/tcp/0", ErrorCode.CONFLICTING_SETTINGS),
     ],

@@ -28,7 +28,7 @@ from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access, AccessChange, OpenAccess
 from p2pnode.network.status import AccessState
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.wire.identity import Identity, peer_from_text, peer_text
+from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 from p2pnode.protocols.wire.members import sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
@@ -305,6 +305,14 @@ def save_change(store: Store, access: Access, change: AccessChange) -> None:
     else:
         store.keep(change)
         store.prune_records(lambda: access.roster.signatures)
+
+
+def is_stranger(access: Access | OpenAccess, peer: PeerId) -> bool:
+    """Return True if this node is a member, and `peer` is neither one nor in a join string."""
+    if not isinstance(access, Access) or access.peer not in access.roster.members:
+        return False
+    is_named = any(address.endswith(peer_text(peer)) for address in access.join)
+    return peer not in access.roster.members and not is_named
 
 
 def refusal_hint(access: Access | OpenAccess) -> str:

@@ -12,12 +12,19 @@ from torch import nn
 
 import p2pnode
 from p2pnode import ErrorCode
-from p2pnode.config.invitation import decode, encode
+from p2pnode.config.addresses import PUBLIC_NETWORK
+from p2pnode.config.invitation import Invitation, decode, encode
+from p2pnode.config.public_network import OPT_IN_REMEDY
 from p2pnode.monitoring.client import ask
+from p2pnode.network.access import key_file
+from p2pnode.network.access.keyring import Keyring
+from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.members import EXPIRY_MAX
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.session import TrainingSession
 from tests.p2pnode.loop.test_swarm import ALONE
+from tests.support.core import identity
 from tests.support.errors import raises
 from tests.support.waiting import wait_for
 
@@ -103,3 +110,36 @@ def test_a_task_with_other_values_than_the_swarms_does_not_start(tmp_path: Path)
 def test_invalid_values_are_rejected_before_a_node_starts(tmp_path: Path) -> None:
     with raises(ErrorCode.INVALID_VALUE):
         p2pnode.join(nn.Linear(2, 3), data_dir=tmp_path, metadata={"words": {"a", "set"}})
+
+
+def impatient_task(shard: p2pnode.Shard) -> p2pnode.Task:
+    return task_with(p2pnode.swarm_metadata(wait_s=0))
+
+
+@pytest.mark.parametrize("opts_in", [True, False])
+def test_task_uses_the_public_network_only_if_its_node_does(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, opts_in: bool
+) -> None:
+    inviter = identity(0).peer
+    invitation = Invitation(
+        "poems",
+        bytes(8),
+        inviter,
+        (PUBLIC_NETWORK,),
+        EXPIRY_MAX,
+        bytes(16),
+        bytes(16),
+        1,
+        bytes(64),
+    )
+    key_file.save(tmp_path, Keyring("poems", bytes(8), (), invitation))
+    server = f"/ip4/127.0.0.1/tcp/1/p2p/{peer_text(identity(1).peer)}"
+    monkeypatch.setenv("P2PNODE_PUBLIC_NETWORK", str(not opts_in).lower())  # A flag overrides it.
+    monkeypatch.setenv("P2PNODE_PUBLIC_BOOTSTRAP", server)
+    settings = TrainerSettings(
+        f"{__name__}:impatient_task", is_invited=True, bootstrap=(server,) if opts_in else ()
+    )
+    (tmp_path / "blobs").mkdir()
+    with raises(ErrorCode.METADATA_UNAVAILABLE) as raised:
+        TrainingSession(settings, tmp_path / "blobs")
+    assert (OPT_IN_REMEDY in str(raised.value)) is not opts_in

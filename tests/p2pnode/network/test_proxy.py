@@ -34,7 +34,20 @@ def test_keeps_credentials_out_of_text(written: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "url", ["https://u:s3cret@a", "socks4://u:s3cret@a", "http://u:s3cret", "u:s3cret@", "[s3cret"]
+    "url",
+    [
+        "https://u:s3cret@a",
+        "socks4://u:s3cret@a",
+        "http://u:s3cret",
+        "u:s3cret@",
+        "[s3cret",
+        "http://gate nurse s3cret",
+        "http://s3cret%40gate:8",
+        "http:/gate:8",
+        '"http://gate:8"',
+        "socks5+tls://gate:8",
+        "gate:0",
+    ],
 )
 def test_rejects_invalid_url_without_quoting_it(url: str) -> None:
     with pytest.raises(ConfigError) as raised:

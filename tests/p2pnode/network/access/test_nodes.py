@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -21,6 +22,7 @@ from p2pnode.monitoring.status import BannedPeer
 from p2pnode.network.access.key_file import load
 from p2pnode.network.access.offline import do_offline
 from p2pnode.network.access.policy import Access
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.status import AccessState
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.directory import peer_id, prepare_directory
@@ -264,3 +266,21 @@ async def test_ban_just_before_stop_is_saved(make: Make) -> None:
             alice.admission.ban(stranger)
     async with make("alice") as alice:
         assert {row.peer_id for row in alice.status().banned} == set(strangers)
+
+
+async def test_member_reports_no_refusal_by_guest_that_awaits_admission(make: Make) -> None:
+    alice = make("alice")
+    async with alice:
+        unreachable = replace(decode(alice.admission.invite()), addresses=("/ip4/192.0.2.1/tcp/1",))
+        guest = make("guest", join=[encode(unreachable)])
+        async with guest:
+            driver = alice._driver
+            with patch.object(driver, "_track_links", wraps=driver._track_links) as track:
+                await alice.join(guest.addresses[0])
+                await until(
+                    lambda: any(
+                        getattr(call.args[0], "reason", None) == LinkFailure.NOT_ADMITTED
+                        for call in track.call_args_list
+                    )
+                )
+            assert not alice.status().refusals

@@ -20,7 +20,7 @@ from p2pnode.monitoring.doctor.finding import Finding, Level
 from p2pnode.network.dial_trace import DialFault
 from p2pnode.network.libp2p.host.host import get_yamux
 from p2pnode.network.libp2p.host.tcp import is_proxied
-from p2pnode.network.libp2p.host.tunnel import open_tunnel
+from p2pnode.network.libp2p.host.tunnel import ProxyFailure, open_tunnel
 from p2pnode.network.proxy import Proxy
 from p2pnode.network.status import ReachabilityState
 from p2pnode.protocols.api.events import DialFailed, PeerUp
@@ -233,3 +233,38 @@ async def test_keeps_bytes_that_arrive_with_response_of_proxy() -> None:
     async with doctor.server(b"HTTP/1.0 200 OK\r\nA: b\r\n\r\nhello", close=False) as address:
         port = int(address.split("/")[4])
         assert await asyncio.to_thread(trio.run, first_bytes, port) == b"hello"
+
+
+@pytest.mark.parametrize("scheme", ["http", "socks5"])
+@pytest.mark.parametrize(
+    "response",
+    [
+        b"",
+        b"\x05",
+        b"\x05\x00",
+        b"\x05\x02\x01",
+        b"\x05\x00\x05\x00\x00\x01\x01",
+        b"\x05\x00\x05\x00\x00\x03\x02\xff\xfe\x00",
+        b"\x05\x00\x05\x63\x00\x09",
+        b"HTTP/1.1 101 Switching\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nA: " + b"a" * 17_000,
+        b"\xff" * 64,
+    ],
+    ids=lambda response: response[:12].hex(),
+)
+@pytest.mark.parametrize("close", [True, False], ids=["closes", "hangs"])
+async def test_broken_proxy_fails_without_quoting_credentials(
+    scheme: str, response: bytes, close: bool
+) -> None:
+    async with doctor.server(response, close=close) as address:
+        proxy = Proxy(
+            variable="all_proxy",
+            scheme=scheme,
+            host="127.0.0.1",
+            port=int(address.split("/")[4]),
+            username="nurse",
+            password=PASSWORD,
+        )
+        with pytest.raises(ProxyFailure) as raised:
+            await asyncio.to_thread(trio.run, open_tunnel, proxy, PUBLIC, 443, 0.1)
+    assert PASSWORD not in str(raised.value)
