@@ -26,7 +26,7 @@ from enum import IntEnum
 from heapq import heappop, heappush
 
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.members import Admission, Ban, CheckIn, Invite
+from p2pnode.protocols.wire.members import Admission, Ban, CheckIn, Invite, short_hash
 
 Bans = Mapping[PeerId, Sequence[Ban]]  # By the member that they ban or remove.
 
@@ -67,7 +67,17 @@ class Ranking:
         self.parents: dict[PeerId, PeerId] = {}
         self.removed: dict[PeerId, list[Ban]] = {}
         self.sponsored: dict[PeerId, set[PeerId]] = {}
-        self._banned = banned
+        self._tags = {one.member: short_hash(one.member) for one in admissions.values()}
+        tags = set(self._tags.values())
+        # A set of bans is a bit mask over this list, because a chain of members can inherit all.
+        self._bans = [ban for bans in banned.values() for ban in bans]
+        self._passed_on: defaultdict[PeerId, int] = defaultdict(int)  # To those whom it sponsors.
+        self._keeping: defaultdict[bytes, int] = defaultdict(int)  # By the kept member's tag.
+        for index, ban in enumerate(self._bans):
+            bit = 1 << index
+            self._passed_on[ban.member] |= bit
+            for tag in ban.kept_tags() & tags:
+                self._keeping[tag] |= bit
         self._check_ins = check_ins
         self._uses: Counter[bytes] = Counter()  # By the invitation's signature.
         self._rank(admissions)
@@ -82,10 +92,11 @@ class Ranking:
     def removed_by(self, ban: Ban) -> set[PeerId]:
         """Return the members whose current admissions `ban` ends."""
         removed: set[PeerId] = set()
+        kept = ban.kept_tags()
         sponsors = [ban.member]
         while sponsors:
             for member in self.sponsored.get(sponsors.pop(), ()):
-                if member not in removed and not ban.keeps(member):
+                if member not in removed and self._tags[member] not in kept:
                     removed.add(member)
                     sponsors.append(member)
         return removed
@@ -122,14 +133,10 @@ class Ranking:
         is_disowned = check_in is not None and check_in.admission != record_id
         return _Preference.DISOWNED if is_disowned else _Preference.USUAL
 
-    def _bans_against(self, admission: Admission) -> list[Ban]:
-        """Return the bans of its sponsors, or of theirs, that do not keep the admitted member."""
-        bans = dict.fromkeys(
-            ban
-            for sponsor in admission.sponsors
-            for ban in (*self._banned.get(sponsor, ()), *self.removed.get(sponsor, ()))
-        )
-        return [ban for ban in bans if not ban.keeps(admission.member)]
+    def _bans_against(self, admission: Admission) -> int:
+        """Return the mask of the bans that its sponsors pass on and that don't keep the member."""
+        passed_on = self._passed_on[admission.by] | self._passed_on[admission.invite.by]
+        return passed_on & ~self._keeping[self._tags[admission.member]]
 
     def _admit(self, record_id: bytes, admission: Admission) -> None:
         member = admission.member
@@ -140,8 +147,10 @@ class Ranking:
         self.parents[member] = self._parent(admission)
         for sponsor in admission.sponsors:
             self.sponsored.setdefault(sponsor, set()).add(member)
-        if bans := self._bans_against(admission):
-            self.removed[member] = bans
+        if mask := self._bans_against(admission):
+            self._passed_on[member] |= mask
+            bits = zip(self._bans, reversed(f"{mask:b}"), strict=False)
+            self.removed[member] = [ban for ban, bit in bits if bit == "1"]
         else:
             self._uses[admission.invite.signature] += 1
 

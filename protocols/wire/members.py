@@ -110,13 +110,10 @@ class Ban:
         )
         return ends.get(log[KEY_BYTES:], 0)
 
-    def keeps(self, member: PeerId) -> bool:
-        """Return True if `member`, who is in the banned member's subtree, stays."""
-        tag = short_hash(member)
-        offset = self.kept.find(tag)
-        while offset > 0 and offset % RECORD_TAG_BYTES:  # This match straddles two tags.
-            offset = self.kept.find(tag, offset + 1)
-        return offset >= 0
+    def kept_tags(self) -> set[bytes]:
+        """Return the short hashes of the members of the banned member's subtree that stay."""
+        starts = range(0, len(self.kept), RECORD_TAG_BYTES)
+        return {self.kept[start : start + RECORD_TAG_BYTES] for start in starts}
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ import random
 from collections.abc import Iterable
 from dataclasses import replace
 from hashlib import sha512
-from unittest.mock import Mock
+from unittest.mock import Mock, create_autospec
 
 import pytest
 
@@ -21,6 +21,7 @@ from p2pnode.protocols.wire.members import (
     MEMBERSHIP_DECODERS,
     USES_MAX,
     Admission,
+    Ban,
     Invite,
     sign_creator_admission,
     swarm_id_of,
@@ -231,3 +232,20 @@ def test_flood_of_banned_sponsors_takes_few_rankings(
     history.put(BAN, bans)
     assert history.roster.members.keys() == peers([identity(0), *keys])
     assert rankings.call_count <= 2
+
+
+def test_chain_of_banned_members_reads_each_ban_a_few_times(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    history = History()
+    chain = [history.admit(identity(0))]
+    for _ in range(30):
+        chain.append(history.admit(chain[-1]))
+    attacker, *banned, last = (member.peer for member in chain)
+    bans = history.roster.ban(chain[0], banned, b"key", kept=[last])
+
+    kept_tags = create_autospec(Ban.kept_tags, side_effect=Ban.kept_tags)
+    monkeypatch.setattr(Ban, "kept_tags", kept_tags)
+    history.put(BAN, bans)
+    assert history.roster.members.keys() == {identity(0).peer, attacker, last}
+    assert kept_tags.call_count <= 2 * len(bans)
