@@ -245,6 +245,7 @@ def _print_address(
             "a cloud machine, in a container or behind a forwarded port, pass the public IP "
             "address or name with --announce"
         )
+    log.info("for a script that calls p2pnode.join: export P2PNODE_VIA=%s", via)
     document = {
         "via": via,
         "public": bool(public),

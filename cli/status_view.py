@@ -304,12 +304,15 @@ def peer_lines(link: LinkStatus) -> list[str]:
     state = "active" if link.active else "not active"
     if link.ignored:
         state += ", its updates are ignored"
-    exchanges = f"{count(link.offers)} offers, {count(link.merges)} merges"
+    exchanges = (
+        f"  {count(link.offers)} offers, {count(link.merges)} merges, "
+        f"last exchange {_ago(link.last_exchange_s)}"
+    )
     quality = f"round trip {_milliseconds(link.round_trip_s)}, score {number(link.score, digits=1)}"
     return [
         link.peer_id,
         f"  {state}, {link.via} at {_short_address(link)} for {duration(link.since_s)}",
-        f"  {exchanges}, last exchange {_ago(link.last_exchange_s)}",
+        *([exchanges] if link.offers or link.merges else []),  # Only whole models are offered.
         f"  {quality}, {size(link.bytes_sent)} sent, {size(link.bytes_received)} received",
     ]
 

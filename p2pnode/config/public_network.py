@@ -23,10 +23,12 @@ PUBLIC_NETWORK_REVEALS = (
 
 HOLE_PUNCH_REMEDY = (
     "enable UPnP or forward a TCP port on a router (the inviter's, until the guest is admitted); "
-    "or run `p2pnode relay` on a public machine and name it with --via; or share a VPN"
+    "or run `p2pnode relay` on a public machine and name it with --via (P2PNODE_VIA for a script); "
+    "or share a VPN"
 )
 BLOCKED_REMEDY = (
-    "allow DNS and outgoing TCP connections, mostly to port 4001; or name a relay with --via"
+    "allow DNS and outgoing TCP connections, mostly to port 4001; or run `p2pnode relay --port "
+    "443` on a public machine and name it with --via (P2PNODE_VIA for a script)"
 )
 OPT_IN_REMEDY = (
     "to use the public network, pass --public-network or set P2PNODE_PUBLIC_NETWORK=true; "

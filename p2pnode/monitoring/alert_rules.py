@@ -479,7 +479,11 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
             remedy="if the data directory was copied, start one of them with a new --data-dir",
         )
     for refusal in status.refusals:
+        problem = f"a link to {refusal.peer_id} failed: {refusal.reason}"
         remedy = "docs/refusals.md explains each reason"
+        if refusal.kind is RefusalKind.BANNED:
+            problem = f"{refusal.peer_id} reports that this node is banned from the swarm"
+            remedy = "to return, ask for a new invitation, and join from a new data directory"
         if refusal.kind is RefusalKind.REPLACED:
             invite = command("invite", Path(status.data_dir))
             remedy = (
@@ -489,7 +493,7 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.LINK_REFUSED,
             Severity.INFO if status.peers else Severity.WARNING,
-            f"a link to {refusal.peer_id} failed: {refusal.reason}",
+            problem,
             remedy=remedy,
             subject=refusal.peer_id,
         )
@@ -570,6 +574,7 @@ def _nat_alerts(status: NodeStatus) -> Iterator[Alert]:
                 AlertCode.RELAY_FAILING,
                 Severity.WARNING if relay.configured else Severity.INFO,
                 f"the relay {relay.address} is unavailable ({relay.error})",
-                remedy="name another relay with --via",
+                remedy="check that it runs and that its port is open, or name another with --via; "
+                "behind a strict firewall or a proxy, it must run as `p2pnode relay --port 443`",
                 subject=relay.address,
             )

@@ -25,9 +25,10 @@ _PLACES = {
     Reach.PUBLIC_NETWORK: "through the public libp2p network, or in the inviter's own network",
 }
 _REMEDIES = (
-    "run `p2pnode relay` on a public machine and pass its address by --via, or pass "
-    "--public-network (public_network=true) on both sides, or share a VPN such as Tailscale or "
-    "WireGuard, or forward a port on the router and set `announce` (see docs/networks.md)"
+    "run `p2pnode relay` on a public machine and pass its address by --via (P2PNODE_VIA for a "
+    "script), or pass --public-network (P2PNODE_PUBLIC_NETWORK=true) on both sides, or share a VPN "
+    "such as Tailscale or WireGuard, or forward a port on the router and set `announce` (see "
+    "docs/networks.md)"
 )
 
 

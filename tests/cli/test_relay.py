@@ -57,7 +57,9 @@ async def test_hidden_nodes_meet_through_small_relay_without_torch(
 def test_address_survives_restart_and_taken_port_is_an_error(tmp_path: Path) -> None:
     with relay_process(tmp_path) as first:
         assert not first.printed["public"]
-        assert "--announce" in first.stop()
+        log = first.stop()
+        assert "--announce" in log
+        assert f"export P2PNODE_VIA={first.via}" in log
     port = int(first.via.split("/")[4])
     with relay_process(tmp_path, "--announce", "relay.example.org") as second:
         expected = f"/dns/relay.example.org/tcp/{port}/p2p/{first.printed['peer_id']}"

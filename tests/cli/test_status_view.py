@@ -236,7 +236,9 @@ def test_a_peer_fits_an_ordinary_terminal_and_its_id_can_be_copied() -> None:
         "  12,345 offers, 12,345 merges, last exchange 59 min 59 s ago",
         "  round trip 9999 ms, score 99.9, 1.23 MB sent, 999 B received",
     ]
-    assert "None" not in "".join(status_view.peer_lines(LinkStatus(peer_id="12D3KooWbob")))
+    without_models = "".join(status_view.peer_lines(LinkStatus(peer_id="12D3KooWbob")))
+    assert "None" not in without_models
+    assert "merges" not in without_models
 
 
 def test_shows_last_success_error_and_retry_of_each_discovery_source() -> None:

@@ -15,7 +15,7 @@ from p2pnode.network.dial_trace import (
     DialTarget,
 )
 from p2pnode.network.libp2p.host.host import (
-    causes,
+    root_cause,
     root_cause_text,
 )
 from p2pnode.network.libp2p.host.tunnel import ProxyFailure
@@ -57,9 +57,7 @@ class DialStepFailed(Exception):
 
 def socket_fault(error: BaseException) -> DialStepFailed:
     """Classify the error of a failed TCP connection."""
-    reason = causes(error)[-1]
-    while isinstance(reason, BaseExceptionGroup):  # A name may have several addresses.
-        reason = reason.exceptions[0]
+    reason = root_cause(error)
     if isinstance(reason, ProxyFailure):
         return DialStepFailed(reason.fault, reason.detail)
     if isinstance(reason, socket.gaierror):

@@ -340,6 +340,12 @@ def test_logs_an_alert_when_it_appears_escalates_and_clears(
     assert all(AlertCode.LINK_REFUSED in message for message in caplog.messages)
 
 
+def test_banned_node_is_told_that_it_is_the_banned_one_and_how_to_return() -> None:
+    (alert,) = status_with(refusals=[REFUSAL | {"kind": "banned"}]).alerts
+    assert "this node is banned" in alert.message
+    assert "new data directory" in alert.remedy
+
+
 def test_a_loop_shows_each_checkpoint_event_once_even_right_before_it_ends(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,7 +24,7 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.long, needs_rights]
 
 SLOW = ("--set", "cycle_s=2")
-REMEDIES = ("p2pnode relay", "public_network", "VPN", "forward a port")
+REMEDIES = ("p2pnode relay", "P2PNODE_VIA", "P2PNODE_PUBLIC_NETWORK", "VPN", "forward a port")
 WIREGUARD_PORT = "51820"
 
 
@@ -105,6 +105,18 @@ def test_guests_keep_the_relay_and_admit_others_while_the_inviter_is_off(
     assert carol["warning"] is None
     wait_for_link(town, "carol", bob["peer_id"])
     wait_for(lambda: len(ask(tmp_path / "carol", {"do": "peers"})["roster"]) == 3, "the roster")
+
+
+def test_inviter_is_warned_if_a_firewall_drops_packets_to_its_relay(town: Town) -> None:
+    [relay] = town.relays(1)
+    home = town.lab.home(CONE)
+    home.run("ip", "tuntap", "add", "dev", "void", "mode", "tap")
+    home.run("ip", "link", "set", "void", "arp", "off", "up")
+    home.run("ip", "route", "add", PUBLIC, "dev", "void")
+    home.run("sh", "-c", "echo 20 > /proc/sys/net/ipv4/tcp_syn_retries")  # Beyond any test.
+    town.daemon("alice", home, *SLOW, "--via", relay)
+    wait_for(lambda: AlertCode.RELAY_FAILING in alert_codes(town.status("alice")), "the alert")
+    assert "--port 443" in str(town.status("alice")["alerts"])
 
 
 def start_wireguard(stack: ExitStack, place: Place, name: str, address: str, key: Path) -> str:

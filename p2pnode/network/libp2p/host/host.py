@@ -42,8 +42,10 @@ in `tests/p2pnode/network/libp2p/test_host.py`. Other modules refer to these num
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
@@ -341,9 +343,19 @@ def causes(error: BaseException) -> list[BaseException]:
     return [error] if error.__cause__ is None else [error, *causes(error.__cause__)]
 
 
+def root_cause(error: BaseException) -> BaseException:
+    """Return the innermost cause. Of a group, such as one error per address, the first counts."""
+    innermost = causes(error)[-1]
+    while isinstance(innermost, BaseExceptionGroup):
+        innermost = innermost.exceptions[0]
+    return innermost
+
+
 def root_cause_text(error: BaseException) -> str:
     """Return the message of the innermost cause, or the name of its type."""
-    innermost = causes(error)[-1]
+    innermost = root_cause(error)
+    if isinstance(innermost, OSError) and (innermost.errno or 0) in errno.errorcode:
+        return os.strerror(innermost.errno or 0)  # trio's own message repeats the address.
     return str(innermost) or type(innermost).__name__
 
 

@@ -196,13 +196,15 @@ class RelayClient:
 
         async def dial_directly() -> trio.SocketStream:
             nonlocal is_from_dial_port
-            try:
-                return await _open_from(location, self.dial_port())
-            except OSError as error:
-                if error.errno not in (errno.EADDRNOTAVAIL, errno.EADDRINUSE):
-                    raise
-            is_from_dial_port = False
-            return await _open_from(location, 0)
+            # If a firewall drops the packets, the kernel would give up only after two minutes.
+            with trio.fail_after(self._engine.tcp.limits.tcp_connect_s_max):
+                try:
+                    return await _open_from(location, self.dial_port())
+                except OSError as error:
+                    if error.errno not in (errno.EADDRNOTAVAIL, errno.EADDRINUSE):
+                        raise
+                is_from_dial_port = False
+                return await _open_from(location, 0)
 
         _, _, host, _, port, *_ = address.split("/")
         raw = await self._engine.tcp.connect(host, int(port), dial_directly)
