@@ -13,6 +13,7 @@ from enum import StrEnum
 
 from p2pnode.monitoring.alerts import Alert
 from p2pnode.network.status import AccessState, DiscoveryStatus, JoinStatus, NatStatus
+from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Measure
 
 SHORT_ID_LENGTH = 8  # The last characters of a peer id, which are also a node's default name.
@@ -233,7 +234,13 @@ class LinkStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatus:
-    """What a member last reported about itself. `links` holds the ids of its active peers."""
+    """What a member last reported about itself.
+
+    Attributes:
+        links: The ids of its active peers.
+        activity: What its training loop does. None unless that loop rehearses.
+        evaluated_ledger: If it is done, the `ledger_digest` of the model that it has evaluated.
+    """
 
     id: str
     name: str
@@ -244,6 +251,8 @@ class MemberStatus:
     epsilon: float | None = None
     seconds_ago: float = 0.0
     links: tuple[str, ...] = ()
+    activity: Activity | None = None
+    evaluated_ledger: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -31,6 +31,7 @@ from p2pnode.node.report_log import CheckpointEvents, log_report
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import (
+    ActivityChanged,
     DialFailed,
     Event,
     Frame,
@@ -75,6 +76,7 @@ class CoreDriver:
     Attributes:
         links: The address of each connected peer.
         errors: Number of unexpected exceptions.
+        activity: What a custom training loop has last reported about itself.
         blobs_failure: Why peers' models can't be written, or None.
         refusals: Peers that persistently refuse a link.
         join_attempts: The dials that failed before this node was admitted.
@@ -87,6 +89,7 @@ class CoreDriver:
     def __init__(self) -> None:
         self.links: dict[PeerId, str] = {}
         self.errors = 0
+        self.activity = ActivityChanged(None)
         self.blobs_failure: str | None = None
         self._parts: Components | None = None
         self._early_events: list[Event] | None = []  # None after startup.

@@ -56,6 +56,7 @@ from p2pnode.node.weights import (
     warn_of_unmeasured_statistics,
 )
 from p2pnode.protocols.api.events import (
+    ActivityChanged,
     BandwidthAllowed,
     Finish,
     Leave,
@@ -520,6 +521,12 @@ class Node:
                 weights = await self.weights(newer_than=version)
                 version = weights.version
                 yield weights
+
+    def report_activity(self, event: ActivityChanged) -> None:
+        """Publish what a custom training loop does, for the status of all members."""
+        self._driver.activity = event
+        if self.config.share_status:
+            self._driver.post_event(event)
 
     def finish(self) -> FinishProgress:
         """Publish the last updates of a custom training loop. Call this again for the progress.

@@ -13,6 +13,7 @@ from p2pnode.errors import ConfigError, ControlError, ErrorCode, redact
 from p2pnode.monitoring.serialization import to_json
 from p2pnode.monitoring.status import FinishProgress, NodeState, NodeStatus
 from p2pnode.network.access.admin import AccessAdmin
+from p2pnode.protocols.api.events import Activity, ActivityChanged
 from p2pnode.training.attached import CUSTOM_LOOP, NO_LOOP
 from p2pnode.training.errors import TrainerError, last_line
 
@@ -37,6 +38,7 @@ class ControlledNode(Protocol):
     def status(self) -> NodeStatus: ...
     def pause(self, paused: bool) -> bool: ...
     def finish(self) -> FinishProgress: ...
+    def report_activity(self, event: ActivityChanged) -> None: ...
     async def until_started(self, seconds: float) -> None: ...
     async def checkpoint(self) -> object: ...
     async def export(self, path: Path, *, for_me: bool) -> object: ...
@@ -91,6 +93,9 @@ async def handle_request(
             return {"paused": node.pause(action == "pause")}
         case {"do": "finish"}:
             return dict(to_json(node.finish()))
+        case {"do": "activity", "activity": str() | None as activity, "ledger": str(ledger)}:
+            node.report_activity(_parse_activity(activity, ledger))
+            return {}
         case {"do": "diagnose", "addresses": list(addresses)}:
             return {"traces": await node.trace_dials(addresses)}
         case {"do": "invite" | "allow" | "ban" | "subtree"}:
@@ -109,6 +114,17 @@ async def handle_request(
         code=ErrorCode.INVALID_REQUEST,
         subject="do",
     )
+
+
+def _parse_activity(activity: str | None, ledger: str) -> ActivityChanged:
+    try:
+        return ActivityChanged(Activity(activity) if activity else None, bytes.fromhex(ledger))
+    except ValueError:
+        raise ConfigError(
+            f"expected one of {', '.join(Activity)} and a hexadecimal ledger digest",
+            code=ErrorCode.INVALID_REQUEST,
+            subject="activity",
+        ) from None
 
 
 async def _export(node: ControlledNode, path: Path, *, for_me: bool) -> dict[str, Any]:

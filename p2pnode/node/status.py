@@ -52,6 +52,7 @@ from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.privacy_summary import describe_privacy_spent
 from p2pnode.node.reports import collect_report
+from p2pnode.protocols.api.events import ActivityChanged
 from p2pnode.protocols.api.jobs import (
     NOISE_UNIT,
     RATE_UNIT,
@@ -258,14 +259,14 @@ def _with_membership(
             BannedPeer(peer_id=peer_text(ban.member), by=peer_text(ban.by))
             for ban, *_ in access.roster.banned.values()
         ),
-        members=_members(parts, core, age=age, now=now),
+        members=_members(parts, core, driver.activity, age=age, now=now),
         faults=dict(core.faults),
         identity_in_use_s=driver.identity_in_use_s(now),
     )
 
 
 def _members(
-    parts: Components, core: CoreStatus, *, age: int, now: float
+    parts: Components, core: CoreStatus, activity: ActivityChanged, *, age: int, now: float
 ) -> tuple[MemberStatus, ...]:
     """Return this node and, if it shares its own status, the members that share theirs."""
     presence = core.of(PresenceStatus)
@@ -280,6 +281,8 @@ def _members(
         version=installed_version(),
         links=tuple(active_peers[:LINKS_MAX]),
         since=now,
+        activity=activity.activity,
+        ledger=activity.ledger,
     )
     others = presence.members if presence else ()
     return tuple(
@@ -293,6 +296,8 @@ def _members(
             epsilon=budget.epsilons.get(member.peer) if budget else None,
             seconds_ago=round(now - member.since, 1),
             links=tuple(peer_text(peer) for peer in member.links),
+            activity=member.activity,
+            evaluated_ledger=member.ledger.hex() or None,
         )
         for member in (this_node, *others)
     )

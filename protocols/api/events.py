@@ -20,6 +20,7 @@ from p2pnode.protocols.api.jobs import (  # isort: skip
     TrainedLocally as TrainedLocally,
 )
 from dataclasses import dataclass
+from enum import StrEnum
 
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.members import Invite
@@ -192,6 +193,31 @@ class ModelEvaluated:
     value: float | None
 
 
+class Activity(StrEnum):
+    """What the training loop of a member does; see `Swarm.rehearse`."""
+
+    TRAINING = "training"
+    REHEARSING = "rehearsing"  # It has finished, but the shared model has become worse for it.
+    SATISFIED = "satisfied"  # It has finished, and the shared model is as good as its own was.
+    EXHAUSTED = "exhausted"  # It is not satisfied, but has reached its limit of rehearsal steps.
+
+    @property
+    def is_done(self) -> bool:
+        """True if the member takes no further step unless the swarm changes."""
+        return self in (Activity.SATISFIED, Activity.EXHAUSTED)
+
+
+@dataclass(frozen=True, slots=True)
+class ActivityChanged:
+    """A training loop reports its activity, or None if it leaves.
+
+    If it is done, `ledger` is the digest of the ledger whose model it has evaluated.
+    """
+
+    activity: Activity | None
+    ledger: bytes = b""
+
+
 @dataclass(frozen=True, slots=True)
 class PauseModels:
     """Pause or resume training and new fetches. Existing models are still served."""
@@ -241,6 +267,7 @@ Event = (
     | PauseModels
     | MergeOnly
     | ModelEvaluated
+    | ActivityChanged
     | PrivacySpent
     | LedgerEvent
 )

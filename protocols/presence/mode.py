@@ -9,6 +9,7 @@ that are connected to this node are added.
 
 A record may hold a `HarmReport`: its author ignores some members, or trains alone. A record with a
 new report is sent to all active peers at once. Reports are shown to the user and never acted on.
+A change of a training loop's `Activity` is also sent at once.
 
 Version vectors and records identify a member by a *tag*, the first bytes of its key. An attacker
 who finds a key with the same tag can hide that member from the status, or have it shown a report
@@ -23,7 +24,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-from p2pnode.protocols.api.events import Event, ModelEvaluated
+from p2pnode.protocols.api.events import Activity, ActivityChanged, Event, ModelEvaluated
 from p2pnode.protocols.api.jobs import Figures, Ignored, Measure, TrainedLocally
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
@@ -45,6 +46,8 @@ NAME_BYTES_MAX = 32
 METRIC_BYTES_MAX = 24
 VERSION_BYTES_MAX = 16
 MEASURE_BYTES_MAX = 16
+ACTIVITY_BYTES_MAX = 16
+LEDGER_BYTES_MAX = 16
 LINKS_MAX = 8
 IGNORED_MAX = 8  # Further members are not notified by this node.
 TAG_BYTES = 4
@@ -88,6 +91,8 @@ class Presence:
         value: Its latest value of `metric`, as a 32-bit float. Empty if unknown.
         links: The concatenated tags of its active peers.
         harm: One report if it ignores any member, or else none.
+        activity: The value of an `Activity`. Empty if it reports none.
+        ledger: The digest of the ledger to which that activity refers, if any.
     """
 
     author: PeerId
@@ -100,6 +105,8 @@ class Presence:
     version: Annotated[str, Cap(VERSION_BYTES_MAX)]
     links: Annotated[bytes, Cap(LINKS_MAX * TAG_BYTES)]
     harm: Annotated[tuple[HarmReport, ...], Cap(1)] = ()
+    activity: Annotated[str, Cap(ACTIVITY_BYTES_MAX)] = ""
+    ledger: Annotated[bytes, Cap(LEDGER_BYTES_MAX)] = b""
 
 
 _DECODER = RecordDecoder(Presence)
@@ -129,6 +136,8 @@ class Member:
     version: str
     links: tuple[PeerId, ...]
     since: float
+    activity: Activity | None = None
+    ledger: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +179,7 @@ class PresenceMode(LearningMode):
     """Publishes this node's presence, and collects that of the other members."""
 
     messages: frozenset[type] = frozenset({RecordVersionVector, Records})
-    events: frozenset[type] = frozenset({ModelEvaluated, TrainedLocally})
+    events: frozenset[type] = frozenset({ActivityChanged, ModelEvaluated, TrainedLocally})
 
     def __init__(self, settings: PresenceSettings, context: ModeContext) -> None:
         self._context = context
@@ -180,6 +189,7 @@ class PresenceMode(LearningMode):
         self._peers = defaultdict[PeerId, _PeerState](_PeerState)
         self._evaluation = ModelEvaluated(0, None)
         self._harm: tuple[HarmReport, ...] = ()
+        self._activity = ActivityChanged(None)
         self._exchange = RecordExchange(RecordKind.PRESENCE, TAG_BYTES, self._records_for)
         self._number = 0  # Of our latest record.
         self._local = self._new_record(context.now)
@@ -205,6 +215,8 @@ class PresenceMode(LearningMode):
             version=truncate_text(self._settings.version, VERSION_BYTES_MAX),
             links=b"".join(_tag(peer) for peer in neighbors),
             harm=self._harm,
+            activity=str(self._activity.activity or ""),
+            ledger=self._activity.ledger[:LEDGER_BYTES_MAX],
         )
 
     def _new_record(self, now: float) -> _Record:
@@ -283,9 +295,14 @@ class PresenceMode(LearningMode):
     # Events and messages
 
     def on_event(self, event: Event, turn: Turn) -> None:
-        """Store the latest evaluation for our next record, or report whom we ignore."""
+        """Store the latest evaluation for our next record, or report a change at once."""
         if isinstance(event, ModelEvaluated):
             self._evaluation = event
+            return
+        if isinstance(event, ActivityChanged):
+            if event != self._activity:
+                self._activity = event
+                self._send_new_record(turn)
             return
         assert isinstance(event, TrainedLocally)
         if math.isfinite(event.loss):  # A round that was skipped knows nothing about peers.
@@ -298,8 +315,10 @@ class PresenceMode(LearningMode):
         """
         previous = self._harm
         self._harm = () if ignored is None else (_to_report(ignored),)
-        if _without_figures(self._harm) == _without_figures(previous):
-            return
+        if _without_figures(self._harm) != _without_figures(previous):
+            self._send_new_record(turn)
+
+    def _send_new_record(self, turn: Turn) -> None:
         self._local = self._new_record(turn.now)
         for peer in self._responsive_peers:
             self._exchange.send(peer, [VersionedRecord(self._local.signed)], turn)
@@ -444,4 +463,6 @@ def _to_member(presence: Presence, since: float, peers_by_tag: dict[bytes, PeerI
         version=presence.version,
         links=tuple(peers_by_tag[tag] for tag in tags if tag in peers_by_tag),
         since=since,
+        activity=next((each for each in Activity if each == presence.activity), None),
+        ledger=presence.ledger,
     )

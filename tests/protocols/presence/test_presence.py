@@ -348,3 +348,19 @@ def test_claim_has_no_effect_and_ends_with_a_ban() -> None:
     assert claims(bench.core, bench.now) == ((Claim(identity(5).peer, FIGURES),), ())
     bench.do(ev.BanPeers((identity(5).peer,), b""))
     assert claims(bench.core, bench.now) == ((), ())
+
+
+def test_a_change_of_activity_reaches_the_peers_at_once() -> None:
+    swarm = swarm_of(2)
+    swarm.run(10)
+    assert known_members(swarm.cores[0], swarm.now)["node 1"].activity is None
+    swarm.at(swarm.now, 1, ev.ActivityChanged(ev.Activity.SATISFIED, bytes(range(16))))
+    swarm.run(0.5)
+    member = known_members(swarm.cores[0], swarm.now)["node 1"]
+    assert (member.activity, member.ledger) == (ev.Activity.SATISFIED, bytes(range(16)))
+
+
+def test_an_unknown_activity_is_shown_as_none() -> None:
+    bench = bench_with(1)
+    bench.say(1, news(record(1, activity="sleeping")))
+    assert known_members(bench.core, bench.now)["node 1"].activity is None
