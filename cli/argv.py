@@ -9,6 +9,7 @@ Source: `arg_start` and `arg_end` in proc(5). PostgreSQL and curl hide passwords
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from collections.abc import Iterable
@@ -21,7 +22,7 @@ from p2pnode.errors import INVITATION_START, ConfigError, ErrorCode, redact
 _SECRET = re.compile(
     INVITATION_START.pattern + r"(?=[1-9A-HJ-NP-Za-km-z]{4})([^\0]+(?:\0(?![-/])[^\0]+)*)"
 )
-_FILE = re.compile(r"\.[a-z]{2,8}$")  # In `tune`, a file name may follow the invitation.
+_FILE = re.compile(r"\.[a-z]{2,8}$", re.IGNORECASE)
 # Indices in /proc/self/stat, counted from 0 after the command's name.
 _ARG_START = 45
 _ARG_END = 46
@@ -50,11 +51,16 @@ def _rejoin_invitations(words: list[str]) -> list[str]:
     arguments = words[:1]
     for word in words[1:]:
         follows_invitation = redact(arguments[-1]) != arguments[-1]
-        if follows_invitation and not word.startswith(("-", "/")) and not _FILE.search(word):
+        if follows_invitation and not word.startswith("-") and not _is_path(word):
             arguments[-1] += f" {word}"
         else:
             arguments.append(word)
     return arguments
+
+
+def _is_path(word: str) -> bool:
+    """Return whether a word is a multiaddr, or the file or directory that `tune` reads."""
+    return word.startswith("/") or bool(_FILE.search(word)) or os.path.isdir(word)
 
 
 def _overwrite() -> None:

@@ -15,6 +15,7 @@ from p2pnode.cli.render import ExitStatus
 COMMANDS = {
     "p2pnode.cli.demo": ("demo",),
     "p2pnode.cli.tune": ("tune",),
+    "p2pnode.cli.predict": ("predict",),
     "p2pnode.cli.run": ("init", "run"),
     "p2pnode.cli.relay": ("relay",),
     "p2pnode.cli.check": ("check",),

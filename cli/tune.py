@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from p2pnode.cli.argv import read_invitations
+from p2pnode.cli.model_consent import confirm_model
 from p2pnode.cli.node_options import Name, PublicNetwork, Sets, assignments
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Document, Screen, counted, size
@@ -33,6 +34,7 @@ PROGRESS_INTERVAL_S = 30.0
 SAVE_INTERVAL_S = 5.0  # Between two checks whether the shared model has changed.
 USAGE = """\
 wrote {out}/shared (the swarm's adapter) and {out}/local (yours, after your last step). To use one:
+  p2pnode       p2pnode predict {out}
   transformers  base = AutoModelForCausalLM.from_pretrained("{model}", dtype="{dtype}")
                 PeftModel.from_pretrained(base, "{out}/shared")
   llama.cpp     in its source directory:
@@ -54,7 +56,7 @@ def tune(
     data: Annotated[
         Path,
         typer.Argument(
-            metavar="FILE", help=".txt, or .jsonl with text, prompt and completion, or messages."
+            metavar="FILE", help="Text, Markdown, CSV, JSON or JSON Lines; or a directory of them."
         ),
     ],
     out: Annotated[
@@ -89,6 +91,10 @@ def tune(
     stay: Annotated[
         bool, typer.Option(help="Stay in the swarm after the last step, until Ctrl-C.")
     ] = True,
+    yes: Annotated[
+        bool,
+        typer.Option("--yes", "-y", help="Load the model that the creator chose without asking."),
+    ] = False,
     name: Name = None,
     public_network: PublicNetwork = None,
     sets: Sets = None,
@@ -99,10 +105,10 @@ def tune(
     The first member names a model and gets a command to send to the others. All members train one
     LoRA adapter. Running the command again resumes it.
     """
-    _check_packages()
+    check_packages()
     training, validation = read_examples(data)
     screen = Screen(as_json)
-    out = (out or Path(f"{data.stem}-tuned")).expanduser()
+    out = (out or Path(f"{(data.resolve() if data.is_dir() else data).stem}-tuned")).expanduser()
     invitation = None
     if is_invitation(source) or source.startswith("@"):
         invitation = read_invitations([source])[0]
@@ -118,13 +124,19 @@ def tune(
 
     # These imports take seconds, so they follow the quick checks.
     from p2pnode.recipes.tuning.base_model import load_model
+    from p2pnode.recipes.tuning.model_files import locate_model
+    from p2pnode.recipes.tuning.saved_adapter import is_recorded, record_base_model
     from p2pnode.recipes.tuning.session import TuningSession, TuningSwarm
 
     directory = out.absolute() / "node"
     try:
         bootstrap = load({**config, "data_dir": directory}).bootstrap_peers
         spec = _resolve_spec(source, invitation, directory, creator_flags, bootstrap)
-        model, tokenizer = load_model(spec, seed=seed)
+        files = locate_model(spec.model, spec.revision)
+        if invitation is not None and not is_recorded(out, files):
+            confirm_model(files, screen, yes=yes)
+        model, tokenizer = load_model(spec, seed=seed, source=files)
+        record_base_model(out, spec, files, is_chat="prompt" in training[0])
         swarm = TuningSwarm(
             model,
             decode(invitation).swarm if invitation else "default",
@@ -158,7 +170,8 @@ def tune(
         swarm.leave()
 
 
-def _check_packages() -> None:
+def check_packages() -> None:
+    """Raise `ConfigError` unless the extra `tune` is installed."""
     missing = [package for package in ("trl", "peft", "datasets") if find_spec(package) is None]
     if missing:
         raise ConfigError(

@@ -120,6 +120,9 @@ class ErrorCode(StrEnum):
     EXAMPLES_TOO_LONG = "examples-too-long"
     NOT_A_TUNING_SWARM = "not-a-tuning-swarm"
     UNUSABLE_BASE_MODEL = "unusable-base-model"
+    UNSAFE_BASE_MODEL = "unsafe-base-model"  # Loading it could read a pickle or run code.
+    BASE_MODEL_NOT_CONFIRMED = "base-model-not-confirmed"
+    NO_TRAINED_MODEL = "no-trained-model"  # In the directory that is passed to `p2pnode predict`.
 
     # Data directory and storage
     UNUSABLE_DATA_DIR = "unusable-data-dir"

@@ -72,6 +72,7 @@ def start(directory: Path, source: str, name: str, run: str, *flags: str) -> sub
         f"{name}.jsonl",
         "--out",
         f"{run}-{name}",
+        "--yes",
         *FLAGS,
         *flags,
     ]

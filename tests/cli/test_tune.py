@@ -16,7 +16,7 @@ import p2pnode
 from p2pnode.errors import ErrorCode
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from tests.support.commands import command
-from tests.support.errors import raises
+from tests.support.errors import printed_code, raises
 from tests.support.gpu import gpu_process
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import COME_S, wait_for
@@ -102,8 +102,17 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
                 if line.startswith("p2pnode tune p2pnode1")
             )
             words = [*P2PNODE, "tune", line.split()[2], "b.jsonl", "--no-stay", *QUICK]
+            for _ in range(2):  # A refusal is not remembered as consent.
+                unconfirmed = command(*words[len(P2PNODE) :], cwd=tmp_path)
+                assert printed_code(unconfirmed.stderr) is ErrorCode.BASE_MODEL_NOT_CONFIRMED
+                assert str(base) in unconfirmed.stderr
             second = subprocess.run(
-                words, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False
+                [*words, "--yes"],
+                cwd=tmp_path,
+                env=environment(),
+                capture_output=True,
+                text=True,
+                check=False,
             )
             assert second.returncode == 0, second.stderr
             shared = load_file(tmp_path / "b-tuned/shared/adapter_model.safetensors")
@@ -116,6 +125,8 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
                 )
 
             wait_for(is_shared, "the second friend's work in the first one's directory")
+            predicted = command("predict", tmp_path / "a-tuned", "what is grass")
+            assert predicted.stdout == "green\n", predicted.stderr
         finally:
             first.terminate()
         ours = json.loads(first.communicate()[0])

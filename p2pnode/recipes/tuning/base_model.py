@@ -9,11 +9,9 @@ from __future__ import annotations
 import os
 import warnings
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import torch
-from huggingface_hub import try_to_load_from_cache
 from peft import LoraConfig, get_peft_model
 from transformers import (
     AutoModelForCausalLM,
@@ -22,9 +20,15 @@ from transformers import (
 )
 from transformers.utils import logging
 
-from p2pnode.errors import ConfigError, ErrorCode, first_line
+from p2pnode.errors import ConfigError, first_line
 from p2pnode.loop.notices import notify
 from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
+from p2pnode.recipes.tuning.model_files import (
+    ModelSource,
+    checked_directory,
+    locate_model,
+    unusable_model,
+)
 
 # For models that have no chat template.
 PLAIN_CHAT_TEMPLATE = (
@@ -33,32 +37,32 @@ PLAIN_CHAT_TEMPLATE = (
 )
 
 
-def load_model(spec: AdapterSpec, *, seed: int) -> tuple[Any, Any]:
+def load_model(
+    spec: AdapterSpec, *, seed: int, source: ModelSource | None = None
+) -> tuple[Any, Any]:
     """Return the PEFT model, in the best precision for this machine, and its tokenizer.
 
     Args:
         spec: The base model and the adapter.
         seed: The seed of the adapter's initial weights.
+        source: The model's files, if the caller has already located them.
 
     Raises:
-        ConfigError: The model is unavailable, or is not a language model with safetensors weights.
+        ConfigError: The model is unavailable or unsafe, or is not a language model.
     """
     warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects this setting itself.
     logging.disable_progress_bar()
     os.environ["USE_HUB_KERNELS"] = "NO"  # Unlike `use_kernels`, this covers all layers.
+    source = source or locate_model(spec.model, spec.revision)
     notify(f"loading {spec.model}")
     try:
-        base = AutoModelForCausalLM.from_pretrained(
-            spec.model,
-            revision=spec.revision,
-            dtype=_best_dtype(),
-            use_safetensors=True,
-            attn_implementation=None,  # The model's config may name a kernel on the hub.
-            trust_remote_code=False,
-        )
-        tokenizer = AutoTokenizer.from_pretrained(
-            spec.model, revision=spec.revision, trust_remote_code=False
-        )
+        with checked_directory(source) as directory:
+            base = AutoModelForCausalLM.from_pretrained(
+                directory, dtype=_best_dtype(), use_safetensors=True, trust_remote_code=False
+            )
+            tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=False)
+        base.name_or_path = spec.model  # PEFT records it, and other members load it.
+        base.config.name_or_path = spec.model
         set_seed(seed)
         lora = LoraConfig(
             task_type="CAUSAL_LM",
@@ -66,14 +70,11 @@ def load_model(spec: AdapterSpec, *, seed: int) -> tuple[Any, Any]:
             lora_alpha=2 * spec.rank,
             target_modules=spec.layers or "all-linear",
         )
-        model = get_peft_model(base, lora, revision=spec.revision or _cached_commit(spec.model))
-    except (OSError, ValueError) as error:
-        raise ConfigError(
-            f"'{spec.model}' can't be tuned ({first_line(error)}); it must be a language model "
-            "with safetensors weights",
-            code=ErrorCode.UNUSABLE_BASE_MODEL,
-            subject=spec.model,
-        ) from None
+        model = get_peft_model(base, lora, revision=spec.revision or source.commit)
+    except ConfigError:
+        raise
+    except Exception as error:  # Malformed files make the libraries raise errors of any type.
+        raise unusable_model(spec.model, first_line(error)) from None
     tokenizer.chat_template = tokenizer.chat_template or PLAIN_CHAT_TEMPLATE
     return model, tokenizer
 
@@ -96,11 +97,3 @@ def _best_dtype() -> torch.dtype:
         return torch.float32
     has_bfloat16 = torch.cuda.is_bf16_supported(including_emulation=False)
     return torch.bfloat16 if has_bfloat16 else torch.float16
-
-
-def _cached_commit(model: str) -> str | None:
-    """Return the commit of a model just loaded from the hub, so later members get the same one."""
-    if Path(model).is_dir():
-        return None
-    path = try_to_load_from_cache(model, "config.json")
-    return Path(path).parent.name if isinstance(path, str) else None

@@ -1,4 +1,4 @@
-"""Read training examples from a user's file: plain texts or chats, in trl's formats.
+"""Read examples from a user's file or directory, and convert them to trl's formats.
 
 An invalid line is an error; it is never skipped. This module imports no heavy library, so an
 invalid file is reported at once.
@@ -9,39 +9,56 @@ from __future__ import annotations
 import json
 import random
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.notices import notify
+from p2pnode.recipes.manifest import MANIFEST_FILE
+from p2pnode.recipes.tuning import records
+from p2pnode.recipes.tuning.records import ANSWER_KEYS, PROMPT_KEYS, Record, invalid_line
 
 MIN_EXAMPLES = 2  # One for training and one for validation.
 HELD_OUT_DIVISOR = 10
 MAX_HELD_OUT = 50
+MAX_LISTED = 12  # Keys or files in one message.
+MARKDOWN_SUFFIXES = (".md", ".markdown")
+TABLE_SUFFIXES = (".csv", ".tsv")
+JSON_SUFFIXES = (".json", ".jsonl", ".ndjson")
+SUFFIXES = (".txt", *MARKDOWN_SUFFIXES, *TABLE_SUFFIXES, *JSON_SUFFIXES)
 # A long text is split between words, into pieces of about 500 tokens.
 PIECE = re.compile(r"(?s)\S.{0,1999}(?<=\S)(?!\S)|\S{2000}")
-FORMATS = (
-    '{"text": …}, {"prompt": …, "completion": …} or {"messages": [{"role": …, "content": …}, …]}'
-)
+FRONT_MATTER = re.compile(r"(?s)\A---\n\w+:.*?\n---\n")
+# Any headings, then a run of non-empty lines and fenced code blocks, which may have empty lines.
+MARKDOWN_BLOCK = re.compile(r"(?m)(?:^#+ .*\n\s*)*(?:^(```|~~~)(?s:.*?)^\1.*\n?|[^\S\n]*\S.*\n?)+")
+KEYS = "question and answer, prompt and completion, instruction and output, messages, or text"
 
 Example = dict[str, Any]  # {"text": str}, or {"prompt": messages, "completion": [message]}
 
 
 def read_examples(path: Path) -> tuple[list[Example], list[Example]]:
-    """Return the training and validation examples of a .txt or .jsonl file.
+    """Return the training and validation examples of a file, or of all files in a directory.
 
-    A tenth of the file is held out for validation. The split is the same in every run.
+    A tenth is held out for validation. The split is the same in every run.
 
     Raises:
-        ConfigError: The file is unreadable or malformed, or has too few examples.
+        ConfigError: A file is unreadable or malformed, or there are too few examples.
     """
-    if path.suffix not in (".txt", ".jsonl"):
-        raise _invalid(
-            path, f"{path} is neither .txt nor .jsonl; use plain text, or lines of {FORMATS}"
-        )
-    text = _read_text(path)
     # The answers of one chat form a group, so that no validation answer is part of a training
     # prompt.
-    groups = _parse_txt(text) if path.suffix == ".txt" else _parse_jsonl(text, path)
+    groups: list[list[Example]] = []
+    first = None
+    for file in _list_files(path):
+        for record in _read_records(file):
+            groups += _parse_record(record, needs_answer=True)
+            first = first or record
+            if groups[-1][0].keys() != groups[0][0].keys():
+                problem = (
+                    f"with line {first.line} of {first.source}, it mixes plain texts and chats; "
+                    "use only one kind"
+                )
+                raise invalid_line(record.source, record.line, problem)
     if len(groups) < MIN_EXAMPLES:
         raise _invalid(
             path,
@@ -55,80 +72,215 @@ def read_examples(path: Path) -> tuple[list[Example], list[Example]]:
     return training, validation
 
 
+def read_prompts(path: Path) -> list[Example | str]:
+    """Return the prompts in a file or directory, in order. Their answers are optional.
+
+    Each line of a .txt file and each paragraph of a Markdown file is a prompt, returned as a
+    string.
+
+    Raises:
+        ConfigError: A file is unreadable or malformed.
+    """
+    return [
+        prompt
+        for file in _list_files(path)
+        for prompt in _to_prompts(_read_records(file, by_line=True))
+    ]
+
+
+def parse_prompts(data: bytes, source: str) -> list[Example | str]:
+    """Return the prompts in a stream: JSON, CSV with a header, or else one prompt per line.
+
+    Raises:
+        ConfigError: The data are malformed.
+    """
+    text = records.decode(data, source)
+    if records.looks_like_json(text):
+        return _to_prompts(records.parse_json(text, source))
+    if records.has_header(text):
+        return _to_prompts(records.parse_table(text, source))
+    return [line.strip() for line in text.split("\n") if line.strip()]
+
+
+def split_to_fit(examples: list[Example], tokenizer: Any, max_length: int) -> list[Example]:
+    """Halve each plain text, between words if possible, until no piece would be truncated."""
+
+    def pieces(text: str) -> list[str]:
+        num_tokens = len(tokenizer(text, verbose=False)["input_ids"]) + 1  # trl appends EOS.
+        if len(text) < 2 or num_tokens < max_length:
+            return [text]
+        middle = len(text) // 2
+        spaces = [space.start() for space in re.finditer(r"\s", text)]
+        cut = min(spaces, key=lambda index: abs(index - middle), default=middle)
+        return pieces(text[:cut].strip()) + pieces(text[cut:].strip())
+
+    fitted: list[Example] = []
+    for example in examples:
+        if "text" in example:
+            fitted += [{"text": piece} for piece in pieces(example["text"].strip())]
+        else:
+            fitted.append(example)
+    return fitted
+
+
 def _invalid(path: Path, message: str) -> ConfigError:
     return ConfigError(message, code=ErrorCode.INVALID_EXAMPLES, subject=str(path))
 
 
-def _read_text(path: Path) -> str:
+def _unreadable(error: OSError) -> ConfigError:
+    return ConfigError(
+        f"{error.filename} can't be read: {error.strerror}",
+        code=ErrorCode.UNREADABLE_FILE,
+        subject=str(error.filename),
+    )
+
+
+def _list_files(path: Path) -> list[Path]:
+    if not path.is_dir():
+        return [path]
     try:
-        return path.read_text("utf-8-sig")
+        files = list(_walk(path))
     except OSError as error:
-        problem = f"{path} can't be read: {error.strerror}"
-    except UnicodeDecodeError as error:
-        number = error.object.count(b"\n", 0, error.start) + 1
-        problem = f"line {number} of {path} isn't UTF-8; save the file in that encoding"
-    raise ConfigError(problem, code=ErrorCode.UNREADABLE_FILE, subject=str(path))
+        raise _unreadable(error) from None
+    readable = {file for file in files if file.suffix.lower() in SUFFIXES and not file.is_dir()}
+    if skipped := [str(file.relative_to(path)) for file in files if file not in readable]:
+        notify(
+            f"warning: skipped {len(skipped)} of {len(files)} files in {path}: {_listed(skipped)}; "
+            f"only {', '.join(SUFFIXES)} files are read"
+        )
+    return sorted(readable)
 
 
-def _parse_txt(text: str) -> list[list[Example]]:
-    """Split into paragraphs, or into lines if there is only one paragraph."""
-    paragraphs = re.split(r"\n\s*\n", text.strip())
-    parts = paragraphs if len(paragraphs) > 1 else text.split("\n")
-    return [[example] for part in parts for example in _split_text(part)]
-
-
-def _parse_jsonl(text: str, path: Path) -> list[list[Example]]:
-    groups: list[list[Example]] = []
-    for number, line in enumerate(text.split("\n"), start=1):
-        if not line.strip():
+def _walk(directory: Path) -> Iterator[Path]:
+    """Yield all files except hidden ones and the results of earlier runs."""
+    for entry in sorted(directory.iterdir()):
+        if entry.name.startswith(".") or (entry / MANIFEST_FILE).exists():
             continue
-        try:
-            groups.append(_parse_record(json.loads(line)))
-        except (ValueError, RecursionError):
-            message = f"line {number} of {path} is invalid: expected {FORMATS}, with no empty text"
-            raise _invalid(path, message) from None
-        if groups[-1][0].keys() != groups[0][0].keys():
-            raise _invalid(
-                path, f"line {number} of {path} mixes plain texts with chats; use only one kind"
-            )
-    return groups
+        if entry.is_dir() and not entry.is_symlink():
+            yield from _walk(entry)
+        else:
+            yield entry
 
 
-def _split_text(text: str) -> list[Example]:
-    return [{"text": piece} for piece in PIECE.findall(text)]
+def _read_records(path: Path, *, by_line: bool = False) -> Iterator[Record]:
+    """Return a file's records. Those of a document are strings."""
+    suffix = path.suffix.lower()
+    source = str(path)
+    if suffix not in SUFFIXES and path.exists():
+        raise _invalid(
+            path, f"{path} has an unknown format; use {', '.join(SUFFIXES)} or a directory"
+        )
+    try:
+        text = records.decode(path.read_bytes(), source, is_table=suffix in TABLE_SUFFIXES)
+    except OSError as error:
+        raise _unreadable(error) from None
+    if suffix in JSON_SUFFIXES:
+        return records.parse_json(text, source)
+    if suffix in TABLE_SUFFIXES:
+        return records.parse_table(text, source)
+    if suffix in MARKDOWN_SUFFIXES:
+        parts = [block[0] for block in MARKDOWN_BLOCK.finditer(FRONT_MATTER.sub("", text))]
+    else:
+        _warn_if_misnamed(text, path)
+        paragraphs = re.split(r"\n\s*\n", text.strip())
+        parts = text.split("\n") if by_line or len(paragraphs) == 1 else paragraphs
+    return (Record(part.strip(), source, line=1) for part in parts if part.strip())
 
 
-def _parse_record(record: object) -> list[Example]:
-    """Return one example per answer of a chat, or per piece of a text.
+def _warn_if_misnamed(text: str, path: Path) -> None:
+    is_json = records.looks_like_json(text)
+    if is_json or records.looks_like_table(text):
+        name, suffix = ("JSON", ".json") if is_json else ("CSV", ".csv")
+        notify(
+            f"warning: {path} looks like {name}, but is read as plain text; to use its questions "
+            f"and answers, rename it to {path.stem}{suffix}"
+        )
 
-    Raises:
-        ValueError: The record has none of the supported formats.
-    """
-    match record:
+
+def _to_prompts(found: Iterator[Record]) -> list[Example | str]:
+    prompts: list[Example | str] = []
+    for record in found:
+        if isinstance(record.value, str):
+            prompts.append(record.value)
+        else:
+            for group in _parse_record(record, needs_answer=False):
+                prompts += group
+    return prompts
+
+
+def _parse_record(record: Record, *, needs_answer: bool) -> list[list[Example]]:
+    """Return one group with a chat's answers, or one group per piece of a text."""
+    value = {"text": record.value} if isinstance(record.value, str) else record.value
+    try:
+        if not isinstance(value, dict):
+            raise ValueError(f"expected an object with {KEYS}; found {json.dumps(value)[:60]}")
+        fields = {key.strip().lower(): field for key, field in value.items() if field is not None}
+        chat = _to_chat(fields, needs_answer=needs_answer)
+        if chat is not None:
+            return [_split_chat(chat, needs_answer=needs_answer)]
+        if "text" not in fields or fields.keys() & set(ANSWER_KEYS):
+            raise ValueError(f"expected {KEYS}; found {_describe(value)}")
+        text = _to_text(fields["text"], "text")
+    except ValueError as error:
+        raise invalid_line(record.source, record.line, str(error)) from None
+    return [[{"text": piece}] for piece in (PIECE.findall(text) if needs_answer else [text])]
+
+
+def _to_chat(fields: dict[str, Any], *, needs_answer: bool) -> list[dict[str, str]] | None:
+    """Return the messages of a record, or None if its keys are not those of a chat."""
+    match fields:
         case {"messages": list(messages)}:
-            pass
-        case {"prompt": str(prompt), "completion": str(completion)}:
-            messages = [
-                {"role": "user", "content": prompt},
-                {"role": "assistant", "content": completion},
-            ]
+            return [_parse_message(message) for message in messages]
         case {"prompt": list(prompt), "completion": list(completion)}:
-            messages = prompt + completion
-        case {"text": str(text)} if text.strip():
-            return _split_text(text)
-        case _:
-            raise ValueError
-    chat = [_parse_message(message) for message in messages]
+            return [_parse_message(message) for message in prompt + completion]
+        case {"prompt": list(prompt)} if "completion" not in fields:
+            return [_parse_message(message) for message in prompt]
+    prompt_key = next((key for key in PROMPT_KEYS if key in fields), None)
+    answer_key = next((key for key in ANSWER_KEYS if key in fields), None)
+    if prompt_key is None or (needs_answer and answer_key is None):
+        return None
+    context_keys = [key for key in ("input", "context") if key != prompt_key and fields.get(key)]
+    parts = [_to_text(fields[key], key) for key in (prompt_key, *context_keys)]
+    chat = [{"role": "user", "content": "\n\n".join(parts)}]
+    if fields.get("system"):
+        chat.insert(0, {"role": "system", "content": _to_text(fields["system"], "system")})
+    if answer_key is not None and (needs_answer or fields[answer_key] != ""):
+        chat.append({"role": "assistant", "content": _to_text(fields[answer_key], answer_key)})
+    return chat
+
+
+def _split_chat(chat: list[dict[str, str]], *, needs_answer: bool) -> list[Example]:
+    if not needs_answer and chat and chat[-1]["role"] == "user":
+        return [{"prompt": chat}]
     answers = [turn for turn in range(1, len(chat)) if chat[turn]["role"] == "assistant"]
     if not answers:
-        raise ValueError
+        raise ValueError("expected a message of the assistant after the first message")
     return [{"prompt": chat[:turn], "completion": [chat[turn]]} for turn in answers]
 
 
 def _parse_message(message: object) -> dict[str, str]:
     match message:
-        case {"role": "system" | "user" | "assistant" as role, "content": str(content)} if (
-            content.strip()
-        ):
-            return {"role": role, "content": content}
-    raise ValueError
+        case {"role": "system" | "user" | "assistant" as role, "content": content}:
+            return {"role": role, "content": _to_text(content, "content")}
+    raise ValueError(
+        "expected messages with a role (system, user or assistant) and content; found "
+        + json.dumps(message)[:80]
+    )
+
+
+def _to_text(value: object, key: str) -> str:
+    text = json.dumps(value) if isinstance(value, bool) else value
+    if not isinstance(text, str) or not text.strip():
+        raise ValueError(f"expected a text or number in {key!r}; found {json.dumps(value)[:60]}")
+    text.encode()  # JSON can hold half of a surrogate pair, which tokenizers reject.
+    return text
+
+
+def _describe(fields: dict[str, Any]) -> str:
+    names = [key if value is not None else f"{key} (null)" for key, value in fields.items()]
+    return _listed(names) or "no keys"
+
+
+def _listed(names: list[str]) -> str:
+    listed = ", ".join(repr(name) for name in names[:MAX_LISTED])
+    return f"{listed}, …" if len(names) > MAX_LISTED else listed

@@ -31,7 +31,8 @@ from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask
-from p2pnode.recipes.tuning.examples import Example
+from p2pnode.recipes.tuning.examples import Example, split_to_fit
+from p2pnode.recipes.tuning.saved_adapter import save_adapter
 
 SHARED_DIRECTORY = "shared"
 LOCAL_DIRECTORY = "local"
@@ -135,6 +136,8 @@ class TuningSession:
             seed=swarm.steps,
             dataloader_pin_memory=False,
         )
+        training = split_to_fit(training, tokenizer, max_length)
+        validation = split_to_fit(validation, tokenizer, max_length)
         datasets.disable_progress_bars()
         self._trainer = SFTTrainer(
             swarm.model,
@@ -172,15 +175,15 @@ class TuningSession:
             try:
                 self._trainer.train()
             finally:
-                self._model.save_pretrained(local)
+                save_adapter(self._model, local)
                 self.save_shared()
         elif not local.exists():
-            self._model.save_pretrained(local)
+            save_adapter(self._model, local)
 
     def save_shared(self) -> None:
         """Save the shared adapter."""
         with self.swarm.merged():
-            self._model.save_pretrained(self.out / SHARED_DIRECTORY)
+            save_adapter(self._model, self.out / SHARED_DIRECTORY)
 
     def evaluate(self) -> dict[str, Any]:
         """Evaluate the base model and both adapters.

@@ -81,7 +81,13 @@ def test_each_answer_is_an_example_and_held_out_chats_stay_whole(tmp_path: Path)
             "line 2 .* UTF-8",
         ),
         ("a.jsonl", PAIR, INVALID, "1 examples.* 2"),
-        ("a.csv", "", INVALID, ".txt .* .jsonl"),
+        ("a.pdf", "", INVALID, ".txt, .* .jsonl"),
+        ("a.json", f'[\n{PAIR},\n{{"frage": 1, "x": 2}}]', INVALID, "line 3 .* 'frage', 'x'"),
+        ("a.json", f"[\n{PAIR},\n{PAIR}", INVALID, "line 1 .* JSON"),
+        ("a.jsonl", '{"q": "\\ud800", "a": 1}', INVALID, "line 1"),
+        ("a.csv", "name,age,town\nAnn,3,Rome", INVALID, "line 1 .* 'name', 'age', 'town'"),
+        ("a.csv", 'q,a\n"Who\nelse?",Us\nWhat?,This,that', INVALID, "line 4 .* 'that'"),
+        ("a.csv", 'q,a\nWho?,"Us\nWhat?,This', INVALID, "line 2 .* quotes"),
     ],
 )
 def test_rejects_an_invalid_file_with_its_line_number(
@@ -90,3 +96,66 @@ def test_rejects_an_invalid_file_with_its_line_number(
     with raises(code, str(tmp_path / name)) as caught:
         read_examples(written(tmp_path, name, text))
     assert re.search(detail, str(caught.value))
+
+
+def contents(path: Path) -> set[str | tuple[str, str]]:
+    training, validation = read_examples(path)
+    return {
+        example.get("text")
+        or (example["prompt"][-1]["content"], example["completion"][0]["content"])
+        for example in training + validation
+    }
+
+
+ROWS = "Größe?;3,5\r\nAge, in years?;37\r\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "data"),
+    [
+        ("a.csv", ROWS),
+        ("A.CSV", f"Question;Answer\r\n{ROWS};\r\n".encode("utf-8-sig")),
+        ("a.csv", f"sep=;\r\n{ROWS}".encode("cp1252")),
+        ("a.tsv", ROWS.replace(";", "\t").encode("utf-16")),
+        ("a.csv", 'id,answer,question\n1,"3,5",Größe?\n2,37,"Age, in years?"'),
+        ("a.json", '[{"question": "Größe?", "answer": "3,5"},\n{"q": "Age, in years?", "a": 37}]'),
+        (
+            "a.jsonl",
+            '{"instruction": "Größe?", "input": "", "output": "3,5", "text": "ignored"}\n'
+            '{"input": "Age, in years?", "output": 37}',
+        ),
+    ],
+)
+def test_reads_the_same_pairs_from_every_format(
+    name: str, data: str | bytes, tmp_path: Path
+) -> None:
+    assert contents(written(tmp_path, name, data)) == {("Größe?", "3,5"), ("Age, in years?", "37")}
+
+
+def test_appends_the_input_to_its_instruction_and_keeps_numbers_as_written(tmp_path: Path) -> None:
+    line = '{"instruction": "Add", "input": "1 and 2.1", "output": 3.10}\n'
+    assert contents(written(tmp_path, "a.jsonl", 2 * line)) == {("Add\n\n1 and 2.1", "3.10")}
+
+
+def test_reads_a_directory_of_documents_and_reports_skipped_files(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "inner").mkdir()
+    (tmp_path / "old-tuned").mkdir()
+    written(tmp_path, "a.md", "---\ntitle: x\n---\n# Title\n\nFirst.\n\n```\none\n\ntwo\n```\n")
+    written(tmp_path, "inner/N.TXT", "Second.")
+    written(tmp_path, "scan.pdf", b"%PDF")
+    written(tmp_path, "old-tuned/p2pnode-model.json", "{}")
+    assert contents(tmp_path) == {"# Title\n\nFirst.", "```\none\n\ntwo\n```", "Second."}
+    assert "scan.pdf" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [(f"{PAIR}\n{PAIR}", ["a.json"]), (ROWS, ["a.csv"]), ("Well, yes.\nOh, no.", [])],
+)
+def test_warns_about_json_or_csv_that_is_named_txt(
+    text: str, advice: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    read_examples(written(tmp_path, "a.txt", text))
+    assert capsys.readouterr().err.split()[-1:] == advice

@@ -1,0 +1,211 @@
+"""Decode a user's files, and parse JSON and CSV into records that know their line."""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import io
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.notices import notify
+
+PROMPT_KEYS = ("prompt", "question", "instruction", "input", "q")
+ANSWER_KEYS = ("completion", "answer", "output", "response", "a")
+DELIMITERS = "\t;,"  # If several fit, the first wins: it is the least likely to be part of a text.
+_DELIMITER_LINE = re.compile(r"sep=(.)\n")  # Excel's convention.
+_SPACE = re.compile(r"\s*")
+_DECODER = json.JSONDecoder(parse_int=str, parse_float=str)  # 3.10 stays "3.10".
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """A JSON value or a row of a table, with the name of its file and its first line."""
+
+    value: object
+    source: str
+    line: int
+
+
+def invalid_line(source: str, line: int, problem: str) -> ConfigError:
+    """Return the error for a line of the file `source`."""
+    return ConfigError(
+        f"line {line} of {source} is invalid: {problem}",
+        code=ErrorCode.INVALID_EXAMPLES,
+        subject=source,
+    )
+
+
+def decode(data: bytes, source: str, *, is_table: bool = False) -> str:
+    """Decode UTF-8, or UTF-16 with a byte order mark. A table may also be in Excel's Windows-1252.
+
+    Raises:
+        ConfigError: The data have another encoding, or are no text.
+    """
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    try:
+        text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        text = data.decode("cp1252", errors="replace")
+        if not is_table or "\ufffd" in text:
+            raise _not_utf8(source, line) from None
+        notify(
+            f"warning: line {line} of {source} isn't UTF-8, so the file is read as Windows-1252; "
+            "if its language is not Western European, save it as 'CSV UTF-8'"
+        )
+    if "\0" in text:
+        raise _not_utf8(source, text.count("\n", 0, text.index("\0")) + 1)
+    return re.sub(r"\r\n?", "\n", text)
+
+
+def parse_json(text: str, source: str) -> Iterator[Record]:
+    """Yield the elements of a JSON array, or the values of JSON Lines. Numbers become strings.
+
+    Raises:
+        ConfigError: The text is not valid JSON.
+    """
+    position = _skip_space(text, 0)
+    end = len(text.rstrip())
+    is_array = text.startswith("[", position) and text.endswith("]", 0, end)
+    if is_array:
+        position = _skip_space(text, position + 1)
+        end -= 1
+    line = 1
+    counted_to = 0
+    while position < end:
+        line += text.count("\n", counted_to, position)
+        counted_to = position
+        try:
+            value, position = _DECODER.raw_decode(text, position)
+        except (ValueError, RecursionError) as error:
+            raise invalid_line(source, line, f"expected JSON ({error})") from None
+        yield Record(value, source, line)
+        position = _skip_space(text, position)
+        if is_array and text.startswith(",", position):
+            position = _skip_space(text, position + 1)
+
+
+def parse_table(text: str, source: str) -> Iterator[Record]:
+    """Yield the rows of a CSV file as dictionaries.
+
+    The first row is a header if it has known keys. Otherwise the columns are prompt and completion.
+
+    Raises:
+        ConfigError: The quoting is broken, or a row has the wrong number of columns.
+    """
+    rows = _best_rows(text, source)
+    if not rows:
+        return
+    first_line, first = rows[0]
+    if _is_header(first):
+        columns = first
+        rows = rows[1:]
+    elif len(first) <= 2:
+        columns = ["prompt", "completion"][: len(first)]
+        notify(
+            f"{source} has no known header, so line {first_line} is an example: {_quoted(first)}; "
+            "if it is a header, rename its columns to question and answer"
+        )
+    else:
+        raise invalid_line(
+            source,
+            first_line,
+            f"expected two columns, or a header with question and answer; found {_quoted(first)}",
+        )
+    for line, cells in rows:
+        if any(cells[len(columns) :]) or len(cells) < len(columns):
+            raise invalid_line(
+                source,
+                line,
+                f"expected the columns {_quoted(columns)}; found {_quoted(cells)}; quote a text "
+                "that contains the delimiter",
+            )
+        yield Record(dict(zip(columns, cells, strict=False)), source, line)
+
+
+def has_header(text: str) -> bool:
+    """Return whether the first line is a table's header with several columns."""
+    line = text.lstrip().partition("\n")[0]
+    cells = [cell.strip('" ') for cell in re.split(f"[{DELIMITERS}]", line)]
+    return len(cells) > 1 and _is_header(cells)
+
+
+def looks_like_json(text: str) -> bool:
+    """Return whether the text starts as a JSON object or an array of objects does."""
+    return re.match(r'\s*(\[\s*)?\{\s*"', text) is not None
+
+
+def looks_like_table(text: str) -> bool:
+    """Return whether the text has a header, or one delimiter without a space in every line."""
+    lines = text.strip().split("\n")
+    return has_header(text) or any(
+        len(lines) > 1 and all(len(re.findall(rf"{mark}\S", line)) == 1 for line in lines)
+        for mark in DELIMITERS
+    )
+
+
+def _best_rows(text: str, source: str) -> list[tuple[int, list[str]]]:
+    """Split with the delimiter that gives a header, or else the most rows of two columns."""
+    delimiters = DELIMITERS
+    if stated := _DELIMITER_LINE.match(text):
+        delimiters = stated[1]
+        text = text[stated.end() - 1 :]
+
+    def fit(delimiter: str) -> tuple[bool, int]:
+        rows = [cells for _, cells in _rows(text, source, delimiter, strict=False)]
+        has_columns = bool(rows) and len(rows[0]) > 1
+        if has_columns and _is_header(rows[0]):
+            return True, len(rows[0])
+        return False, has_columns + sum(len(cells) == 2 for cells in rows)
+
+    return list(_rows(text, source, max(delimiters, key=fit), strict=True))
+
+
+def _rows(
+    text: str, source: str, delimiter: str, *, strict: bool
+) -> Iterator[tuple[int, list[str]]]:
+    csv.field_size_limit(max(csv.field_size_limit(), len(text)))
+    reader = csv.reader(
+        io.StringIO(text), delimiter=delimiter, skipinitialspace=True, strict=strict
+    )
+    line = 1
+    try:
+        for row in reader:
+            cells = [cell.strip() for cell in row]
+            if any(cells):
+                yield line, cells
+            line = reader.line_num + 1
+    except csv.Error as error:
+        raise invalid_line(source, line, f"expected CSV with paired quotes ({error})") from None
+
+
+def _is_header(cells: list[str]) -> bool:
+    names = {cell.lower() for cell in cells}
+    if names.intersection(PROMPT_KEYS) and names.intersection(ANSWER_KEYS):
+        return True
+    # A row such as "What is a prompt?,text" is an example.
+    return bool(names.intersection((*PROMPT_KEYS, "text"))) and all(
+        re.fullmatch(r"\w*", name) for name in names
+    )
+
+
+def _quoted(cells: list[str]) -> str:
+    return ", ".join(repr(cell[:40]) for cell in cells[:12])
+
+
+def _skip_space(text: str, position: int) -> int:
+    match = _SPACE.match(text, position)
+    assert match is not None, "the pattern matches the empty string"
+    return match.end()
+
+
+def _not_utf8(source: str, line: int) -> ConfigError:
+    return ConfigError(
+        f"line {line} of {source} isn't UTF-8; save the file in that encoding",
+        code=ErrorCode.UNREADABLE_FILE,
+        subject=source,
+    )
