@@ -5,9 +5,8 @@ from __future__ import annotations
 import math
 import re
 import shlex
-import time
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -18,7 +17,10 @@ from p2pnode.cli.argv import read_invitations
 from p2pnode.cli.model_consent import confirm_model
 from p2pnode.cli.node_options import Name, PublicNetwork, Sets, assignments
 from p2pnode.cli.options import AsJson
-from p2pnode.cli.render import Document, Screen, counted, size
+from p2pnode.cli.progress import TrainingProgress
+from p2pnode.cli.render import Document, Screen, size
+from p2pnode.cli.tune_privacy import resolve_budget, train_privately
+from p2pnode.cli.tune_view import describe_evaluation
 from p2pnode.config.invitation import Invitation, decode, is_invitation
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ErrorCode
@@ -30,7 +32,6 @@ if TYPE_CHECKING:
     from p2pnode.recipes.tuning.session import TuningSession
 
 EPOCHS = 3
-PROGRESS_INTERVAL_S = 30.0
 SAVE_INTERVAL_S = 5.0  # Between two checks whether the shared model has changed.
 USAGE = """\
 wrote {out}/shared (the swarm's adapter) and {out}/local (yours, after your last step). To use one:
@@ -103,10 +104,10 @@ def tune(
     """Fine-tune a language model together with others, without sharing your texts.
 
     The first member names a model and gets a command to send to the others. All members train one
-    LoRA adapter. Running the command again resumes it.
+    LoRA adapter. Running the command again resumes it. `--set private.epsilon=8` sets a privacy
+    budget.
     """
     check_packages()
-    training, validation = read_examples(data)
     screen = Screen(as_json)
     out = (out or Path(f"{(data.resolve() if data.is_dir() else data).stem}-tuned")).expanduser()
     invitation = None
@@ -117,6 +118,10 @@ def tune(
         config["name"] = name
     if public_network:
         config["public_network"] = True
+    private = resolve_budget(config, out.absolute() / "node", steps=steps)
+    if private is not None:
+        config["private"] = asdict(private)
+    training, validation = read_examples(data, is_private=private is not None)
     if steps is None:
         steps = EPOCHS * math.ceil(len(training) / batch_size)
     flags = {"revision": revision, "rank": rank, "layers": layers and sorted(layers.split(","))}
@@ -127,6 +132,7 @@ def tune(
     from p2pnode.recipes.tuning.model_files import locate_model
     from p2pnode.recipes.tuning.saved_adapter import is_recorded, record_base_model
     from p2pnode.recipes.tuning.session import TuningSession, TuningSwarm
+    from p2pnode.training.privacy.loop_budget import StepCounter
 
     directory = out.absolute() / "node"
     try:
@@ -144,15 +150,19 @@ def tune(
             invitation=invitation,
             directory=directory,
             config=config,
+            step_counter=StepCounter() if private else None,
         )
     except ConfigError as error:  # This command has --out where the node has --data-dir.
         message = re.sub(r"(?<=another )(with )?--data-dir", r"\1--out", str(error))
+        message = message.replace("take a new data directory", "use another --out")
         raise ConfigError(message, code=error.code, subject=error.subject) from None
     try:
         offered = swarm.invite()  # This warns if it works only nearby.
         join_command = f"p2pnode tune {offered} {shlex.quote('theirs' + data.suffix)}"
         show = screen.message if as_json else screen.text
         show(f"others can join with:\n{join_command}")
+        if not name and not load({**config, "data_dir": directory}).name:
+            screen.message(f"others see you as {swarm.status().name}; choose a name with --name")
         session = TuningSession(
             swarm,
             tokenizer,
@@ -166,6 +176,10 @@ def tune(
         if invitation is not None or swarm.steps:
             session.catch_up()
         _run(session, screen, decode(offered), base_model=spec.model, steps=steps, stay=stay)
+    except KeyboardInterrupt:
+        if swarm.steps:
+            screen.message(f"saving step {swarm.steps:,} in {out}; the same command continues")
+        raise
     finally:
         swarm.leave()
 
@@ -237,17 +251,14 @@ def _run(
         "reach": invitation_reach(offered),
         "warning": inviter_warning(offered),
     }
-    last_report = time.monotonic()
-
-    def report_progress() -> None:
-        nonlocal last_report
-        if time.monotonic() > last_report + PROGRESS_INTERVAL_S:
-            last_report = time.monotonic()
-            peers = counted(swarm.status().peers, "peer")
-            screen.message(f"step {swarm.steps} of {steps}, {peers} connected")
-
     document["before"] = _evaluate(session, screen, "before")
-    session.train(steps, report_progress)
+    with TrainingProgress(screen, lambda: swarm.status().members) as progress:
+        if session.private is not None:
+            document["privacy"] = train_privately(session, progress)
+        else:
+            session.train(
+                steps, lambda: progress.update("training", steps=swarm.steps, total=steps)
+            )
     swarm.finish()
     merges = swarm.status().merges
     session.save_shared()
@@ -266,14 +277,10 @@ def _run(
 
 
 def _evaluate(session: TuningSession, screen: Screen, title: str) -> dict[str, Any]:
-    screen.message("evaluating the base model and both adapters")
+    screen.message("evaluating on the held-out examples")
     results = session.evaluate()
     if not screen.as_json:
-        lines = [f"{title}: held-out loss, and the answer to {results['question'][:200]!r}"]
-        for variant in ("base", "local", "shared"):
-            result = results[variant]
-            lines.append(f"  {variant:<7}{result['loss']:6.3f}  {result['answer']}")
-        screen.text("\n".join(lines))
+        screen.text(describe_evaluation(title, results))
     return results
 
 
@@ -287,12 +294,14 @@ def _usage(session: TuningSession, base_model: str) -> str:
 
 
 def _stay_until_interrupted(session: TuningSession, screen: Screen, *, saved_merges: int) -> None:
-    with suppress(KeyboardInterrupt):
-        screen.message(
+    progress = TrainingProgress(screen, lambda: session.swarm.status().members)
+    with suppress(KeyboardInterrupt), progress:
+        progress.message(
             "staying for members who train later; their updates go into shared/. Press Ctrl-C to "
             "stop"
         )
         while True:
+            progress.update("finished")
             session.swarm.idle(SAVE_INTERVAL_S)
             merges = session.swarm.status().merges
             if merges != saved_merges:

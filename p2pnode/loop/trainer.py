@@ -116,6 +116,12 @@ class LoopTrainer:
         self._learner: LoopLearner | None = None
         loop.interrupt = connection.interrupt
 
+    @property
+    def budget(self) -> LoopBudget:
+        """The loop's privacy budget. It exists once `started` has completed."""
+        assert self._budget is not None, "the node sends Start first"
+        return self._budget
+
     # Called by the background thread
 
     def serve(self) -> None:

@@ -135,7 +135,10 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
     assert "only 18 samples" in second.stderr
     assert ours["warning"] in stderr_path.read_text()
     assert "not admitted" not in second.stderr
-    assert ours["after"]["local"]["answer"] == "blue"
+    assert ours["before"].keys() & {"base", "local", "shared"} == {"base"}
+    assert second_result["before"].keys() & {"base", "local", "shared"} == {"base", "shared"}
+    assert ours["after"]["local"]["answer"] == ours["after"]["expected"] == "blue"
+    assert ours["after"]["local"]["correct"] == ours["after"]["counted"] == 2
     assert ours["after"]["shared"]["loss"] < ours["before"]["base"]["loss"] / 2
     assert second_result["before"]["shared"]["loss"] != second_result["before"]["base"]["loss"], (
         "it begins with the first one's work"

@@ -125,7 +125,10 @@ def fetch_adapter_spec(
             break
         if time.monotonic() >= remind_at:
             problem = describe_no_response(decode(invitation), uses_public_network=bool(bootstrap))
-            notify(f"warning: not admitted yet: {problem}; see `p2pnode doctor INVITATION`")
+            notify(
+                f"warning: not admitted yet: {problem}; or use the `p2pnode tune` line of any "
+                "member who is online; see `p2pnode doctor INVITATION`"
+            )
             remind_at = time.monotonic() + REMINDER_S
         time.sleep(FETCH_RETRY_DELAY_S)
     # Keep the node from fetching them again.

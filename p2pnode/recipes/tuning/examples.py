@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import random
 import re
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -37,10 +38,11 @@ KEYS = "question and answer, prompt and completion, instruction and output, mess
 Example = dict[str, Any]  # {"text": str}, or {"prompt": messages, "completion": [message]}
 
 
-def read_examples(path: Path) -> tuple[list[Example], list[Example]]:
+def read_examples(path: Path, *, is_private: bool = False) -> tuple[list[Example], list[Example]]:
     """Return the training and validation examples of a file, or of all files in a directory.
 
-    A tenth is held out for validation. The split is the same in every run.
+    A tenth is held out for validation. The split is the same in every run. With `is_private`, no
+    example affects whether another one is held out.
 
     Raises:
         ConfigError: A file is unreadable or malformed, or there are too few examples.
@@ -65,6 +67,8 @@ def read_examples(path: Path) -> tuple[list[Example], list[Example]]:
             f"{path} has {len(groups)} examples; at least {MIN_EXAMPLES} are required, and a few "
             "hundred are better",
         )
+    if is_private:
+        return _split_independently(groups, path)
     random.Random(0).shuffle(groups)
     num_held_out = min(MAX_HELD_OUT, max(1, len(groups) // HELD_OUT_DIVISOR))
     training = [example for group in groups[num_held_out:] for example in group]
@@ -121,6 +125,28 @@ def split_to_fit(examples: list[Example], tokenizer: Any, max_length: int) -> li
         else:
             fitted.append(example)
     return fitted
+
+
+def _split_independently(
+    groups: list[list[Example]], path: Path
+) -> tuple[list[Example], list[Example]]:
+    """Hold out by a hash of each group. After a shuffle, one more example would move many others,
+    which a privacy budget does not cover.
+    """
+    training: list[Example] = []
+    validation: list[Example] = []
+    for group in groups:
+        if zlib.crc32(json.dumps(group[0]).encode()) % HELD_OUT_DIVISOR:
+            training += group
+        else:
+            validation.append(group[-1])
+    if not (training and validation):
+        raise _invalid(
+            path,
+            f"{path} has too few different examples to hold some out; private training needs "
+            "hundreds, and thousands are better",
+        )
+    return training, validation[:MAX_HELD_OUT]
 
 
 def _invalid(path: Path, message: str) -> ConfigError:

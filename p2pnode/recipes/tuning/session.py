@@ -32,14 +32,15 @@ from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask
 from p2pnode.recipes.tuning.examples import Example, split_to_fit
+from p2pnode.recipes.tuning.private_training import PrivateTraining
 from p2pnode.recipes.tuning.saved_adapter import save_adapter
+from p2pnode.recipes.tuning.scoring import Quiz
+from p2pnode.training.privacy.loop_budget import LoopBudget
 
 SHARED_DIRECTORY = "shared"
 LOCAL_DIRECTORY = "local"
 POLL_INTERVAL_S = 1.0
 MAX_POLLS = 20
-MAX_ANSWER_TOKENS = 40
-PROMPT_WORDS = 8  # A plain text is prompted with this many of its first words.
 
 
 class TuningSwarm(Swarm):
@@ -55,6 +56,12 @@ class TuningSwarm(Swarm):
         self._alerts.is_leaving = True
         local = self._loop.end()
         self._shut_down(self._learner.merged_weights(max_age_s=math.inf) or local)
+
+    @property
+    def budget(self) -> LoopBudget:
+        """The privacy budget. It imposes no limit unless the swarm has a `step_counter`."""
+        assert self._trainer is not None, "tuning runs in a single process"
+        return self._trainer.budget
 
     @property
     def _learner(self) -> SparseLoopLearner:
@@ -98,8 +105,12 @@ class TuningSession:
         learning_rate: AdamW's learning rate.
         max_length: Examples are truncated to this many tokens.
 
+    Attributes:
+        private: The training by DP-SGD, or None if the node has no privacy budget.
+
     Raises:
-        ConfigError: Truncation leaves no training or no validation example.
+        ConfigError: Truncation leaves no training or no validation example, or the privacy budget
+            is too small for its steps.
     """
 
     def __init__(
@@ -118,7 +129,8 @@ class TuningSession:
         self.tokenizer = tokenizer
         self.out = out
         self._model: Any = swarm.model
-        self._sample = validation[0]
+        self._quiz = Quiz(validation, tokenizer)
+        self._base_result: dict[str, Any] | None = None
         dtype = next(swarm.model.parameters()).dtype
         self._arguments = SFTConfig(
             str(out),
@@ -136,6 +148,7 @@ class TuningSession:
             seed=swarm.steps,
             dataloader_pin_memory=False,
         )
+        declared = len(training)  # As the swarm handle was given it.
         training = split_to_fit(training, tokenizer, max_length)
         validation = split_to_fit(validation, tokenizer, max_length)
         datasets.disable_progress_bars()
@@ -150,6 +163,9 @@ class TuningSession:
         # These write to stdout, which is reserved for the results.
         self._trainer.remove_callback(PrinterCallback)
         self._trainer.remove_callback(ProgressCallback)
+        self.private: PrivateTraining | None = None
+        if swarm.budget.disclosure.is_private:
+            self.private = PrivateTraining(swarm, swarm.budget, self._trainer, declared=declared)
 
     def catch_up(self) -> None:
         """Wait a limited time for peers, and apply the updates that they have published."""
@@ -180,33 +196,47 @@ class TuningSession:
         elif not local.exists():
             save_adapter(self._model, local)
 
+    def train_privately(self, on_step: Callable[[], None]) -> None:
+        """Spend the rest of the privacy budget. Both adapters are saved, even after Ctrl-C."""
+        assert self.private is not None, "the node has a privacy budget"
+        local = self.out / LOCAL_DIRECTORY
+        steps_before = self.swarm.steps
+        try:
+            self.private.train(on_step)
+        finally:
+            if self.swarm.steps > steps_before or not local.exists():
+                save_adapter(self._model, local)
+            self.save_shared()
+
     def save_shared(self) -> None:
         """Save the shared adapter."""
         with self.swarm.merged():
             save_adapter(self._model, self.out / SHARED_DIRECTORY)
 
     def evaluate(self) -> dict[str, Any]:
-        """Evaluate the base model and both adapters.
+        """Evaluate the base model, and each adapter that has been trained.
 
         Returns:
-            A held-out `question`. For each of `base`, `local` and `shared`, the validation `loss`
-            in nats per token and the `answer` to that question.
+            The keys of `Quiz.describe`. For `base`, for `local` after this member's first step, and
+            for `shared` after any member's: the validation `loss` in nats per token, and the keys
+            of `Quiz.ask`.
         """
-        words = self._sample.get("text", "").split()
-        question = " ".join(words[:PROMPT_WORDS]) or self._sample["prompt"][-1]["content"]
-        results: dict[str, Any] = {"question": question}
-        variants = {
-            "base": self._model.disable_adapter,
-            "local": self._saved_local_adapter,
-            "shared": self.swarm.merged,
-        }
-        for name, use_variant in variants.items():
-            with use_variant() as metrics:
-                loss = self._trainer.predict(self._trainer.eval_dataset).metrics["test_loss"]
-                results[name] = {"loss": round(loss, 4), "answer": self._generate(question)}
-                if metrics is not None:
-                    metrics["loss"] = loss
+        if self._base_result is None:
+            with self._model.disable_adapter():
+                self._base_result = self._evaluate_current_weights()
+        results = self._quiz.describe() | {"base": self._base_result}
+        if self.swarm.steps:
+            with self._saved_local_adapter():
+                results["local"] = self._evaluate_current_weights()
+        if self.swarm.steps or not self.swarm._learner.is_alone:
+            with self.swarm.merged() as metrics:
+                results["shared"] = self._evaluate_current_weights()
+                metrics["loss"] = results["shared"]["loss"]
         return results
+
+    def _evaluate_current_weights(self) -> dict[str, Any]:
+        loss = self._trainer.predict(self._trainer.eval_dataset).metrics["test_loss"]
+        return {"loss": round(loss, 4), **self._quiz.ask(self._model)}
 
     def _check_truncation(self, num_examples: int, max_length: int) -> None:
         # trl has already dropped the examples whose answer is cut off entirely.
@@ -233,23 +263,3 @@ class TuningSession:
             yield
         finally:
             self.swarm._restore_local(backup)
-
-    def _generate(self, question: str) -> str:
-        chat = self._sample.get("prompt")
-        prompt = question
-        if chat:
-            prompt = self.tokenizer.apply_chat_template(
-                chat, add_generation_prompt=True, tokenize=False
-            )
-        inputs = self.tokenizer(prompt, add_special_tokens=not chat, return_tensors="pt")
-        inputs = inputs.to(self._model.device)
-        tokens = self._model.generate(
-            **inputs,
-            max_new_tokens=MAX_ANSWER_TOKENS,
-            do_sample=False,
-            use_cache=True,
-            pad_token_id=self.tokenizer.eos_token_id,
-        )
-        prompt_length = inputs["input_ids"].shape[1]
-        answer = self.tokenizer.decode(tokens[0, prompt_length:], skip_special_tokens=True)
-        return " ".join(answer.split())

@@ -65,7 +65,15 @@ def uniform(count: int) -> Tensor:
     )
 
 
-def _add_noise(total: list[Tensor], std: float) -> Iterator[Tensor]:
+def sampling_rate(batch_size: int, samples: int) -> int:
+    """Return each sample's probability to be in a batch, in the units of `NoisySteps`.
+
+    Peers see the rate, so it depends only on the coarse number of samples.
+    """
+    return min(RATE_UNIT, -(-RATE_UNIT * batch_size // coarse(samples)))
+
+
+def add_noise(total: list[Tensor], std: float) -> Iterator[Tensor]:
     """Yield a copy of each float32 tensor, with independent Gaussian noise."""
     if total[0].is_cpu:
         for value in total:
@@ -101,7 +109,7 @@ def _uses_each_once(loss: Tensor) -> bool:
     return True
 
 
-def _snapshot_buffers(model: nn.Module) -> Callable[[], list[str]]:
+def snapshot_buffers(model: nn.Module) -> Callable[[], list[str]]:
     """Copy all buffers. Return a function that restores them and lists those that had changed."""
     copies = [
         (layer, layer_path, name, value.clone())
@@ -227,7 +235,7 @@ class DpSgdSteps(LocalSteps):
     def rate(self) -> int:
         """Probability of each sample to be in the next batch, in the units of `NoisySteps`."""
         size = self.budget.private.batch_size or self.task.batch_size * self.task.accumulate
-        return min(RATE_UNIT, -(-RATE_UNIT * size // coarse(len(self.samples))))
+        return sampling_rate(size, len(self.samples))
 
     def spent(self, request: AccountPrivacy | None = None) -> PrivacySpent:
         """Save the budget and return its state. Raises DiskError."""
@@ -293,7 +301,7 @@ class DpSgdSteps(LocalSteps):
         losses = list[float]()
         for first in range(0, len(drawn), size):
             losses += self._add(drawn[first : first + size], total)
-        noisy = _add_noise(total, noise * self.budget.private.clip)
+        noisy = add_noise(total, noise * self.budget.private.clip)
         for value, summed in zip(self._trained_parameters, noisy, strict=True):
             value.grad = summed.div_(rate * coarse(count)).to(value)
         if self.task.clip_norm is not None:
@@ -318,7 +326,7 @@ class DpSgdSteps(LocalSteps):
         losses = []
         norms = []
         device = self.samples.device
-        restore = _snapshot_buffers(self.model)
+        restore = snapshot_buffers(self.model)
         for index in indices:
             try:
                 inputs, targets, _ = self.samples.take([index])
@@ -348,7 +356,7 @@ class DpSgdSteps(LocalSteps):
         """Like `_add_each`, in two backward passes. If this raises, `total` is unchanged."""
         inputs, targets, size = self.samples.take(indices)
         self._hooks.enable_hooks()
-        restore = _snapshot_buffers(self.model)
+        restore = snapshot_buffers(self.model)
         try:
             with RangeGuard(self.samples.device) as guard:
                 losses = self._losses(call_model(self.model, inputs), targets, size)

@@ -1,7 +1,8 @@
-"""The privacy budget of a custom training loop that Opacus has made private.
+"""The privacy budget of a training loop: a recipe's, or a custom loop that Opacus made private.
 
-The loop does not pass its optimizer to `join`, so the optimizer and its accountant are found
-through the garbage collector. A loop whose steps cannot be counted is refused.
+A recipe asks `LoopBudget.spend` for the noise of each step. A custom loop does not pass its
+optimizer to `join`, so the optimizer and its accountant are found through the garbage collector. A
+loop whose steps cannot be counted is refused.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import gc
 import inspect
 import math
 import sys
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -47,42 +49,31 @@ NO_OPACUS = (
 
 
 class StepCounter:
-    """Wraps the step hook of an Opacus optimizer, and counts the steps.
-
-    Args:
-        hook: The original hook, which reports each step to `accountant`.
-        accountant: Opacus' accountant.
+    """Counts the steps of a private training loop.
 
     Attributes:
         history: All steps of the optimizer.
         is_due: Whether a noisy gradient is waiting for its optimizer step.
     """
 
-    def __init__(self, hook: Any, accountant: Any) -> None:
-        self._hook = hook
-        self._accountant = accountant
+    def __init__(self) -> None:
         self._start = 0
         self.history: StepHistory = ()
         self.is_due = False
-        for noise, rate, steps in accountant.history:
-            self.count(noise, rate, steps)
-
-    def __call__(self, optimizer: Any) -> None:
-        self._hook(optimizer)
-        noise, rate, _ = self._accountant.history[-1]
-        self.count(noise, rate)
-        self.is_due = True
 
     def count(self, noise: float, rate: float, steps: int = 1) -> None:
         """Count steps, with the rate rounded up and the noise down."""
         if len(self.history) >= EXACT_MAX and noise > 0:
             noise = NOISE_GRID ** math.floor(math.log(noise, NOISE_GRID))
-        new_steps = NoisySteps(
-            min(RATE_UNIT, math.ceil(rate * RATE_UNIT)),
-            math.floor(noise * NOISE_UNIT + 1e-6),
-            steps,
-            self._start,
+        self.add(
+            rate=min(RATE_UNIT, math.ceil(rate * RATE_UNIT)),
+            noise=math.floor(noise * NOISE_UNIT + 1e-6),
+            steps=steps,
         )
+
+    def add(self, *, rate: int, noise: int, steps: int = 1) -> None:
+        """Count steps whose rate and noise are in the units of `NoisySteps`."""
+        new_steps = NoisySteps(rate, noise, steps, self._start)
         self.history = compact_history((*self.history, new_steps), 0)
 
     def begin(self, budget: Budget, notify: Callable[[str], None]) -> None:
@@ -97,6 +88,28 @@ class StepCounter:
                     "which count twice if they are of this node's last run; next time load no "
                     "checkpoint of Opacus, since join restores the model"
                 )
+
+
+class OpacusStepCounter(StepCounter):
+    """Wraps the step hook of an Opacus optimizer, and counts the steps.
+
+    Args:
+        hook: The original hook, which reports each step to `accountant`.
+        accountant: Opacus' accountant.
+    """
+
+    def __init__(self, hook: Any, accountant: Any) -> None:
+        super().__init__()
+        self._hook = hook
+        self._accountant = accountant
+        for noise, rate, steps in accountant.history:
+            self.count(noise, rate, steps)
+
+    def __call__(self, optimizer: Any) -> None:
+        self._hook(optimizer)
+        noise, rate, _ = self._accountant.history[-1]
+        self.count(noise, rate)
+        self.is_due = True
 
 
 def _instances(*kinds: type) -> list[Any]:
@@ -147,7 +160,7 @@ def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCo
         )
     [optimizer] = optimizers
     hook = optimizer.step_hook
-    if not isinstance(hook, StepCounter):
+    if not isinstance(hook, OpacusStepCounter):
         accountant = (
             inspect.getclosurevars(hook).nonlocals.get("self") if inspect.isfunction(hook) else None
         )
@@ -157,7 +170,7 @@ def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCo
                 code=ErrorCode.OPACUS_MISUSED,
                 subject="optimizer",
             )
-        optimizer.step_hook = hook = StepCounter(hook, accountant)
+        optimizer.step_hook = hook = OpacusStepCounter(hook, accountant)
     if not optimizer.secure_mode:
         torch.seed()
         for owner, device in (
@@ -178,7 +191,7 @@ class LoopBudget:
     """The privacy budget of a training loop. Without a `counter`, it imposes no limit.
 
     Args:
-        counter: The result of `find_step_counter`.
+        counter: The result of `find_step_counter`, or a new counter for a loop that calls `spend`.
         model: The loop's model.
         settings: The node's settings, with the limits.
         directory: The node's data directory.
@@ -214,6 +227,7 @@ class LoopBudget:
         self._model = model
         self._notify = notify
         self._is_over = False
+        self._lock = threading.Lock()  # Guards `budget`, which the loop and the node both use.
         self.disclosure = FullDisclosure() if counter is None else Disclosure()
         self.budget = open_budget(
             (settings.private or Private(EPSILON_MAX)) if counter else None, directory, settings
@@ -257,8 +271,9 @@ class LoopBudget:
         """
         if self.budget is None or self._counter is None:
             return None
-        self.budget.history = merge_histories(self.budget.history, self._counter.history)
-        spent = self.budget.spent(request)
+        with self._lock:
+            self.budget.history = merge_histories(self.budget.history, self._counter.history)
+            spent = self.budget.spent(request)
         if spent.is_over and not self._is_over:
             self._notify(
                 f"the privacy budget of epsilon {spent.epsilon_max:g} is spent; peers get no "
@@ -266,6 +281,29 @@ class LoopBudget:
             )
         self._is_over = spent.is_over
         return spent
+
+    def spend(self, rate: int) -> int:
+        """Count and save the next optimizer step, if the budget has one left.
+
+        Args:
+            rate: The step's sampling rate, in the units of `NoisySteps`.
+
+        Returns:
+            The noise that the step must have, in those units, or 0 if the budget is spent.
+
+        Raises:
+            DiskError: The step could not be saved, so it must not be made.
+        """
+        assert self.budget is not None, "only a private loop spends"
+        assert self._counter is not None
+        with self._lock:
+            self.budget.history = merge_histories(self.budget.history, self._counter.history)
+            noise = self.budget.noise_for(rate)
+            if noise:
+                self._counter.add(rate=rate, noise=noise)
+        self.spent()
+        self._counter.is_due = noise > 0
+        return noise
 
     def allows(self) -> bool:
         """Return True if peers may get the model that was just copied. Raises DiskError."""

@@ -7,7 +7,6 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -341,7 +340,7 @@ def test_a_release_just_after_the_last_step_does_not_make_the_final_weights_a_ju
 @pytest.fixture
 def private_member(tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> Member:
     """A member whose steps count toward a privacy budget."""
-    counter = StepCounter(None, SimpleNamespace(history=[]))
+    counter = StepCounter()
     monkeypatch.setattr(sparse_loop, "LoopTrainer", partial(LoopTrainer, counter=counter))
 
     class PrivateMember(Member):

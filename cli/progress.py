@@ -1,0 +1,182 @@
+"""Show the progress of a command that trains in a swarm, and what its members are doing.
+
+Everything goes to stderr. A terminal gets a bar, and any other stream gets a plain line now and
+then. Rich decides about color, so `NO_COLOR` and `TERM=dumb` are honored.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Self
+
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
+from p2pnode.cli.render import PROGRESS_S, Screen, count, duration
+from p2pnode.errors import ControlError, NotRunning
+from p2pnode.loop.notices import printable
+from p2pnode.monitoring.status import MemberStatus
+from p2pnode.protocols.api.events import Activity
+
+MEMBERS_INTERVAL_S = 2.0  # Between two requests for the node's status.
+REDRAW_INTERVAL_S = 0.25
+PACE_WINDOW_STEPS = 100  # Long enough to include the pauses for evaluation. Not tuned.
+PACE_STEPS_MIN = 3
+MEMBERS_SHOWN_MAX = 8
+BAR_WIDTH = 20
+ACTIVITY_LABELS = {
+    Activity.TRAINING: "training",
+    Activity.REHEARSING: "rehearsing",
+    Activity.SATISFIED: "finished",
+    Activity.EXHAUSTED: "stopped at the step limit",
+}
+
+
+class TrainingProgress:
+    """A progress display, which is visible inside a `with` block.
+
+    Inside that block, print with `message` or `notify`; a `Screen` would write into the bar.
+
+    Args:
+        screen: The command's streams.
+        members: Returns `NodeStatus.members`, whose first member is this node.
+        clock: Returns the time in seconds.
+
+    Example:
+        ::
+
+            with TrainingProgress(screen, lambda: swarm.status().members) as progress:
+                for _ in range(total):
+                    ...
+                    progress.update("training", steps=swarm.steps, total=total)
+    """
+
+    def __init__(
+        self,
+        screen: Screen,
+        members: Callable[[], Sequence[MemberStatus]],
+        *,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._screen = screen
+        self._fetch_members = members
+        self._clock = clock
+        self._console = Console(file=screen.stderr, highlight=False)
+        self._live: Live | None = None
+        self._phase = ""
+        self._pace = deque[tuple[float, int]](maxlen=PACE_WINDOW_STEPS)  # Times and steps.
+        self._members = ""
+        self._members_at = -math.inf
+        self._shown_at = -math.inf
+        self._shown_state = ("", "")  # The phase and the members.
+        self._shown_line = ""
+
+    def __enter__(self) -> Self:
+        if self._screen.stderr.isatty() and not self._console.is_dumb_terminal:
+            self._live = Live(
+                console=self._console, auto_refresh=False, transient=True, redirect_stdout=False
+            )
+            self._live.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._live is not None:
+            self._live.stop()
+            self._live = None
+
+    def message(self, text: str) -> None:
+        """Print a line above the bar."""
+        if self._live is None:
+            self._screen.message(text)
+        else:
+            self._console.print(Text(text), soft_wrap=True)
+
+    def update(
+        self,
+        phase: str,
+        *,
+        steps: int | None = None,
+        total: int | None = None,
+        may_end_early: bool = False,
+        note: str = "",
+    ) -> None:
+        """Report the current state. This is cheap enough to call after every step.
+
+        Args:
+            phase: What this member is doing, such as "training".
+            steps: The steps so far, or None if the phase has no steps.
+            total: The step at which the phase ends, or None if that is unknown.
+            may_end_early: Whether `total` is only a limit. The time is then shown as a bound.
+            note: Further text, such as the latest validation loss.
+        """
+        now = self._clock()
+        if phase != self._phase:
+            self._phase = phase
+            self._pace.clear()
+        if steps is not None and not (self._pace and self._pace[-1][1] == steps):
+            self._pace.append((now, steps))
+        if now - self._members_at >= MEMBERS_INTERVAL_S:
+            self._members_at = now
+            with suppress(ControlError, NotRunning, TimeoutError):  # The swarm reports these.
+                self._members = describe_members(self._fetch_members())
+        state = (phase, self._members)
+        interval_s = PROGRESS_S if self._live is None else REDRAW_INTERVAL_S
+        if state == self._shown_state and now - self._shown_at < interval_s:
+            return
+        self._shown_state = state
+        self._shown_at = now
+        figures = ", ".join(filter(None, (self._describe_steps(steps, total, may_end_early), note)))
+        if self._live is not None:
+            self._live.update(self._render(steps, total, figures), refresh=True)
+            return
+        line = f"{phase}: {figures}" if figures else phase
+        line = "; ".join(filter(None, (line, self._members)))
+        if line != self._shown_line:
+            self._shown_line = line
+            self._screen.message(line)
+
+    def _describe_steps(self, steps: int | None, total: int | None, may_end_early: bool) -> str:
+        if steps is None:
+            return ""
+        if total is None:
+            return f"step {count(steps)}"
+        text = f"step {count(steps)} of {'at most ' if may_end_early else ''}{count(total)}"
+        (first_at, first), (last_at, last) = self._pace[0], self._pace[-1]
+        if last - first < PACE_STEPS_MIN or steps >= total:
+            return text
+        remaining_s = (total - steps) * (last_at - first_at) / (last - first)
+        return f"{text}, {'up to' if may_end_early else 'about'} {_rounded(remaining_s)} left"
+
+    def _render(self, steps: int | None, total: int | None, figures: str) -> RenderableType:
+        cells: list[RenderableType] = [Text(self._phase, style="bold")]
+        if steps is not None and total:
+            cells.append(ProgressBar(total=total, completed=steps, width=BAR_WIDTH))
+        row = Table.grid(padding=(0, 1))
+        row.add_row(*cells, Text(figures))
+        return Group(row, Text(self._members))  # Text: a peer's name must not be read as markup.
+
+
+def describe_members(members: Sequence[MemberStatus]) -> str:
+    """Return a text like "with Ann (finished), Bob (training)". The first member is this node."""
+    others = sorted(members[1:], key=lambda member: (member.name, member.id))
+    if not others:
+        return "no other member seen"
+    labels = [
+        f"{member.name} ({ACTIVITY_LABELS[member.activity]})" if member.activity else member.name
+        for member in others[:MEMBERS_SHOWN_MAX]
+    ]
+    omitted = len(others) - len(labels)
+    return printable(f"with {', '.join(labels)}" + (f" and {omitted} more" if omitted else ""))
+
+
+def _rounded(seconds: float) -> str:
+    """Round up to a precision that an estimate can have."""
+    unit = 5 if seconds < 60 else 60
+    return duration(max(1, math.ceil(seconds / unit)) * unit)

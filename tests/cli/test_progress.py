@@ -1,0 +1,84 @@
+"""The progress display of training commands, and the evaluation table of `p2pnode tune`."""
+
+from __future__ import annotations
+
+import io
+import re
+
+import pytest
+
+from p2pnode.cli.progress import TrainingProgress
+from p2pnode.cli.render import Screen
+from p2pnode.cli.tune_view import describe_evaluation
+from p2pnode.monitoring.status import MemberStatus
+from p2pnode.protocols.api.events import Activity
+
+COLOR = re.compile(r"\x1b\[[\d;]*\b(3\d|9\d)\b[\d;]*m")
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+def show_steps(stderr: io.StringIO, *, may_end_early: bool = False) -> str:
+    """Show 50 of 100 steps of two seconds each. Ann starts to rehearse at step 40."""
+    step = 0
+
+    def members() -> list[MemberStatus]:
+        ann = Activity.SATISFIED if step < 40 else Activity.REHEARSING
+        return [
+            MemberStatus(id="1", name="myself"),
+            MemberStatus(id="2", name="[red]Bob\x07"),
+            MemberStatus(id="3", name="Ann", activity=ann),
+        ]
+
+    stdout = io.StringIO()
+    screen = Screen(as_json=True, stdout=stdout, stderr=stderr)
+    with TrainingProgress(screen, members, clock=lambda: 2.0 * step) as progress:
+        while step < 50:
+            step += 1
+            progress.update("training", steps=step, total=100, may_end_early=may_end_early)
+    assert not stdout.getvalue()
+    return stderr.getvalue()
+
+
+def test_prints_plain_lines_periodically_and_when_a_member_changes() -> None:
+    lines = show_steps(io.StringIO()).splitlines()
+    assert [re.findall(r"step (\d+)", line)[0] for line in lines] == ["1", "16", "31", "40"]
+    assert "left" not in lines[0], "one step shows no pace"
+    assert "Ann (finished)" in lines[2]
+    assert "about 2 min left; with Ann (rehearsing), [red]Bob" in lines[3]
+    assert all(line.isprintable() and "myself" not in line for line in lines)
+
+
+def test_shows_the_time_to_a_mere_limit_as_a_bound() -> None:
+    assert "step 40 of at most 100, up to 2 min left" in show_steps(
+        io.StringIO(), may_end_early=True
+    )
+
+
+@pytest.mark.parametrize("no_color", ["", "1"])
+def test_draws_a_bar_on_a_terminal(monkeypatch: pytest.MonkeyPatch, no_color: str) -> None:
+    monkeypatch.setenv("TERM", "xterm-256color")
+    monkeypatch.setenv("COLUMNS", "100")
+    monkeypatch.setenv("NO_COLOR", no_color)
+    if not no_color:
+        monkeypatch.delenv("NO_COLOR")
+    shown = show_steps(Terminal())
+    assert "━" in shown
+    assert "step 50 of 100" in shown
+    assert "[red]Bob" in shown
+    assert bool(COLOR.search(shown)) == (not no_color)
+
+
+def test_evaluation_shows_the_expected_answer_and_counts_correct_ones() -> None:
+    results = {
+        "question": "guse costs what?",
+        "expected": "37",
+        "counted": 15,
+        "base": {"loss": 8.89, "answer": "", "correct": 0},
+        "shared": {"loss": 0.33, "answer": "31\x1b", "correct": 14},
+    }
+    rows = [" ".join(line.split()) for line in describe_evaluation("after", results).splitlines()]
+    assert rows[2:] == ["expected 37", "base 8.890 0 of 15 (no answer)", "shared 0.330 14 of 15 31"]
