@@ -165,6 +165,37 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
     assert json.loads(again.stdout)["steps"] == 45
 
 
+def test_predicts_while_training_on_a_directory_of_long_documents(tmp_path: Path) -> None:
+    tiny_model(base := tmp_path / "base")
+    (tmp_path / "notes").mkdir()
+    for name in ("a.md", "B.TXT"):
+        (tmp_path / "notes" / name).write_text(20 * "sky is blue ")
+    flags = [*QUICK, "--steps", "1000000", "--max-length", "16", "--yes"]
+    stderr_path = tmp_path / "stderr"
+    with (
+        stderr_path.open("w") as log,
+        subprocess.Popen(
+            [*P2PNODE, "tune", str(base), "notes", *flags],
+            cwd=tmp_path,
+            env=environment(),
+            stderr=log,
+        ) as tuning,
+    ):
+        try:
+            adapter = tmp_path / "notes-tuned/shared/adapter_model.safetensors"
+            wait_for(
+                lambda: adapter.exists() or tuning.poll() is not None,
+                "the first saved adapter",
+                timeout_s=3 * COME_S,
+            )
+            predicted = command("predict", tmp_path / "notes-tuned", "sky is", "--max-tokens", "2")
+            assert tuning.poll() is None, stderr_path.read_text()
+        finally:
+            tuning.terminate()
+    assert predicted.returncode == 0, predicted.stderr
+    assert "truncated" not in stderr_path.read_text()
+
+
 def test_peft_reads_an_export_with_whole_layers_and_embeddings(tmp_path: Path) -> None:
     from peft import LoraConfig, PeftModel, get_peft_model
     from transformers import AutoModelForCausalLM

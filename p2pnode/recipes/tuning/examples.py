@@ -180,7 +180,8 @@ def _list_files(path: Path) -> list[Path]:
 def _walk(directory: Path) -> Iterator[Path]:
     """Yield all files except hidden ones and the results of earlier runs."""
     for entry in sorted(directory.iterdir()):
-        if entry.name.startswith(".") or (entry / MANIFEST_FILE).exists():
+        is_result = entry.name.endswith("-tuned") or (entry / MANIFEST_FILE).exists()
+        if entry.name.startswith(".") or is_result:
             continue
         if entry.is_dir() and not entry.is_symlink():
             yield from _walk(entry)

@@ -7,6 +7,7 @@ the local model after this member's last step.
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -39,12 +40,24 @@ from p2pnode.training.privacy.loop_budget import LoopBudget
 
 SHARED_DIRECTORY = "shared"
 LOCAL_DIRECTORY = "local"
+SAVE_WHILE_TRAINING_S = 30.0
 POLL_INTERVAL_S = 1.0
 MAX_POLLS = 20
 
 
 class TuningSwarm(Swarm):
     """A `Swarm` whose messages refer to the command's flags, not to `join`'s arguments."""
+
+    _next_save_at = -math.inf
+
+    def step(self, loss: torch.Tensor | float | None = None) -> None:
+        """Exchange updates, and save both adapters periodically for `p2pnode predict`."""
+        super().step(loss)
+        if time.monotonic() >= self._next_save_at:
+            save_adapter(self.model, self.directory.parent / LOCAL_DIRECTORY)
+            with self.merged():
+                save_adapter(self.model, self.directory.parent / SHARED_DIRECTORY)
+            self._next_save_at = time.monotonic() + SAVE_WHILE_TRAINING_S
 
     def finish(self) -> None:
         """End training and publish the remainder. Peers' updates still reach the shared model."""

@@ -141,11 +141,11 @@ def test_reads_a_directory_of_documents_and_reports_skipped_files(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "inner").mkdir()
-    (tmp_path / "old-tuned").mkdir()
+    (tmp_path / "results").mkdir()
     written(tmp_path, "a.md", "---\ntitle: x\n---\n# Title\n\nFirst.\n\n```\none\n\ntwo\n```\n")
     written(tmp_path, "inner/N.TXT", "Second.")
     written(tmp_path, "scan.pdf", b"%PDF")
-    written(tmp_path, "old-tuned/p2pnode-model.json", "{}")
+    written(tmp_path, "results/p2pnode-model.json", "{}")
     assert contents(tmp_path) == {"# Title\n\nFirst.", "```\none\n\ntwo\n```", "Second."}
     assert "scan.pdf" in capsys.readouterr().err
 
