@@ -8,9 +8,7 @@ from typing import Annotated
 import typer
 
 from p2pnode.cli.options import AsJson
-from p2pnode.cli.predict_text import answer_prompts
 from p2pnode.cli.render import Screen
-from p2pnode.recipes.manifest import ModelKind, read_manifest
 
 
 def predict(
@@ -34,6 +32,9 @@ def predict(
 
     If a file has the expected answers, the correct answers are counted.
     """
+    from p2pnode.cli.predict_text import answer_prompts
+    from p2pnode.recipes.manifest import ModelKind, read_manifest
+
     directory = directory.expanduser()
     kind, details = read_manifest(directory)
     match kind:

@@ -25,7 +25,6 @@ from p2pnode.config.invitation import Invitation, decode, is_invitation
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.reach import invitation_reach, inviter_warning
-from p2pnode.recipes.tuning.examples import read_examples
 
 if TYPE_CHECKING:
     from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
@@ -107,6 +106,8 @@ def tune(
     LoRA adapter. Running the command again resumes it. `--set private.epsilon=8` sets a privacy
     budget.
     """
+    from p2pnode.recipes.tuning.examples import read_examples
+
     check_packages()
     screen = Screen(as_json)
     out = (out or Path(f"{(data.resolve() if data.is_dir() else data).stem}-tuned")).expanduser()
