@@ -17,7 +17,6 @@ from p2pnode.cli.argv import read_invitations
 from p2pnode.cli.model_consent import confirm_model
 from p2pnode.cli.node_options import Name, PublicNetwork, Sets, assignments
 from p2pnode.cli.options import AsJson
-from p2pnode.cli.progress import TrainingProgress
 from p2pnode.cli.render import Document, Screen, size
 from p2pnode.cli.tune_privacy import resolve_budget, train_privately
 from p2pnode.cli.tune_view import describe_evaluation
@@ -242,6 +241,7 @@ def _run(
     stay: bool,
 ) -> None:
     """Evaluate, train, evaluate again, optionally stay in the swarm, and print the result."""
+    from p2pnode.cli.progress import TrainingProgress
     from p2pnode.recipes.tuning.session import LOCAL_DIRECTORY, SHARED_DIRECTORY
 
     swarm = session.swarm
@@ -295,6 +295,8 @@ def _usage(session: TuningSession, base_model: str) -> str:
 
 
 def _stay_until_interrupted(session: TuningSession, screen: Screen, *, saved_merges: int) -> None:
+    from p2pnode.cli.progress import TrainingProgress
+
     progress = TrainingProgress(screen, lambda: session.swarm.status().members)
     with suppress(KeyboardInterrupt), progress:
         progress.message(

@@ -7,12 +7,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pnode.cli.progress import TrainingProgress
 from p2pnode.config.loading import load
 from p2pnode.config.privacy import Private
 from p2pnode.errors import ConfigError, ErrorCode
 
 if TYPE_CHECKING:
+    from p2pnode.cli.progress import TrainingProgress
     from p2pnode.recipes.tuning.session import TuningSession
 
 NOTICE = (
