@@ -167,13 +167,18 @@ def describe_members(members: Sequence[MemberStatus]) -> str:
     """Return a text like "with Ann (finished), Bob (training)". The first member is this node."""
     others = sorted(members[1:], key=lambda member: (member.name, member.id))
     if not others:
-        return "no other member seen"
-    labels = [
-        f"{member.name} ({ACTIVITY_LABELS[member.activity]})" if member.activity else member.name
-        for member in others[:MEMBERS_SHOWN_MAX]
-    ]
+        return "no other member has reported yet"
+    labels = [_describe_member(member) for member in others[:MEMBERS_SHOWN_MAX]]
     omitted = len(others) - len(labels)
     return printable(f"with {', '.join(labels)}" + (f" and {omitted} more" if omitted else ""))
+
+
+def _describe_member(member: MemberStatus) -> str:
+    if member.activity is None:
+        return member.name
+    if member.activity.is_done and member.epsilon is not None:
+        return f"{member.name} (finished, privacy budget spent)"  # It never reports satisfaction.
+    return f"{member.name} ({ACTIVITY_LABELS[member.activity]})"
 
 
 def _rounded(seconds: float) -> str:
