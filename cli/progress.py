@@ -11,19 +11,18 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Self
-
-from rich.console import Console, Group, RenderableType
-from rich.live import Live
-from rich.progress_bar import ProgressBar
-from rich.table import Table
-from rich.text import Text
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Self
 
 from p2pnode.cli.render import PROGRESS_S, Screen, count, duration
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.loop.notices import printable
 from p2pnode.monitoring.status import MemberStatus
 from p2pnode.protocols.api.events import Activity
+
+if TYPE_CHECKING:  # Importing rich would slow down the start of every command.
+    from rich.console import RenderableType
+    from rich.live import Live
 
 MEMBERS_INTERVAL_S = 2.0  # Between two requests for the node's status.
 REDRAW_INTERVAL_S = 0.25
@@ -37,6 +36,14 @@ ACTIVITY_LABELS = {
     Activity.SATISFIED: "finished",
     Activity.EXHAUSTED: "stopped at the step limit",
 }
+
+
+class Bound(Enum):
+    """How the step at which a phase will end relates to its `total`."""
+
+    EXACT = auto()
+    UPPER = auto()  # It may end earlier, like rehearsal within a limit.
+    LOWER = auto()  # It may end later, like training until a plateau.
 
 
 class TrainingProgress:
@@ -65,6 +72,8 @@ class TrainingProgress:
         *,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        from rich.console import Console
+
         self._screen = screen
         self._fetch_members = members
         self._clock = clock
@@ -79,6 +88,8 @@ class TrainingProgress:
         self._shown_line = ""
 
     def __enter__(self) -> Self:
+        from rich.live import Live
+
         if self._screen.stderr.isatty() and not self._console.is_dumb_terminal:
             self._live = Live(
                 console=self._console, auto_refresh=False, transient=True, redirect_stdout=False
@@ -96,7 +107,7 @@ class TrainingProgress:
         if self._live is None:
             self._screen.message(text)
         else:
-            self._console.print(Text(text), soft_wrap=True)
+            self._console.print(text, markup=False, emoji=False, soft_wrap=True)
 
     def update(
         self,
@@ -104,7 +115,7 @@ class TrainingProgress:
         *,
         steps: int | None = None,
         total: int | None = None,
-        may_end_early: bool = False,
+        bound: Bound = Bound.EXACT,
         note: str = "",
     ) -> None:
         """Report the current state. This is cheap enough to call after every step.
@@ -113,7 +124,7 @@ class TrainingProgress:
             phase: What this member is doing, such as "training".
             steps: The steps so far, or None if the phase has no steps.
             total: The step at which the phase ends, or None if that is unknown.
-            may_end_early: Whether `total` is only a limit. The time is then shown as a bound.
+            bound: Whether `total`, and with it the remaining time, is only a bound.
             note: Further text, such as the latest validation loss.
         """
         now = self._clock()
@@ -132,7 +143,7 @@ class TrainingProgress:
             return
         self._shown_state = state
         self._shown_at = now
-        figures = ", ".join(filter(None, (self._describe_steps(steps, total, may_end_early), note)))
+        figures = ", ".join(filter(None, (self._describe_steps(steps, total, bound), note)))
         if self._live is not None:
             self._live.update(self._render(steps, total, figures), refresh=True)
             return
@@ -142,19 +153,25 @@ class TrainingProgress:
             self._shown_line = line
             self._screen.message(line)
 
-    def _describe_steps(self, steps: int | None, total: int | None, may_end_early: bool) -> str:
+    def _describe_steps(self, steps: int | None, total: int | None, bound: Bound) -> str:
         if steps is None:
             return ""
         if total is None:
             return f"step {count(steps)}"
-        text = f"step {count(steps)} of {'at most ' if may_end_early else ''}{count(total)}"
+        qualifier = {Bound.EXACT: "", Bound.UPPER: "at most ", Bound.LOWER: "at least "}[bound]
+        text = f"step {count(steps)} of {qualifier}{count(total)}"
         (first_at, first), (last_at, last) = self._pace[0], self._pace[-1]
         if last - first < PACE_STEPS_MIN or steps >= total:
             return text
         remaining_s = (total - steps) * (last_at - first_at) / (last - first)
-        return f"{text}, {'up to' if may_end_early else 'about'} {_rounded(remaining_s)} left"
+        return f"{text}, {qualifier or 'about '}{_rounded(remaining_s)} left"
 
     def _render(self, steps: int | None, total: int | None, figures: str) -> RenderableType:
+        from rich.console import Group
+        from rich.progress_bar import ProgressBar
+        from rich.table import Table
+        from rich.text import Text
+
         cells: list[RenderableType] = [Text(self._phase, style="bold")]
         if steps is not None and total:
             cells.append(ProgressBar(total=total, completed=steps, width=BAR_WIDTH))
@@ -182,6 +199,6 @@ def _describe_member(member: MemberStatus) -> str:
 
 
 def _rounded(seconds: float) -> str:
-    """Round up to a precision that an estimate can have."""
+    """Round to a precision that an estimate can have."""
     unit = 5 if seconds < 60 else 60
-    return duration(max(1, math.ceil(seconds / unit)) * unit)
+    return duration(max(1, round(seconds / unit)) * unit)

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from p2pnode.cli.progress import TrainingProgress
+from p2pnode.cli.progress import Bound, TrainingProgress
 from p2pnode.cli.render import Screen
 from p2pnode.cli.tune_view import describe_evaluation
 from p2pnode.monitoring.status import MemberStatus
@@ -21,7 +21,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def show_steps(stderr: io.StringIO, *, may_end_early: bool = False) -> str:
+def show_steps(stderr: io.StringIO, *, bound: Bound = Bound.EXACT) -> str:
     """Show 50 of 100 steps of two seconds each. Ann starts to rehearse at step 40."""
     step = 0
 
@@ -38,7 +38,7 @@ def show_steps(stderr: io.StringIO, *, may_end_early: bool = False) -> str:
     with TrainingProgress(screen, members, clock=lambda: 2.0 * step) as progress:
         while step < 50:
             step += 1
-            progress.update("training", steps=step, total=100, may_end_early=may_end_early)
+            progress.update("training", steps=step, total=100, bound=bound)
     assert not stdout.getvalue()
     return stderr.getvalue()
 
@@ -52,10 +52,9 @@ def test_prints_plain_lines_periodically_and_when_a_member_changes() -> None:
     assert all(line.isprintable() and "myself" not in line for line in lines)
 
 
-def test_shows_the_time_to_a_mere_limit_as_a_bound() -> None:
-    assert "step 40 of at most 100, up to 2 min left" in show_steps(
-        io.StringIO(), may_end_early=True
-    )
+@pytest.mark.parametrize(("bound", "words"), [(Bound.UPPER, "at most"), (Bound.LOWER, "at least")])
+def test_does_not_show_a_bound_as_an_estimate(bound: Bound, words: str) -> None:
+    assert f"step 40 of {words} 100, {words} 2 min left" in show_steps(io.StringIO(), bound=bound)
 
 
 @pytest.mark.parametrize("no_color", ["", "1"])
