@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Self
 from p2pnode.cli.render import PROGRESS_S, Screen, count, duration
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.loop.notices import printable
-from p2pnode.monitoring.status import MemberStatus
+from p2pnode.monitoring.status import MemberStatus, NodeStatus
 from p2pnode.protocols.api.events import Activity
 
 if TYPE_CHECKING:  # Importing rich would slow down the start of every command.
@@ -196,6 +196,26 @@ def _describe_member(member: MemberStatus) -> str:
     if member.activity.is_done and member.epsilon is not None:
         return f"{member.name} (finished, privacy budget spent)"  # It never reports satisfaction.
     return f"{member.name} ({ACTIVITY_LABELS[member.activity]})"
+
+
+def quitting_advice(status: NodeStatus, *, is_complete: bool) -> str:
+    """Return whether it is safe to quit, and why. The text is empty while that is unclear."""
+    if not is_complete:
+        if not status.peers:
+            return ""
+        return "other members are at work; keep this running, or shared/ may forget your examples"
+    if not status.peers:
+        return (
+            "no other member is online, so it is safe to quit; run this again when others train, "
+            "or their adapter will forget your examples"
+        )
+    exhausted = [member.name for member in status.members if member.activity is Activity.EXHAUSTED]
+    if exhausted:
+        return (
+            f"all members hold the same shared adapter, and it is safe to quit; it may lack some "
+            f"examples of {printable(', '.join(exhausted))}, who cannot rehearse any more"
+        )
+    return "all members are satisfied and hold the same shared adapter; it is safe to quit"
 
 
 def _rounded(seconds: float) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 import shlex
 from contextlib import suppress
@@ -26,11 +25,13 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.reach import invitation_reach, inviter_warning
 
 if TYPE_CHECKING:
+    from p2pnode.cli.progress import TrainingProgress
+    from p2pnode.loop.rehearsal import RehearsalResult
     from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
     from p2pnode.recipes.tuning.session import TuningSession
 
-EPOCHS = 3
-SAVE_INTERVAL_S = 5.0  # Between two checks whether the shared model has changed.
+POLL_INTERVAL_S = 1.0
+NO_STAY_WAIT_S = 10.0  # For the peers to receive the last updates, and to answer them.
 USAGE = """\
 wrote {out}/shared (the swarm's adapter) and {out}/local (yours, after your last step). To use one:
   p2pnode       p2pnode predict {out}
@@ -66,10 +67,17 @@ def tune(
     ] = None,
     steps: Annotated[
         int | None,
-        typer.Option(min=0, help=f"Steps in all runs together. [default: {EPOCHS} passes]"),
+        typer.Option(
+            min=0,
+            help="Steps in all runs together, without rehearsal. [default: until the held-out loss "
+            "stops improving]",
+        ),
     ] = None,
     batch_size: Annotated[int, typer.Option(min=1, help="Examples in one step.")] = 4,
-    learning_rate: Annotated[float, typer.Option(min=0.0, help="AdamW's learning rate.")] = 5e-4,
+    learning_rate: Annotated[
+        float | None,
+        typer.Option(min=0.0, help="AdamW's learning rate. [default: 0.002, less for wide models]"),
+    ] = None,
     max_length: Annotated[
         int, typer.Option(min=8, help="Examples are truncated to this many tokens.")
     ] = 1024,
@@ -88,7 +96,7 @@ def tune(
         int, typer.Option(min=0, help="Creator only: seed of the adapter's initial weights.")
     ] = 0,
     stay: Annotated[
-        bool, typer.Option(help="Stay in the swarm after the last step, until Ctrl-C.")
+        bool, typer.Option(help="Stay in the swarm until Ctrl-C, and rehearse when necessary.")
     ] = True,
     yes: Annotated[
         bool,
@@ -122,8 +130,6 @@ def tune(
     if private is not None:
         config["private"] = asdict(private)
     training, validation = read_examples(data, is_private=private is not None)
-    if steps is None:
-        steps = EPOCHS * math.ceil(len(training) / batch_size)
     flags = {"revision": revision, "rank": rank, "layers": layers and sorted(layers.split(","))}
     creator_flags = {key: value for key, value in flags.items() if value}
 
@@ -150,6 +156,7 @@ def tune(
             invitation=invitation,
             directory=directory,
             config=config,
+            rehearses=True,
             step_counter=StepCounter() if private else None,
         )
     except ConfigError as error:  # This command has --out where the node has --data-dir.
@@ -237,10 +244,10 @@ def _run(
     offered: Invitation,
     *,
     base_model: str,
-    steps: int,
+    steps: int | None,
     stay: bool,
 ) -> None:
-    """Evaluate, train, evaluate again, optionally stay in the swarm, and print the result."""
+    """Evaluate, train, rehearse, evaluate again, optionally stay, and print the result."""
     from p2pnode.cli.progress import TrainingProgress
     from p2pnode.recipes.tuning.session import LOCAL_DIRECTORY, SHARED_DIRECTORY
 
@@ -257,24 +264,59 @@ def _run(
         if session.private is not None:
             document["privacy"] = train_privately(session, progress)
         else:
-            session.train(
-                steps, lambda: progress.update("training", steps=swarm.steps, total=steps)
-            )
-    swarm.finish()
-    merges = swarm.status().merges
-    session.save_shared()
+            _train(session, progress, steps)
+        _rehearse(session, progress, wait_s=0.0 if stay else NO_STAY_WAIT_S)
+    ledger = swarm.status().ledger_digest
     document["after"] = _evaluate(session, screen, "after")
     screen.message(_usage(session, base_model))
     if stay:
-        _stay_until_interrupted(session, screen, saved_merges=merges)
-        if swarm.status().merges != merges:
+        _stay_until_interrupted(session, screen)
+        if swarm.status().ledger_digest != ledger:
             session.save_shared()
             document["at the end"] = _evaluate(session, screen, "at the end")
     sent = swarm.status().bytes_sent
     screen.answer(
-        document | {"steps": swarm.steps, "bytes_sent": sent},
-        message=f"{swarm.steps} steps, {size(sent)} sent",
+        document
+        | {
+            "steps": session.regular_steps,
+            "rehearsal_steps": swarm.rehearsal_steps,
+            "bytes_sent": sent,
+        },
+        message=(
+            f"{session.regular_steps:,} steps and {swarm.rehearsal_steps:,} of rehearsal, "
+            f"{size(sent)} sent"
+        ),
     )
+
+
+def _train(session: TuningSession, progress: TrainingProgress, steps: int | None) -> None:
+    stopping = session.stopping
+
+    def show_step() -> None:
+        note = "" if stopping.loss is None else f"held-out loss {stopping.loss:.3f}"
+        progress.update("training", steps=session.regular_steps, total=steps, note=note)
+
+    if steps is None and not stopping.has_converged:
+        progress.message("training until the held-out loss stops improving")
+    session.train(steps, show_step)
+    if steps is None:
+        progress.message(
+            f"the held-out loss has stopped improving after {session.regular_steps:,} steps; pass "
+            "--steps to train longer"
+        )
+
+
+def _rehearse(
+    session: TuningSession, progress: TrainingProgress, *, wait_s: float
+) -> RehearsalResult:
+    def show_step() -> None:
+        progress.update(
+            "rehearsing",
+            steps=session.swarm.rehearsal_steps,
+            note="the shared adapter is worse than yours on your examples",
+        )
+
+    return session.rehearse(show_step, wait_s=wait_s)
 
 
 def _evaluate(session: TuningSession, screen: Screen, title: str) -> dict[str, Any]:
@@ -294,19 +336,22 @@ def _usage(session: TuningSession, base_model: str) -> str:
     return USAGE.format(out=session.out, model=base_model, dtype=dtype, system=system)
 
 
-def _stay_until_interrupted(session: TuningSession, screen: Screen, *, saved_merges: int) -> None:
-    from p2pnode.cli.progress import TrainingProgress
+def _stay_until_interrupted(session: TuningSession, screen: Screen) -> None:
+    from p2pnode.cli.progress import TrainingProgress, quitting_advice
 
-    progress = TrainingProgress(screen, lambda: session.swarm.status().members)
+    swarm = session.swarm
+    progress = TrainingProgress(screen, lambda: swarm.status().members)
     with suppress(KeyboardInterrupt), progress:
         progress.message(
             "staying for members who train later; their updates go into shared/. Press Ctrl-C to "
             "stop"
         )
+        shown = ""
         while True:
+            result = _rehearse(session, progress, wait_s=POLL_INTERVAL_S)
             progress.update("finished")
-            session.swarm.idle(SAVE_INTERVAL_S)
-            merges = session.swarm.status().merges
-            if merges != saved_merges:
-                saved_merges = merges
-                session.save_shared()
+            advice = quitting_advice(swarm.status(), is_complete=result.is_complete)
+            if advice and advice != shown:
+                shown = advice
+                progress.message(advice)
+            swarm.idle(POLL_INTERVAL_S)

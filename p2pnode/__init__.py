@@ -17,18 +17,21 @@ if TYPE_CHECKING:
     from p2pnode.errors import ConfigError, DiskError, ErrorCode, NotRunning, P2PNodeError
     from p2pnode.loop.metadata import swarm_metadata
     from p2pnode.loop.outcome import Outcome, OutcomeReason
+    from p2pnode.loop.rehearsal import RehearsalResult
     from p2pnode.loop.swarm import Swarm, join
     from p2pnode.monitoring.alerts import Alert, AlertCode
     from p2pnode.monitoring.status import NodeStatus, TrainerState
     from p2pnode.node.background import BackgroundNode
     from p2pnode.node.node import Node
     from p2pnode.node.weights import Weights
+    from p2pnode.protocols.api.events import Activity
     from p2pnode.protocols.spsa.recipe import Recipe
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.buffer import SampleBuffer
     from p2pnode.tasks.task import Metric, Shard, Task
 
 __all__ = [
+    "Activity",
     "Alert",
     "AlertCode",
     "BackgroundNode",
@@ -46,6 +49,7 @@ __all__ = [
     "P2PNodeError",
     "Private",
     "Recipe",
+    "RehearsalResult",
     "SampleBuffer",
     "Shard",
     "Swarm",
@@ -57,6 +61,7 @@ __all__ = [
 ]
 
 _MODULES = {
+    "Activity": "p2pnode.protocols.api.events",
     "Alert": "p2pnode.monitoring.alerts",
     "AlertCode": "p2pnode.monitoring.alerts",
     "BackgroundNode": "p2pnode.node.background",
@@ -74,6 +79,7 @@ _MODULES = {
     "P2PNodeError": "p2pnode.errors",
     "Private": "p2pnode.config.privacy",
     "Recipe": "p2pnode.protocols.spsa.recipe",
+    "RehearsalResult": "p2pnode.loop.rehearsal",
     "SampleBuffer": "p2pnode.tasks.buffer",
     "Shard": "p2pnode.tasks.task",
     "Swarm": "p2pnode.loop.swarm",

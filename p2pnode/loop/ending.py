@@ -120,19 +120,6 @@ def publish_remainder(learner: LoopLearner, directory: Path) -> None:
             departure.deliver()
 
 
-def publish_final_model(learner: SparseLoopLearner, directory: Path, local: Model) -> bool:
-    """Publish the remainder of a loop whose node stays, even if no peer has joined yet.
-
-    Returns:
-        False if the node could not publish it.
-    """
-    departure = _Departure(learner, directory)
-    if not departure.publish(local):
-        return False
-    departure.deliver()
-    return True
-
-
 def choose_model(
     loop: LoopModel,
     candidate: Candidate | None,

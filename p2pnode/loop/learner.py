@@ -171,6 +171,7 @@ class LoopContext:
         samples: Number of local training samples, or 0 if it is unknown.
         resume: Whether to continue from the model in the data directory.
         evaluate: The user's function, if it may be called during training.
+        rehearses: See `join`.
         beat: Signals to the node that long work is still making progress.
     """
 
@@ -181,6 +182,7 @@ class LoopContext:
     samples: int
     resume: bool
     evaluate: Evaluate | None
+    rehearses: bool
     latest: LatestCopy
     events: LoopEvents
     beat: Callable[[], None]

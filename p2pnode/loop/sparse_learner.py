@@ -120,6 +120,7 @@ class SparseLoopLearner(LoopLearner):
             ),
             validator=validator,
             samples=lambda: budget.disclosure.sample_count(context.samples),
+            filters_outliers=not context.rehearses,
         )
         self._exchange_s = 0.0  # CPU time of the requests since the last round.
         self._job_s = 0.0  # `LoopModel.job_s` at that time.
@@ -174,7 +175,8 @@ class SparseLoopLearner(LoopLearner):
         return self._stash(self._model.shared_parameters)
 
     def merged_weights(self, max_age_s: float = 0.0) -> Model | None:
-        if self.is_alone or self._steps.is_stale(max_age_s):
+        # Rehearsal needs the model that peers get, even before there are any.
+        if not self._context.rehearses and (self.is_alone or self._steps.is_stale(max_age_s)):
             return None
         return self._view(self._model.shared_parameters)
 
@@ -343,7 +345,7 @@ class SparseLoopLearner(LoopLearner):
     def _restore_outliers(self) -> None:
         """Go on ignoring the same members. The replayed sum includes their updates."""
         checkpoint = self._checkpoint
-        if checkpoint is None or self._is_other_run:
+        if checkpoint is None or self._is_other_run or self._context.rehearses:
             return
         state = checkpoint.state.get("outliers", {})
         parameters = checkpoint.tensor(FILTERED_MODEL) if "ignored" in state else self._model.base

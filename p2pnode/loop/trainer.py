@@ -68,6 +68,7 @@ class LoopTrainer:
         counter: The step counter of a private loop.
         resume: Whether to continue from the model in the data directory.
         evaluate: Returns the held-out loss of the loop's model. It is called in the loop's thread.
+        rehearses: See `join`.
 
     Attributes:
         events: Callbacks for merges and for a lack of peers.
@@ -91,6 +92,7 @@ class LoopTrainer:
         counter: StepCounter | None = None,
         resume: bool = True,
         evaluate: Evaluate | None = None,
+        rehearses: bool = False,
     ) -> None:
         self.events = LoopEvents()
         self.latest = LatestCopy(loop, initial)
@@ -107,6 +109,7 @@ class LoopTrainer:
             samples=samples,
             resume=resume,
             evaluate=evaluate,
+            rehearses=rehearses,
             latest=self.latest,
             events=self.events,
             beat=connection.heartbeat.beat,

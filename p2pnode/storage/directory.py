@@ -39,6 +39,7 @@ INITIAL_WEIGHTS_FILE = "initial.safetensors"  # This node's initial weights.
 SWARM_WEIGHTS_FILE = "swarm.safetensors"
 # How the frozen parameters began that a training loop changes, such as a target network's.
 FROZEN_FILE = "frozen.json"
+REHEARSAL_FILE = "rehearsal.json"  # The target and the steps of a loop that rehearses.
 BUDGET_FILE = "privacy.txt"  # The noisy steps that a private node has taken.
 ADAPTER_FILE = "adapter_config.json"  # The name that PEFT expects.
 # Training loops without a `data_dir` use a directory per swarm in here, below the default one.

@@ -16,9 +16,11 @@ class PlateauDetector:
 
     Args:
         initial_steps: The step count at which the observation begins.
+        patience_steps: A fixed number of steps to wait for a new lowest loss, instead of that rule.
     """
 
-    def __init__(self, initial_steps: int) -> None:
+    def __init__(self, initial_steps: int, *, patience_steps: int | None = None) -> None:
+        self._patience_steps = patience_steps
         self._initial_steps = initial_steps
         self._lowest_loss = math.inf
         self._deadline_step: int | None = None  # None while the model is not improving.
@@ -31,7 +33,8 @@ class PlateauDetector:
         """
         if loss < self._lowest_loss - max(min_delta, IMPROVEMENT_MIN * abs(loss)):
             self._lowest_loss = loss
-            self._deadline_step = steps + max(PLATEAU_STEPS_MIN, steps - self._initial_steps)
+            doubling_steps = max(PLATEAU_STEPS_MIN, steps - self._initial_steps)
+            self._deadline_step = steps + (self._patience_steps or doubling_steps)
         elif self.is_overdue(steps):
             self._deadline_step = None
         return self._deadline_step is not None

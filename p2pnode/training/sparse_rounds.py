@@ -99,6 +99,7 @@ class SparseRounds(LedgerRounds):
         samples: Returns the number of local training samples, or 0 if it is unknown.
         interval_s: Time between rounds. It is filled with steps, at their measured speed.
         steps_per_interval: Replaces that measurement, for callers that run in virtual time.
+        filters_outliers: If False, no member is ever held back or ignored.
 
     Attributes:
         interval_s: The argument of that name. It may be changed between two rounds.
@@ -119,6 +120,7 @@ class SparseRounds(LedgerRounds):
         samples: Callable[[], int] = lambda: 0,
         interval_s: float = 0.0,
         steps_per_interval: int | None = None,
+        filters_outliers: bool = True,
     ) -> None:
         super().__init__(model, validator or SumValidator())
         self.local = local
@@ -126,6 +128,7 @@ class SparseRounds(LedgerRounds):
         self.saved_state: Mapping[str, Any] | None = None
         self.outer_step = OuterStep(model)
         self._samples = samples
+        self._filters_outliers = filters_outliers
         self._peer_weights: dict[PeerId, float] = {}
         self._round: _Round | None = None
         # The step counts at the end of the last round and at the last update, once there is one.
@@ -249,10 +252,13 @@ class SparseRounds(LedgerRounds):
 
     def screen(self, entries: Sequence[EntryRange]) -> None:
         """Hold back large changes. Simulated attackers override this."""
-        self.outliers.screen(entries)
+        if self._filters_outliers:
+            self.outliers.screen(entries)
 
     def check_outliers(self, loss: float, authors: int) -> None:
         """Update the set of ignored members, after a round with this mean loss."""
+        if not self._filters_outliers:
+            return
         jumps = self.model.jumps
         # A newcomer's first round may have begun before the swarm's history arrived.
         age = swarm_age(self.model.code, self.model.counts, self.local.steps, authors)

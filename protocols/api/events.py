@@ -199,7 +199,7 @@ class Activity(StrEnum):
     TRAINING = "training"
     REHEARSING = "rehearsing"  # It has finished, but the shared model has become worse for it.
     SATISFIED = "satisfied"  # It has finished, and the shared model is as good as its own was.
-    EXHAUSTED = "exhausted"  # It is not satisfied, but has reached its limit of rehearsal steps.
+    EXHAUSTED = "exhausted"  # It has finished, and may not rehearse, or has reached its limit.
 
     @property
     def is_done(self) -> bool:

@@ -1,7 +1,7 @@
 """One run of `p2pnode tune`: train the adapter, evaluate it, and save the results.
 
 The output directory gets two adapters: `shared/` holds the swarm's shared model, and `local/` holds
-the local model after this member's last step.
+the local model after this member's last regular step. Rehearsal changes only `shared/`.
 """
 
 from __future__ import annotations
@@ -15,27 +15,24 @@ from typing import Any
 
 import datasets
 import torch
-from peft import set_peft_model_state_dict
+from peft import get_peft_model_state_dict, set_peft_model_state_dict
 from safetensors.torch import load_file
-from transformers import (
-    PrinterCallback,
-    ProgressCallback,
-    TrainerCallback,
-)
 from trl import SFTConfig, SFTTrainer
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.ending import publish_final_model
 from p2pnode.loop.learner import StartingPoint
 from p2pnode.loop.notices import notify
 from p2pnode.loop.outcome import Outcome
+from p2pnode.loop.rehearsal import RehearsalResult
 from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask
 from p2pnode.recipes.tuning.examples import Example, split_to_fit
+from p2pnode.recipes.tuning.optimization import Optimization, default_learning_rate
 from p2pnode.recipes.tuning.private_training import PrivateTraining
 from p2pnode.recipes.tuning.saved_adapter import save_adapter
 from p2pnode.recipes.tuning.scoring import Quiz
+from p2pnode.recipes.tuning.stopping import EarlyStopping
 from p2pnode.training.privacy.loop_budget import LoopBudget
 
 SHARED_DIRECTORY = "shared"
@@ -47,22 +44,6 @@ MAX_POLLS = 20
 
 class TuningSwarm(Swarm):
     """A `Swarm` whose messages refer to the command's flags, not to `join`'s arguments."""
-
-    _next_save_at = -math.inf
-
-    def step(self, loss: torch.Tensor | float | None = None) -> None:
-        """Exchange updates, and save both adapters periodically for `p2pnode predict`."""
-        super().step(loss)
-        if time.monotonic() >= self._next_save_at:
-            save_adapter(self.model, self.directory.parent / LOCAL_DIRECTORY)
-            with self.merged():
-                save_adapter(self.model, self.directory.parent / SHARED_DIRECTORY)
-            self._next_save_at = time.monotonic() + SAVE_WHILE_TRAINING_S
-
-    def finish(self) -> None:
-        """End training and publish the remainder. Peers' updates still reach the shared model."""
-        if not publish_final_model(self._learner, self.directory, self._loop.end()):
-            notify("could not publish the last steps, so the shared adapter lacks them")
 
     def leave(self) -> None:
         """Leave at once. The last checkpoint, which `p2pnode export` reads, is the shared model."""
@@ -95,16 +76,6 @@ class TuningSwarm(Swarm):
             )
 
 
-class _SwarmStepCallback(TrainerCallback):  # type: ignore[misc]
-    def __init__(self, swarm: Swarm, on_step: Callable[[], None]) -> None:
-        self._swarm = swarm
-        self._on_step = on_step
-
-    def on_step_end(self, *args: object, **kwargs: object) -> None:
-        self._swarm.step()
-        self._on_step()
-
-
 class TuningSession:
     """Trains the adapter of a swarm's model on local examples.
 
@@ -115,10 +86,11 @@ class TuningSession:
         validation: The held-out examples.
         out: The output directory.
         batch_size: Examples per step.
-        learning_rate: AdamW's learning rate.
+        learning_rate: AdamW's learning rate. The default depends on the model's width.
         max_length: Examples are truncated to this many tokens.
 
     Attributes:
+        stopping: Decides when training without a number of steps ends.
         private: The training by DP-SGD, or None if the node has no privacy budget.
 
     Raises:
@@ -135,7 +107,7 @@ class TuningSession:
         validation: list[Example],
         out: Path,
         batch_size: int,
-        learning_rate: float,
+        learning_rate: float | None,
         max_length: int,
     ) -> None:
         self.swarm = swarm
@@ -145,19 +117,16 @@ class TuningSession:
         self._quiz = Quiz(validation, tokenizer)
         self._base_result: dict[str, Any] | None = None
         dtype = next(swarm.model.parameters()).dtype
-        self._arguments = SFTConfig(
+        if learning_rate is None:
+            learning_rate = default_learning_rate(self._model)
+        arguments = SFTConfig(
             str(out),
             per_device_train_batch_size=batch_size,
-            per_device_eval_batch_size=batch_size,
             learning_rate=learning_rate,
             max_length=max_length,
             bf16=dtype == torch.bfloat16,
             fp16=dtype == torch.float16,
-            lr_scheduler_type="constant",
             report_to=[],
-            save_strategy="no",
-            logging_strategy="no",
-            prediction_loss_only=True,
             seed=swarm.steps,
             dataloader_pin_memory=False,
         )
@@ -167,18 +136,30 @@ class TuningSession:
         datasets.disable_progress_bars()
         self._trainer = SFTTrainer(
             swarm.model,
-            self._arguments,
+            arguments,
             train_dataset=datasets.Dataset.from_list(training),
             eval_dataset=datasets.Dataset.from_list(validation),
             processing_class=tokenizer,
         )
         self._check_truncation(len(training) + len(validation), max_length)
-        # These write to stdout, which is reserved for the results.
-        self._trainer.remove_callback(PrinterCallback)
-        self._trainer.remove_callback(ProgressCallback)
+        self._optimization = Optimization(self._trainer)
+        self._next_save_at = -math.inf
+        self._saved_ledger: str | None = None  # The digest of the ledger that `shared/` holds.
+        self.stopping = EarlyStopping(
+            self._optimization.validation_loss,
+            training,
+            swarm.directory,
+            steps_per_pass=math.ceil(len(training) / batch_size),
+            has_short_answers=self._optimization.has_short_answers,
+        )
         self.private: PrivateTraining | None = None
         if swarm.budget.disclosure.is_private:
             self.private = PrivateTraining(swarm, swarm.budget, self._trainer, declared=declared)
+
+    @property
+    def regular_steps(self) -> int:
+        """This member's steps in all runs, without those of rehearsal."""
+        return max(0, self.swarm.steps - self.swarm.rehearsal_steps)
 
     def catch_up(self) -> None:
         """Wait a limited time for peers, and apply the updates that they have published."""
@@ -192,34 +173,55 @@ class TuningSession:
                 break
         ask(self.swarm.directory, {"do": "resume"})
 
-    def train(self, steps: int, on_step: Callable[[], None]) -> None:
-        """Train until this member has taken `steps` steps, counting earlier runs.
+    def train(self, steps: int | None, on_step: Callable[[], None]) -> None:
+        """Train, and then save both adapters, even after Ctrl-C.
 
-        Both adapters are saved afterward, even after Ctrl-C.
+        Args:
+            steps: The value of `regular_steps` at which to stop. With None, training ends when the
+                validation loss has stopped improving.
+            on_step: Called after each step.
         """
-        local = self.out / LOCAL_DIRECTORY
-        if steps > self.swarm.steps:
-            self._arguments.max_steps = steps - self.swarm.steps
-            self._trainer.add_callback(_SwarmStepCallback(self.swarm, on_step))
-            try:
-                self._trainer.train()
-            finally:
-                save_adapter(self._model, local)
-                self.save_shared()
-        elif not local.exists():
-            save_adapter(self._model, local)
+        with self._saving_adapters():
+            while not self.stopping.has_converged if steps is None else self.regular_steps < steps:
+                self._step(is_regular=True)
+                if steps is None:
+                    self.stopping.on_step()
+                on_step()
+
+    def rehearse(self, on_step: Callable[[], None], *, wait_s: float) -> RehearsalResult:
+        """Call `Swarm.rehearse`, and save the shared adapter if it has changed, even after Ctrl-C.
+
+        Args:
+            on_step: Called after each step.
+            wait_s: How long to wait for the other members.
+        """
+
+        def train(steps: int) -> None:
+            for _ in range(steps):
+                self._step(is_regular=False)
+                on_step()
+
+        try:
+            result = self.swarm.rehearse(train, self._optimization.training_loss, wait_s=wait_s)
+        except KeyboardInterrupt:
+            self.save_shared()
+            raise
+        status = self.swarm.status()
+        if status.ledger_digest != self._saved_ledger:
+            self._saved_ledger = status.members[0].evaluated_ledger
+            self.save_shared()
+        return result
 
     def train_privately(self, on_step: Callable[[], None]) -> None:
         """Spend the rest of the privacy budget. Both adapters are saved, even after Ctrl-C."""
         assert self.private is not None, "the node has a privacy budget"
-        local = self.out / LOCAL_DIRECTORY
-        steps_before = self.swarm.steps
-        try:
-            self.private.train(on_step)
-        finally:
-            if self.swarm.steps > steps_before or not local.exists():
-                save_adapter(self._model, local)
-            self.save_shared()
+
+        def after_step() -> None:
+            self._save_if_due(is_regular=True)
+            on_step()
+
+        with self._saving_adapters():
+            self.private.train(after_step)
 
     def save_shared(self) -> None:
         """Save the shared adapter."""
@@ -247,8 +249,32 @@ class TuningSession:
                 metrics["loss"] = results["shared"]["loss"]
         return results
 
+    def _step(self, *, is_regular: bool) -> None:
+        self._optimization.step()
+        self.swarm.step()
+        self._save_if_due(is_regular=is_regular)
+
+    def _save_if_due(self, *, is_regular: bool) -> None:
+        """Save periodically, for `p2pnode predict`."""
+        if time.monotonic() >= self._next_save_at:
+            if is_regular:
+                save_adapter(self._model, self.out / LOCAL_DIRECTORY)
+            self.save_shared()
+            self._next_save_at = time.monotonic() + SAVE_WHILE_TRAINING_S
+
+    @contextmanager
+    def _saving_adapters(self) -> Iterator[None]:
+        local = self.out / LOCAL_DIRECTORY
+        steps_before = self.swarm.steps
+        try:
+            yield
+        finally:
+            if self.swarm.steps > steps_before or not local.exists():
+                save_adapter(self._model, local)
+            self.save_shared()
+
     def _evaluate_current_weights(self) -> dict[str, Any]:
-        loss = self._trainer.predict(self._trainer.eval_dataset).metrics["test_loss"]
+        loss = self._optimization.validation_loss()
         return {"loss": round(loss, 4), **self._quiz.ask(self._model)}
 
     def _check_truncation(self, num_examples: int, max_length: int) -> None:
@@ -267,12 +293,12 @@ class TuningSession:
     @contextmanager
     def _saved_local_adapter(self) -> Iterator[None]:
         """Temporarily load the adapter in `local/`, if there is one."""
-        backup = self.swarm._swap_in_merged()  # Called only for its backup.
-        self.swarm._restore_local(backup)
+        current = get_peft_model_state_dict(self._model, save_embedding_layers=False)
+        backup = {name: value.clone() for name, value in current.items()}
         path = self.out / LOCAL_DIRECTORY / "adapter_model.safetensors"
         try:
             if path.exists():
                 set_peft_model_state_dict(self._model, load_file(path))
             yield
         finally:
-            self.swarm._restore_local(backup)
+            set_peft_model_state_dict(self._model, backup)

@@ -1,0 +1,278 @@
+"""Keep the shared model from forgetting what a member that has finished has taught it.
+
+When its training ends, a member records the loss of its local model on its own data: the *target*.
+It then publishes nothing, and evaluates the shared model whenever that has changed. While the loss
+is more than a tolerance above the target, it takes a few steps, publishes them and evaluates again.
+
+A member that is done announces the digest of the ledger that it has evaluated. Once all members
+announce the same digest, they hold the same model, and nobody has a reason to change it.
+
+The constants are explained in docs/decisions/finished-members-rehearse.md.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import torch
+
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
+from p2pnode.loop.learner import Evaluate
+from p2pnode.loop.notices import notify
+from p2pnode.monitoring.client import ask
+from p2pnode.monitoring.status import LedgerProgress, NodeStatus
+from p2pnode.protocols.api.events import Activity
+from p2pnode.storage.directory import REHEARSAL_FILE
+from p2pnode.storage.durable import write_atomically
+from p2pnode.training.sparse_rounds import FINAL_UPDATES
+
+if TYPE_CHECKING:
+    from p2pnode.loop.swarm import Swarm
+
+TOLERANCE = 0.05
+BURST_STEPS = 10  # Between two evaluations.
+STEPS_FACTOR = 4  # The default limit, per regular step and other member.
+POLL_INTERVAL_S = 0.1
+ROUND_S_MAX = 5.0  # A node may have nothing to publish, or may be held back by a slow link.
+# A member that is done spends about this fraction of its time on evaluations, at most.
+EVALUATION_SHARE_MAX = 0.25
+EVALUATION_INTERVAL_S_MIN = 1.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RehearsalResult:
+    """The state in which `Swarm.rehearse` has returned.
+
+    Attributes:
+        is_satisfied: False if the limit of steps was reached before the target.
+        is_complete: True if all members that are online are done, and hold the same shared model.
+            This also holds for a member that is alone.
+        target_loss: The loss of the local model after the last regular step.
+        shared_loss: The latest loss of the shared model. Both are NaN with a privacy budget.
+        steps: The rehearsal steps since the last regular step, in all runs.
+    """
+
+    is_satisfied: bool
+    is_complete: bool
+    target_loss: float
+    shared_loss: float
+    steps: int
+
+
+@dataclass(slots=True)
+class _Record:
+    """What survives a restart. `steps` counts since the target was set; `total_steps` all."""
+
+    target_loss: float | None = None
+    steps: int = 0
+    total_steps: int = 0
+
+
+class Rehearsal:
+    """Implements `Swarm.rehearse`, in the loop's thread.
+
+    Attributes:
+        activity: What this member has last announced.
+    """
+
+    def __init__(self, swarm: Swarm) -> None:
+        self._swarm = swarm
+        self._path = swarm.directory / REHEARSAL_FILE
+        self._record = _read_record(self._path)
+        self._has_trained = False  # Whether there are regular steps since the target was set.
+        self._is_in_burst = False
+        self._shared_loss = math.nan
+        self._evaluated_ledger = ""  # Empty if the model was changing during the evaluation.
+        self._next_evaluation_at = 0.0
+        self.activity = Activity.TRAINING
+        self._announce(Activity.TRAINING)
+
+    @property
+    def total_steps(self) -> int:
+        """The number of rehearsal steps in all runs."""
+        return self._record.total_steps
+
+    def on_step(self) -> None:
+        """Count a step. A regular step ends the rehearsal, and leads to a new target."""
+        if self._is_in_burst:
+            self._record.steps += 1
+            self._record.total_steps += 1
+        elif not self._has_trained:
+            self._has_trained = True
+            self._record.target_loss = None
+            self._save()
+            self._announce(Activity.TRAINING)
+
+    def run(
+        self,
+        train: Callable[[int], object],
+        loss: Evaluate,
+        *,
+        tolerance: float,
+        max_steps: int | None,
+        wait_s: float,
+    ) -> RehearsalResult:
+        """See `Swarm.rehearse`."""
+        if self._swarm.status().privacy is not None:
+            loss = _unknown_loss  # Peers would notice any decision that depends on the data.
+            max_steps = 0
+        target_loss = self._ensure_target(loss)
+        deadline = math.inf
+        while True:
+            status = self._swarm.status()
+            steps_left = self._limit(max_steps, status) - self._record.steps
+            if self._is_evaluation_due(status, steps_left):
+                self._evaluate(loss, status)
+                self._decide(target_loss, tolerance, steps_left)
+            if self.activity is Activity.REHEARSING:
+                self._take_steps(train, min(BURST_STEPS, steps_left))
+                continue
+            deadline = min(deadline, time.monotonic() + wait_s)
+            is_complete = _is_complete(self._swarm.status())
+            if is_complete or time.monotonic() >= deadline:
+                return RehearsalResult(
+                    is_satisfied=self.activity is Activity.SATISFIED,
+                    is_complete=is_complete,
+                    target_loss=target_loss,
+                    shared_loss=self._shared_loss,
+                    steps=self._record.steps,
+                )
+            self._swarm.idle(POLL_INTERVAL_S)
+
+    def leave(self, *, node_stays: bool) -> None:
+        """Keep the other members from waiting for this one."""
+        with suppress(ControlError, NotRunning, TimeoutError):  # A node that stops is reported.
+            if node_stays or not self.activity.is_done:
+                ask(self._swarm.directory, {"do": "activity", "activity": None, "ledger": ""})
+            if node_stays:
+                ask(self._swarm.directory, {"do": "resume"})
+
+    def _ensure_target(self, loss: Evaluate) -> float:
+        if self._record.target_loss is not None:
+            return self._record.target_loss
+        target_loss = _measure(loss)
+        self._record = _Record(target_loss, total_steps=self._record.total_steps)
+        self._save()
+        if self._has_trained:  # The last round has left a remainder.
+            self._has_trained = False
+            for _ in range(FINAL_UPDATES):
+                if not self._wait_for_update(_ledger(self._swarm.status()).own_steps):
+                    break
+        return target_loss
+
+    def _limit(self, max_steps: int | None, status: NodeStatus) -> int:
+        if max_steps is not None:
+            return max_steps
+        regular_steps = max(0, self._swarm.steps - self._record.total_steps)
+        return STEPS_FACTOR * regular_steps * max(1, _ledger(status).authors - 1)
+
+    def _is_evaluation_due(self, status: NodeStatus, steps_left: int) -> bool:
+        if not self.activity.is_done or (self.activity is Activity.EXHAUSTED and steps_left > 0):
+            return True
+        has_changed = status.ledger_digest != self._evaluated_ledger
+        return has_changed and time.monotonic() >= self._next_evaluation_at
+
+    def _evaluate(self, loss: Evaluate, before: NodeStatus) -> None:
+        started = time.monotonic()
+        with self._swarm.merged():
+            self._shared_loss = _measure(loss)
+        after = self._swarm.status()
+        is_stable = _ledger(before).settled and before.ledger_digest == after.ledger_digest
+        self._evaluated_ledger = (before.ledger_digest or "") if is_stable else ""
+        interval_s = (time.monotonic() - started) / EVALUATION_SHARE_MAX
+        self._next_evaluation_at = started + max(EVALUATION_INTERVAL_S_MIN, interval_s)
+
+    def _decide(self, target_loss: float, tolerance: float, steps_left: int) -> None:
+        if self.activity is Activity.REHEARSING and steps_left > 0:
+            tolerance /= 2  # Otherwise the peers' next update would start another rehearsal.
+        if self._shared_loss <= target_loss + tolerance:
+            self._announce(Activity.SATISFIED)
+        elif steps_left > 0:
+            self._announce(Activity.REHEARSING)
+        else:
+            if self.activity is not Activity.EXHAUSTED and self._record.steps:
+                notify(
+                    f"stopped rehearsing at the limit of {self._record.steps:,} steps: the shared "
+                    f"model's loss on your data is {self._shared_loss:.3f}, and yours was "
+                    f"{target_loss:.3f}; members' data may conflict, or the model may be too small"
+                )
+            self._announce(Activity.EXHAUSTED)
+
+    def _take_steps(self, train: Callable[[int], object], steps: int) -> None:
+        entries = _ledger(self._swarm.status()).own_steps
+        steps_before = self._record.steps
+        self._is_in_burst = True
+        try:
+            train(steps)
+        finally:
+            self._is_in_burst = False
+            self._save()
+        if self._record.steps == steps_before:
+            raise ConfigError(
+                "train took no step; it must call swarm.step() after each optimizer step",
+                code=ErrorCode.INVALID_VALUE,
+                subject="train",
+            )
+        self._wait_for_update(entries)
+
+    def _wait_for_update(self, entries: int) -> bool:
+        """Return True once this node has made more than `entries` entries, or False at last."""
+        deadline = time.monotonic() + ROUND_S_MAX
+        while _ledger(self._swarm.status()).own_steps <= entries:
+            if time.monotonic() >= deadline:
+                return False
+            self._swarm.idle(POLL_INTERVAL_S)
+        return True
+
+    def _announce(self, activity: Activity) -> None:
+        directory = self._swarm.directory
+        if activity.is_done != self.activity.is_done:
+            ask(directory, {"do": "pause" if activity.is_done else "resume"})
+        self.activity = activity
+        ledger = self._evaluated_ledger if activity.is_done else ""
+        ask(directory, {"do": "activity", "activity": activity, "ledger": ledger})
+
+    def _save(self) -> None:
+        write_atomically(self._path, json.dumps(asdict(self._record)).encode())
+
+
+def _read_record(path: Path) -> _Record:
+    try:
+        saved = json.loads(path.read_bytes())
+        target_loss = None if saved["target_loss"] is None else float(saved["target_loss"])
+        return _Record(target_loss, int(saved["steps"]), int(saved["total_steps"]))
+    except FileNotFoundError:
+        return _Record()
+    except (OSError, ValueError, KeyError, TypeError):
+        notify(f"could not read {path}; the current model sets a new target for rehearsal")
+        return _Record()
+
+
+def _measure(loss: Evaluate) -> float:
+    value = loss()
+    return float(value.detach() if isinstance(value, torch.Tensor) else value)
+
+
+def _unknown_loss() -> float:
+    return math.nan
+
+
+def _ledger(status: NodeStatus) -> LedgerProgress:
+    assert status.ledger is not None, "join has checked the mode"
+    return status.ledger
+
+
+def _is_complete(status: NodeStatus) -> bool:
+    """Members without a link may have left, so only their claim to be at work counts."""
+    if any(member.activity and not member.activity.is_done for member in status.members):
+        return False
+    evaluated = {member.id: member.evaluated_ledger for member in status.members}
+    online = [status.peer_id or "", *(link.peer_id for link in status.peer_list if link.active)]
+    return all(evaluated.get(member) == status.ledger_digest for member in online)
