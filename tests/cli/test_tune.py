@@ -74,6 +74,29 @@ def adapter_in(directory: Path, base: Path) -> dict[str, torch.Tensor]:
     )
 
 
+def run_until_safe_to_quit(words: list[str], directory: Path) -> subprocess.CompletedProcess[str]:
+    stderr_path = directory / "second.stderr"
+    with (
+        stderr_path.open("w") as log,
+        subprocess.Popen(
+            words, cwd=directory, env=environment(), stdout=subprocess.PIPE, stderr=log, text=True
+        ) as process,
+    ):
+        try:
+            wait_for(
+                lambda: (
+                    "hold the same shared adapter" in stderr_path.read_text()
+                    or process.poll() is not None
+                ),
+                "the end of rehearsal",
+                timeout_s=3 * COME_S,
+            )
+        finally:
+            process.terminate()
+        stdout = process.communicate()[0]
+    return subprocess.CompletedProcess(words, process.returncode, stdout, stderr_path.read_text())
+
+
 def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path: Path) -> None:
     tiny_model(base := tmp_path / "base")
     for name, thing, color in (("a", "sky", "blue"), ("b", "grass", "green")):
@@ -101,19 +124,12 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
                 for line in stderr_path.read_text().splitlines()
                 if line.startswith("p2pnode tune p2pnode1")
             )
-            words = [*P2PNODE, "tune", line.split()[2], "b.jsonl", "--no-stay", *QUICK]
+            words = [*P2PNODE, "tune", line.split()[2], "b.jsonl", *QUICK]
             for _ in range(2):  # A refusal is not remembered as consent.
                 unconfirmed = command(*words[len(P2PNODE) :], cwd=tmp_path)
                 assert printed_code(unconfirmed.stderr) is ErrorCode.BASE_MODEL_NOT_CONFIRMED
                 assert str(base) in unconfirmed.stderr
-            second = subprocess.run(
-                [*words, "--yes"],
-                cwd=tmp_path,
-                env=environment(),
-                capture_output=True,
-                text=True,
-                check=False,
-            )
+            second = run_until_safe_to_quit([*words, "--yes"], tmp_path)
             assert second.returncode == 0, second.stderr
             shared = load_file(tmp_path / "b-tuned/shared/adapter_model.safetensors")
 
@@ -144,6 +160,8 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
         "it begins with the first one's work"
     )
     assert second_result["after"]["local"]["answer"] == "green"
+    assert ours["at the end"]["shared"]["answer"] == "blue", "the first member has rehearsed"
+    assert ours["steps"] == 40
     assert {value.shape[0] for name, value in shared.items() if "lora_A" in name} == {4}, (
         "the creator's rank"
     )
@@ -154,14 +172,14 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
         read = adapter_in(tmp_path / directory, base)
         assert all(torch.equal(read[name], value) for name, value in shared.items()), directory
     again = subprocess.run(
-        [*words, "--steps", "45"],
+        [*words, "--steps", "45", "--no-stay"],
         cwd=tmp_path,
         env=environment(),
         capture_output=True,
         text=True,
         check=True,
     )
-    assert "resuming from step 40" in again.stderr
+    assert f"resuming from step {40 + second_result['rehearsal_steps']}" in again.stderr
     assert json.loads(again.stdout)["steps"] == 45
 
 

@@ -1,0 +1,47 @@
+"""When `p2pnode tune` stops training by itself."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from p2pnode.recipes.tuning.stopping import EarlyStopping
+
+PASS_STEPS = 34
+# Validation losses after each pass, as measured. The facts were unknown until the sixth pass.
+FACTS = (1.94, 1.75, 1.75, 1.69, 1.75, 1.41, 0.63, 0.11, 0.08, 0.02, 0.06, 0.14, 0.01, 0.02, 0.01)
+PROSE = (5.65, 5.52, 5.50, 5.53, 5.53, 5.58, 5.56)
+
+
+def stopping_for(
+    losses: Sequence[float], directory: Path, *, text: str = "a", has_short_answers: bool = False
+) -> EarlyStopping:
+    return EarlyStopping(
+        iter(losses).__next__,
+        [{"text": text}],
+        directory,
+        steps_per_pass=PASS_STEPS,
+        has_short_answers=has_short_answers,
+    )
+
+
+def count_passes(stopping: EarlyStopping) -> float:
+    steps = 0
+    while not stopping.has_converged:
+        stopping.on_step()
+        steps += 1
+    return steps / PASS_STEPS
+
+
+def test_short_answers_outlast_the_early_plateau(tmp_path: Path) -> None:
+    assert count_passes(stopping_for(FACTS, tmp_path, has_short_answers=True)) == 15
+
+
+def test_prose_stops_before_it_overfits(tmp_path: Path) -> None:
+    assert count_passes(stopping_for(PROSE, tmp_path)) == 4
+
+
+def test_a_later_run_trains_only_if_the_examples_have_changed(tmp_path: Path) -> None:
+    count_passes(stopping_for(PROSE, tmp_path))
+    assert count_passes(stopping_for(PROSE, tmp_path)) == 0
+    assert count_passes(stopping_for(PROSE, tmp_path, text="b")) == 4
