@@ -290,11 +290,17 @@ def _run(
 
 
 def _train(session: TuningSession, progress: TrainingProgress, steps: int | None) -> None:
+    from p2pnode.cli.progress import Bound
+
     stopping = session.stopping
+    bound = Bound.LOWER if steps is None else Bound.EXACT
 
     def show_step() -> None:
         note = "" if stopping.loss is None else f"held-out loss {stopping.loss:.3f}"
-        progress.update("training", steps=session.regular_steps, total=steps, note=note)
+        total = session.regular_steps + stopping.steps_left_min if steps is None else steps
+        progress.update(
+            "training", steps=session.regular_steps, total=total, bound=bound, note=note
+        )
 
     if steps is None and not stopping.has_converged:
         progress.message("training until the held-out loss stops improving")

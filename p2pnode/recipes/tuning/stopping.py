@@ -54,10 +54,19 @@ class EarlyStopping:
         self._digest = hashlib.sha256(json.dumps(examples).encode()).hexdigest().encode()
         self._interval = min(INTERVAL_STEPS_MAX, max(INTERVAL_STEPS_MIN, steps_per_pass))
         patience = SHORT_ANSWER_PATIENCE if has_short_answers else PATIENCE
-        self._plateau = PlateauDetector(0, patience_steps=patience * self._interval)
+        self._patience_steps = patience * self._interval
+        self._plateau = PlateauDetector(0, patience_steps=self._patience_steps)
         self._steps = 0
         self.has_converged = self._path.exists() and self._path.read_bytes() == self._digest
         self.loss: float | None = None
+
+    @property
+    def steps_left_min(self) -> int:
+        """The number of steps that remain if the loss never improves again."""
+        if self.has_converged:
+            return 0
+        earliest_end = self._interval + self._patience_steps  # Before the first evaluation.
+        return (self._plateau.deadline_step or earliest_end) - self._steps
 
     def on_step(self) -> None:
         """Count a step, and evaluate the model if that is due."""

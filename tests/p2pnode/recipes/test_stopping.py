@@ -41,6 +41,16 @@ def test_prose_stops_before_it_overfits(tmp_path: Path) -> None:
     assert count_passes(stopping_for(PROSE, tmp_path)) == 4
 
 
+def test_the_least_number_of_remaining_steps_grows_only_with_an_improvement(tmp_path: Path) -> None:
+    stopping = stopping_for(PROSE, tmp_path)
+    ends = []
+    while not stopping.has_converged:
+        ends.append(len(ends) + stopping.steps_left_min)
+        stopping.on_step()
+    assert ends == 2 * PASS_STEPS * [3 * PASS_STEPS] + 2 * PASS_STEPS * [4 * PASS_STEPS]
+    assert stopping.steps_left_min == 0
+
+
 def test_a_later_run_trains_only_if_the_examples_have_changed(tmp_path: Path) -> None:
     count_passes(stopping_for(PROSE, tmp_path))
     assert count_passes(stopping_for(PROSE, tmp_path)) == 0
