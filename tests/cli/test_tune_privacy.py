@@ -68,7 +68,17 @@ def test_spends_the_budget_once_and_publishes_no_later_step(
     def run(*sets: str) -> dict[str, Any]:
         settings = [f"listen={LISTEN}", *sets]
         out = tmp_path / "out"
-        tune(invitation, data, out, steps=12, stay=False, yes=True, sets=settings, as_json=True)
+        tune(
+            invitation,
+            data,
+            out,
+            steps=12,
+            learning_rate=5e-4,
+            stay=False,
+            yes=True,
+            sets=settings,
+            as_json=True,
+        )
         return dict(json.loads(capsys.readouterr().out))
 
     def largest_published_value() -> float:
