@@ -59,7 +59,7 @@ MODES = {
         f"{_PACKAGE}.ledger.mode:LedgerMode",
         f"{_PACKAGE}.ledger.settings:SparseSettings",
         "sparse",
-        frozenset({"byzantine_max", "evaluate_alone"}),
+        frozenset({"byzantine_max", "distill_absent", "evaluate_alone"}),
     ),
     "scalars": Mode(
         f"{_PACKAGE}.ledger.mode:LedgerMode",

@@ -234,6 +234,12 @@ class Config:
         low=0,
         high=99,
     )
+    distill_absent: bool = _key(
+        False,
+        "While a member is absent, keep the classes that local data lacks, by distilling from the "
+        "shared model as it was when that member left. For daemons that train a classifier without "
+        "a privacy budget. Costs two copies of the model and a forward pass in each step.",
+    )
     batch_entries: int = _key(
         256,
         "Gradients that are signed and sent together. The signature's 64 bytes are shared by them.",

@@ -148,7 +148,9 @@ class LedgerJobs:
         previous = self.last_round
         self.last_round = result
         if not math.isfinite(result.loss):  # A round that was skipped knows nothing about peers.
-            self.last_round = replace(result, ignored=previous.ignored, warning=previous.warning)
+            self.last_round = replace(
+                result, ignored=previous.ignored, warning=previous.warning, absent=previous.absent
+            )
         # A round may also be empty because the node ignores all others or has no work.
         is_silent = not job.count or math.isfinite(result.loss)
         self._failed_rounds = 0 if result.codes or is_silent else self._failed_rounds + 1

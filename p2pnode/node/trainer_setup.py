@@ -202,6 +202,7 @@ def trainer_settings(
         swarm=swarm_digest(config.swarm),
         author=Identity(store.seed).peer,
         byzantine_max=config.byzantine_max,
+        distill_absent=config.distill_absent,
         cycle_s=config.cycle_s,
         is_invited=not config.open,
         bootstrap=config.bootstrap_peers,

@@ -61,6 +61,9 @@ from p2pnode.training.watchdog import Heartbeat
 
 Round = TypeVar("Round", Trained, TrainedLocally)
 
+NO_DISTILLATION = (
+    "distill_absent has no effect with a privacy budget, which does not account for it"
+)
 NO_STATISTICS = (
     "the model has running statistics, which each node measures on its own samples, so it predicts "
     "poorly until it has some; GroupNorm and LayerNorm need none"
@@ -176,6 +179,10 @@ class TrainingSession:
         batch_rng = make_rng(settings, RandomStream.BATCH_ORDER, resumed.steps)
         self.local, steps = self._policy.make_steps(self.data, batch_rng, interrupt, heartbeat)
         self.local.steps = resumed.steps
+        if settings.distill_absent:
+            self.local.distiller = signals.make_distiller()
+            if self.local.distiller is None:
+                self.warnings.append(NO_DISTILLATION)
         seed_rng = make_rng(settings, RandomStream.TORCH_SEED, resumed.steps)
         torch.manual_seed(int(seed_rng.integers(1 << 62)))  # For dropout and augmentation.
 
@@ -192,6 +199,7 @@ class TrainingSession:
             ),
             local=steps,
             signals=signals,
+            distiller=self.local.distiller,
             merge_rule=merge_rule,
             repeated_merge_rule=self._policy.repeated_merge_rule(merge_rule),
             interrupt=interrupt,

@@ -263,6 +263,7 @@ class TrainedLocally:
             *fragment* of the round's update: fewer than `count` entries, published at once.
         pause_s: Time for which no early round should start, because rounds cost the trainer too
             much of its time.
+        absent: The members whose classes the node keeps by distillation, until they are back.
     """
 
     first: int
@@ -278,6 +279,7 @@ class TrainedLocally:
     probation: Verdict | None = None
     is_partial: bool = False
     pause_s: float = 0.0
+    absent: tuple[PeerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,6 +296,7 @@ class TrainLocally(Request[TrainedLocally]):
         density: A sparse update holds one value in this many. 0 stands for the code's default.
         peers: The other authors that `authors` counts.
         requested_density: Goes into the update's header; see `UpdateHeader`.
+        banned: The authors that are banned, or whose sponsor is.
     """
 
     first: int
@@ -304,6 +307,7 @@ class TrainLocally(Request[TrainedLocally]):
     density: int = 0
     peers: tuple[PeerId, ...] = ()
     requested_density: int = 0
+    banned: tuple[PeerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

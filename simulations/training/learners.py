@@ -418,6 +418,7 @@ class Learners:
                 scenario.byzantine_max,
                 fitting,
                 self.malicious_update(row),
+                distill_absent=scenario.distill_absent,
             )
         spsa = SpsaModel(model, self.recipe, swarm_digest(SWARM), log)
         return ZerothOrderModel(
