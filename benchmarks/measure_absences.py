@@ -41,6 +41,7 @@ class Case(NamedTuple):
         marks: The times since then at which the model is evaluated.
         groups: The classes that are evaluated together.
         joins_after: The time since then at which the newcomer joins.
+        is_balanced: If False, the task's loss is replaced by plain cross-entropy.
     """
 
     classes: Sequence[range]
@@ -48,6 +49,7 @@ class Case(NamedTuple):
     marks: Sequence[int]
     groups: dict[str, range]
     joins_after: int = 0
+    is_balanced: bool = True
 
 
 # The early cases are the worst: the model is just old enough to become a teacher.
@@ -70,10 +72,11 @@ CASES = {
         (ALL, range(6), range(4, 10)), leaves_at=360, marks=(600, 1500), groups={"all": ALL}
     ),
 }
+CASES["plain-loss"] = CASES["unique"]._replace(marks=(0, 1200), is_balanced=False)
 
 
 def make_member(
-    number: int, classes: torch.Tensor, seed: int, *, distill_absent: bool
+    number: int, classes: torch.Tensor, seed: int, *, is_balanced: bool, distill_absent: bool
 ) -> SparseLedgerModel:
     """Return a member with the images of these classes in a quarter of the training data."""
     images = fashion_mnist_images()
@@ -88,6 +91,8 @@ def make_member(
     )
     torch.manual_seed(seed)
     task = image_task(own, Shard(), rate=0.1, schedule=inverse_time_decay)
+    if not is_balanced:
+        task.loss = torch.nn.functional.cross_entropy
     return SparseLedgerModel(
         task,
         log_id(PeerId(bytes([number]) * 32), 0),
@@ -122,7 +127,13 @@ def run(case: Case, seed: int, *, distill_absent: bool) -> Iterator[float]:
     """Yield the accuracy for each mark and group, as a member that stays sees it."""
     order = torch.from_numpy(np.random.default_rng([seed, 10]).permutation(10))
     members = [
-        make_member(number, order[list(classes)], seed, distill_absent=distill_absent)
+        make_member(
+            number,
+            order[list(classes)],
+            seed,
+            is_balanced=case.is_balanced,
+            distill_absent=distill_absent,
+        )
         for number, classes in enumerate(case.classes)
     ]
     observer = members[2]

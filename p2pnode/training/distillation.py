@@ -7,6 +7,9 @@ With probabilities t of a frozen teacher and s of the model, both at `TEMPERATUR
 The teacher is thus only a lower bound. It never suppresses a class that another member is teaching,
 and it has no effect on a node that has all classes. Nothing here waits for the device.
 
+Plain cross-entropy pushes the lacking classes down harder than that bound holds them. So while
+there is a teacher, it is corrected for the class frequencies, as `BalancedCrossEntropy` always is.
+
 Sources: Hinton et al. 2015, arXiv 1503.02531; Lee et al. 2022 (FedNTD), arXiv 2106.03097;
 docs/decisions/absent-members-leave-a-teacher.md.
 """
@@ -21,8 +24,11 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
+from p2pnode.tasks.balanced import shifted_cross_entropy
 from p2pnode.tasks.running_statistics import measured_layers
 from p2pnode.tasks.samples import Batch, call_model
+from p2pnode.tasks.task import Task
+from p2pnode.training.buffered_data import DEFAULT_IGNORE_INDEX
 
 TEMPERATURE = 4.0
 WEIGHT = 8.0
@@ -38,7 +44,7 @@ class Distiller:
     copy of the module that shares the frozen parameters.
 
     Args:
-        model: The module that is trained.
+        task: Provides the model that is trained, and its loss.
 
     Attributes:
         is_classifier: Whether the last batch had logits of shape (samples, classes) and one integer
@@ -48,9 +54,10 @@ class Distiller:
         ConfigError: The module cannot be copied.
     """
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, task: Task) -> None:
         self.is_classifier: bool | None = None
-        self._model = model
+        self._model = task.model
+        self._needs_balancing = _is_plain_cross_entropy(task.loss)
         self._teacher: nn.Module | None = None
         self._counts: Tensor | None = None  # Of recent labels, by class.
         self._copy_model()  # Fail at the start, and not when a member leaves.
@@ -81,22 +88,25 @@ class Distiller:
         if self._teacher is None or not self.is_classifier:
             return loss
         with torch.no_grad():
-            is_lacking = self._count_labels(batch.targets, classes=logits.shape[1])
+            counts = self._count_labels(batch.targets, classes=logits.shape[1])
+            is_lacking = counts < LACKING_FRACTION * counts.mean()
             taught = _soften(_logits_of(call_model(self._teacher, batch.inputs)))
             taught = taught.where(is_lacking & taught.isfinite(), -torch.inf)
+        if self._needs_balancing:
+            loss = shifted_cross_entropy(logits, batch.targets, counts.log1p())
         # A class with a logit of -inf has no finite difference.
         shortfall = (taught - _soften(logits)).nan_to_num(nan=0.0, posinf=0.0).clamp(min=0.0)
         divergence = taught.exp() * (shortfall + torch.expm1(-shortfall))
         return loss + WEIGHT / len(logits) * divergence.sum()
 
     def _count_labels(self, labels: Tensor, *, classes: int) -> Tensor:
-        """Count a batch, and return which classes are lacking. Shape: (classes,)."""
+        """Count a batch, and return the recent number of samples by class. Shape: (classes,)."""
         # `bincount` would wait for the device.
         counts = (labels[:, None] == torch.arange(classes, device=labels.device)).sum(0).float()
         if self._counts is not None:
             counts.add_(self._counts, alpha=COUNT_DECAY)
         self._counts = counts
-        return counts < LACKING_FRACTION * counts.mean()
+        return counts
 
     def _copy_model(self) -> nn.Module:
         frozen = {id(value): value for value in self._model.parameters() if not value.requires_grad}
@@ -115,6 +125,13 @@ class Distiller:
         for layer in measured_layers(teacher):
             layer.train()
         return teacher
+
+
+def _is_plain_cross_entropy(loss: object) -> bool:
+    if type(loss) is not nn.CrossEntropyLoss:
+        return loss is nn.functional.cross_entropy
+    is_mean = loss.reduction == "mean" and loss.weight is None
+    return is_mean and loss.ignore_index == DEFAULT_IGNORE_INDEX and not loss.label_smoothing
 
 
 def _logits_of(outputs: Any) -> Any:

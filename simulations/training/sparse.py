@@ -120,7 +120,7 @@ class SparseLedgerModel(LedgerModel):
         if distort is None:
             absences = None
             if distill_absent:
-                self._local.distiller = Distiller(task.model)
+                self._local.distiller = Distiller(task)
                 absences = Absences(self.sum, self._local.distiller)
             self.rounds = SparseRounds(
                 self.sum,

@@ -171,7 +171,7 @@ class RawSignals(DataSignals):
         return validator
 
     def make_distiller(self) -> Distiller | None:
-        return Distiller(self._model)
+        return Distiller(self._task)
 
     def raw_data(self) -> LocalData:
         return self._data

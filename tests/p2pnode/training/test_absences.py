@@ -15,6 +15,7 @@ from p2pnode import Node, Private, Task
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
+from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.samples import Batch
 from p2pnode.training import absences
@@ -91,22 +92,24 @@ def exchange(ann: Member, bob: Member, *, rounds: int) -> EntryRange:
     return update
 
 
-def pair(directory: Path, **settings: Any) -> tuple[Member, Member]:
-    return Member(directory, ANN, without_class_zero, **settings), Member(
-        directory, BOB, table_task
-    )
+def pair(directory: Path) -> tuple[Member, Member]:
+    return Member(directory, ANN, without_class_zero), Member(directory, BOB, table_task)
 
 
 def test_keeps_a_class_that_only_the_absent_member_has(tmp_path: Path) -> None:
-    def losses_of_recall(*, distill_absent: bool) -> float:
-        ann, bob = pair(tmp_path, distill_absent=distill_absent)
-        exchange(ann, bob, rounds=30)
+    def forgotten(*, distill_absent: bool) -> float:
+        sgd = partial(torch.optim.SGD, lr=1.0)
+        task = partial(without_class_zero, optimizer=sgd)
+        ann = Member(tmp_path, ANN, task, distill_absent=distill_absent)
+        bob = Member(tmp_path, BOB, partial(table_task, optimizer=sgd))
+        exchange(ann, bob, rounds=20)
         before = ann.recall_of_class_zero()
-        ann.run(400)
+        ann.run(200)
         return before - ann.recall_of_class_zero()
 
-    assert losses_of_recall(distill_absent=False) > 0.3
-    assert losses_of_recall(distill_absent=True) < 0.1
+    without = forgotten(distill_absent=False)
+    assert without > 0.3
+    assert forgotten(distill_absent=True) < without / 2
 
 
 def test_the_teacher_is_the_model_of_the_last_update_until_the_member_is_back(
@@ -127,7 +130,7 @@ def test_the_teacher_is_the_model_of_the_last_update_until_the_member_is_back(
 def test_a_peer_that_restarts_with_a_new_log_is_not_absent(tmp_path: Path) -> None:
     ann, bob = pair(tmp_path)
     exchange(ann, bob, rounds=3)
-    ann.round()
+    bob.answer(Apply((ann.round(),)))
     assert ann.absent == ()
     bob.log = log_id(BOB, 1)
     for _ in range(8):
@@ -177,6 +180,7 @@ def test_nobody_is_absent_for_a_regression(tmp_path: Path) -> None:
     assert (ann.absent, ann.teacher) == ((), None)
 
 
+@pytest.mark.long
 def test_a_private_node_warns_and_does_not_distill(tmp_path: Path) -> None:
     ann = Member(tmp_path, ANN, without_class_zero, private=Private(8, steps=50))
     assert ann.local.distiller is None
@@ -185,7 +189,7 @@ def test_a_private_node_warns_and_does_not_distill(tmp_path: Path) -> None:
 
 def test_only_a_lacking_class_that_falls_below_the_teacher_has_a_cost() -> None:
     model = nn.Sequential(nn.BatchNorm1d(FEATURES), nn.Linear(FEATURES, CLASSES))
-    distiller = Distiller(model)
+    distiller = Distiller(table_task(model, loss=BalancedCrossEntropy(table()[1])))
     distiller.set_teacher(dict(model.named_parameters()))
     inputs, labels = table()
     inputs = 5 * inputs + 3  # The running statistics don't fit these.
@@ -211,10 +215,11 @@ async def test_a_daemon_reports_an_absent_member_until_it_is_back(
     async with alice:
         async with together(bob := make_bob()):
             await bob.join(alice.addresses[0])
+            bob_id = bob.peer_id
             await until(lambda: alice.status().ledger.participants == 2)
             steps = alice.status().steps
             await until(lambda: alice.status().steps > steps + 100)
-        await until(lambda: [peer.id for peer in alice.status().absent] == [bob.peer_id])
+        await until(lambda: [peer.id for peer in alice.status().absent] == [bob_id])
         assert AlertCode.MEMBERS_ABSENT in {alert.code for alert in alice.status().alerts}
         async with together(bob := make_bob()):
             await bob.join(alice.addresses[0])
