@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from p2pnode import Node, Private, Task
 from p2pnode.monitoring.alerts import AlertCode
+from p2pnode.protocols.api.jobs import Measure
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.balanced import BalancedCrossEntropy
@@ -160,6 +161,19 @@ def test_no_teacher_outlives_a_ban_or_a_retraction(tmp_path: Path, cause: str) -
     ann.run(
         2 * SILENT_STEPS, banned={"ban": (BOB,), "ban of another member": (CAT,)}.get(cause, ())
     )
+    assert (ann.absent, ann.teacher) == ((), None)
+
+
+def test_no_teacher_outlives_the_decision_to_ignore_a_member(tmp_path: Path) -> None:
+    ann, bob = pair(tmp_path)
+    exchange(ann, bob, rounds=3)
+    ann.run(2 * SILENT_STEPS)
+    assert ann.teacher is not None
+    figures = [Measure.VALIDATION_LOSS.value, "1", "2"]
+    case = {"ignored": [BOB.hex()], "is_isolated": False, "figures": figures}
+    outliers = ann.learner.store.rounds.outliers  # type: ignore[attr-defined]
+    outliers.load_state_dict(case, ann.sum.local.clone())
+    ann.round()
     assert (ann.absent, ann.teacher) == ((), None)
 
 
