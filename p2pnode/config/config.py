@@ -238,7 +238,8 @@ class Config:
         False,
         "While a member is absent, keep the classes that local data lacks, by distilling from the "
         "shared model as it was when that member left. For daemons that train a classifier without "
-        "a privacy budget. Costs two copies of the model and a forward pass in each step.",
+        "a privacy budget. Slows the learning of other classes, and costs two copies of the model "
+        "and a forward pass in each step.",
     )
     batch_entries: int = _key(
         256,

@@ -4,8 +4,8 @@ With probabilities t of a frozen teacher and s of the model, both at `TEMPERATUR
 
     WEIGHT * sum of (t log(t / s) - t + s) over the lacking classes with s < t
 
-The teacher is thus only a lower bound. It never suppresses a class that another member is teaching,
-and it has no effect on a node that has all classes. Nothing here waits for the device.
+The teacher is thus only a lower bound. It doesn't penalize a class that has become more likely,
+and costs nothing on a node that has all classes. Nothing here waits for the device.
 
 Plain cross-entropy pushes the lacking classes down harder than that bound holds them. So while
 there is a teacher, it is corrected for the class frequencies, as `BalancedCrossEntropy` always is.
