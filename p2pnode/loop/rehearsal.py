@@ -16,10 +16,10 @@ import json
 import math
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 
@@ -32,9 +32,6 @@ from p2pnode.protocols.api.events import Activity
 from p2pnode.storage.directory import REHEARSAL_FILE
 from p2pnode.storage.durable import write_atomically
 from p2pnode.training.sparse_rounds import FINAL_UPDATES
-
-if TYPE_CHECKING:
-    from p2pnode.loop.swarm import Swarm
 
 TOLERANCE = 0.05
 BURST_STEPS = 10  # Between two evaluations.
@@ -75,6 +72,18 @@ class _Record:
     total_steps: int = 0
 
 
+class RehearsingSwarm(Protocol):
+    """The part of `Swarm` that rehearsal uses."""
+
+    directory: Path
+
+    @property
+    def steps(self) -> int: ...
+    def idle(self, seconds: float) -> None: ...
+    def merged(self) -> AbstractContextManager[object]: ...
+    def status(self) -> NodeStatus: ...
+
+
 class Rehearsal:
     """Implements `Swarm.rehearse`, in the loop's thread.
 
@@ -82,7 +91,7 @@ class Rehearsal:
         activity: What this member has last announced.
     """
 
-    def __init__(self, swarm: Swarm) -> None:
+    def __init__(self, swarm: RehearsingSwarm) -> None:
         self._swarm = swarm
         self._path = swarm.directory / REHEARSAL_FILE
         self._record = _read_record(self._path)
