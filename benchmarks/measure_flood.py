@@ -63,7 +63,7 @@ def main() -> None:
             for seed in seeds
         ]
         accuracy = mean(result.series[-1].accuracy_mean for result in results)
-        violations = [one.kind.name for result in results for one in result.violations]
+        violations = [violation.kind.name for result in results for violation in result.violations]
         ban = "one ban" if is_banned else "no ban"
         print(f"{names} names, {ban}: {accuracy:.3f}, violations: {violations}", flush=True)
 

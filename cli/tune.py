@@ -126,7 +126,8 @@ def tune(
         config["name"] = name
     if public_network:
         config["public_network"] = True
-    private = resolve_budget(config, out.absolute() / "node", steps=steps)
+    directory = out.absolute() / "node"
+    private = resolve_budget(config, directory, steps=steps)
     if private is not None:
         config["private"] = asdict(private)
     training, validation = read_examples(data, is_private=private is not None)
@@ -140,10 +141,9 @@ def tune(
     from p2pnode.recipes.tuning.session import TuningSession, TuningSwarm
     from p2pnode.training.privacy.loop_budget import StepCounter
 
-    directory = out.absolute() / "node"
     try:
-        bootstrap = load({**config, "data_dir": directory}).bootstrap_peers
-        spec = _resolve_spec(source, invitation, directory, creator_flags, bootstrap)
+        settings = load({**config, "data_dir": directory})
+        spec = _resolve_spec(source, invitation, directory, creator_flags, settings.bootstrap_peers)
         files = locate_model(spec.model, spec.revision)
         if invitation is not None and not is_recorded(out, files):
             confirm_model(files, screen, yes=yes)
@@ -168,7 +168,7 @@ def tune(
         join_command = f"p2pnode tune {offered} {shlex.quote('theirs' + data.suffix)}"
         show = screen.message if as_json else screen.text
         show(f"others can join with:\n{join_command}")
-        if not name and not load({**config, "data_dir": directory}).name:
+        if not settings.name:
             screen.message(f"others see you as {swarm.status().name}; choose a name with --name")
         session = TuningSession(
             swarm,
