@@ -1,14 +1,16 @@
 """Does the shared adapter of `p2pnode tune` know what every member has taught it?
 
     python -m benchmarks.tune_facts run alone pooled together in-turn fast four --seeds 1 2 3
-    python -m benchmarks.tune_facts run prose-pooled prose-together prose-in-turn --seeds 1 2 3
+    python -m benchmarks.tune_facts run prose-pooled prose-together --seeds 1 2 3
+    python -m benchmarks.tune_facts run alike-alone alike-pooled alike-together --seeds 1 2 3
     python -m benchmarks.tune_facts run in-turn --model HuggingFaceTB/SmolLM2-135M-Instruct
     python -m benchmarks.tune_facts table
 
 Runs the real command with default flags over loopback, until it reports that it is safe to quit.
 Each member teaches the prices of 25 made-up products in six phrasings, and the shared adapter is
 asked for them in two other phrasings. For prose, Ann has film reviews and Bob has Shakespeare, from
-`$P2PNODE_DATA/text`; the result is the loss on further texts of each kind.
+`$P2PNODE_DATA/text`; the result is the loss on further texts of each kind. In the `alike`
+schedules, both have film reviews.
 
 Each run is appended to `tune_facts.jsonl`, and runs that are already there are skipped. The default
 model is the first block of distilgpt2 with its 6,000 most frequent tokens.
@@ -31,6 +33,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean, stdev
 from typing import Any
 
 from p2pnode.monitoring.client import fetch_status
@@ -71,6 +74,8 @@ class Schedule:
         is_pooled: The first member has everybody's data.
         is_in_turn: Each member starts when the earlier ones are done.
         has_slow_member: The second member's process runs only a third of the time.
+        is_prose: The members have texts instead of facts.
+        is_alike: Those texts are of the same kind.
     """
 
     members: int = 2
@@ -79,6 +84,7 @@ class Schedule:
     is_in_turn: bool = False
     has_slow_member: bool = False
     is_prose: bool = False
+    is_alike: bool = False
 
 
 SCHEDULES = {
@@ -92,6 +98,9 @@ SCHEDULES = {
     "prose-pooled": Schedule(trainers=1, is_pooled=True, is_prose=True),
     "prose-together": Schedule(is_prose=True),
     "prose-in-turn": Schedule(is_in_turn=True, is_prose=True),
+    "alike-alone": Schedule(trainers=1, is_prose=True, is_alike=True),
+    "alike-pooled": Schedule(trainers=1, is_pooled=True, is_prose=True, is_alike=True),
+    "alike-together": Schedule(is_prose=True, is_alike=True),
 }
 
 
@@ -116,13 +125,13 @@ def make_facts(seed: int, members: int) -> list[tuple[list[Row], list[Row]]]:
     return [(rows(member, TAUGHT), rows(member, UNSEEN)) for member in range(members)]
 
 
-def make_prose(seed: int) -> list[tuple[list[Row], list[Row]]]:
+def make_prose(seed: int, *, is_alike: bool) -> list[tuple[list[Row], list[Row]]]:
     """Return the training and test texts of two members."""
     directory = Path(os.environ["P2PNODE_DATA"]) / "text"
     reviews = (directory / "rt-polarity.pos").read_text("latin-1").split("\n")
     speeches = (directory / "tinyshakespeare.txt").read_text().split("\n\n")
     parts = []
-    for texts in (reviews, speeches):
+    for texts in (reviews[::2], reviews[1::2]) if is_alike else (reviews, speeches):
         short = sorted({text.strip() for text in texts if 50 < len(text) < 120})
         rows = [{"text": text} for text in random.Random(seed).sample(short, 2 * TEXTS)]
         parts.append((rows[:TEXTS], rows[TEXTS:]))
@@ -279,7 +288,10 @@ def _start_members(
 
 def run(schedule: Schedule, base: str, seed: int, directory: Path) -> dict[str, Any]:
     """Run a schedule in an empty directory, and return its figures."""
-    data = make_prose(seed) if schedule.is_prose else make_facts(seed, schedule.members)
+    if schedule.is_prose:
+        data = make_prose(seed, is_alike=schedule.is_alike)
+    else:
+        data = make_facts(seed, schedule.members)
     files = [training for training, _ in data]
     if schedule.is_pooled:
         files = [[row for rows in files for row in rows]]
@@ -341,6 +353,35 @@ def table(results: Sequence[dict[str, Any]]) -> str:
     return "\n".join([header, "|---" * 8 + "|", *(row for part in rows.values() for row in part)])
 
 
+def summary(results: Sequence[dict[str, Any]]) -> str:
+    """Return a Markdown table of means over seeds, with the standard errors of the scores."""
+    groups = defaultdict[tuple[str, str], list[dict[str, Any]]](list)
+    for result in sorted(results, key=lambda one: list(SCHEDULES).index(one["schedule"])):
+        groups[result["model"], result["schedule"]].append(result)
+    lines = [
+        "| model | schedule | seeds | % correct, or loss | steps of all | MB sent by all |",
+        "|---" * 6 + "|",
+    ]
+    for (model, schedule), runs in groups.items():
+        by_member = zip(*(one["scores"] for one in runs), strict=True)
+        is_prose = SCHEDULES[schedule].is_prose
+        scores = " / ".join(_format_mean(values, is_prose=is_prose) for values in by_member)
+        steps = fmean(sum(one["steps"]) for one in runs)
+        megabytes = fmean(sum(one["bytes_sent"]) for one in runs) / 1e6
+        lines.append(
+            f"| {model} | {schedule} | {len(runs)} | {scores} | {steps:,.0f} | {megabytes:.1f} |"
+        )
+    return "\n".join(lines)
+
+
+def _format_mean(values: Sequence[float], *, is_prose: bool) -> str:
+    scale, digits = (1, 3) if is_prose else (100, 0)
+    mean = f"{scale * fmean(values):.{digits}f}"
+    if len(values) == 1:
+        return mean
+    return f"{mean} ± {scale * stdev(values) / len(values) ** 0.5:.{digits}f}"
+
+
 def _prepare_base(model: str, directory: Path) -> str:
     for module in ("p2pnode.recipes.tuning.session", "p2pnode.recipes.tuning.base_model"):
         importlib.import_module(module)
@@ -368,7 +409,8 @@ def main() -> None:
     if unknown := set(options.schedules) - set(SCHEDULES):
         parser.error(f"unknown schedule {min(unknown)}; choose from {', '.join(SCHEDULES)}")
     if options.action == "table":
-        print(table(read_results(options.results)))
+        results = read_results(options.results)
+        print(summary(results), table(results), sep="\n\n")
         return
     with tempfile.TemporaryDirectory() as temporary:
         root = (options.keep or Path(temporary)).absolute()
