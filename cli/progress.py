@@ -184,7 +184,7 @@ def describe_members(members: Sequence[MemberStatus]) -> str:
     """Return a text like "with Ann (finished), Bob (training)". The first member is this node."""
     others = sorted(members[1:], key=lambda member: (member.name, member.id))
     if not others:
-        return "no other member has reported yet"
+        return "no reports from other members"
     labels = [_describe_member(member) for member in others[:MEMBERS_SHOWN_MAX]]
     omitted = len(others) - len(labels)
     return printable(f"with {', '.join(labels)}" + (f" and {omitted} more" if omitted else ""))
@@ -204,6 +204,12 @@ def quitting_advice(status: NodeStatus, *, is_complete: bool) -> str:
         if not status.peers:
             return ""
         return "other members are at work; keep this running, or shared/ may forget your examples"
+    ledger = status.ledger
+    if not status.peers and ledger and ledger.authors <= (1 if ledger.own_steps else 0):
+        return (
+            "nobody else has trained yet; it is safe to quit, but friends can join only while this "
+            "command is running"
+        )
     if not status.peers:
         return (
             "no other member is online, so it is safe to quit; run this again when others train, "

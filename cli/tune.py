@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from importlib.util import find_spec
@@ -18,7 +19,7 @@ from p2pnode.cli.node_options import Name, PublicNetwork, Sets, assignments
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Document, Screen, size
 from p2pnode.cli.tune_privacy import resolve_budget, train_privately
-from p2pnode.cli.tune_view import describe_evaluation
+from p2pnode.cli.tune_view import describe_evaluation, describe_shortfall
 from p2pnode.config.invitation import Invitation, decode, is_invitation
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ErrorCode
@@ -27,10 +28,12 @@ from p2pnode.network.reach import invitation_reach, inviter_warning
 if TYPE_CHECKING:
     from p2pnode.cli.progress import TrainingProgress
     from p2pnode.loop.rehearsal import RehearsalResult
+    from p2pnode.monitoring.status import MemberStatus
     from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
-    from p2pnode.recipes.tuning.session import TuningSession
+    from p2pnode.recipes.tuning.session import TuningSession, TuningSwarm
 
 POLL_INTERVAL_S = 1.0
+STAY_WAIT_S = 3.0  # For the last own updates to reach the shared adapter before it is evaluated.
 NO_STAY_WAIT_S = 10.0  # For the peers to receive the last updates, and to answer them.
 USAGE = """\
 wrote {out}/shared (the swarm's adapter) and {out}/local (yours, after your last step). To use one:
@@ -167,7 +170,7 @@ def tune(
         offered = swarm.invite()  # This warns if it works only nearby.
         join_command = f"p2pnode tune {offered} {shlex.quote('theirs' + data.suffix)}"
         show = screen.message if as_json else screen.text
-        show(f"others can join with:\n{join_command}")
+        show(f"others can join with this line, ending in a file of their own:\n{join_command}")
         if not settings.name:
             screen.message(f"others see you as {swarm.status().name}; choose a name with --name")
         session = TuningSession(
@@ -180,12 +183,19 @@ def tune(
             learning_rate=learning_rate,
             max_length=max_length,
         )
+        if swarm.steps:
+            screen.message(
+                f"resuming from step {swarm.regular_steps:,} in {out}; use another --out to start "
+                "over"
+            )
         if invitation is not None or swarm.steps:
             session.catch_up()
         _run(session, screen, decode(offered), base_model=spec.model, steps=steps, stay=stay)
     except KeyboardInterrupt:
         if swarm.steps:
-            screen.message(f"saving step {swarm.steps:,} in {out}; the same command continues")
+            screen.message(
+                f"saving step {swarm.regular_steps:,} in {out}; the same command continues"
+            )
         raise
     finally:
         swarm.leave()
@@ -260,33 +270,34 @@ def _run(
         "warning": inviter_warning(offered),
     }
     document["before"] = _evaluate(session, screen, "before")
-    with TrainingProgress(screen, lambda: swarm.status().members) as progress:
+    with TrainingProgress(screen, lambda: _reachable_members(swarm)) as progress:
         if session.private is not None:
             document["privacy"] = train_privately(session, progress)
         else:
             _train(session, progress, steps)
-        _rehearse(session, progress, wait_s=0.0 if stay else NO_STAY_WAIT_S)
+        _rehearse(session, progress, wait_s=STAY_WAIT_S if stay else NO_STAY_WAIT_S)
     ledger = swarm.status().ledger_digest
     document["after"] = _evaluate(session, screen, "after")
     screen.message(_usage(session, base_model))
-    if stay:
-        _stay_until_interrupted(session, screen)
-        if swarm.status().ledger_digest != ledger:
-            session.save_shared()
-            document["at the end"] = _evaluate(session, screen, "at the end")
+    latest = document["after"]
+    if stay and (final := _stay_until_interrupted(session, screen, latest, ledger)) is not latest:
+        document["at the end"] = latest = final
+    document["shortfall"] = describe_shortfall(latest, session.out)
     sent = swarm.status().bytes_sent
     screen.answer(
         document
         | {
-            "steps": session.regular_steps,
+            "steps": swarm.regular_steps,
             "rehearsal_steps": swarm.rehearsal_steps,
             "bytes_sent": sent,
         },
         message=(
-            f"{session.regular_steps:,} steps and {swarm.rehearsal_steps:,} of rehearsal, "
+            f"{swarm.regular_steps:,} steps and {swarm.rehearsal_steps:,} of rehearsal, "
             f"{size(sent)} sent"
         ),
     )
+    if document["shortfall"]:
+        screen.message(document["shortfall"])
 
 
 def _train(session: TuningSession, progress: TrainingProgress, steps: int | None) -> None:
@@ -297,9 +308,9 @@ def _train(session: TuningSession, progress: TrainingProgress, steps: int | None
 
     def show_step() -> None:
         note = "" if stopping.loss is None else f"held-out loss {stopping.loss:.3f}"
-        total = session.regular_steps + stopping.steps_left_min if steps is None else steps
+        total = session.swarm.regular_steps + stopping.steps_left_min if steps is None else steps
         progress.update(
-            "training", steps=session.regular_steps, total=total, bound=bound, note=note
+            "training", steps=session.swarm.regular_steps, total=total, bound=bound, note=note
         )
 
     if steps is None and not stopping.has_converged:
@@ -307,8 +318,8 @@ def _train(session: TuningSession, progress: TrainingProgress, steps: int | None
     session.train(steps, show_step)
     if steps is None:
         progress.message(
-            f"the held-out loss has stopped improving after {session.regular_steps:,} steps; pass "
-            "--steps to train longer"
+            f"the held-out loss has stopped improving after {session.swarm.regular_steps:,} steps; "
+            "pass --steps to train longer"
         )
 
 
@@ -342,22 +353,59 @@ def _usage(session: TuningSession, base_model: str) -> str:
     return USAGE.format(out=session.out, model=base_model, dtype=dtype, system=system)
 
 
-def _stay_until_interrupted(session: TuningSession, screen: Screen) -> None:
+def _reachable_members(swarm: TuningSwarm) -> Sequence[MemberStatus]:
+    """The status still lists members that have just left."""
+    status = swarm.status()
+    return status.members if status.peers else status.members[:1]
+
+
+def _stay_until_interrupted(
+    session: TuningSession, screen: Screen, results: dict[str, Any], ledger: str | None
+) -> dict[str, Any]:
+    """Rehearse when necessary until Ctrl-C, and return the evaluation of the final adapters.
+
+    People close the terminal once it is safe to quit, so a changed adapter is evaluated first.
+
+    Args:
+        session: The session, whose training has ended.
+        screen: Where to print.
+        results: The latest evaluation.
+        ledger: The digest of the ledger that `results` describe.
+    """
+    screen.message(
+        "staying for members who train later; their updates go into shared/. Press Ctrl-C to stop"
+    )
+    with suppress(KeyboardInterrupt):
+        while True:
+            shortfall = describe_shortfall(results, session.out)
+            settled = _wait_for_new_adapter(session, screen, ledger, shortfall)
+            results = _evaluate(session, screen, "now")
+            ledger = settled
+    if session.swarm.status().ledger_digest == ledger:
+        return results
+    session.save_shared()
+    return _evaluate(session, screen, "at the end")
+
+
+def _wait_for_new_adapter(
+    session: TuningSession, screen: Screen, ledger: str | None, shortfall: str
+) -> str | None:
+    """Advise about quitting until all work has ended on another ledger. Return its digest."""
     from p2pnode.cli.progress import TrainingProgress, quitting_advice
 
     swarm = session.swarm
-    progress = TrainingProgress(screen, lambda: swarm.status().members)
-    with suppress(KeyboardInterrupt), progress:
-        progress.message(
-            "staying for members who train later; their updates go into shared/. Press Ctrl-C to "
-            "stop"
-        )
-        shown = ""
+    shown = ""
+    with TrainingProgress(screen, lambda: _reachable_members(swarm)) as progress:
         while True:
-            result = _rehearse(session, progress, wait_s=POLL_INTERVAL_S)
+            is_complete = _rehearse(session, progress, wait_s=POLL_INTERVAL_S).is_complete
+            status = swarm.status()
+            if is_complete and status.ledger_digest != ledger:
+                return status.ledger_digest
             progress.update("finished")
-            advice = quitting_advice(swarm.status(), is_complete=result.is_complete)
+            advice = quitting_advice(status, is_complete=is_complete)
             if advice and advice != shown:
                 shown = advice
                 progress.message(advice)
+                if is_complete and shortfall:
+                    progress.message(shortfall)
             swarm.idle(POLL_INTERVAL_S)

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import io
 import re
+from pathlib import Path
 
 import pytest
 
 from p2pnode.cli.progress import Bound, TrainingProgress
 from p2pnode.cli.render import Screen
-from p2pnode.cli.tune_view import describe_evaluation
+from p2pnode.cli.tune_view import describe_evaluation, describe_shortfall
 from p2pnode.monitoring.status import MemberStatus
 from p2pnode.protocols.api.events import Activity
 
 COLOR = re.compile(r"\x1b\[[\d;]*\b(3\d|9\d)\b[\d;]*m")
+Score = tuple[float, int | None]  # The loss, and the number of correct answers.
 
 
 class Terminal(io.StringIO):
@@ -81,3 +83,24 @@ def test_evaluation_shows_the_expected_answer_and_counts_correct_ones() -> None:
     }
     rows = [" ".join(line.split()) for line in describe_evaluation("after", results).splitlines()]
     assert rows[2:] == ["expected 37", "base 8.890 0 of 15 (no answer)", "shared 0.330 14 of 15 31"]
+
+
+@pytest.mark.parametrize(
+    ("base", "local", "shared", "advice"),
+    [
+        ((4.0, None), (3.0, None), (3.2, None), "predict out --local"),
+        ((4.0, None), (3.0, None), (3.02, None), ""),
+        ((4.0, None), (3.0, None), (float("nan"), None), "predict out --local"),
+        ((4.0, None), (4.5, None), (4.8, None), "base model"),
+        ((9.0, 0), (0.1, 15), (0.1, 12), "predict out --local"),
+        ((9.0, 0), (0.1, 12), (0.2, 15), ""),
+    ],
+)
+def test_warns_if_another_model_is_better_than_the_shared_adapter(
+    base: Score, local: Score, shared: Score, advice: str
+) -> None:
+    scores = {"base": base, "local": local, "shared": shared}
+    results = {name: {"loss": loss, "correct": correct} for name, (loss, correct) in scores.items()}
+    warning = describe_shortfall({**results, "counted": 0 if base[1] is None else 15}, Path("out"))
+    assert advice in warning
+    assert bool(warning) == bool(advice)

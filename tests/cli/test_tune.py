@@ -150,6 +150,8 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
     assert first.returncode == 0
     assert "only 18 samples" in second.stderr
     assert ours["warning"] in stderr_path.read_text()
+    assert "evaluating" not in second.stderr.rpartition("safe to quit")[2], "it reports first"
+    assert second_result["shortfall"] in second.stderr
     assert "not admitted" not in second.stderr
     assert ours["before"].keys() & {"base", "local", "shared"} == {"base"}
     assert second_result["before"].keys() & {"base", "local", "shared"} == {"base", "shared"}
@@ -179,7 +181,7 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
         text=True,
         check=True,
     )
-    assert f"resuming from step {40 + second_result['rehearsal_steps']}" in again.stderr
+    assert "resuming from step 40 " in again.stderr
     assert json.loads(again.stdout)["steps"] == 45
 
 

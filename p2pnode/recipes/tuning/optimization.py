@@ -55,7 +55,9 @@ class Optimization:
         labels = sum(_count_labels(self._collate([example])) for example in self._sample)
         self.has_short_answers = labels <= SHORT_ANSWER_TOKENS_MAX * len(self._sample)
         if self._model.num_parameters() > STORED_ACTIVATIONS_PARAMETERS_MAX:
-            self._model.gradient_checkpointing_enable({"use_reentrant": False})
+            # transformers is renaming this method, and warns about the old name.
+            enable = getattr(self._model, "activation_checkpointing_enable", None)
+            (enable or self._model.gradient_checkpointing_enable)({"use_reentrant": False})
 
     def step(self) -> None:
         """Take one optimizer step."""

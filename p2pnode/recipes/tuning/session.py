@@ -52,6 +52,11 @@ class TuningSwarm(Swarm):
         self._shut_down(self._learner.merged_weights(max_age_s=math.inf) or local)
 
     @property
+    def regular_steps(self) -> int:
+        """This member's steps in all runs, without those of rehearsal."""
+        return max(0, self.steps - self.rehearsal_steps)
+
+    @property
     def budget(self) -> LoopBudget:
         """The privacy budget. It imposes no limit unless the swarm has a `step_counter`."""
         assert self._trainer is not None, "tuning runs in a single process"
@@ -69,11 +74,7 @@ class TuningSwarm(Swarm):
         return outcome
 
     def _report_starting_point(self, point: StartingPoint, *, changed: bool, resume: bool) -> None:
-        if self.steps:
-            notify(
-                f"resuming from step {self.steps:,} in {self.directory.parent}; use another --out "
-                "to start over"
-            )
+        """The command reports this, once it can tell regular steps from those of rehearsal."""
 
 
 class TuningSession:
@@ -156,11 +157,6 @@ class TuningSession:
         if swarm.budget.disclosure.is_private:
             self.private = PrivateTraining(swarm, swarm.budget, self._trainer, declared=declared)
 
-    @property
-    def regular_steps(self) -> int:
-        """This member's steps in all runs, without those of rehearsal."""
-        return max(0, self.swarm.steps - self.swarm.rehearsal_steps)
-
     def catch_up(self) -> None:
         """Wait a limited time for peers, and apply the updates that they have published."""
         ask(self.swarm.directory, {"do": "pause"})
@@ -177,12 +173,18 @@ class TuningSession:
         """Train, and then save both adapters, even after Ctrl-C.
 
         Args:
-            steps: The value of `regular_steps` at which to stop. With None, training ends when the
+            steps: The swarm's `regular_steps` at which to stop. With None, training ends when the
                 validation loss has stopped improving.
             on_step: Called after each step.
         """
+
+        def is_done() -> bool:
+            if steps is None:
+                return self.stopping.has_converged
+            return self.swarm.regular_steps >= steps
+
         with self._saving_adapters():
-            while not self.stopping.has_converged if steps is None else self.regular_steps < steps:
+            while not is_done():
                 self._step(is_regular=True)
                 if steps is None:
                     self.stopping.on_step()
