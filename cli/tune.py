@@ -138,6 +138,7 @@ def tune(
     creator_flags = {key: value for key, value in flags.items() if value}
 
     # These imports take seconds, so they follow the quick checks.
+    from p2pnode.recipes.tuning.answers import check_chats
     from p2pnode.recipes.tuning.base_model import load_model
     from p2pnode.recipes.tuning.model_files import locate_model
     from p2pnode.recipes.tuning.saved_adapter import is_recorded, record_base_model
@@ -151,6 +152,7 @@ def tune(
         if invitation is not None and not is_recorded(out, files):
             confirm_model(files, screen, yes=yes)
         model, tokenizer = load_model(spec, seed=seed, source=files)
+        check_chats(tokenizer, training + validation)
         record_base_model(out, spec, files, is_chat="prompt" in training[0])
         swarm = TuningSwarm(
             model,

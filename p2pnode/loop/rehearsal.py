@@ -129,10 +129,11 @@ class Rehearsal:
         wait_s: float,
     ) -> RehearsalResult:
         """See `Swarm.rehearse`."""
-        if self._swarm.status().privacy is not None:
+        is_private = self._swarm.status().privacy is not None
+        if is_private:
             loss = _unknown_loss  # Peers would notice any decision that depends on the data.
             max_steps = 0
-        target_loss = self._ensure_target(loss)
+        target_loss = self._ensure_target(loss, is_private=is_private)
         deadline = math.inf
         while True:
             status = self._swarm.status()
@@ -159,14 +160,22 @@ class Rehearsal:
         """Keep the other members from waiting for this one."""
         with suppress(ControlError, NotRunning, TimeoutError):  # A node that stops is reported.
             if node_stays or not self.activity.is_done:
-                ask(self._swarm.directory, {"do": "activity", "activity": None, "ledger": ""})
+                activity = Activity.LEFT if node_stays else None
+                ask(self._swarm.directory, {"do": "activity", "activity": activity, "ledger": ""})
             if node_stays:
                 ask(self._swarm.directory, {"do": "resume"})
 
-    def _ensure_target(self, loss: Evaluate) -> float:
+    def _ensure_target(self, loss: Evaluate, *, is_private: bool) -> float:
         if self._record.target_loss is not None:
             return self._record.target_loss
         target_loss = _measure(loss)
+        if not (is_private or math.isfinite(target_loss)):  # No model would meet it, or any.
+            raise ConfigError(
+                f"can't rehearse, because the model's loss on your data is {target_loss}; check "
+                "the data, or train with a lower learning rate",
+                code=ErrorCode.TASK_DATA_MISMATCH,
+                subject="loss",
+            )
         self._record = _Record(target_loss, total_steps=self._record.total_steps)
         self._save()
         if self._has_trained:  # The last round has left a remainder.
@@ -284,4 +293,5 @@ def _is_complete(status: NodeStatus) -> bool:
         return False
     evaluated = {member.id: member.evaluated_ledger for member in status.members}
     online = [status.peer_id or "", *(link.peer_id for link in status.peer_list if link.active)]
-    return all(evaluated.get(member) == status.ledger_digest for member in online)
+    left = {member.id for member in status.members if member.activity is Activity.LEFT}
+    return all(evaluated.get(member) == status.ledger_digest for member in set(online) - left)

@@ -200,16 +200,17 @@ class Activity(StrEnum):
     REHEARSING = "rehearsing"  # It has finished, but the shared model has become worse for it.
     SATISFIED = "satisfied"  # It has finished, and the shared model is as good as its own was.
     EXHAUSTED = "exhausted"  # It has finished, and may not rehearse, or has reached its limit.
+    LEFT = "left"  # The loop has ended, and its daemon stays online without evaluating anything.
 
     @property
     def is_done(self) -> bool:
         """True if the member takes no further step unless the swarm changes."""
-        return self in (Activity.SATISFIED, Activity.EXHAUSTED)
+        return self in (Activity.SATISFIED, Activity.EXHAUSTED, Activity.LEFT)
 
 
 @dataclass(frozen=True, slots=True)
 class ActivityChanged:
-    """A training loop reports its activity, or None if it leaves.
+    """A training loop reports its activity, or None if it leaves with its node.
 
     If it is done, `ledger` is the digest of the ledger whose model it has evaluated.
     """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import logging
 import os
 import pty
 import sys
@@ -20,8 +21,9 @@ from p2pnode.cli.argv import hide_invitations
 from p2pnode.cli.model_consent import confirm_model
 from p2pnode.cli.predict import predict
 from p2pnode.cli.render import Screen
-from p2pnode.errors import ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
+from p2pnode.recipes.tuning.answers import check_chats, generate_answer
 from p2pnode.recipes.tuning.examples import split_to_fit
 from tests.cli.test_tune import tiny_model
 from tests.support.commands import command
@@ -32,6 +34,7 @@ pytestmark = [
     pytest.mark.skipif(not find_spec("trl"), reason="needs the extra `tune`"),
 ]
 INDEX = "model.safetensors.index.json"
+ESCAPE = "\x1b]0;title\x07"
 
 
 def load(base: Path) -> tuple[Any, Any]:
@@ -167,6 +170,57 @@ def test_loads_a_sharded_model_and_ignores_its_code_and_kernels(tmp_path: Path) 
     model, _ = load(tmp_path)
     assert torch.equal(model.lm_head.weight, original.lm_head.weight)
     assert model.peft_config["default"].base_model_name_or_path == str(tmp_path)
+
+
+def test_refuses_a_model_whose_missing_weights_would_be_random(tmp_path: Path) -> None:
+    tiny_model(tmp_path)
+    update_json(tmp_path / "config.json", {"num_hidden_layers": 3})
+    with raises(ErrorCode.UNUSABLE_BASE_MODEL):
+        load(tmp_path)
+
+
+def test_a_models_settings_do_not_change_the_decoding(tmp_path: Path) -> None:
+    tiny_model(tmp_path)
+    answer = generate_answer(*load(tmp_path), "sky", max_tokens=3)
+    settings = {"return_dict_in_generate": True, "dola_layers": "low", "no_repeat_ngram_size": 1}
+    update_json(tmp_path / "generation_config.json", settings)
+    assert generate_answer(*load(tmp_path), "sky", max_tokens=3) == answer
+
+
+def test_a_models_files_cannot_control_the_terminal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from safetensors.torch import load_file, save_file
+
+    from p2pnode.recipes.tuning.base_model import system_prompt
+
+    tiny_model(tmp_path)
+    weights = tmp_path / "model.safetensors"
+    save_file(load_file(weights) | {ESCAPE: torch.zeros(1)}, tmp_path / "new")
+    (tmp_path / "new").replace(weights)
+    (tmp_path / "chat_template.jinja").write_text(
+        "{% if messages[0].role != 'system' %}ESCAPE{% endif %}{% for m in messages %}"
+        "{{ raise_exception('ESCAPE') if m.content == 'blue' else m.content }}"
+        "{% endfor %}".replace("ESCAPE", ESCAPE)
+    )
+    log = io.StringIO()
+    monkeypatch.setattr(logging.getLogger("transformers"), "handlers", [logging.StreamHandler(log)])
+    _, tokenizer = load(tmp_path)
+    chat = [{"role": "user", "content": "sky"}, {"role": "assistant", "content": "blue"}]
+    with pytest.raises(ConfigError) as rejection:
+        check_chats(tokenizer, [{"prompt": chat[:1], "completion": chat[1:]}])
+    for shown in (log.getvalue(), system_prompt(tokenizer), str(rejection.value)):
+        assert "title" in shown
+        assert shown.replace("\n", "").isprintable()
+
+
+def test_libraries_send_no_telemetry(tuned: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from huggingface_hub import constants
+    from huggingface_hub.utils import build_hf_headers
+
+    monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", False)
+    load(tuned / "base")
+    assert "torch" not in build_hf_headers(token=False)["user-agent"]
 
 
 @pytest.mark.parametrize(("typed", "accepted"), [("y\n", True), ("\n", False), ("", False)])

@@ -72,8 +72,9 @@ def _parse_spec(path: Path) -> AdapterSpec:
                 "r": int(rank),
                 "target_modules": [*layers],
             }:
-                if 0 < rank <= MAX_RANK and f"{model}{revision}".isprintable():
-                    return AdapterSpec(model, revision, rank, [str(layer) for layer in layers])
+                names = [str(layer) for layer in layers]
+                if 0 < rank <= MAX_RANK and f"{model}{revision}{''.join(names)}".isprintable():
+                    return AdapterSpec(model, revision, rank, names)
     raise ConfigError(
         "this swarm doesn't tune a language model; join it as its members do, with `p2pnode run` "
         "or a script",

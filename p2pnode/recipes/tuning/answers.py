@@ -10,6 +10,8 @@ import re
 import unicodedata
 from typing import Any
 
+from p2pnode.errors import ConfigError, ErrorCode, first_line
+from p2pnode.loop.notices import printable
 from p2pnode.recipes.tuning.examples import Example
 
 MAX_ANSWER_TOKENS = 40
@@ -50,6 +52,32 @@ def is_correct(answer: str, expected: str) -> bool:
     return _terms(answer) == expected_terms
 
 
+def format_chat(tokenizer: Any, chat: list[dict[str, str]], *, is_prompt: bool) -> str:
+    """Return a chat as the model's template lays it out. A prompt ends where the answer begins.
+
+    Raises:
+        ConfigError: The template fails, or rejects the chat.
+    """
+    try:
+        text = tokenizer.apply_chat_template(chat, add_generation_prompt=is_prompt, tokenize=False)
+    except Exception as error:  # A template is a program, which can raise errors of any type.
+        raise ConfigError(
+            f"the model's chat template rejects the chat that ends with "
+            f"{chat[-1]['content'][:60]!r} ({printable(first_line(error))}); change that chat, or "
+            "use another model",
+            code=ErrorCode.INVALID_EXAMPLES,
+        ) from None
+    return str(text)
+
+
+def check_chats(tokenizer: Any, examples: list[Example]) -> None:
+    """Raise `ConfigError` unless the model's template accepts all chats among the examples."""
+    for example in examples:
+        if "prompt" in example:
+            format_chat(tokenizer, example["prompt"], is_prompt=True)
+            format_chat(tokenizer, example["prompt"] + example["completion"], is_prompt=False)
+
+
 def generate_answer(
     model: Any,
     tokenizer: Any,
@@ -64,10 +92,13 @@ def generate_answer(
         tokenizer: The model's tokenizer.
         prompt: A chat, which is laid out by the chat template, or a text to continue.
         max_tokens: The maximum length of the answer.
+
+    Raises:
+        ConfigError: The chat template rejects the prompt.
     """
     is_chat = not isinstance(prompt, str)
-    if is_chat:
-        prompt = tokenizer.apply_chat_template(prompt, add_generation_prompt=True, tokenize=False)
+    if not isinstance(prompt, str):
+        prompt = format_chat(tokenizer, prompt, is_prompt=True)
     inputs = tokenizer(prompt, add_special_tokens=not is_chat, return_tensors="pt").to(model.device)
     tokens = model.generate(
         input_ids=inputs["input_ids"],

@@ -7,8 +7,10 @@ kernels are downloaded either, since they are code too.
 from __future__ import annotations
 
 import os
+import re
 import warnings
 from contextlib import suppress
+from logging import LogRecord
 from typing import Any
 
 import torch
@@ -16,12 +18,13 @@ from peft import LoraConfig, get_peft_model
 from transformers import (
     AutoModelForCausalLM,
     AutoTokenizer,
+    GenerationConfig,
     set_seed,
 )
 from transformers.utils import logging
 
 from p2pnode.errors import ConfigError, first_line
-from p2pnode.loop.notices import notify
+from p2pnode.loop.notices import notify, printable
 from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
 from p2pnode.recipes.tuning.model_files import (
     ModelSource,
@@ -35,6 +38,7 @@ PLAIN_CHAT_TEMPLATE = (
     "{% for m in messages %}{{ m.content }}"
     "{{ eos_token if m.role == 'assistant' else '\n' }}{% endfor %}"
 )
+TEXT_STYLE = re.compile(r"\x1b\[[\d;]*m")
 
 
 def load_model(
@@ -52,15 +56,25 @@ def load_model(
     """
     warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects this setting itself.
     logging.disable_progress_bar()
+    for handler in logging.get_logger().handlers:
+        handler.addFilter(_remove_control_characters)
     os.environ["USE_HUB_KERNELS"] = "NO"  # Unlike `use_kernels`, this covers all layers.
     source = source or locate_model(spec.model, spec.revision)
     notify(f"loading {spec.model}")
     try:
         with checked_directory(source) as directory:
-            base = AutoModelForCausalLM.from_pretrained(
-                directory, dtype=_best_dtype(), use_safetensors=True, trust_remote_code=False
+            base, report = AutoModelForCausalLM.from_pretrained(
+                directory,
+                dtype=_best_dtype(),
+                use_safetensors=True,
+                trust_remote_code=False,
+                output_loading_info=True,
             )
             tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=False)
+        if missing := report["missing_keys"]:  # Each member would get other random values.
+            raise unusable_model(spec.model, f"its weights lack {min(missing)}")
+        # The other settings could replace greedy decoding, or make it fail.
+        base.generation_config = GenerationConfig(eos_token_id=base.generation_config.eos_token_id)
         base.name_or_path = spec.model  # PEFT records it, and other members load it.
         base.config.name_or_path = spec.model
         set_seed(seed)
@@ -88,8 +102,16 @@ def system_prompt(tokenizer: Any) -> str:
         marked = tokenizer.apply_chat_template([marker, question], tokenize=False)
         prefix, suffix = marked.split("\0")
         if default.startswith(prefix) and default.endswith(suffix):
-            return str(default[len(prefix) : -len(suffix)])
+            return printable(default[len(prefix) : -len(suffix)])
     return ""
+
+
+def _remove_control_characters(record: LogRecord) -> bool:
+    """transformers quotes the model's files in its warnings, such as the names of tensors."""
+    lines = TEXT_STYLE.sub("", record.getMessage()).split("\n")
+    record.msg = "\n".join(map(printable, lines))
+    record.args = ()
+    return True
 
 
 def _best_dtype() -> torch.dtype:

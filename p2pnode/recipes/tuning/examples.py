@@ -32,7 +32,7 @@ SUFFIXES = (".txt", *MARKDOWN_SUFFIXES, *TABLE_SUFFIXES, *JSON_SUFFIXES)
 PIECE = re.compile(r"(?s)\S.{0,1999}(?<=\S)(?!\S)|\S{2000}")
 FRONT_MATTER = re.compile(r"(?s)\A---\n\w+:.*?\n---\n")
 # Any headings, then a run of non-empty lines and fenced code blocks, which may have empty lines.
-MARKDOWN_BLOCK = re.compile(r"(?m)(?:^#+ .*\n\s*)*(?:^(```|~~~)(?s:.*?)^\1.*\n?|[^\S\n]*\S.*\n?)+")
+MARKDOWN_BLOCK = re.compile(r"(?m)(?:^#+ .*\n\s*)*(?:^(```|~~~)(?s:.*?)^\1.*\n?|^[^\S\n]*\S.*\n?)+")
 KEYS = "question and answer, prompt and completion, instruction and output, messages, or text"
 
 Example = dict[str, Any]  # {"text": str}, or {"prompt": messages, "completion": [message]}

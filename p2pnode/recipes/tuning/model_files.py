@@ -17,7 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from huggingface_hub import snapshot_download
+from huggingface_hub import constants, snapshot_download
 from huggingface_hub.utils import disable_progress_bars
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
@@ -83,6 +83,7 @@ def locate_model(name: str, revision: str | None) -> ModelSource:
         ConfigError: The model is neither a directory, nor on the hub, nor in the hub's cache.
     """
     disable_progress_bars()
+    constants.HF_HUB_DISABLE_TELEMETRY = True  # Otherwise trl reports each run, and its GPU.
     try:
         if name and Path(name).is_dir():
             return ModelSource(str(Path(name).resolve()))

@@ -104,6 +104,10 @@ def parse_table(text: str, source: str) -> Iterator[Record]:
     if _is_header(first):
         columns = first
         rows = rows[1:]
+        names = [name.lower() for name in columns]
+        if any(names.count(key) > 1 for key in (*PROMPT_KEYS, *ANSWER_KEYS, "text")):
+            problem = f"expected columns with different names; found {_quoted(columns)}"
+            raise invalid_line(source, first_line, problem)
     elif len(first) <= 2:
         columns = ["prompt", "completion"][: len(first)]
         notify(

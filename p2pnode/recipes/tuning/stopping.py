@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.recipes.tuning.examples import Example
 from p2pnode.storage.durable import write_atomically
 from p2pnode.training.plateau import PlateauDetector
@@ -69,11 +71,22 @@ class EarlyStopping:
         return (self._plateau.deadline_step or earliest_end) - self._steps
 
     def on_step(self) -> None:
-        """Count a step, and evaluate the model if that is due."""
+        """Count a step, and evaluate the model if that is due.
+
+        Raises:
+            ConfigError: The validation loss is not finite.
+        """
         self._steps += 1
         if self._steps % self._interval:
             return
         self.loss = self._validation_loss()
+        if not math.isfinite(self.loss):
+            raise ConfigError(
+                f"training has diverged: the held-out loss is {self.loss}; use a lower "
+                "--learning-rate",
+                code=ErrorCode.TASK_DATA_MISMATCH,
+                subject="--learning-rate",
+            )
         if not self._plateau.update(loss=self.loss, steps=self._steps, min_delta=IMPROVEMENT_MIN):
             self.has_converged = True
             write_atomically(self._path, self._digest)

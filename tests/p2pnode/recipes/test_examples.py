@@ -159,3 +159,13 @@ def test_warns_about_json_or_csv_that_is_named_txt(
 ) -> None:
     read_examples(written(tmp_path, "a.txt", text))
     assert capsys.readouterr().err.split()[-1:] == advice
+
+
+def test_a_repeated_column_is_not_dropped_silently(tmp_path: Path) -> None:
+    with raises(INVALID):
+        read_examples(written(tmp_path, "a.csv", "q,a,A\n1,2,3\n4,5,6"))
+
+
+def test_a_long_blank_line_in_markdown_takes_no_quadratic_time(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.md", f"a\n{' ' * 1_000_000}\nb")
+    assert sorted(part[0]["text"] for part in read_examples(path)) == ["a", "b"]

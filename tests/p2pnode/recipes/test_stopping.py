@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 
+from p2pnode.errors import ErrorCode
 from p2pnode.recipes.tuning.stopping import EarlyStopping
+from tests.support.errors import raises
 
 PASS_STEPS = 34
 # Validation losses after each pass, as measured. The facts were unknown until the sixth pass.
@@ -55,3 +58,9 @@ def test_a_later_run_trains_only_if_the_examples_have_changed(tmp_path: Path) ->
     count_passes(stopping_for(PROSE, tmp_path))
     assert count_passes(stopping_for(PROSE, tmp_path)) == 0
     assert count_passes(stopping_for(PROSE, tmp_path, text="b")) == 4
+
+
+def test_divergence_is_an_error_and_a_later_run_trains_again(tmp_path: Path) -> None:
+    with raises(ErrorCode.TASK_DATA_MISMATCH, "--learning-rate"):
+        count_passes(stopping_for([math.nan], tmp_path))
+    assert count_passes(stopping_for(PROSE, tmp_path)) == 4
