@@ -122,6 +122,13 @@ class ErrorCode(StrEnum):
     UNUSABLE_BASE_MODEL = "unusable-base-model"
     UNSAFE_BASE_MODEL = "unsafe-base-model"  # Loading it could read a pickle or run code.
     BASE_MODEL_NOT_CONFIRMED = "base-model-not-confirmed"
+    INVALID_TABLE = "invalid-table"  # The file that is passed to `p2pnode train` or `predict`.
+    MISSING_COLUMN = "missing-column"  # The subject is the column.
+    INVALID_CELL = "invalid-cell"  # The subject is the column.
+    UNKNOWN_CLASS = "unknown-class"  # The subject is the class.
+    TOO_FEW_CLASSES = "too-few-classes"
+    DIFFERENT_UNITS = "different-units"  # The subject is the column.
+    INVALID_DESCRIPTION = "invalid-description"  # Of a model's inputs, from a peer or a file.
     NO_TRAINED_MODEL = "no-trained-model"  # In the directory that is passed to `p2pnode predict`.
 
     # Data directory and storage

@@ -17,6 +17,8 @@ class ModelKind(StrEnum):
     """The kinds of models that recipes produce."""
 
     LANGUAGE_ADAPTER = "language-adapter"
+    TABLE = "table"
+    IMAGES = "images"
 
 
 def write_manifest(directory: Path, kind: ModelKind, details: dict[str, Any]) -> None:
@@ -38,7 +40,7 @@ def read_manifest(directory: Path) -> tuple[ModelKind, dict[str, Any]]:
     except (OSError, ValueError, TypeError, RecursionError) as error:
         raise ConfigError(
             f"{directory} has no usable {MANIFEST_FILE} ({first_line(error)}); name the directory "
-            "that `p2pnode tune` wrote, which contains shared/ and local/",
+            "that `p2pnode train` or `p2pnode tune` wrote",
             code=ErrorCode.NO_TRAINED_MODEL,
             subject=str(directory),
         ) from None

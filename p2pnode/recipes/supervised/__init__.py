@@ -1,0 +1,1 @@
+"""`p2pnode train`: classification and regression on tables and images across a swarm."""

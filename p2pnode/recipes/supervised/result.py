@@ -1,0 +1,154 @@
+"""The directory that `p2pnode train` writes and `p2pnode predict` reads."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from hashlib import sha256
+from pathlib import Path
+
+from safetensors import SafetensorError
+from safetensors.torch import load, save
+from torch import nn
+
+from p2pnode.errors import ConfigError, ErrorCode, first_line
+from p2pnode.recipes.manifest import write_manifest
+from p2pnode.recipes.supervised.modality import Description, Modality
+from p2pnode.storage.durable import write_atomically
+
+WEIGHTS_FILE = "model.safetensors"
+PREPROCESSING_FILE = "preprocessing.json"
+ONNX_FILE = "model.onnx"
+CARD_FILE = "README.md"
+
+_MARKDOWN_SYNTAX = re.compile(r"[\\`*\[\]<>|&]")
+
+
+@dataclass(frozen=True, slots=True)
+class Score:
+    """One row of a model card's evaluation.
+
+    Attributes:
+        name: Whose data, and which model, such as "zurich" or "all members".
+        count: The number of validation examples.
+        metrics: The values by name.
+    """
+
+    name: str
+    count: int
+    metrics: Mapping[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class ModelCard:
+    """How a model was trained.
+
+    Attributes:
+        members: The members' names.
+        steps: The number of this member's training steps.
+        scores: The evaluation of the model.
+        digest: Identifies the swarm's shared model.
+    """
+
+    members: Sequence[str]
+    steps: int
+    scores: Sequence[Score]
+    digest: str
+
+
+def write_result(out: Path, description: Description, model: nn.Module, card: ModelCard) -> None:
+    """Write the weights, the preprocessing, the ONNX model, the model card and the manifest.
+
+    Each file is replaced atomically, and the manifest comes last.
+
+    Raises:
+        ConfigError: `out` can't be written.
+    """
+    weights = save({name: value.cpu().contiguous() for name, value in model.state_dict().items()})
+    weights_digest = sha256(weights).hexdigest()
+    files = {
+        PREPROCESSING_FILE: f"{json.dumps(description.to_json(), indent=2)}\n".encode(),
+        WEIGHTS_FILE: weights,
+        ONNX_FILE: description.export_onnx(model),
+        CARD_FILE: _format_card(description, card, weights_digest).encode(),
+    }
+    details = json.loads(json.dumps(asdict(card)), parse_constant=lambda _: None)
+    try:
+        out.mkdir(parents=True, exist_ok=True)
+        for name, content in files.items():
+            write_atomically(out / name, content)
+        write_manifest(out, description.kind, {**details, "weights_sha256": weights_digest})
+    except OSError as error:
+        raise ConfigError(
+            f"cannot write the model to {out}: {error.strerror}; free some space, or use another "
+            "--out",
+            code=ErrorCode.UNWRITABLE_FILE,
+            subject=str(out),
+        ) from None
+
+
+def read_result(directory: Path, modality: Modality) -> tuple[Description, nn.Module]:
+    """Return the description and the model, in evaluation mode, that `write_result` saved.
+
+    Raises:
+        ConfigError: A file is missing or damaged.
+    """
+    try:
+        description = modality.parse(json.loads((directory / PREPROCESSING_FILE).read_bytes()))
+        weights = load((directory / WEIGHTS_FILE).read_bytes())
+    except (OSError, ValueError, RecursionError, SafetensorError) as error:
+        raise _no_model(directory, first_line(error)) from None
+    model = description.build_model()
+    try:
+        model.load_state_dict(weights)
+    except RuntimeError:
+        raise _no_model(directory, f"{WEIGHTS_FILE} doesn't fit {PREPROCESSING_FILE}") from None
+    return description, model.eval()
+
+
+def escape_markdown(text: str) -> str:
+    """Return a name from a peer so that it can't add links or HTML to a model card."""
+    printable = "".join(character if character.isprintable() else "?" for character in text)
+    return _MARKDOWN_SYNTAX.sub(r"\\\g<0>", printable)
+
+
+def _no_model(directory: Path, reason: str) -> ConfigError:
+    return ConfigError(
+        f"{directory} has no usable model ({reason}); run `p2pnode train` again",
+        code=ErrorCode.NO_TRAINED_MODEL,
+        subject=str(directory),
+    )
+
+
+def _format_card(description: Description, card: ModelCard, weights_digest: str) -> str:
+    metrics = list(dict.fromkeys(name for score in card.scores for name in score.metrics))
+    rows = [["data", "examples", *metrics], ["---"] * (2 + len(metrics))]
+    for score in card.scores:
+        values = [f"{score.metrics[name]:.4g}" if name in score.metrics else "" for name in metrics]
+        rows.append([score.name, f"{score.count:,}", *values])
+    lines = [
+        "# Model card",
+        "",
+        "This model was trained with `p2pnode train`. Use it with `p2pnode predict`, or run",
+        f"`{ONNX_FILE}`, which includes the preprocessing, in onnxruntime.",
+        "",
+        "## Training",
+        "",
+        f"- Members: {', '.join(map(escape_markdown, card.members))}",
+        f"- Steps of this member: {card.steps:,}",
+        f"- Digest of the shared model: `{card.digest}`",
+        f"- SHA-256 of `{WEIGHTS_FILE}`: `{weights_digest}`",
+        "",
+        "## Evaluation",
+        "",
+        "Each member reported its own figures, on validation examples that it did not train on.",
+        "",
+        *(f"| {' | '.join(map(escape_markdown, row))} |" for row in rows),
+        "",
+        "## Model",
+        "",
+        description.to_markdown(),
+    ]
+    return "\n".join(lines) + "\n"
