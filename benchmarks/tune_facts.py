@@ -309,7 +309,9 @@ def run(schedule: Schedule, base: str, seed: int, directory: Path) -> dict[str, 
         for member in members:
             member.process.join()
     ended = os.times()
-    rehearsals = [json.loads((one.out / "node" / REHEARSAL_FILE).read_text()) for one in members]
+    rehearsals = [
+        json.loads((member.out / "node" / REHEARSAL_FILE).read_text()) for member in members
+    ]
     # In a process of its own, because torch's threads would not survive the next fork.
     with multiprocessing.get_context("fork").Pool(1) as pool:
         scores = pool.apply(score, (base, members[0].out / "shared", [test for _, test in data]))
@@ -336,7 +338,9 @@ def table(results: Sequence[dict[str, Any]]) -> str:
     """Return a Markdown table with a row for each run, and a figure for each member."""
     order = list(SCHEDULES)
     rows = defaultdict[str, list[str]](list)
-    for result in sorted(results, key=lambda one: (order.index(one["schedule"]), one["seed"])):
+    for result in sorted(
+        results, key=lambda result: (order.index(result["schedule"]), result["seed"])
+    ):
         form = "{:.3f}" if SCHEDULES[result["schedule"]].is_prose else "{:.0%}"
         cells = [
             f"{result['model']} | {result['schedule']} | {result['seed']}",
@@ -356,18 +360,18 @@ def table(results: Sequence[dict[str, Any]]) -> str:
 def summary(results: Sequence[dict[str, Any]]) -> str:
     """Return a Markdown table of means over seeds, with the standard errors of the scores."""
     groups = defaultdict[tuple[str, str], list[dict[str, Any]]](list)
-    for result in sorted(results, key=lambda one: list(SCHEDULES).index(one["schedule"])):
+    for result in sorted(results, key=lambda result: list(SCHEDULES).index(result["schedule"])):
         groups[result["model"], result["schedule"]].append(result)
     lines = [
         "| model | schedule | seeds | % correct, or loss | steps of all | MB sent by all |",
         "|---" * 6 + "|",
     ]
     for (model, schedule), runs in groups.items():
-        by_member = zip(*(one["scores"] for one in runs), strict=True)
+        by_member = zip(*(result["scores"] for result in runs), strict=True)
         is_prose = SCHEDULES[schedule].is_prose
         scores = " / ".join(_format_mean(values, is_prose=is_prose) for values in by_member)
-        steps = fmean(sum(one["steps"]) for one in runs)
-        megabytes = fmean(sum(one["bytes_sent"]) for one in runs) / 1e6
+        steps = fmean(sum(result["steps"]) for result in runs)
+        megabytes = fmean(sum(result["bytes_sent"]) for result in runs) / 1e6
         lines.append(
             f"| {model} | {schedule} | {len(runs)} | {scores} | {steps:,.0f} | {megabytes:.1f} |"
         )
@@ -419,7 +423,7 @@ def main() -> None:
         for seed in options.seeds:
             for name in options.schedules or SCHEDULES:
                 key = {"model": options.model, "schedule": name, "seed": seed}
-                if any(key.items() <= one.items() for one in read_results(options.results)):
+                if any(key.items() <= done.items() for done in read_results(options.results)):
                     continue
                 directory = Path(tempfile.mkdtemp(prefix=f"{name}-{seed}-", dir=root))
                 line = json.dumps(key | run(SCHEDULES[name], base, seed, directory))
