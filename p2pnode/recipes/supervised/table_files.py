@@ -1,0 +1,330 @@
+"""Read a CSV or Parquet file as text cells, and convert columns to numbers or categories.
+
+Every cell keeps its position in the file, so that an error can name it. That is why CSV is split by
+the standard library: pandas pads short rows silently and doesn't report line numbers.
+"""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import io
+import re
+import reprlib
+import unicodedata
+from collections import Counter
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+
+from p2pnode.errors import ConfigError, ErrorCode, did_you_mean, first_line
+
+SUFFIXES = (".csv", ".tsv", ".txt", ".parquet", ".pq")
+DELIMITERS = ",;\t|"
+MISSING = ("", "?", ".", "na", "n/a", "#n/a", "<na>", "nan", "null", "\\n")
+MISSING_NUMBERS = ("none", "missing", "unknown", "-", "--")  # These can be real categories.
+NUMBER_MAX = 1e30  # Sums of squares must fit the records of sums, and values must fit float32.
+
+_NUMBER = r"[+-]?(([0-9]+|[1-9][0-9]{0,2}(GROUP[0-9]{3})+)(MARK[0-9]*)?|MARK[0-9]+)(e[+-]?[0-9]+)?"
+_WITH_POINT = _NUMBER.replace("GROUP", ",").replace("MARK", r"\.")
+_WITH_COMMA = _NUMBER.replace("GROUP", r"\.").replace("MARK", ",")
+_BYTE_ORDER_MARKS = {
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+_OTHER_FORMATS = {
+    b"PK\x03\x04": "an Excel workbook or a ZIP archive",
+    b"\xd0\xcf\x11\xe0": "an Excel workbook",
+    b"\x1f\x8b": "compressed with gzip",
+}
+
+Floats = NDArray[np.float64]
+
+
+@dataclass(frozen=True)
+class Table:
+    """A file's cells.
+
+    Attributes:
+        name: The file's name, for messages.
+        cells: Text without surrounding spaces; a missing value is empty. The index holds each
+            row's line in a CSV file, or its number in a Parquet file, counted from 1.
+        delimiter: The CSV file's delimiter, or None for Parquet.
+        notices: What the user should know about how the file was read.
+    """
+
+    name: str
+    cells: Any
+    delimiter: str | None
+    notices: list[str] = field(default_factory=list)
+
+    def __len__(self) -> int:
+        return len(self.cells)
+
+    @property
+    def columns(self) -> list[str]:
+        """The columns' names."""
+        return list(self.cells.columns)
+
+    def select(self, rows: NDArray[Any]) -> Table:
+        """Return the rows with these positions, or those that this mask selects."""
+        return replace(self, cells=self.cells.iloc[rows])
+
+    def locate(self, row: int) -> str:
+        """Return where the row with this position is, such as "a.csv, line 7"."""
+        return f"{self.name}, {'line' if self.delimiter else 'row'} {self.cells.index[row]}"
+
+    def find(self, column: str) -> str | None:
+        """Return the file's spelling of a column's name, or None. Case is ignored."""
+        return self._spellings.get(column.strip().lower())
+
+    def require(self, columns: list[str], remedy: str) -> None:
+        """Raise `ConfigError` unless the table has all of these columns."""
+        missing = [column for column in columns if self.find(column) is None]
+        if not missing:
+            return
+        wanted = {self.find(column) for column in columns}
+        others = [column for column in self.columns if column not in wanted]
+        hint = did_you_mean(missing[0], others)
+        if others and not hint:
+            hint = f" (it has {'other columns: ' if any(wanted) else ''}{quote_all(others)})"
+        raise ConfigError(
+            f"{self.name} has no column {quote_all(missing)}{hint}; {remedy}",
+            code=ErrorCode.MISSING_COLUMN,
+            subject=missing[0],
+        )
+
+    def text(self, column: str) -> Any:
+        """Return a column's cells as a pandas series."""
+        return self.cells[self.find(column)]
+
+    def categories(self, column: str) -> NDArray[np.object_]:
+        """Return a column's cells with one spelling for each number, so that "1.0" equals "1"."""
+        text = self.text(column).str.replace(r"^(-?[0-9]+)[.,]0+$", r"\1", regex=True)
+        text = text.str.replace(r"^(-?[0-9]+),([0-9]+)$", r"\1.\2", regex=True)
+        return np.asarray(text, dtype=object)
+
+    def numeric_share(self, column: str) -> float:
+        """Return the share of a column's values that are numbers, or 0 if it has no values."""
+        text = self._number_text(column)
+        is_number = text.str.fullmatch(f"{_WITH_POINT}|{_WITH_COMMA}")
+        return float(is_number.sum() / max((text != "").sum(), 1))
+
+    def numbers(self, column: str, remedy: str = "") -> Floats:
+        """Return a column's values, with NaN for missing values.
+
+        Raises:
+            ConfigError: A cell is not a finite number. `remedy` is added to the message.
+        """
+        text = self._number_text(column)
+        is_present = (text != "").to_numpy(dtype=bool)
+        has_comma = self._has_decimal_comma(text)
+        is_number = text.str.fullmatch(_WITH_COMMA if has_comma else _WITH_POINT).to_numpy(bool)
+        plain = text.str.replace("." if has_comma else ",", "", regex=False)
+        plain = plain.str.replace(",", ".", regex=False)
+        values = np.full(len(text), np.nan)
+        values[is_number] = np.asarray(plain[is_number], dtype=object).astype(np.float64)
+        invalid = np.flatnonzero(is_present & ~(np.abs(values) <= NUMBER_MAX))
+        if len(invalid):
+            row = invalid[0]
+            expected = f"a number of at most {NUMBER_MAX:g}" if is_number[row] else "a number"
+            if re.fullmatch(_WITH_POINT if has_comma else _WITH_COMMA, text.iloc[row]):
+                expected = f"a decimal {'comma' if has_comma else 'point'}, as in the other rows,"
+            more = f" (and {len(invalid) - 1:,} more such cells)" if len(invalid) > 1 else ""
+            raise ConfigError(
+                f"{self.locate(row)}: expected {expected} in column {column!r}, found "
+                f"{reprlib.repr(self.text(column).iloc[row])}{more}; correct the cell or leave it "
+                f"empty{remedy}",
+                code=ErrorCode.INVALID_CELL,
+                subject=column,
+            )
+        return values
+
+    @cached_property
+    def _spellings(self) -> dict[str, str]:
+        return {column.lower(): column for column in self.columns}
+
+    def _number_text(self, column: str) -> Any:
+        text = self.text(column).str.lower().str.replace("−", "-", regex=False)
+        return text.mask(text.isin(MISSING_NUMBERS), "")
+
+    def _has_decimal_comma(self, text: Any) -> bool:
+        """Decide by the column, or, if all values are like "1,234", by the file."""
+        if not text.str.contains("[.,]").any():
+            return False
+        if votes := _comma_votes(text) or self._file_comma_votes:
+            return votes > 0
+        return self.delimiter != "," and bool(text.str.contains(",").any())
+
+    @cached_property
+    def _file_comma_votes(self) -> int:
+        return sum(_comma_votes(self.cells[column]) for column in self.columns)
+
+
+def read_table(path: Path) -> Table:
+    """Read a CSV or Parquet file. The format is detected from the content.
+
+    Raises:
+        ConfigError: The file is unreadable, malformed or without rows.
+    """
+    try:
+        content = path.read_bytes()
+    except OSError as error:
+        raise ConfigError(
+            f"cannot read {path}: {error.strerror}; name a CSV or Parquet file",
+            code=ErrorCode.UNREADABLE_FILE,
+            subject=str(path),
+        ) from None
+    is_parquet = content.startswith(b"PAR1\x15") or path.suffix.lower() in (".parquet", ".pq")
+    return _read_parquet(content, path.name) if is_parquet else _read_csv(content, path.name)
+
+
+def quote_all(names: list[str], limit: int = 8) -> str:
+    """Return the first names in quotes, for a message."""
+    more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return ", ".join(repr(name[:60]) for name in names[:limit]) + more
+
+
+def invalid_table(name: str, message: str) -> ConfigError:
+    """Return the error for a file that is malformed as a whole."""
+    return ConfigError(message, code=ErrorCode.INVALID_TABLE, subject=name)
+
+
+def _comma_votes(text: Any) -> int:
+    return int(text.str.fullmatch(_WITH_COMMA).sum()) - int(text.str.fullmatch(_WITH_POINT).sum())
+
+
+def _read_parquet(content: bytes, name: str) -> Table:
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    try:
+        source = pq.ParquetFile(pa.BufferReader(content)).read()
+    except (pa.ArrowException, OSError) as error:
+        message = f"{name} is not a valid Parquet file ({first_line(error)}); export it again"
+        raise invalid_table(name, message) from None
+    header = []
+    columns = []
+    notices = []
+    for column, values in zip(source.column_names, source.columns, strict=True):
+        try:
+            columns.append(values.cast(pa.string()).fill_null("").to_pandas().array)
+            header.append(column)
+        except pa.ArrowException:
+            notices.append(f"left out column {column!r}: its type {values.type} is not supported")
+    cells = pd.DataFrame(dict(enumerate(columns)), index=range(1, source.num_rows + 1))
+    return Table(name, _clean(cells, header, name), None, notices)
+
+
+def _read_csv(content: bytes, name: str) -> Table:
+    text, notices = _decode(content, name)
+    # Excel reads and writes a first line such as "sep=;".
+    declared = re.match(r"sep=([,;\t|])(?=[\r\n])", text)
+    text = text[declared.end() :] if declared else text
+    delimiter = declared[1] if declared else max(DELIMITERS, key=lambda mark: _fit(text, mark))
+    rows = _split(text, delimiter, name)
+    if not rows:
+        raise invalid_table(name, f"{name} is empty; expected column names and then the rows")
+    header_line = next(iter(rows))
+    header = rows.pop(header_line)
+    if _looks_like_data(header):
+        raise invalid_table(
+            name,
+            f"{name}, line {header_line}: expected column names, found numbers; add a first line "
+            "that names the columns",
+        )
+    for line, row in rows.items():
+        if len(row) != len(header):
+            remedy = "add the missing cells, which may be empty"
+            if len(row) > len(header):
+                remedy = f"put values that contain {delimiter!r} in double quotes"
+            if len(header) == 1:
+                remedy = "remove any title above the column names"
+            raise invalid_table(
+                name,
+                f"{name}, line {line}: found {len(row)} cells, but the header in line "
+                f"{header_line} has {len(header)}; {remedy}",
+            )
+    cells = pd.DataFrame(list(rows.values()), index=list(rows), dtype=object)
+    return Table(name, _clean(cells, header, name), delimiter, notices)
+
+
+def _decode(content: bytes, name: str) -> tuple[str, list[str]]:
+    for signature, format_name in _OTHER_FORMATS.items():
+        if content.startswith(signature):
+            raise invalid_table(name, f"{name} is {format_name}; save the table as CSV or Parquet")
+    marked = (value for mark, value in _BYTE_ORDER_MARKS.items() if content.startswith(mark))
+    notices = []
+    try:
+        text = content.decode(next(marked, "utf-8-sig"))
+    except UnicodeDecodeError:
+        text = content.decode("cp1252", errors="replace")
+        notices.append(
+            f"{name} is not UTF-8 and was read as Windows-1252; if names look wrong, save it as "
+            "UTF-8"
+        )
+    if "\0" in text:
+        raise invalid_table(name, f"{name} is not a text file; save it as CSV in UTF-8")
+    return unicodedata.normalize("NFC", text), notices
+
+
+def _fit(text: str, delimiter: str) -> tuple[bool, bool, int]:
+    """Rate a delimiter by how evenly it splits the first lines."""
+    reader = csv.reader(io.StringIO(text[:65536], newline=""), delimiter=delimiter)
+    widths = [len(row) for row in reader if row][:50] or [0]
+    usual, _ = Counter(widths).most_common(1)[0]
+    return widths[0] > 1, widths[0] == usual > 1, usual
+
+
+def _split(text: str, delimiter: str, name: str) -> dict[int, list[str]]:
+    """Return the rows that have any content, by the line in which they start."""
+    lines = io.StringIO(text, newline="")
+    reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=True)
+    rows = {}
+    line = 1
+    try:
+        for row in reader:
+            if any(cell.strip() for cell in row):
+                rows[line] = row
+            line = reader.line_num + 1
+    except csv.Error as error:
+        raise invalid_table(
+            name,
+            f"{name}, line {line}: a quoted value doesn't end properly ({error}); close the quote, "
+            'and write a quote inside a value as ""',
+        ) from None
+    return rows
+
+
+def _looks_like_data(header: list[str]) -> bool:
+    number = f"{_WITH_POINT}|{_WITH_COMMA}"
+    numbers = [float(cell) if cell.isdecimal() else None for cell in header]
+    ascending = [value for value in numbers if value is not None]
+    count = sum(bool(re.fullmatch(number, cell.strip())) for cell in header)
+    # Names such as 0, 1, 2 or years are accepted.
+    is_series = len(ascending) == count > 2 and ascending == sorted(set(ascending))
+    return 2 * count > len(header) and not is_series
+
+
+def _clean(cells: Any, header: list[str], name: str) -> Any:
+    if cells.empty:
+        raise invalid_table(name, f"{name} has no rows; expected one row for each example")
+    columns = {}
+    seen = set()
+    for position, written in enumerate(header):
+        # pandas gives this name to a column without one, which is usually its own index.
+        column = " ".join(written.split()) or f"Unnamed: {position}"
+        if column.lower() in seen:
+            message = f"{name} has two columns named {column!r}; rename or remove one"
+            raise invalid_table(name, message)
+        seen.add(column.lower())
+        text = cells[position].astype("string[pyarrow]").str.strip()
+        columns[column] = text.mask(text.str.lower().isin(MISSING), "")
+    return pd.DataFrame(columns)

@@ -1,0 +1,118 @@
+"""The creator's choice of a table's label and input columns.
+
+A column that is left out here appears in nothing that is sent, not even by name.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from p2pnode.recipes.manifest import ModelKind
+from p2pnode.recipes.supervised.table_columns import (
+    CATEGORIES_MAX,
+    Column,
+    invalid_description,
+    is_name,
+    parse_columns,
+    parse_label,
+)
+from p2pnode.recipes.supervised.table_files import Table
+
+COUNT_MIN = 5  # Nothing is published about fewer rows. This is the default of `publish_sums`.
+TEXT_LENGTH_MIN = 40  # Characters. Longer values, on average, are free text.
+IDENTIFIER_ROWS_MIN = 20  # Fewer distinct integers can be a coincidence.
+IDENTIFIER_DIGITS_MIN = 7
+
+_IDENTIFIER_NAME = re.compile(
+    r"\b(id|uuid|guid|identifier|mrn|ssn|name|(first|last|sur|full|user)name|e ?mail|phone|address"
+    r"|(patient|subject|customer|user|record|case)(id| (no|nr|number))|index level \d+)$"
+    r"|^(id\b|unnamed \d+$|(index|patient|subject)$)"
+)
+_TEXT_NAME = re.compile(r"\b(notes?|comments?|remarks?)$")
+_DATE = r"([0-9]{4}[-/][0-9]{1,2}[-/][0-9]{1,2}|[0-9]{1,2}[-/.][0-9]{1,2}[-/.][0-9]{2,4})([ T].*)?"
+
+
+@dataclass(frozen=True, slots=True)
+class TableSchema:
+    """The columns that all members read.
+
+    Numeric columns hold the creator's mean and deviation, and the label holds its classes. These
+    follow from the creator's published sums. With them, a member finds other units or other names
+    of classes before its own sums spoil the totals.
+    """
+
+    label: Column
+    columns: tuple[Column, ...]
+
+    @classmethod
+    def parse(cls, value: object) -> TableSchema:
+        """Validate the result of a peer's `to_json`. Raises ConfigError."""
+        match value:
+            case {"kind": ModelKind.TABLE, "label": written, "columns": [*columns]}:
+                label = parse_label(written)
+                return cls(label, parse_columns(columns, label))
+        raise invalid_description("expected a label and columns")
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the value from which `parse` restores this schema."""
+        return {
+            "kind": ModelKind.TABLE.value,
+            "label": self.label.to_json(),
+            "columns": [column.to_json() for column in self.columns],
+        }
+
+
+def common_values(table: Table, column: str, limit: int = CATEGORIES_MAX) -> dict[str, int]:
+    """Return the counts of the values that may be published, most frequent first."""
+    counts = merge_spellings(Counter(table.categories(column)))
+    common = [(value, n) for value, n in counts.items() if n >= COUNT_MIN and is_name(value)]
+    return {value: int(count) for value, count in common[:limit]}
+
+
+def merge_spellings(counts: dict[str, Any]) -> dict[str, float]:
+    """Add up names that differ only in case under the usual spelling, most frequent first."""
+    spellings: dict[str, str] = {}
+    merged: dict[str, float] = {}
+    for name in sorted(counts, key=lambda name: (-counts[name], name)):
+        spelling = spellings.setdefault(name.lower(), name)
+        merged[spelling] = merged.get(spelling, 0) + counts[name]
+    return dict(sorted(merged.items(), key=lambda item: -item[1]))
+
+
+def is_numeric(table: Table, column: str) -> bool:
+    """Return whether most values are numbers, so that the other values are mistakes."""
+    return table.numeric_share(column) > 0.5
+
+
+def reason_to_leave_out(table: Table, column: str) -> str | None:
+    """Return why a column should not be an input, or None."""
+    text = table.text(column)
+    present = text[text != ""]
+    words = re.sub(r"[\W_]+", " ", re.sub("(?<=[a-z])(?=[A-Z])", " ", column)).lower().strip()
+    if _IDENTIFIER_NAME.search(words):
+        return "its name suggests an identifier"
+    if present.empty:
+        return "it is empty"
+    if is_numeric(table, column):
+        return "it looks like an identifier" if _is_serial_number(present) else None
+    if present.str.fullmatch(_DATE).mean() > 0.5:
+        return "it holds dates (derive a number, such as an age)"
+    if _TEXT_NAME.search(words) or present.str.len().mean() > TEXT_LENGTH_MIN:
+        return "it looks like free text"
+    if 2 * present.nunique() > len(present):
+        return "it looks like an identifier or free text"
+    return None
+
+
+def _is_serial_number(present: Any) -> bool:
+    is_distinct = len(present) >= IDENTIFIER_ROWS_MIN and present.nunique() == len(present)
+    if not is_distinct or not present.str.fullmatch("[0-9]{1,30}").all():
+        return False
+    lengths = present.str.len()
+    is_dense = np.ptp(np.asarray(present, dtype=object).astype(float)) < 2 * len(present)
+    return bool(is_dense or lengths.min() == lengths.max() >= IDENTIFIER_DIGITS_MIN)

@@ -1,0 +1,407 @@
+"""Tables as a modality of `p2pnode train`.
+
+A member publishes these sums over its training rows, each only if it covers `COUNT_MIN` rows:
+
+- "sums COLUMN": the count, the sum and the sum of squares of a numeric column's values;
+- "count COLUMN = VALUE": the number of rows with a category or class.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ClassVar
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
+from p2pnode.recipes.manifest import ModelKind
+from p2pnode.recipes.supervised.modality import (
+    VALIDATION_FRACTION,
+    Description,
+    Examples,
+    LocalData,
+    Modality,
+)
+from p2pnode.recipes.supervised.table_columns import (
+    CATEGORIES_MAX,
+    CLASSES_MAX,
+    COLUMNS_MAX,
+    NAME_BYTES_MAX,
+    CategoricalColumn,
+    Column,
+    NumericColumn,
+    index_of,
+    is_name,
+)
+from p2pnode.recipes.supervised.table_files import (
+    NUMBER_MAX,
+    SUFFIXES,
+    Table,
+    invalid_table,
+    quote_all,
+    read_table,
+)
+from p2pnode.recipes.supervised.table_model import FEATURES_MAX, ROWS_MAX, TableDescription
+from p2pnode.recipes.supervised.table_schema import (
+    COUNT_MIN,
+    TableSchema,
+    common_values,
+    is_numeric,
+    merge_spellings,
+    reason_to_leave_out,
+)
+
+__all__ = ["SUFFIXES", "LocalTable", "Tables"]
+
+TASKS = ("classification", "regression")
+ROWS_MIN = 10
+INTEGER_CLASSES_MAX = 10  # A label with more distinct integers is a quantity.
+RECORD_BYTES_MAX = 90_000  # A record of sums holds 96 KB.
+ENTRY_BYTES = 40  # At most this much is added to a name in a record.
+
+
+@dataclass(frozen=True)
+class Tables(Modality):
+    """CSV and Parquet files. All attributes but `accept_units` are the creator's choices.
+
+    Attributes:
+        label: The column to predict.
+        task: "classification" or "regression", or None to decide by the label's values.
+        ignore: Columns to leave out.
+        categorical: Columns to use as categories, even if they hold numbers or look like text.
+        accept_units: Columns whose values may differ widely from those of the other members.
+    """
+
+    kind: ClassVar[ModelKind] = ModelKind.TABLE
+
+    label: str | None = None
+    task: str | None = None
+    ignore: Sequence[str] = ()
+    categorical: Sequence[str] = ()
+    accept_units: Sequence[str] = ()
+
+    def read(self, path: Path, schema: Mapping[str, Any] | None, *, seed: int) -> LocalTable:
+        given = None if schema is None else TableSchema.parse(schema)
+        table = read_table(path)
+        notices = list(table.notices)
+        if given is None:
+            label = self._find_label(table)
+        else:
+            label = given.label.name
+            names = [label, *(column.name for column in given.columns)]
+            table.require(
+                names,
+                "the swarm's creator chose the columns; rename yours, or add an empty column if "
+                "you have no such values",
+            )
+            used = set(map(table.find, names))
+            if unused := [column for column in table.columns if column not in used]:
+                notices.append(f"left out {quote_all(unused)}: the swarm has no such column")
+        table.require(list(self.accept_units), "correct --accept-units")
+        is_regression = (
+            isinstance(given.label, NumericColumn) if given else self._is_regression(table, label)
+        )
+        table = _labeled_rows(table, label, notices, is_regression=is_regression)
+        is_held_out = _hold_out(table, label, seed=seed, is_regression=is_regression)
+        if given is None:
+            training = table.select(~is_held_out)
+            target = _summarize(training, label, is_number=is_regression, limit=CLASSES_MAX)
+            given = TableSchema(target, self._choose_columns(table, training, label, notices))
+            if self.task is None and is_numeric(table, label):
+                task, other = reversed(TASKS) if is_regression else TASKS
+                notices.append(f"the values of {label!r} suggest {task}; or pass --task {other}")
+        accepted = {name.strip().lower() for name in self.accept_units}
+        data = LocalTable(table, is_held_out, given, accepted, notices)
+        if schema is not None:
+            data.compare_with_creator()
+        return data
+
+    def describe(
+        self, schema: Mapping[str, Any], totals: Mapping[str, Tensor], count: int
+    ) -> TableDescription:
+        given = TableSchema.parse(schema)
+        sums = {name: total.flatten().tolist() for name, total in totals.items()}
+        label = _pool(given.label, sums, count, limit=CLASSES_MAX)
+        if label is None or (isinstance(label, CategoricalColumn) and label.width < 2):
+            raise ConfigError(
+                f"the label {given.label.name!r} has too few values: a member needs {COUNT_MIN} "
+                "training rows for a class to count, and there must be two classes; check --label "
+                "and --task, or wait for more members",
+                code=ErrorCode.TOO_FEW_CLASSES,
+                subject=given.label.name,
+            )
+        categorical = sum(isinstance(column, CategoricalColumn) for column in given.columns)
+        limit = min(CATEGORIES_MAX, (FEATURES_MAX - 2 * COLUMNS_MAX) // max(categorical, 1))
+        pooled = [_pool(column, sums, count, limit=limit) for column in given.columns]
+        columns = tuple(column for column in pooled if column and column.width)
+        if not columns:
+            message = f"no input column has {COUNT_MIN} usable values at any member; add more rows"
+            raise ConfigError(message, code=ErrorCode.INVALID_TABLE)
+        return TableDescription(label, columns, min(max(count, 1), ROWS_MAX))
+
+    def parse(self, description: object) -> TableDescription:
+        return TableDescription.parse(description)
+
+    def _find_label(self, table: Table) -> str:
+        if self.label is None:
+            raise ConfigError(
+                f"pass --label with the column to predict; {table.name} has "
+                f"{quote_all(table.columns, limit=30)}",
+                code=ErrorCode.INVALID_VALUE,
+                subject="--label",
+            )
+        table.require([self.label], "correct --label")
+        table.require(list(self.ignore), "correct --ignore")
+        table.require(list(self.categorical), "correct --categorical")
+        return str(table.find(self.label))
+
+    def _is_regression(self, table: Table, label: str) -> bool:
+        if self.task not in (None, *TASKS):
+            raise ConfigError(
+                f"invalid --task value: expected {' or '.join(TASKS)}, got {self.task!r}",
+                code=ErrorCode.INVALID_VALUE,
+                subject="--task",
+            )
+        if self.task is not None:
+            return self.task == "regression"
+        if not is_numeric(table, label):
+            return False
+        distinct = set(table.categories(label)) - {""}
+        return len(distinct) > INTEGER_CLASSES_MAX or any("." in value for value in distinct)
+
+    def _choose_columns(
+        self, table: Table, training: Table, label: str, notices: list[str]
+    ) -> tuple[Column, ...]:
+        ignored = {label, *map(table.find, self.ignore)}
+        categorical = set(map(table.find, self.categorical))
+        columns: list[Column] = []
+        for name in table.columns:
+            if name in ignored:
+                continue
+            if name not in categorical and (reason := reason_to_leave_out(table, name)):
+                notices.append(f"left out column {name!r}: {reason}; its values are not sent")
+            elif name not in categorical and is_numeric(table, name):
+                table.numbers(name, remedy=f", or pass --categorical {name!r} or --ignore {name!r}")
+                columns.append(_summarize(training, name, is_number=True))
+            else:
+                columns.append(CategoricalColumn(name, ()))
+        if not 0 < len(columns) <= COLUMNS_MAX:
+            raise invalid_table(
+                table.name,
+                f"expected 1 to {COLUMNS_MAX} columns of numbers or categories besides the label, "
+                f"but {table.name} has {len(columns):,}; "
+                + ("leave some out with --ignore" if columns else "; ".join(notices) or "add some"),
+            )
+        for name in (label, *(column.name for column in columns)):
+            if not is_name(name):
+                raise invalid_table(
+                    table.name,
+                    f"{table.name}: the column name {name[:60]!r} is longer than {NAME_BYTES_MAX} "
+                    "bytes or has invisible characters; rename it",
+                )
+        return tuple(columns)
+
+
+class LocalTable(LocalData):
+    """One member's rows. Create it with `Tables.read`."""
+
+    def __init__(
+        self,
+        table: Table,
+        is_held_out: Any,
+        schema: TableSchema,
+        accepted_units: set[str],
+        notices: list[str],
+    ) -> None:
+        self.notices = notices
+        self._table = table
+        self._is_held_out = is_held_out
+        self._schema = schema
+        self._accepted_units = accepted_units
+        self._withheld: set[str] = set()
+
+    def schema(self) -> dict[str, Any]:
+        return self._schema.to_json()
+
+    def compare_with_creator(self) -> None:
+        """Raise `ConfigError` if this member's sums would spoil the totals."""
+        label = self._schema.label
+        self._check_units((label, *self._schema.columns), "the creator's")
+        if isinstance(label, CategoricalColumn):
+            indexes = index_of(self._table.categories(label.name), label.categories)
+            if label.width > 1 and (indexes < 0).all():
+                self._check_classes(label)
+            known = {name.lower() for name in label.categories}
+            own = common_values(self._table, label.name, CLASSES_MAX)
+            if new := [name for name in own if name.lower() not in known]:
+                self.notices.append(
+                    f"the creator has no class {quote_all(new)}; its classes are "
+                    f"{quote_all(list(label.categories))}"
+                )
+        for column in self._schema.columns:
+            # The creator's choice of columns must not make this member publish its identifiers.
+            reason = reason_to_leave_out(self._table, str(self._table.find(column.name)))
+            if reason and (self._table.text(column.name) != "").any():
+                self._withheld.add(column.name)
+                self.notices.append(f"no values of column {column.name!r} are sent: {reason}")
+
+    def statistics(self) -> tuple[dict[str, float | list[float]], int]:
+        training = self._table.select(~self._is_held_out)
+        label = self._schema.label
+        values: dict[str, float | list[float]] = {}
+        categories = {}
+        for column in (label, *self._schema.columns):
+            if column.name in self._withheld:
+                continue
+            if isinstance(column, NumericColumn):
+                if sums := _sums(training, column.name):
+                    values[f"sums {column.name}"] = sums
+            elif column is label:
+                values.update(_counts(training, column.name, CLASSES_MAX))
+            else:
+                categories.update(_counts(training, column.name, CATEGORIES_MAX))
+        size = sum(len(name.encode()) + ENTRY_BYTES for name in values)
+        for name in sorted(categories, key=lambda name: -categories[name]):
+            size += len(name.encode()) + ENTRY_BYTES
+            if size <= RECORD_BYTES_MAX:
+                values[name] = categories[name]
+        return values, len(training)
+
+    def check(self, description: Description) -> list[str]:
+        assert isinstance(description, TableDescription)
+        columns = (description.label, *description.columns)
+        self._table.require([column.name for column in columns], "add or rename it")
+        if isinstance(description.label, CategoricalColumn):
+            self._check_classes(description.label)
+        # The totals can mix units that members have accepted, so the creator's values come first.
+        compared = {
+            column.name
+            for column in (self._schema.label, *self._schema.columns)
+            if isinstance(column, NumericColumn) and column.deviation
+        }
+        self._check_units([c for c in columns if c.name not in compared], "the swarm's")
+        notices = [notice for column in columns for notice in column.notices(self._table)]
+        used = {column.name for column in columns}
+        if unused := [column.name for column in self._schema.columns if column.name not in used]:
+            notices.append(f"left out {quote_all(unused)}: no member has enough values")
+        return notices
+
+    def tensors(self, description: Description) -> tuple[Examples, Examples]:
+        assert isinstance(description, TableDescription)
+        label = description.label.name
+        inputs = description.encode(self._table)
+        if description.classes:
+            targets = torch.tensor(index_of(self._table.categories(label), description.classes))
+        else:
+            targets = torch.tensor(self._table.numbers(label), dtype=torch.float32)
+        is_held_out = torch.tensor(self._is_held_out)
+        training = Examples(inputs[~is_held_out], targets[~is_held_out])
+        return training, Examples(inputs[is_held_out], targets[is_held_out])
+
+    def _check_units(self, columns: Sequence[Column], whose: str) -> None:
+        for column in columns:
+            if not isinstance(column, NumericColumn):
+                continue
+            difference = column.compare_units(self._table, whose)
+            if difference and column.name.lower() not in self._accepted_units:
+                raise ConfigError(
+                    f"{difference}; convert the column, or pass --accept-units {column.name!r} if "
+                    "the difference is real",
+                    code=ErrorCode.DIFFERENT_UNITS,
+                    subject=column.name,
+                )
+
+    def _check_classes(self, label: CategoricalColumn) -> None:
+        values = self._table.categories(label.name)
+        unknown = np.flatnonzero(index_of(values, label.categories) < 0)
+        if len(unknown):
+            value = values[unknown[0]]
+            raise ConfigError(
+                f"{self._table.locate(unknown[0])}: unknown class {quote_all([value])} in column "
+                f"{label.name!r}{did_you_mean(value, label.categories)}; the swarm's classes are "
+                f"{quote_all(list(label.categories))} (a class needs {COUNT_MIN} training rows at "
+                "one member when the swarm starts); correct or remove "
+                + (
+                    f"the {len(unknown):,} rows with other classes"
+                    if unknown[1:].size
+                    else "the row"
+                ),
+                code=ErrorCode.UNKNOWN_CLASS,
+                subject=value,
+            )
+
+
+def _labeled_rows(table: Table, label: str, notices: list[str], *, is_regression: bool) -> Table:
+    has_label = ~np.isnan(table.numbers(label)) if is_regression else table.categories(label) != ""
+    if has_label.sum() < ROWS_MIN:
+        raise invalid_table(
+            table.name,
+            f"{table.name} has {has_label.sum()} rows with a value in column {label!r}; training "
+            f"needs at least {ROWS_MIN}",
+        )
+    if not has_label.all():
+        notices.append(
+            f"left out {(~has_label).sum():,} of {len(table):,} rows without a value in column "
+            f"{label!r} (first: {table.locate(int(has_label.argmin()))})"
+        )
+    return table.select(has_label)
+
+
+def _hold_out(table: Table, label: str, *, seed: int, is_regression: bool) -> Any:
+    """Return a mask of the validation rows. Each class contributes its share."""
+    order = np.random.default_rng(seed).permutation(len(table))
+    if not is_regression:
+        order = order[np.argsort(table.categories(label)[order], kind="stable")]
+    is_held_out = np.zeros(len(table), dtype=bool)
+    stride = round(1 / VALIDATION_FRACTION)
+    is_held_out[order[stride - 1 :: stride]] = True
+    return is_held_out
+
+
+def _sums(table: Table, column: str) -> list[float] | None:
+    values = table.numbers(column)
+    present = values[~np.isnan(values)]
+    if len(present) < COUNT_MIN:
+        return None
+    return [float(len(present)), float(present.sum()), float(np.square(present).sum())]
+
+
+def _counts(table: Table, column: str, limit: int) -> dict[str, float]:
+    counts = common_values(table, column, limit)
+    return {f"count {column} = {value}": float(count) for value, count in counts.items()}
+
+
+def _summarize(table: Table, column: str, *, is_number: bool, limit: int = 0) -> Column:
+    if not is_number:
+        return CategoricalColumn(column, tuple(sorted(common_values(table, column, limit))))
+    return _from_sums(column, _sums(table, column), len(table)) or NumericColumn(column, 0.0, 0.0)
+
+
+def _from_sums(name: str, sums: list[float] | None, rows: int) -> NumericColumn | None:
+    if sums is None or len(sums) != 3 or not all(map(math.isfinite, sums)) or sums[0] < 1:
+        return None
+    count, total, squares = sums
+    mean = min(max(total / count, -NUMBER_MAX), NUMBER_MAX)
+    variance = squares / count - mean * mean
+    # Rounding leaves a tiny variance in a constant column.
+    deviation = math.sqrt(variance) if variance > 1e-14 * mean * mean else 0.0
+    return NumericColumn(name, mean, min(deviation, NUMBER_MAX), rows - count >= COUNT_MIN)
+
+
+def _pool(column: Column, sums: dict[str, list[float]], rows: int, *, limit: int) -> Column | None:
+    """Return a column as the untrusted totals describe it."""
+    if isinstance(column, NumericColumn):
+        return _from_sums(column.name, sums.get(f"sums {column.name}"), rows)
+    prefix = f"count {column.name} = "
+    counts = {
+        name.removeprefix(prefix): total[0]
+        for name, total in sums.items()
+        if name.startswith(prefix) and len(total) == 1 and total[0] >= 1
+    }
+    names = [name for name in merge_spellings(counts) if is_name(name)]
+    return CategoricalColumn(column.name, tuple(sorted(names[:limit])))
