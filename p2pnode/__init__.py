@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from p2pnode.loop.metadata import swarm_metadata
     from p2pnode.loop.outcome import Outcome, OutcomeReason
     from p2pnode.loop.rehearsal import RehearsalResult
+    from p2pnode.loop.sums import MemberSums, SwarmSums
     from p2pnode.loop.swarm import Swarm, join
     from p2pnode.monitoring.alerts import Alert, AlertCode
     from p2pnode.monitoring.status import NodeStatus, TrainerState
@@ -40,6 +41,7 @@ __all__ = [
     "ConfigError",
     "DiskError",
     "ErrorCode",
+    "MemberSums",
     "Metric",
     "Node",
     "NodeStatus",
@@ -53,6 +55,7 @@ __all__ = [
     "SampleBuffer",
     "Shard",
     "Swarm",
+    "SwarmSums",
     "Task",
     "TrainerState",
     "Weights",
@@ -70,6 +73,7 @@ _MODULES = {
     "ConfigError": "p2pnode.errors",
     "DiskError": "p2pnode.errors",
     "ErrorCode": "p2pnode.errors",
+    "MemberSums": "p2pnode.loop.sums",
     "Metric": "p2pnode.tasks.task",
     "Node": "p2pnode.node.node",
     "NodeStatus": "p2pnode.monitoring.status",
@@ -83,6 +87,7 @@ _MODULES = {
     "SampleBuffer": "p2pnode.tasks.buffer",
     "Shard": "p2pnode.tasks.task",
     "Swarm": "p2pnode.loop.swarm",
+    "SwarmSums": "p2pnode.loop.sums",
     "Task": "p2pnode.tasks.task",
     "TrainerState": "p2pnode.monitoring.status",
     "Weights": "p2pnode.node.weights",

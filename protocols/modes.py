@@ -77,6 +77,9 @@ MODES = {
     "presence": Mode(
         f"{_PACKAGE}.presence.mode:PresenceMode", f"{_PACKAGE}.presence.mode:PresenceSettings"
     ),
+    "sums": Mode(
+        f"{_PACKAGE}.presence.sums_mode:SumsMode", f"{_PACKAGE}.presence.sums_mode:SumsSettings"
+    ),
 }
 # The modes that users choose from.
 LEARNING_MODES = {name: mode for name, mode in MODES.items() if mode.trains}

@@ -22,6 +22,7 @@ from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.modes import make_settings
 from p2pnode.protocols.presence.mode import PresenceSettings
 from p2pnode.protocols.presence.privacy_budgets import PrivacyBudgetSettings
+from p2pnode.protocols.presence.sums_mode import SumsSettings
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.store import Store
@@ -72,7 +73,11 @@ def build_core(
         "code": ready.code,
         "trains_continuously": trains_continuously,
     }
-    modes = [make_settings(config.mode, values), PrivacyBudgetSettings(ready.spent)]
+    modes = [
+        make_settings(config.mode, values),
+        PrivacyBudgetSettings(ready.spent),
+        SumsSettings(info.name),
+    ]
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
     limits = config.bounds

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -48,6 +48,7 @@ from p2pnode.node.reports import (
 )
 from p2pnode.node.requests import handle_request
 from p2pnode.node.status import collect_status, roster_rows
+from p2pnode.node.sums import NodeSums
 from p2pnode.node.transport_setup import TransportFactory
 from p2pnode.node.weights import (
     ModelVersion,
@@ -74,6 +75,7 @@ from p2pnode.training import is_trainer
 from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.errors import TrainerError, log_level_for
 from p2pnode.training.messages import ReadWeights, TrainerSettings
+from p2pnode.training.privacy.sums import COUNT_MIN, Values
 from p2pnode.training.trainer import Trainer
 
 if TYPE_CHECKING:
@@ -137,6 +139,7 @@ class Node:
         self._stack = AsyncExitStack()
         self._parts: Components | None = None
         self._driver = CoreDriver()
+        self._sums: NodeSums | None = None
         self._reports = ReportStream()
         self._created_at = time.monotonic()
         self._alert_log = AlertLog()
@@ -185,6 +188,7 @@ class Node:
         )
         self._parts = parts
         self._version = parts.jobs.progress.version
+        self._sums = NodeSums(driver, parts.identity.peer, is_private=parts.ready.spent is not None)
         driver.start(parts)
         self.config = parts.config
         self.state = NodeState.RUNNING
@@ -521,6 +525,29 @@ class Node:
                 weights = await self.weights(newer_than=version)
                 version = weights.version
                 yield weights
+
+    @property
+    def sums(self) -> NodeSums:
+        """Publishes and reads records of sums. Raises `NotRunning` unless the node is running."""
+        if self._parts is None or self._sums is None:
+            raise NotRunning(f"this node is {self.state}, not running")
+        return self._sums
+
+    def publish_sums(
+        self,
+        topic: str,
+        values: Values,
+        *,
+        count: int,
+        about: str = "",
+        counts: Mapping[str, int] | None = None,
+        count_min: int = COUNT_MIN,
+    ) -> bool:
+        """Like `Swarm.publish_sums`, except that the first record is shown in the log."""
+        sums = self.sums.disclosure.filter(
+            topic, values, count=count, about=about, counts=counts, count_min=count_min
+        )
+        return self.sums.publish(topic, sums)
 
     def report_activity(self, event: ActivityChanged) -> None:
         """Publish what a custom training loop does, for the status of all members."""

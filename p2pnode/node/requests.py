@@ -13,6 +13,7 @@ from p2pnode.errors import ConfigError, ControlError, ErrorCode, redact
 from p2pnode.monitoring.serialization import to_json
 from p2pnode.monitoring.status import FinishProgress, NodeState, NodeStatus
 from p2pnode.network.access.admin import AccessAdmin
+from p2pnode.node.sums import NodeSums
 from p2pnode.protocols.api.events import Activity, ActivityChanged
 from p2pnode.training.attached import CUSTOM_LOOP, NO_LOOP
 from p2pnode.training.errors import TrainerError, last_line
@@ -29,6 +30,8 @@ class ControlledNode(Protocol):
 
     @property
     def admission(self) -> AccessAdmin: ...
+    @property
+    def sums(self) -> NodeSums: ...
     @property
     def roster(self) -> list[dict[str, Any]]: ...
     @property
@@ -96,6 +99,8 @@ async def handle_request(
         case {"do": "activity", "activity": str() | None as activity, "ledger": str(ledger)}:
             node.report_activity(_parse_activity(activity, ledger))
             return {}
+        case {"do": "sums" | "publish_sums"}:
+            return node.sums.do(request)
         case {"do": "diagnose", "addresses": list(addresses)}:
             return {"traces": await node.trace_dials(addresses)}
         case {"do": "invite" | "allow" | "ban" | "subtree"}:

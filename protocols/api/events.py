@@ -220,6 +220,18 @@ class ActivityChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class PublishSums:
+    """Replace this node's sums of `topic` with the encoded `Sums` in `data`.
+
+    `at` is the Unix time. It orders the records of different runs.
+    """
+
+    topic: str
+    data: bytes
+    at: float
+
+
+@dataclass(frozen=True, slots=True)
 class PauseModels:
     """Pause or resume training and new fetches. Existing models are still served."""
 
@@ -269,6 +281,7 @@ Event = (
     | MergeOnly
     | ModelEvaluated
     | ActivityChanged
+    | PublishSums
     | PrivacySpent
     | LedgerEvent
 )

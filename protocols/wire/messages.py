@@ -384,6 +384,7 @@ class RecordKind(IntEnum):
     BAN = 2
     CHECK_IN = 3
     PRIVACY_BUDGET = 4
+    SUMS = 5  # A part of the sums that a member has published.
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,114 @@
+"""Add up the sums that the members of a swarm have published."""
+
+from __future__ import annotations
+
+import base64
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pnode.protocols.presence.sums import Sums
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberSums:
+    """One member's latest record of a topic. Nobody can verify that its values are true.
+
+    Attributes:
+        peer_id: The member's peer id.
+        name: The name that the member has chosen.
+        is_local: True for this member's own record.
+        values: Finite float64 tensors, by name.
+        count: The number of samples that were summed.
+        about: What the member passed as `about`.
+    """
+
+    peer_id: str
+    name: str
+    is_local: bool
+    values: dict[str, Tensor]
+    count: int
+    about: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SwarmSums:
+    """The records of one topic that have reached this member, and their totals.
+
+    Attributes:
+        totals: For each name, the float64 sum over the members that have this name.
+        count: The sum of the members' counts.
+        members: The records in `totals`, by member name, or by peer id if a name is not unique.
+        skipped: The members whose records are not in `totals`, each with the reason.
+    """
+
+    totals: dict[str, Tensor]
+    count: int
+    members: dict[str, MemberSums]
+    skipped: dict[str, str] = field(default_factory=dict)
+
+
+def to_tensors(sums: Sums) -> dict[str, Tensor]:
+    """Return the arrays of `sums` as float64 tensors on the CPU."""
+    return {
+        array.name: torch.tensor(array.values, dtype=torch.float64, device="cpu").view(array.shape)
+        for array in sums.arrays
+    }
+
+
+def add_up(document: Mapping[str, Any], *, about: str | None = None) -> SwarmSums:
+    """Add up the records in a node's answer to `sums`; if `about` is given, only those with it."""
+    records = _by_unique_name([_to_member(row) for row in document["records"]])
+    skipped = {
+        key: f"its record is about '{record.about}'"
+        for key, record in records.items()
+        if about is not None and record.about != about
+    }
+    records = {key: record for key, record in records.items() if key not in skipped}
+    shapes = _expected_shapes(list(records.values()))
+    members = {}
+    totals: dict[str, Tensor] = {}
+    for key, record in records.items():  # Sorted by author, so all members round alike.
+        if odd := [name for name, value in record.values.items() if value.shape != shapes[name]]:
+            found = tuple(record.values[odd[0]].shape)
+            skipped[key] = f"its '{odd[0]}' has shape {found}, not {tuple(shapes[odd[0]])}"
+            continue
+        members[key] = record
+        for name, value in record.values.items():
+            totals[name] = totals.get(name, 0.0) + value
+    count = sum(record.count for record in members.values())
+    return SwarmSums(totals=totals, count=count, members=members, skipped=skipped)
+
+
+def _to_member(row: Mapping[str, Any]) -> MemberSums:
+    sums = Sums.decode(base64.b64decode(row["sums"]))
+    return MemberSums(
+        peer_id=row["peer_id"],
+        name=row["name"],
+        is_local=row["is_local"],
+        values=to_tensors(sums),
+        count=sums.count,
+        about=sums.about,
+    )
+
+
+def _by_unique_name(records: Sequence[MemberSums]) -> dict[str, MemberSums]:
+    """A name is shorter than a peer id, so no member can take another's key."""
+    uses = Counter(record.name for record in records)
+    return {
+        record.name if record.name and uses[record.name] == 1 else record.peer_id: record
+        for record in records
+    }
+
+
+def _expected_shapes(records: Sequence[MemberSums]) -> dict[str, torch.Size]:
+    """Return this member's shape for each name, or else the most common shape."""
+    votes = defaultdict[str, Counter[torch.Size]](Counter)
+    for record in records:
+        for name, value in record.values.items():
+            votes[name][value.shape] += len(records) if record.is_local else 1
+    return {name: shapes.most_common(1)[0][0] for name, shapes in votes.items()}

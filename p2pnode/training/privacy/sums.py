@@ -1,0 +1,186 @@
+"""Decide which sums over local data may be published, and show them to their owner first.
+
+Every record of sums passes through a `SumsDisclosure`. A member with a privacy budget publishes
+none, because exact sums are outside its guarantee. Suppressing small counts is a rule of thumb from
+statistical disclosure control, and no guarantee.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.errors import RemoteError
+from p2pnode.protocols.presence.sums import (
+    ABOUT_BYTES_MAX,
+    COUNT_MAX,
+    DIMENSIONS_MAX,
+    MAGNITUDE_MAX,
+    NAME_BYTES_MAX,
+    NAMES_MAX,
+    SUMS_BYTES_MAX,
+    TOPIC_BYTES_MAX,
+    NamedSum,
+    Sums,
+)
+
+COUNT_MIN = 5  # The usual threshold for a cell of a published table.
+SHOWN_NAMES_MAX = 12
+SHOWN_VALUES_MAX = 4
+
+# Numbers, nested sequences of numbers, arrays or tensors, by name.
+Values = Mapping[str, Any]
+
+
+class SumsDisclosure:
+    """Filters the sums of one member.
+
+    Args:
+        is_private: Whether the member has a privacy budget.
+        show: Shows a message to the member's owner. Each kind is shown once per topic.
+    """
+
+    def __init__(self, *, is_private: bool, show: Callable[[str], None]) -> None:
+        self._is_private = is_private
+        self._show = show
+        self._shown: set[tuple[str, str]] = set()
+
+    def filter(
+        self,
+        topic: str,
+        values: Values,
+        *,
+        count: int,
+        about: str = "",
+        counts: Mapping[str, int] | None = None,
+        count_min: int = COUNT_MIN,
+    ) -> Sums | None:
+        """Return the sums that may be published, if any. See `Swarm.publish_sums`.
+
+        Raises:
+            ConfigError: An argument is invalid, or the sums are too large.
+        """
+        check_topic(topic)
+        _check_text("about", about, ABOUT_BYTES_MAX, may_be_empty=True)
+        count = _to_count("count", count)
+        count_min = _to_count("count_min", count_min)
+        if not isinstance(values, Mapping):
+            raise _invalid("values", f"expected a mapping by name, got {type(values).__name__}")
+        if not isinstance(counts, Mapping | None):
+            raise _invalid("counts", f"expected a mapping by name, got {type(counts).__name__}")
+        counts = {name: _to_count("counts", number) for name, number in (counts or {}).items()}
+        if unknown := [name for name in counts if name not in values]:
+            raise _invalid("counts", f"{unknown[0]!r} is not a name in values")
+        arrays = [_to_array(name, value) for name, value in values.items()]
+        kept = tuple(array for array in arrays if counts.get(array.name, count) >= count_min)
+        sums = Sums(count, about, kept)
+        _check_size(sums)
+
+        if self._is_private:
+            reason = "your privacy budget does not cover exact sums"
+        elif count < count_min:
+            reason = f"sums over fewer than {count_min} samples reveal too much about each"
+        else:
+            self._show_once(topic, "sent", lambda: _describe(topic, sums))
+            if num_withheld := len(arrays) - len(kept):
+                self._show_once(
+                    topic,
+                    "suppressed",
+                    lambda: (
+                        f"withholding {num_withheld} of the {len(arrays)} names in '{topic}', "
+                        f"which have fewer than {count_min} samples each"
+                    ),
+                )
+            return sums
+        self._show_once(topic, "withheld", lambda: f"not publishing '{topic}': {reason}")
+        return None
+
+    def _show_once(self, topic: str, kind: str, message: Callable[[], str]) -> None:
+        if (topic, kind) not in self._shown:
+            self._shown.add((topic, kind))
+            self._show(message())
+
+
+def check_topic(topic: object) -> None:
+    """Raise `ConfigError` unless `topic` is a valid topic."""
+    _check_text("topic", topic, TOPIC_BYTES_MAX)
+
+
+def _invalid(subject: str, problem: str) -> ConfigError:
+    return ConfigError(
+        f"invalid {subject}: {problem}", code=ErrorCode.INVALID_VALUE, subject=subject
+    )
+
+
+def _check_text(subject: str, text: object, bytes_max: int, *, may_be_empty: bool = False) -> None:
+    is_text = isinstance(text, str) and text.isprintable() and len(text.encode()) <= bytes_max
+    if not is_text or not (text or may_be_empty):
+        raise _invalid(
+            subject, f"expected printable text of at most {bytes_max} bytes, got {text!r:.60}"
+        )
+
+
+def _to_count(subject: str, value: Any) -> int:
+    try:
+        count = operator.index(value)
+    except TypeError:
+        count = -1
+    if not 0 <= count <= COUNT_MAX:
+        raise _invalid(subject, f"expected a non-negative integer, got {value!r:.60}")
+    return count
+
+
+def _to_array(name: str, value: Any) -> NamedSum:
+    import numpy as np  # Only a node that publishes sums needs it.
+
+    _check_text("values", name, NAME_BYTES_MAX)
+    try:
+        array = np.asarray(value.tolist() if hasattr(value, "tolist") else value)
+    except ValueError:  # Rows of different lengths.
+        array = np.asarray(None)
+    if array.dtype.kind not in "biuf" or not array.size or array.ndim > DIMENSIONS_MAX:
+        raise _invalid(
+            "values",
+            f"expected '{name}' to be a number, or a non-empty array of numbers with at most "
+            f"{DIMENSIONS_MAX} dimensions",
+        )
+    array = array.astype(np.float64)
+    if not (np.abs(array) <= MAGNITUDE_MAX).all():
+        raise _invalid(
+            "values",
+            f"'{name}' is NaN, infinite or beyond {MAGNITUDE_MAX:g}; leave out missing values "
+            "before you sum",
+        )
+    return NamedSum.of(name, array.shape, array.ravel().tolist())
+
+
+def _check_size(sums: Sums) -> None:
+    data = sums.encode()
+    try:
+        Sums.decode(data)
+    except RemoteError:
+        raise _invalid(
+            "values",
+            f"expected at most {NAMES_MAX:,} names and {SUMS_BYTES_MAX:,} bytes, got "
+            f"{len(sums.arrays):,} and {len(data):,}; publish fewer values, use float32, or split "
+            "them among topics",
+        ) from None
+
+
+def _describe(topic: str, sums: Sums) -> str:
+    items = [_describe_array(array) for array in sums.arrays[:SHOWN_NAMES_MAX]]
+    if num_others := len(sums.arrays) - len(items):
+        items.append(f"and {num_others:,} more")
+    return (
+        f"publishing '{topic}' to all members, with sums over {sums.count:,} of your samples: "
+        f"{', '.join(items) or 'only that count'}"
+    )
+
+
+def _describe_array(array: NamedSum) -> str:
+    if (size := math.prod(array.shape)) > SHOWN_VALUES_MAX:
+        return f"{array.name} ({size:,} numbers)"
+    return f"{array.name} = {' '.join(f'{value:.6g}' for value in array.values)}"
