@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, get_type_hints
+from typing import Annotated, Any
 
 import typer
 
-from p2pnode.cli.render import Document
-from p2pnode.config.config import Config, config_key
-from p2pnode.config.loading import load, parse
+from p2pnode.config.config import Config
+from p2pnode.config.loading import assignments, load
 from p2pnode.config.public_network import PUBLIC_NETWORK_REVEALS
-from p2pnode.errors import ConfigError, ErrorCode
 
 Sets = Annotated[
     list[str] | None,
@@ -125,32 +123,6 @@ Listen = Annotated[
         ),
     ),
 ]
-
-
-def assignments(sets: Sequence[str] | None) -> Document:
-    """Return the values of `--set` by config key. `load` checks later that the keys exist."""
-    hints = {config_key(name): hint for name, hint in get_type_hints(Config).items()}
-    values: Document = {}
-    for text in sets or ():
-        key, equals, value = text.partition("=")
-        if not equals:
-            raise ConfigError(
-                f"--set {text} has no value; write --set {text}=VALUE",
-                code=ErrorCode.INVALID_VALUE,
-                subject=key,
-            )
-        key = key.strip()
-        try:
-            if key.startswith("private."):
-                entry = parse(hints["private"], f"{key.removeprefix('private.')} = {value}")
-                values["private"] = values.get("private", {}) | entry
-            else:
-                values[key] = parse(hints.get(key, str), value.strip(), key)
-        except ValueError as error:
-            raise ConfigError(
-                f"--set {key} is '{value}', {error}", code=ErrorCode.INVALID_VALUE, subject=key
-            ) from None
-    return values
 
 
 def load_config(

@@ -15,13 +15,13 @@ import typer
 
 from p2pnode.cli.argv import read_invitations
 from p2pnode.cli.model_consent import confirm_model
-from p2pnode.cli.node_options import Name, PublicNetwork, Sets, assignments
+from p2pnode.cli.node_options import Name, PublicNetwork, Sets
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Document, Screen, size
 from p2pnode.cli.tune_privacy import resolve_budget, train_privately
 from p2pnode.cli.tune_view import describe_evaluation, describe_shortfall
 from p2pnode.config.invitation import Invitation, decode, is_invitation
-from p2pnode.config.loading import load
+from p2pnode.config.loading import assignments, load
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.reach import invitation_reach, inviter_warning
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from p2pnode.loop.metadata import swarm_metadata
     from p2pnode.loop.outcome import Outcome, OutcomeReason
     from p2pnode.loop.rehearsal import RehearsalResult
+    from p2pnode.loop.statistics import SharedStatistics, shared_statistics
     from p2pnode.loop.sums import MemberSums, SwarmSums
     from p2pnode.loop.swarm import Swarm, join
     from p2pnode.monitoring.alerts import Alert, AlertCode
@@ -54,12 +55,14 @@ __all__ = [
     "RehearsalResult",
     "SampleBuffer",
     "Shard",
+    "SharedStatistics",
     "Swarm",
     "SwarmSums",
     "Task",
     "TrainerState",
     "Weights",
     "join",
+    "shared_statistics",
     "swarm_metadata",
 ]
 
@@ -86,15 +89,25 @@ _MODULES = {
     "RehearsalResult": "p2pnode.loop.rehearsal",
     "SampleBuffer": "p2pnode.tasks.buffer",
     "Shard": "p2pnode.tasks.task",
+    "SharedStatistics": "p2pnode.loop.statistics",
     "Swarm": "p2pnode.loop.swarm",
     "SwarmSums": "p2pnode.loop.sums",
     "Task": "p2pnode.tasks.task",
     "TrainerState": "p2pnode.monitoring.status",
     "Weights": "p2pnode.node.weights",
     "join": "p2pnode.loop.swarm",
+    "shared_statistics": "p2pnode.loop.statistics",
     "swarm_metadata": "p2pnode.loop.metadata",
 }
-_NEED_POSIX = ("join", "swarm_metadata", "Swarm", "Node", "BackgroundNode", "SampleBuffer")
+_NEED_POSIX = (
+    "join",
+    "shared_statistics",
+    "swarm_metadata",
+    "Swarm",
+    "Node",
+    "BackgroundNode",
+    "SampleBuffer",
+)
 
 # Log nothing unless the application configures logging.
 logging.getLogger("p2pnode").addHandler(logging.NullHandler())

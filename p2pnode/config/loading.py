@@ -11,7 +11,7 @@ import os
 import re
 import sys
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, get_type_hints
@@ -240,6 +240,32 @@ def _from_environ(environ: Mapping[str, str]) -> dict[str, Any]:
                 f"environment variable {variable} is '{text}', {error}",
                 code=ErrorCode.INVALID_VALUE,
                 subject=key,
+            ) from None
+    return values
+
+
+def assignments(sets: Sequence[str] | None) -> dict[str, Any]:
+    """Return the values of `--set` by config key. `load` checks later that the keys exist."""
+    hints = {config_key(name): hint for name, hint in get_type_hints(Config).items()}
+    values: dict[str, Any] = {}
+    for text in sets or ():
+        key, equals, value = text.partition("=")
+        if not equals:
+            raise ConfigError(
+                f"--set {text} has no value; write --set {text}=VALUE",
+                code=ErrorCode.INVALID_VALUE,
+                subject=key,
+            )
+        key = key.strip()
+        try:
+            if key.startswith("private."):
+                entry = parse(hints["private"], f"{key.removeprefix('private.')} = {value}")
+                values["private"] = values.get("private", {}) | entry
+            else:
+                values[key] = parse(hints.get(key, str), value.strip(), key)
+        except ValueError as error:
+            raise ConfigError(
+                f"--set {key} is '{value}', {error}", code=ErrorCode.INVALID_VALUE, subject=key
             ) from None
     return values
 

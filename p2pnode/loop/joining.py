@@ -98,12 +98,17 @@ def report_membership(directory: Path, *, is_daemon: bool) -> None:
         else:
             answer = ask(directory, {"do": "invite"})
             notify(f"created {membership}; training alone until others join with this invitation:")
-            show_secret(f"  export {JOIN_VARIABLE}={answer['invitation']}")
-            notify(
-                f"keep it secret: until {date(answer['expires'])}, it lets up to {answer['uses']} "
-                "nodes read and change the model"
-            )
-            warn_of_reach(answer)
+            show_invitation(answer)
+
+
+def show_invitation(answer: Mapping[str, Any]) -> None:
+    """Show the node's answer to `invite` on stderr."""
+    show_secret(f"  export {JOIN_VARIABLE}={answer['invitation']}")
+    notify(
+        f"keep it secret: until {date(answer['expires'])}, it lets up to {answer['uses']} "
+        "nodes read and change the model"
+    )
+    warn_of_reach(answer)
 
 
 def warn_of_reach(document: Mapping[str, Any]) -> None:

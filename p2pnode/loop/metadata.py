@@ -27,7 +27,12 @@ from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.reach import describe_no_response
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
-from p2pnode.storage.metadata import parse_metadata, stored_metadata, validate_metadata
+from p2pnode.storage.metadata import (
+    is_provisional,
+    parse_metadata,
+    stored_metadata,
+    validate_metadata,
+)
 from p2pnode.tasks.context import current_task
 
 WAIT_S = 60.0  # Half of the time that a task has to start.
@@ -89,6 +94,13 @@ def swarm_metadata(
         found = _find(task.directory, None, wait_s, task.bootstrap)
     if found is None:
         return own.to_dict()
+    if is_provisional(found):
+        raise ConfigError(
+            "the swarm's creator is still collecting statistics; call p2pnode.shared_statistics() "
+            "as it does, or try again when it has started to train",
+            code=ErrorCode.METADATA_UNAVAILABLE,
+            subject="invitation",
+        )
 
     values = found.to_dict()
     if missing := [name for name, _ in own.digests if name not in values]:
@@ -118,32 +130,41 @@ def _find(
         keyring = None
     if keyring is not None:
         if keyring.keys or (directory / SWARM_WEIGHTS_FILE).exists():
-            return stored_metadata(directory)
+            stored = stored_metadata(directory)
+            if stored is not None or keyring.created:  # Or it was admitted only for statistics.
+                return stored
         invitation = invitation or keyring.invitation
     if invitation is None:
         return None
     if bootstrap is None:
         bootstrap = load({"data_dir": directory}).bootstrap_peers
-    return _fetch(directory, keyring, invitation, wait_s, bootstrap)
+    return fetch_metadata(directory, keyring, invitation, wait_s, bootstrap)
 
 
-def _fetch(
+def fetch_metadata(
     directory: Path,
     keyring: Keyring | None,
     invitation: Invitation,
     wait_s: float,
     bootstrap: tuple[str, ...],
+    *,
+    expects_pause: bool = False,
 ) -> Metadata:
+    """Ask the inviting member for its metadata, which may be provisional. Raises `ConfigError`.
+
+    With `expects_pause`, a member that does not respond is reported only after `WAIT_S`.
+    """
     from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
     from p2pnode.network.libp2p.initial_weights import fetch_header
 
-    check_time(invitation, time.time())
+    if keyring is None or not keyring.keys:
+        check_time(invitation, time.time())
     targets = Targets(invitation.join, invitation)
     seed, admission, _ = credentials(directory, Config(data_dir=directory), keyring, targets)
     identity = DialIdentity(seed, b"", admission=admission, bootstrap=bootstrap)
     no_response = describe_no_response(invitation, uses_public_network=bool(bootstrap))
     deadline = time.monotonic() + wait_s
-    remind_at = 0.0
+    remind_at = time.monotonic() + WAIT_S if expects_pause else 0.0
     while True:
         with ThreadPoolExecutor(1) as thread:  # A notebook's thread has an event loop already.
             header, is_refused = thread.submit(

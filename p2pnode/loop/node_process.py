@@ -252,11 +252,12 @@ def _command(
     if swarm != "default" and not is_invitation(invitation or ""):  # A multiaddr names no swarm.
         command += ["--swarm", swarm]
     for key, value in config.items():
-        command += ["--set", f"{key}={_format_setting(key, value)}"]
+        command += ["--set", f"{key}={format_setting(key, value)}"]
     return command
 
 
-def _format_setting(key: str, value: object) -> str:
+def format_setting(key: str, value: object) -> str:
+    """Return a value of the `config` of `join` as the text that `--set` takes."""
     if key == "private":
         return toml_value(parse_private(value))
     if isinstance(value, list | tuple):

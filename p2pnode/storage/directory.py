@@ -37,6 +37,9 @@ SOCKET_FILE = "control.sock"
 INITIAL_WEIGHTS_FILE = "initial.safetensors"  # This node's initial weights.
 # The swarm's initial weights, as fetched from a member.
 SWARM_WEIGHTS_FILE = "swarm.safetensors"
+# Headers without tensors: a creator's metadata while it collects statistics, and afterward.
+PROVISIONAL_FILE = "provisional.safetensors"
+STATISTICS_FILE = "statistics.safetensors"
 # How the frozen parameters began that a training loop changes, such as a target network's.
 FROZEN_FILE = "frozen.json"
 REHEARSAL_FILE = "rehearsal.json"  # The target and the steps of a loop that rehearses.

@@ -9,10 +9,12 @@ from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.metadata import Metadata
+from p2pnode.storage import durable
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
-from p2pnode.storage.safetensors import read_header
+from p2pnode.storage.safetensors import LENGTH_BYTES, read_header
 
 HEADER_KEY = "swarm_metadata"
+STATISTICS_KEY = "shared_statistics"  # A name in the metadata. Its value is None until it is fixed.
 
 
 def validate_metadata(values: object, argument: str = "metadata") -> Metadata:
@@ -31,6 +33,24 @@ def validate_metadata(values: object, argument: str = "metadata") -> Metadata:
 def header_entries(metadata: Metadata) -> dict[str, str]:
     """Return the entries with which a safetensors header holds `metadata`."""
     return {HEADER_KEY: base64.b64encode(metadata.encoded).decode()} if metadata.encoded else {}
+
+
+def write_metadata(path: Path, metadata: Metadata) -> None:
+    """Write a safetensors file that holds only `metadata`. Raises ConfigError."""
+    header = json.dumps({"__metadata__": header_entries(metadata)}).encode()
+    try:
+        durable.write_atomically(path, len(header).to_bytes(LENGTH_BYTES, "little") + header)
+    except OSError as error:
+        raise ConfigError(
+            f"{path} can't be written ({error.strerror}); free the disk or use another data_dir",
+            code=ErrorCode.UNWRITABLE_FILE,
+            subject=str(path),
+        ) from None
+
+
+def is_provisional(metadata: Metadata) -> bool:
+    """Return True for the metadata of a creator that is still collecting statistics."""
+    return STATISTICS_KEY in dict(metadata.digests) and metadata.to_dict()[STATISTICS_KEY] is None
 
 
 def parse_metadata(header: bytes) -> Metadata | None:

@@ -1,1 +1,1 @@
-"""Signed records that members publish about themselves: presence and privacy budgets."""
+"""Signed records that members publish about themselves: presence, privacy budgets and sums."""

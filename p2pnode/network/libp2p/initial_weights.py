@@ -6,6 +6,7 @@ file's size as the `number`. The file follows if the digests differ.
 
 With `HEADER_ONLY` as its `number`, a peer asks just for the file's header, which holds the swarm's
 metadata. It is not admitted by that, so it gets no keys and its invitation keeps all uses.
+A creator that still collects statistics has no weights, and answers with provisional metadata.
 
 An open swarm admits everyone, so `node/open_weights.py` decides from the credentials who yields.
 
@@ -47,7 +48,7 @@ from p2pnode.network.libp2p.links.handshake import (
 from p2pnode.network.libp2p.links.link import FrameReader
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.storage import durable
-from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, PROVISIONAL_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.storage.safetensors import HEADER_BYTES_MAX, LENGTH_BYTES
 
 PIECE_BYTES = 16 * 1024
@@ -102,6 +103,8 @@ async def serve_initial_weights(engine: Engine, admission: AdmissionCheck, direc
                 # A stranger's file is passed on only if the trainer has accepted it as its own.
                 if is_open or not path.exists():
                     path = directory / INITIAL_WEIGHTS_FILE
+                if is_header_only and not path.exists():
+                    path = directory / PROVISIONAL_FILE
                 measure = _header_size if is_header_only else _digest_and_size
                 digest, size = await trio.to_thread.run_sync(measure, path)
                 await stream.write(ACCEPTED + LinkHello(digest, size, reply).encode())

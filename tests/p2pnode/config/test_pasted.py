@@ -9,10 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pnode.cli.control import resolve_peer
-from p2pnode.cli.node_options import assignments
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import encode, read_join
-from p2pnode.config.loading import load
+from p2pnode.config.loading import assignments, load
 from p2pnode.config.pasted import ADDRESS_KEYS
 from p2pnode.errors import ErrorCode
 from p2pnode.loop.joining import find_invitation

@@ -1,0 +1,334 @@
+"""`shared_statistics`: add up the members' statistics before a model exists, and fix the totals.
+
+While the creator collects, it serves provisional metadata in place of the header of its initial
+weights. It then saves the totals and stops its node. They become part of the metadata that it
+passes to `join`, from which every guest reads them, early or late. So they never change.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from p2pnode.config.config import DEFAULT_SWARM, Config
+from p2pnode.config.invitation import Invitation, decode, is_invitation
+from p2pnode.config.loading import assignments, load
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.joining import JOIN_VARIABLE, find_invitation, is_own_invitation, show_invitation
+from p2pnode.loop.metadata import RETRY_DELAY_S, WAIT_S, fetch_metadata
+from p2pnode.loop.node_process import format_setting
+from p2pnode.loop.notices import notify
+from p2pnode.loop.sums import SwarmSums, add_up, to_tensors
+from p2pnode.loop.swarm import resolve_data_dir
+from p2pnode.network.access import key_file
+from p2pnode.network.access.keyring import Keyring
+from p2pnode.node.statistics_node import StatisticsNode, statistics_node
+from p2pnode.protocols.encoding.metadata import Metadata
+from p2pnode.protocols.errors import RemoteError
+from p2pnode.protocols.presence.sums import (
+    COUNT_MAX,
+    MAGNITUDE_MAX,
+    NamedSum,
+    Sums,
+)
+from p2pnode.storage.directory import PROVISIONAL_FILE, STATISTICS_FILE, SWARM_WEIGHTS_FILE
+from p2pnode.storage.metadata import (
+    STATISTICS_KEY,
+    is_provisional,
+    read_metadata,
+    stored_metadata,
+    validate_metadata,
+    write_metadata,
+)
+from p2pnode.training.attached import CUSTOM_LOOP
+from p2pnode.training.privacy.sums import COUNT_MIN, SumsDisclosure, Values
+
+TOPIC = "statistics"
+POLL_INTERVAL_S = 0.2
+LINK_S_MAX = 30.0  # A guest without a link to the creator then asks for the metadata again.
+
+ComputeValues = Callable[
+    [dict[str, Any]], tuple[Values, int] | tuple[Values, int, Mapping[str, int]]
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SharedStatistics:
+    """The totals that a swarm's creator has fixed. They are equal on all members.
+
+    Attributes:
+        metadata: The swarm's metadata, which includes the totals. Pass it to `join` unchanged.
+        totals: For each name, the float64 sum over the members that had this name.
+        count: The sum of the members' counts.
+        members: The number of members that had arrived, including the creator.
+    """
+
+    metadata: dict[str, Any]
+    totals: dict[str, Tensor]
+    count: int
+    members: int
+
+
+def shared_statistics(
+    values: Values | ComputeValues,
+    *,
+    count: int | None = None,
+    counts: Mapping[str, int] | None = None,
+    count_min: int = COUNT_MIN,
+    swarm: str = "default",
+    invitation: str | None = None,
+    data_dir: str | Path | None = None,
+    config: Mapping[str, object] | None = None,
+    metadata: Mapping[str, object] | None = None,
+    members: int | None = None,
+    should_start: Callable[[SwarmSums], bool] | None = None,
+    on_invitation: Callable[[dict[str, Any]], object] | None = None,
+    finalize: Callable[[SwarmSums], Mapping[str, object]] | None = None,
+    wait_s: float = WAIT_S,
+) -> SharedStatistics:
+    """Add up sums over the data of the first members, such as those for means and variances.
+
+    Call this before `join`, with the same `swarm`, `invitation`, `data_dir` and `config`. The
+    creator shows an invitation, waits for the members, and fixes the totals. A guest publishes its
+    sums, and waits until the creator has called `join`. A member that comes later or returns
+    publishes nothing, and gets the same totals.
+
+    The rules of `Swarm.publish_sums` apply. A member whose sums are withheld still counts as
+    arrived. Only `private` in the settings reveals a privacy budget at this stage, so set it if you
+    train with Opacus. In a distributed job, call this on rank 0 only.
+
+    Args:
+        values: This member's sums, by name. Or a function that receives the creator's `metadata`,
+            and returns `(values, count)` or `(values, count, counts)`.
+        count: The number of samples that were summed, unless `values` is a function.
+        counts: See `Swarm.publish_sums`.
+        count_min: See `Swarm.publish_sums`.
+        swarm: See `join`.
+        invitation: See `join`.
+        data_dir: See `join`.
+        config: See `join`.
+        metadata: What guests must know to compute their sums, such as column names. This and the
+            next four arguments are used only by the creator.
+        members: Fix the totals once this many members have arrived, including the creator.
+        should_start: Fix the totals once this returns True. It is called five times a second.
+        on_invitation: Replaces the message on stderr. It receives a dict with the keys
+            "invitation", "expires", "uses" and "warning".
+        finalize: Returns further metadata, given the records that are fixed.
+        wait_s: How long a guest tries to reach the creator for the first time.
+
+    Returns:
+        The fixed totals, and the metadata for `join`.
+
+    Raises:
+        ConfigError: An argument is invalid, the node could not start, the creator did not respond,
+            or the swarm was created without shared statistics.
+
+    Example:
+        ::
+
+            sums = {"sum": inputs.sum(0), "squares": inputs.square().sum(0)}
+            shared = p2pnode.shared_statistics(sums, count=len(inputs), swarm="clinics", members=4)
+            mean = shared.totals["sum"] / shared.count
+            with p2pnode.join(model, "clinics", metadata=shared.metadata) as swarm:
+                ...
+    """
+    text, swarm = find_invitation(invitation, swarm)
+    directory = resolve_data_dir(data_dir, swarm)
+    if text is not None and is_own_invitation(text, directory):
+        text = None
+    settings = _load_settings(directory, swarm, text, config or {})
+    decoded = decode(text.partition(",")[0]) if text and is_invitation(text) else None
+    disclosure = SumsDisclosure(is_private=settings.private is not None, show=notify)
+
+    def own_sums(provisional: Metadata) -> Sums:
+        shown = provisional.to_dict()
+        del shown[STATISTICS_KEY]
+        own: Any = values(shown) if callable(values) else (values, count, counts)
+        own_counts = own[2] if own[2:] else None
+        sums = disclosure.filter(
+            TOPIC, own[0], count=own[1], counts=own_counts, count_min=count_min
+        )
+        return sums or Sums(0)
+
+    if decoded is not None:
+        return _parse(_take_part(settings, decoded, own_sums, wait_s))
+    fixed = stored_metadata(directory) or read_metadata(directory / STATISTICS_FILE)
+    if fixed is not None:
+        return _parse(fixed)
+    if (keyring := key_file.load(directory)) is not None and not keyring.created:
+        raise ConfigError(
+            f"the member in {directory} has not received the statistics of the swarm "
+            f"'{keyring.swarm}' yet; pass its invitation again",
+            code=ErrorCode.INVITATION_REQUIRED,
+            subject="invitation",
+        )
+
+    _check_members(members, should_start)
+    own_metadata = validate_metadata(metadata).to_dict()
+    provisional = validate_metadata(own_metadata | {STATISTICS_KEY: None})
+    sums = own_sums(provisional)
+    with statistics_node(settings) as node:
+        try:
+            write_metadata(directory / PROVISIONAL_FILE, provisional)
+            node.publish(TOPIC, sums)
+            if members != 1:
+                (on_invitation or _show_invitation)(node.invite())
+            collected = _collect(node, members, should_start)
+            further = validate_metadata(finalize(collected) if finalize else None, "finalize")
+            fixed = validate_metadata(
+                own_metadata | further.to_dict() | {STATISTICS_KEY: _to_metadata(collected)}
+            )
+            result = _parse(fixed)
+            write_metadata(directory / STATISTICS_FILE, fixed)
+        finally:
+            (directory / PROVISIONAL_FILE).unlink(missing_ok=True)
+    return result
+
+
+def _load_settings(
+    directory: Path, swarm: str, invitation: str | None, config: Mapping[str, object]
+) -> Config:
+    """Return the settings with which `join` is going to start its node."""
+    flags: dict[str, Any] = {"data_dir": directory, "task": CUSTOM_LOOP}
+    if invitation is not None:
+        flags["join"] = tuple(invitation.split(","))
+    elif swarm != DEFAULT_SWARM:
+        flags["swarm"] = swarm
+    flags |= assignments([f"{key}={format_setting(key, value)}" for key, value in config.items()])
+    settings = load(flags, {key: os.environ[key] for key in os.environ if key != JOIN_VARIABLE})
+    if settings.open or (settings.join and not is_invitation(invitation or "")):
+        raise ConfigError(
+            "shared statistics need a swarm with a creator; leave out the settings open and join, "
+            "and pass an invitation instead",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="open" if settings.open else "join",
+        )
+    return settings
+
+
+# The creator
+
+
+def _check_members(members: object, should_start: object) -> None:
+    is_valid = should_start is not None if members is None else type(members) is int and members > 0
+    if not is_valid:
+        raise ConfigError(
+            "the creator of a swarm must pass members, the number of members to wait for including "
+            f"itself, or should_start; got members={members!r}",
+            code=ErrorCode.INVALID_VALUE,
+            subject="members",
+        )
+
+
+def _show_invitation(answer: dict[str, Any]) -> None:
+    notify("waiting for the statistics of the other members, who join with this invitation:")
+    show_invitation(answer)
+
+
+def _collect(
+    node: StatisticsNode, members: int | None, should_start: Callable[[SwarmSums], bool] | None
+) -> SwarmSums:
+    document = None
+    reported: set[str] = set()
+    while True:
+        if (latest := node.records(TOPIC)) != document:
+            document = latest
+            sums = add_up(document)
+            arrivals = {
+                f"the statistics of {name} have arrived ({record.count:,} samples)"
+                for name, record in sums.members.items()
+                if not record.is_local
+            }
+            arrivals |= {f"leaving out {name}: {why}" for name, why in sums.skipped.items()}
+            for message in sorted(arrivals - reported):
+                notify(message)
+            reported = arrivals
+        if (should_start and should_start(sums)) or len(sums.members) >= (members or math.inf):
+            return sums
+        time.sleep(POLL_INTERVAL_S)
+
+
+def _to_metadata(sums: SwarmSums) -> dict[str, object]:
+    """Encode each total like a record of its own, so that guests validate it in the same way."""
+    totals = []
+    for name, total in sorted(sums.totals.items()):
+        values = total.clamp(-MAGNITUDE_MAX, MAGNITUDE_MAX).flatten().tolist()
+        totals.append(Sums(0, "", (NamedSum.of(name, total.shape, values),)).encode())
+    return {"members": len(sums.members), "count": min(sums.count, COUNT_MAX), "totals": totals}
+
+
+# A guest
+
+
+def _take_part(
+    settings: Config, invitation: Invitation, own_sums: Callable[[Metadata], Sums], wait_s: float
+) -> Metadata:
+    """Return the swarm's final metadata. While it is provisional, offer sums to the creator."""
+    directory = settings.data_dir
+    is_returning = _keyring_for(invitation, directory) is not None
+    if is_returning and (fixed := read_metadata(directory / SWARM_WEIGHTS_FILE)) is not None:
+        return fixed
+    sums: dict[Metadata, Sums] = {}  # A creator may restart with other metadata.
+    while True:
+        found = fetch_metadata(
+            directory,
+            _keyring_for(invitation, directory),
+            invitation,
+            math.inf if sums else wait_s,
+            settings.bootstrap_peers,
+            expects_pause=bool(sums),
+        )
+        if not is_provisional(found):
+            return found
+        if found not in sums:
+            sums = {found: own_sums(found)}
+            notify("waiting until the creator has the statistics of all members")
+        with statistics_node(settings) as node:
+            node.publish(TOPIC, sums[found])
+            deadline = time.monotonic() + LINK_S_MAX
+            creator = invitation.peer
+            while creator not in node.lost and (
+                creator in node.linked or time.monotonic() < deadline
+            ):
+                time.sleep(POLL_INTERVAL_S)
+        time.sleep(RETRY_DELAY_S)
+
+
+def _keyring_for(invitation: Invitation, directory: Path) -> Keyring | None:
+    keyring = key_file.load(directory)
+    return keyring if keyring is not None and keyring.swarm_id == invitation.swarm_id else None
+
+
+def _parse(metadata: Metadata) -> SharedStatistics:
+    """Read the totals in a creator's untrusted metadata."""
+    values = metadata.to_dict()
+    match values.get(STATISTICS_KEY):
+        case {"members": int(members), "count": int(count), "totals": list(encoded)} if (
+            members > 0 and 0 <= count <= COUNT_MAX and all(type(item) is bytes for item in encoded)
+        ):
+            try:
+                parts = [to_tensors(Sums.decode(item)) for item in encoded]
+            except RemoteError as error:
+                problem = f"are invalid ({error.reason})"
+            else:
+                totals = {name: total for part in parts for name, total in part.items()}
+                return SharedStatistics(
+                    metadata=values, totals=totals, count=count, members=members
+                )
+        case None:
+            problem = "are missing"
+        case _:
+            problem = "are invalid"
+    raise ConfigError(
+        f"the swarm's shared statistics {problem}; its creator must start in a new data directory, "
+        "and pass the metadata from shared_statistics() to join()",
+        code=ErrorCode.METADATA_MISMATCH,
+        subject=STATISTICS_KEY,
+    )
