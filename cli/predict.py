@@ -9,17 +9,19 @@ import typer
 
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Screen
+from p2pnode.errors import ConfigError, ErrorCode
 
 
 def predict(
     directory: Annotated[
-        Path, typer.Argument(metavar="DIR", help="The directory that `p2pnode tune` wrote.")
+        Path, typer.Argument(metavar="DIR", help="The directory that `train` or `tune` wrote.")
     ],
     inputs: Annotated[
         list[str] | None,
         typer.Argument(
             metavar="[PROMPT|FILE]...",
-            help="Prompts, files with prompts, or - for stdin. [default: the terminal or stdin]",
+            help="A table; or prompts, files with prompts, or - for stdin. "
+            "[default: the terminal or stdin]",
         ),
     ] = None,
     local: Annotated[
@@ -28,16 +30,26 @@ def predict(
     max_tokens: Annotated[int, typer.Option(min=1, help="Maximum length of an answer.")] = 200,
     as_json: AsJson = False,
 ) -> None:
-    """Answer prompts with a tuned model, also while it is being trained.
+    """Predict with a model from `train`, or answer prompts with a model from `tune`.
 
-    If a file has the expected answers, the correct answers are counted.
+    A table is printed as CSV, with the predictions in new columns. If a file has the expected
+    answers, they are compared with the model's.
     """
+    from p2pnode.cli.predict_table import predict_rows
     from p2pnode.cli.predict_text import answer_prompts
     from p2pnode.recipes.manifest import ModelKind, read_manifest
 
     directory = directory.expanduser()
     kind, details = read_manifest(directory)
+    if local and kind is not ModelKind.LANGUAGE_ADAPTER:
+        raise ConfigError(
+            "--local applies only to a model from `p2pnode tune`; remove it",
+            code=ErrorCode.UNUSED_SETTING,
+            subject="--local",
+        )
     match kind:
+        case ModelKind.TABLE:
+            predict_rows(directory, inputs or [], Screen(as_json))
         case ModelKind.LANGUAGE_ADAPTER:
             adapter = directory / ("local" if local else "shared")
             answer_prompts(adapter, details, inputs or [], Screen(as_json), max_tokens=max_tokens)

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from p2pnode.node.weights import Weights
     from p2pnode.protocols.api.events import Activity
     from p2pnode.protocols.spsa.recipe import Recipe
+    from p2pnode.recipes.supervised.table_prediction import predict_table
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.buffer import SampleBuffer
     from p2pnode.tasks.task import Metric, Shard, Task
@@ -62,6 +63,7 @@ __all__ = [
     "TrainerState",
     "Weights",
     "join",
+    "predict_table",
     "shared_statistics",
     "swarm_metadata",
 ]
@@ -97,6 +99,7 @@ _MODULES = {
     "Weights": "p2pnode.node.weights",
     "join": "p2pnode.loop.swarm",
     "shared_statistics": "p2pnode.loop.statistics",
+    "predict_table": "p2pnode.recipes.supervised.table_prediction",
     "swarm_metadata": "p2pnode.loop.metadata",
 }
 _NEED_POSIX = (

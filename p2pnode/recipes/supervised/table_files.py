@@ -186,6 +186,16 @@ def read_table(path: Path) -> Table:
     return _read_parquet(content, path.name) if is_parquet else _read_csv(content, path.name)
 
 
+def read_frame(frame: Any) -> Table:
+    """Convert a pandas data frame. Raises ConfigError."""
+    name = "the data frame"
+    cells = pd.DataFrame(frame).astype("string").fillna("")
+    header = list(map(str, cells.columns))
+    cells.columns = range(len(header))
+    cells.index = range(1, len(cells) + 1)
+    return Table(name, _clean(cells, header, name), None)
+
+
 def quote_all(names: list[str], limit: int = 8) -> str:
     """Return the first names in quotes, for a message."""
     more = f" and {len(names) - limit:,} more" if len(names) > limit else ""

@@ -1,0 +1,58 @@
+"""`p2pnode predict` for a table."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from p2pnode.cli.render import Screen
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.recipes.supervised.table_prediction import TablePredictions, predict_table
+
+# Peers name the classes, and a spreadsheet would run such a name as a formula.
+FORMULA = re.compile(r"(?!-?[0-9.]*$)[=+@-].")
+
+
+def predict_rows(directory: Path, inputs: list[str], screen: Screen) -> None:
+    """Print a file's rows with their predictions as CSV, and warnings and metrics to stderr.
+
+    Raises:
+        ConfigError: `inputs` is not one usable file, or the model can't be loaded.
+    """
+    if len(inputs) != 1:
+        raise ConfigError(
+            f"expected one CSV or Parquet file after {directory}, got {len(inputs)} arguments",
+            code=ErrorCode.INVALID_VALUE,
+            subject="FILE",
+        )
+    result = predict_table(directory, Path("/dev/stdin" if inputs == ["-"] else inputs[0]))
+    for notice in result.notices:
+        screen.message(f"warning: {notice}")
+    figures = ", ".join(f"{name} {value:.4g}" for name, value in result.metrics.items())
+    screen.answer(
+        {
+            "label": result.label,
+            "classes": result.classes,
+            "predictions": result.predictions,
+            "probabilities": result.probabilities,
+            "metrics": result.metrics,
+            "labeled": result.labeled,
+            "warnings": result.notices,
+        },
+        text="" if screen.as_json else _to_csv(result),
+        message=f"on {result.labeled:,} rows with a label: {figures}" if figures else "",
+    )
+
+
+def _to_csv(result: TablePredictions) -> str:
+    added = {f"predicted {result.label}": list(map(_format, result.predictions))}
+    for index, name in enumerate(result.classes):
+        added[f"probability {name}"] = [f"{row[index]:.4f}" for row in result.probabilities]
+    text: str = result.cells.assign(**added).to_csv(index=False, lineterminator="\n")
+    return text.removesuffix("\n")
+
+
+def _format(prediction: str | float) -> str:
+    if isinstance(prediction, float):
+        return f"{prediction:.7g}"
+    return f"'{prediction}" if FORMULA.match(prediction) else prediction

@@ -1,0 +1,369 @@
+"""Tables for `p2pnode train` and `p2pnode predict`, from a file to the ONNX model."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import math
+import random
+import subprocess
+import sys
+from collections.abc import Callable
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import p2pnode
+from p2pnode.errors import ErrorCode
+from p2pnode.recipes.supervised.result import ModelCard, Score, write_result
+from tests.support.commands import command
+from tests.support.errors import printed_code, raises
+
+pytestmark = [
+    pytest.mark.long,  # CI installs the extra only for the long tests.
+    pytest.mark.skipif(
+        not all(map(find_spec, ("pandas", "pyarrow", "onnx", "onnxruntime"))),
+        reason="needs the extra `train` and onnxruntime",
+    ),
+]
+Rows = list[dict[str, str]]
+
+RUN_ONNX = """
+import csv, json, sys
+import numpy as np, onnxruntime
+
+session = onnxruntime.InferenceSession(sys.argv[1])
+rows = list(csv.DictReader(open(sys.argv[2], encoding="utf-8")))
+inputs = {}
+for column in session.get_inputs():
+    cells = [row[column.name] for row in rows]
+    if column.type == "tensor(double)":
+        cells = [float(cell or "nan") for cell in cells]
+    inputs[column.name] = np.array(cells)
+print(json.dumps([output.tolist() for output in session.run(None, inputs)]))
+assert "torch" not in sys.modules and "p2pnode" not in sys.modules
+"""
+
+
+def patients(count: int = 100, seed: int = 0) -> Rows:
+    rng = random.Random(seed)
+    rows = []
+    for _ in range(count):
+        age, weight = rng.randint(30, 80), round(rng.gauss(75, 12), 1)
+        ward = rng.choice(["Süd", "north (a+b)", "3"])
+        is_sick = (age > 55) != (weight > 75)  # No linear model learns this.
+        row = {"age": age, "weight": weight, "ward": ward, "outcome": "sick" if is_sick else "well"}
+        rows.append({name: str(value) for name, value in row.items()})
+    return rows
+
+
+def as_csv(rows: Rows, delimiter: str = ",") -> str:
+    text = io.StringIO()
+    writer = csv.DictWriter(text, list(rows[0]), delimiter=delimiter, lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(rows)
+    return text.getvalue()
+
+
+def written(directory: Path, content: Rows | str | bytes, name: str = "ours.csv") -> Path:
+    text = as_csv(content) if isinstance(content, list) else content
+    (directory / name).write_bytes(text.encode() if isinstance(text, str) else text)
+    return directory / name
+
+
+def tables(label: str | None = "outcome", **choices: Any) -> Any:
+    from p2pnode.recipes.supervised.tables import Tables
+
+    return Tables(label, **choices)
+
+
+def agree(modality: Any, *paths: Path) -> tuple[Any, list[Any]]:
+    """Return the description and the members' data. The first path is the creator's."""
+    members = [modality.read(paths[0], None, seed=0)]
+    schema = json.loads(json.dumps(members[0].schema()))
+    members += [modality.read(path, schema, seed=0) for path in paths[1:]]
+    totals: dict[str, Any] = {}
+    rows = 0
+    for member in members:
+        values, count = member.statistics()
+        rows += count
+        for name, value in values.items():
+            totals[name] = totals.get(name, 0) + torch.tensor(value, dtype=torch.float64)
+    sent = json.dumps(modality.describe(schema, totals, rows).to_json())
+    description = modality.parse(json.loads(sent))
+    for member in members:
+        member.notices += member.check(description)
+    return description, members
+
+
+def train(path: Path, out: Path, label: str = "outcome", steps: int = 30) -> None:
+    description, (data,) = agree(tables(label), path)
+    examples, _ = data.tensors(description)
+    torch.manual_seed(0)
+    model = description.build_model()
+    optimizer = torch.optim.Adam(model.parameters(), description.hyperparameters.learning_rate)
+    for batch in torch.randint(len(examples), (steps, description.hyperparameters.batch_size)):
+        optimizer.zero_grad()
+        description.training_loss(model, examples.inputs[batch], examples.targets[batch]).backward()
+        optimizer.step()
+    scores = [Score("all members", 20, {"accuracy": 0.75})]
+    write_result(out, description, model, ModelCard(["bern", "<b>"], steps, scores, "ab12"))
+
+
+def changed(rows: Rows, column: str, change: Callable[[str], object]) -> Rows:
+    return [{**row, column: str(change(row[column]))} for row in rows]
+
+
+def with_cell(column: str, value: str) -> Rows:
+    """Return the patients with another value in line 9."""
+    rows = patients(seed=1)
+    rows[7][column] = value
+    return rows
+
+
+def with_line(line: str) -> str:
+    lines = as_csv(patients(seed=1)).splitlines()
+    return "\n".join([*lines[:8], line, *lines[8:]])
+
+
+TEXT = as_csv(patients())
+GERMAN = as_csv(changed(patients(), "weight", lambda cell: cell.replace(".", ",")), ";")
+DIALECTS = {
+    "bom": TEXT.encode("utf-8-sig"),
+    "utf-16 with tabs": as_csv(patients(), "\t").encode("utf-16"),
+    "german excel": GERMAN.replace("\n", "\r\n").encode("cp1252"),
+    "declared delimiter": f"sep=;\n{GERMAN};;;\n\n",
+    "quoted decimal commas": changed(patients(), "weight", lambda cell: cell.replace(".", ",")),
+    "spaces": TEXT.replace(",", " , "),
+    "pipes": as_csv(patients(), "|"),
+    "other order and case": [
+        {name.upper(): row[name].upper() for name in reversed(row)} for row in patients()
+    ],
+    "categories as floats": changed(patients(), "ward", lambda cell: cell.replace("3", "3.0")),
+}
+
+
+@pytest.mark.parametrize("dialect", [*DIALECTS, "parquet"])
+def test_every_dialect_gives_the_same_examples(dialect: str, tmp_path: Path) -> None:
+    import pandas
+
+    plain = written(tmp_path, TEXT, "plain.csv")
+    other = written(tmp_path, DIALECTS.get(dialect, b""))
+    if dialect == "parquet":
+        pandas.read_csv(plain, dtype={"ward": "category"}).to_parquet(other)
+    description, members = agree(tables(), plain, other)
+    assert [column.width for column in description.columns] == [1, 1, 3]
+    for first, second in zip(*(member.tensors(description) for member in members), strict=True):
+        assert torch.equal(first.inputs, second.inputs)
+        assert torch.equal(first.targets, second.targets)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("x;y\n1.234,5;a\n-2;a", [1234.5, -2]),
+        ('x,y\n"1,234",a\n5,a', [1234, 5]),
+        ("x;y\n1,234;a\n5;a", [1.234, 5]),
+        ("x;y\n1.234;a\n5;a", [1.234, 5]),
+        ("x;y\n1.234;0,5\n5;2", [1234, 5]),
+        ("x,y\n.5,a\n1E3,a\n?,a\nNA,a\n,a\n#N/A,a\nNone,a\n-,a", [0.5, 1000] + [math.nan] * 6),
+    ],
+)
+def test_reads_numbers(text: str, expected: list[float], tmp_path: Path) -> None:
+    from p2pnode.recipes.supervised.table_files import read_table
+
+    numbers = read_table(written(tmp_path, text)).numbers("x")
+    assert numbers.tolist() == pytest.approx(expected, nan_ok=True)
+
+
+INVALID = ErrorCode.INVALID_TABLE
+CELL = ErrorCode.INVALID_CELL
+POUNDS = changed(patients(seed=1), "weight", lambda cell: round(float(cell) * 2.2046, 1))
+GRAMS = changed(patients(seed=1), "weight", lambda cell: round(float(cell) * 1000))
+CODED = changed(patients(seed=1), "outcome", lambda cell: int(cell == "sick"))
+# Each file of a guest, with the error's code and the facts that its message must contain.
+MALFORMED: dict[str, tuple[Rows | str | bytes, ErrorCode, list[str]]] = {
+    "empty.csv": ("", INVALID, []),
+    "only-header.csv": ("age,weight,ward,outcome\n", INVALID, []),
+    "no-header.csv": ("63,80.5,3,sick\n" * 20, INVALID, ["line 1"]),
+    "title.csv": (f"Patients of 2026\n{TEXT}", INVALID, ["line 2", "title"]),
+    "long-row.csv": (with_line("63,80,5,Süd,sick"), INVALID, ["line 9"]),
+    "short-row.csv": (with_line("63,80.5"), INVALID, ["line 9"]),
+    "open-quote.csv": (with_line('63,80.5,"Süd,sick'), INVALID, ["line 9"]),
+    "twice.csv": (TEXT.replace("ward", "Age"), INVALID, ["'Age'"]),
+    "few-rows.csv": (patients(4), INVALID, ["4 rows"]),
+    "workbook.csv": (b"PK\x03\x04\x14\0", INVALID, ["Excel"]),
+    "binary.csv": (bytes(range(256)), INVALID, []),
+    "truncated.parquet": (b"PAR1\x15\x04" + bytes(50), INVALID, []),
+    "renamed.csv": (
+        TEXT.replace("weight", "weight_kg"),
+        ErrorCode.MISSING_COLUMN,
+        ["'weight'", "'weight_kg'"],
+    ),
+    "unit-in-cell.csv": (with_cell("weight", "80 kg"), CELL, ["line 9", "'weight'", "'80 kg'"]),
+    "infinite.csv": (with_cell("weight", "1e999"), CELL, ["line 9"]),
+    "mixed-decimals.csv": (with_cell("weight", "80,5"), CELL, ["line 9", "decimal point"]),
+    "typo.csv": (with_cell("outcome", "sik"), ErrorCode.UNKNOWN_CLASS, ["line 9", "'sik'"]),
+    "coded.csv": (CODED, ErrorCode.UNKNOWN_CLASS, ["line 2", "'sick', 'well'"]),
+    "pounds.csv": (POUNDS, ErrorCode.DIFFERENT_UNITS, ["'weight'", "line "]),
+    "grams.csv": (GRAMS, ErrorCode.DIFFERENT_UNITS, ["'weight'", "line "]),
+}
+
+
+@pytest.mark.parametrize("name", MALFORMED)
+def test_malformed_file_is_explained(name: str, tmp_path: Path) -> None:
+    content, code, facts = MALFORMED[name]
+    with raises(code) as caught:
+        agree(tables(), written(tmp_path, TEXT), written(tmp_path, content, name))
+    assert all(fact in str(caught.value) for fact in [name, *facts]), caught.value
+
+
+def test_other_units_are_found_before_publishing_and_can_be_accepted(tmp_path: Path) -> None:
+    paths = written(tmp_path, GRAMS, "grams.csv"), written(tmp_path, TEXT)
+    schema = tables().read(paths[0], None, seed=0).schema()
+    with raises(ErrorCode.DIFFERENT_UNITS, "weight"):
+        tables(None).read(paths[1], schema, seed=0)
+    agree(tables(accept_units=["Weight"]), *paths)
+
+
+def test_identifiers_text_and_rare_values_are_never_published(tmp_path: Path) -> None:
+    rows = with_cell("ward", "secret ward")
+    for index, row in enumerate(rows):
+        row["secretPatientID"] = f"secret{index // 10}"  # Ten visits each.
+        row["secret key"] = f"secret{index}"
+        row["secret serial"] = str(1000 + index)
+        row["secret day"] = "2026-01-05"
+        row["secret story"] = "a secret story that is repeated in every one of the rows"
+    guest_rows = changed(rows, "ward", lambda _: rows[0]["secret story"])
+    paths = written(tmp_path, rows), written(tmp_path, guest_rows, "guest.csv")
+    description, (creator, guest) = agree(tables(), *paths)
+    sent = [creator.schema(), creator.statistics(), guest.statistics(), description.to_json()]
+    assert "secret" not in json.dumps(sent)
+    for column in list(rows[0])[4:]:
+        assert any(repr(column) in notice for notice in creator.notices)
+
+
+def test_statistics_are_those_of_the_pooled_training_rows(tmp_path: Path) -> None:
+    older = changed(patients(seed=1), "age", lambda cell: int(cell) + 15)
+    older = changed(older, "ward", lambda _: "east")
+    paths = written(tmp_path, TEXT), written(tmp_path, older, "guest.csv")
+    description, members = agree(tables(), *paths)
+    ages = torch.cat([member.tensors(description)[0].inputs[:, 0] for member in members])
+    assert (ages.mean(), ages.std(correction=0)) == pytest.approx((0, 1), abs=1e-5)
+    assert description.columns[2].categories == ("3", "Süd", "east", "north (a+b)")
+
+
+def test_one_class_is_refused(tmp_path: Path) -> None:
+    with raises(ErrorCode.TOO_FEW_CLASSES, "outcome"):
+        agree(tables(), written(tmp_path, changed(patients(), "outcome", lambda _: "well")))
+
+
+NUMBER = {"name": "age", "mean": 1.0, "deviation": 1.0, "flags_missing": False}
+WIDE = [{"name": f"c{i}", "categories": list(map(str, range(64)))} for i in range(100)]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"kind": "images"},
+        {"rows": 0},
+        {"rows": 10**400},
+        {"label": {"name": "y", "categories": ["a"]}},
+        {"label": {"name": "y", "categories": ["a", "A"]}},
+        {"label": {"name": "y", "categories": ["a", "\x1b[2J"]}},
+        {"label": NUMBER},
+        {"columns": []},
+        {"columns": [NUMBER, NUMBER]},
+        {"columns": [NUMBER | {"mean": math.nan}]},
+        {"columns": [NUMBER | {"deviation": -1}]},
+        {"columns": [NUMBER | {"name": "x" * 1000}]},
+        {"columns": [{"name": "c", "categories": [[]]}]},
+        {"columns": [{"name": "c", "categories": []}]},
+        {"columns": WIDE},
+    ],
+)
+def test_malicious_description_is_refused(change: dict[str, Any]) -> None:
+    label = {"name": "y", "categories": ["a", "b"]}
+    valid = {"kind": "table", "label": label, "columns": [NUMBER], "rows": 9}
+    tables().parse(valid)
+    with raises(ErrorCode.INVALID_DESCRIPTION):
+        tables().parse(valid | change)
+
+
+def test_malicious_totals_give_a_valid_description(tmp_path: Path) -> None:
+    data = tables().read(written(tmp_path, TEXT), None, seed=0)
+    values = data.statistics()[0] | {"sums age": [1, 1e100, -1e100], "sums weight": [1.0]}
+    values |= {f"count ward = {name}": 9.0 for name in [*range(999), "", "SÜD", "x" * 200]}
+    totals = {name: torch.tensor(value, dtype=torch.float64) for name, value in values.items()}
+    description = tables().parse(tables().describe(data.schema(), totals, 1 << 60).to_json())
+    assert data.tensors(description)[0].inputs.isfinite().all()
+
+
+@pytest.mark.parametrize("label", ["outcome", "age"])
+def test_predict_equals_onnxruntime_without_torch(label: str, tmp_path: Path) -> None:
+    rows = patients(200)
+    new = patients(30, seed=2)
+    for row in rows[:20] + new[:2]:
+        row["weight"] = ""
+    for row, ward in zip(new[1:], ["", "west", "SÜD", " 3.0", "North (A+B)"], strict=False):
+        row["ward"] = ward
+    new[9]["weight"] = "99999"
+    out = tmp_path / "model"
+    train(written(tmp_path, rows), out, label)
+    path = written(tmp_path, new, "new.csv")
+
+    done = command("predict", out, path, "--json")
+    assert done.returncode == 0, done.stderr
+    answer = json.loads(done.stdout)
+    assert "line 4" in done.stderr  # The unknown ward.
+    printed = subprocess.check_output([sys.executable, "-c", RUN_ONNX, out / "model.onnx", path])
+    outputs = json.loads(printed)
+    assert len(set(answer["predictions"])) > 1
+    if label == "age":
+        assert outputs[0] == pytest.approx(answer["predictions"], rel=1e-6)
+    else:
+        assert outputs[0] == answer["predictions"]
+        difference = torch.tensor(outputs[1]) - torch.tensor(answer["probabilities"])
+        assert difference.abs().max() < 1e-6
+
+
+def test_learns_a_nonlinear_table_and_predicts_everywhere(tmp_path: Path) -> None:
+    import pandas
+
+    out = tmp_path / "model"
+    train(written(tmp_path, patients(500)), out, steps=300)
+    new = patients(seed=3)
+    path = written(tmp_path, new, "new.csv")
+    result = p2pnode.predict_table(out, path)
+    assert result.metrics["accuracy"] > 0.85
+    unlabeled = pandas.read_csv(path).drop(columns="outcome")
+    assert p2pnode.predict_table(out, unlabeled).predictions == result.predictions
+    printed = list(csv.DictReader(io.StringIO(command("predict", out, path).stdout)))
+    assert [row["predicted outcome"] for row in printed] == result.predictions
+    assert [row["age"] for row in printed] == [row["age"] for row in new]
+    card = (out / "README.md").read_text("utf-8")
+    assert all(fact in card for fact in ("bern", "300", "0.75", "ab12"))
+    assert "<b>" not in card
+
+
+def test_predict_reports_bad_input(tmp_path: Path) -> None:
+    out = tmp_path / "model"
+    path = written(tmp_path, TEXT)
+    train(path, out, steps=1)
+
+    def failure(*args: str | Path) -> ErrorCode:
+        done = command("predict", out, *args)
+        assert (done.returncode, done.stdout) == (2, "")
+        return printed_code(done.stderr)
+
+    assert "'weight'" in command("predict", out, written(tmp_path, POUNDS, "lb.csv")).stderr
+    assert failure() is ErrorCode.INVALID_VALUE
+    assert failure(path, "--local") is ErrorCode.UNUSED_SETTING
+    assert failure(tmp_path / "absent.csv") is ErrorCode.UNREADABLE_FILE
+    assert failure(written(tmp_path, "age\n5", "a.csv")) is ErrorCode.MISSING_COLUMN
+    (out / "model.safetensors").write_bytes(b"damaged")
+    assert failure(path) is ErrorCode.NO_TRAINED_MODEL
