@@ -34,6 +34,7 @@ nav:
       - docs/clusters.md
       - docs/hardware.md
       - docs/simulating.md
+      - docs/evaluation.md
       - docs/watching.md
       - docs/dashboard.md
   - Reference:

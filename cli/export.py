@@ -38,7 +38,7 @@ def export(
     best: Annotated[
         bool,
         typer.Option(
-            "--best", help="Export the best model on this node's test data, not the newest."
+            "--best", help="Export the model that did best in evaluations, not the newest."
         ),
     ] = False,
     for_me: Annotated[

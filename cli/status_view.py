@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from p2pnode.cli.render import (
@@ -18,6 +18,7 @@ from p2pnode.cli.render import (
 )
 from p2pnode.config.config import command
 from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
+from p2pnode.monitoring.evaluation import MemberEvaluation, SwarmEvaluation
 from p2pnode.monitoring.metric_text import describe_metrics
 from p2pnode.monitoring.status import (
     SHORT_ID_LENGTH,
@@ -33,6 +34,15 @@ from p2pnode.network.status import AccessState, DiscoveryStatus, NatStatus, Reac
 SCREEN_LINES = 24  # The peer table is shortened so that the status fits a standard terminal.
 MIN_PEERS_SHOWN = 2
 MAX_ALERTS_PER_CODE = 3
+MAX_EVALUATIONS_SHOWN = 8
+METRIC_NAMES = {
+    "loss": "loss",
+    "accuracy": "accuracy",
+    "f1": "F1",
+    "auc": "AUC",
+    "rmse": "RMSE",
+    "mae": "MAE",
+}
 DIGEST_DIGITS = 16
 MEMBER_COLUMNS = ("member", "id", "age", "test", "links", "version", "last seen")
 PEER_COLUMNS = (
@@ -60,6 +70,8 @@ Row = tuple[str, str]  # A label and its text.
 def status_lines(status: NodeStatus, directory: Path) -> list[str]:
     """Return the status screen. It has at most `SCREEN_LINES` lines unless there are alerts.
 
+    The table of the members' evaluations follows those lines.
+
     Args:
         status: The status to show.
         directory: The data directory, for the commands that the screen suggests.
@@ -78,7 +90,41 @@ def status_lines(status: NodeStatus, directory: Path) -> list[str]:
 
     # Two lines are reserved for the table's header and for "and N more".
     max_peers = max(MIN_PEERS_SHOWN, SCREEN_LINES - len(above) - len(below) - 2)
-    return [*align(above), *_peer_table(status.peer_list, max_peers, directory), *align(below)]
+    peers = _peer_table(status.peer_list, max_peers, directory)
+    return [*align(above), *peers, *align(below), *evaluation_lines(status.evaluation)]
+
+
+def evaluation_lines(evaluation: SwarmEvaluation) -> list[str]:
+    """Return the table of the members' and the pooled metrics, if another member has any."""
+    members = evaluation.members
+    if all(member.is_local for member in members):
+        return []
+    pooled = evaluation.pooled
+    known = {*(pooled.metrics if pooled else ())}.union(*(member.metrics for member in members))
+    names = [name for name in METRIC_NAMES if name in known]
+
+    def figures(samples: int, metrics: Mapping[str, float]) -> list[str]:
+        values = ((percent if name == "accuracy" else number)(metrics.get(name)) for name in names)
+        return [count(samples), *values]
+
+    rows = [
+        [member.name, *figures(member.count, member.metrics), *_model_cells(member)]
+        for member in members[:MAX_EVALUATIONS_SHOWN]
+    ]
+    if pooled is not None:
+        rows.append(["pooled", *figures(pooled.count, pooled.metrics), "", ""])
+    lines = plain(
+        ["evaluation", "samples", *map(METRIC_NAMES.__getitem__, names), "model", ""], rows
+    )
+    lines.append(f"  {'pooled: ' if pooled else ''}{evaluation.caveat}")
+    if len(members) > MAX_EVALUATIONS_SHOWN:
+        lines.append(f"  --json lists all {len(members)} members")
+    return ["", *lines]
+
+
+def _model_cells(member: MemberEvaluation) -> tuple[str, str]:
+    note = "evaluates only" if member.evaluates_only else ""
+    return member.model[:SHORT_ID_LENGTH] or UNKNOWN, note if member.is_pooled else "not pooled"
 
 
 def _identity_rows(status: NodeStatus, directory: Path) -> Iterator[Row]:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from p2pnode.loop.sums import MemberSums, SwarmSums
     from p2pnode.loop.swarm import Swarm, join
     from p2pnode.monitoring.alerts import Alert, AlertCode
+    from p2pnode.monitoring.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
     from p2pnode.monitoring.status import NodeStatus, TrainerState
     from p2pnode.node.background import BackgroundNode
     from p2pnode.node.node import Node
@@ -43,6 +44,7 @@ __all__ = [
     "ConfigError",
     "DiskError",
     "ErrorCode",
+    "MemberEvaluation",
     "MemberSums",
     "Metric",
     "Node",
@@ -51,6 +53,7 @@ __all__ = [
     "Outcome",
     "OutcomeReason",
     "P2PNodeError",
+    "PooledEvaluation",
     "Private",
     "Recipe",
     "RehearsalResult",
@@ -58,6 +61,7 @@ __all__ = [
     "Shard",
     "SharedStatistics",
     "Swarm",
+    "SwarmEvaluation",
     "SwarmSums",
     "Task",
     "TrainerState",
@@ -78,6 +82,7 @@ _MODULES = {
     "ConfigError": "p2pnode.errors",
     "DiskError": "p2pnode.errors",
     "ErrorCode": "p2pnode.errors",
+    "MemberEvaluation": "p2pnode.monitoring.evaluation",
     "MemberSums": "p2pnode.loop.sums",
     "Metric": "p2pnode.tasks.task",
     "Node": "p2pnode.node.node",
@@ -86,6 +91,7 @@ _MODULES = {
     "Outcome": "p2pnode.loop.outcome",
     "OutcomeReason": "p2pnode.loop.outcome",
     "P2PNodeError": "p2pnode.errors",
+    "PooledEvaluation": "p2pnode.monitoring.evaluation",
     "Private": "p2pnode.config.privacy",
     "Recipe": "p2pnode.protocols.spsa.recipe",
     "RehearsalResult": "p2pnode.loop.rehearsal",
@@ -93,6 +99,7 @@ _MODULES = {
     "Shard": "p2pnode.tasks.task",
     "SharedStatistics": "p2pnode.loop.statistics",
     "Swarm": "p2pnode.loop.swarm",
+    "SwarmEvaluation": "p2pnode.monitoring.evaluation",
     "SwarmSums": "p2pnode.loop.sums",
     "Task": "p2pnode.tasks.task",
     "TrainerState": "p2pnode.monitoring.status",

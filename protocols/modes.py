@@ -42,6 +42,7 @@ class Mode:
 
 
 _MERGE_KEYS = frozenset({"merge", "encoding", "merge_tolerance", "local_steps", "evaluate_alone"})
+_IDLING_KEYS = frozenset({"evaluate_only", "on_plateau", "patience_steps"})
 _PACKAGE = "p2pnode.protocols"
 MODES = {
     # First, so that a privacy budget record is sent ahead of each update.
@@ -53,13 +54,13 @@ MODES = {
         f"{_PACKAGE}.gossip.mode:GossipMode",
         f"{_PACKAGE}.gossip.settings:GossipSettings",
         "models",
-        _MERGE_KEYS | {"fan_out", "merge_inputs_max", "merge_momentum"},
+        _MERGE_KEYS | _IDLING_KEYS | {"fan_out", "merge_inputs_max", "merge_momentum"},
     ),
     "sparse": Mode(
         f"{_PACKAGE}.ledger.mode:LedgerMode",
         f"{_PACKAGE}.ledger.settings:SparseSettings",
         "sparse",
-        frozenset({"byzantine_max", "distill_absent", "evaluate_alone"}),
+        _IDLING_KEYS | {"byzantine_max", "distill_absent", "evaluate_alone"},
     ),
     "scalars": Mode(
         f"{_PACKAGE}.ledger.mode:LedgerMode",

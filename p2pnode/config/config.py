@@ -336,6 +336,25 @@ class Config:
         low=0.1,
         high=86_400,
     )
+    evaluate_only: bool = _key(
+        False,
+        "Never train: follow the shared model, and publish its metrics on this node's test data.",
+    )
+    on_plateau: str = _key(
+        AUTO,
+        "What a daemon does once the pooled validation loss no longer improves: continue; idle, "
+        "together with its peers, until a new member brings data; or stop, unless it still waits "
+        "for its first partner. auto: with sparse updates and training data in tensors, idle while "
+        "waiting for the first partner, and otherwise continue.",
+        choices=(AUTO, "continue", "idle", "stop"),
+    )
+    patience_steps: int = _key(
+        0,
+        "Local steps without a 1 % lower validation loss that make a plateau. 0: as many as the "
+        "lowest loss took, and at least 1,000.",
+        low=0,
+        high=1e9,
+    )
     checkpoint_every_s: float = _key(
         0.0,
         "Seconds between two checkpoints of all that was learned. 0: by their size, a minute to "
@@ -358,7 +377,7 @@ class Config:
     )
     share_status: bool = _key(
         True,
-        "Exchange this node's name, age, test metric, links and whom it ignores with all members, "
+        "Exchange this node's name, age, test metrics, links and whom it ignores with all members, "
         "for `p2pnode status --swarm` and their alerts.",
     )
     private: Private | None = _key(
@@ -423,6 +442,7 @@ class Config:
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="public_network",
             )
+        self._check_stopping()
         if self.shard_index >= self.shard_count:
             raise ConfigError(
                 f"shard_index is {self.shard_index}, but with shard_count {self.shard_count} the "
@@ -430,6 +450,23 @@ class Config:
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="shard_index",
             )
+
+    def _check_stopping(self) -> None:
+        watches_loss = self.on_plateau in ("idle", "stop")
+        if self.evaluate_only and watches_loss:
+            key, reason = "on_plateau", "evaluate_only"
+        elif self.patience_steps and (self.evaluate_only or self.on_plateau == "continue"):
+            key = "patience_steps"
+            reason = "evaluate_only" if self.evaluate_only else "on_plateau = continue"
+        elif not self.share_status and (watches_loss or self.evaluate_only):
+            key, reason = "on_plateau" if watches_loss else "evaluate_only", "share_status = false"
+        else:
+            return
+        raise ConfigError(
+            f"{key} does not work with {reason}; leave one of them out",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject=key,
+        )
 
     @property
     def bounds(self) -> Limits:

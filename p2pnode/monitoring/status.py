@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from p2pnode.monitoring.alerts import Alert
+from p2pnode.monitoring.evaluation import SwarmEvaluation
 from p2pnode.network.status import AccessState, DiscoveryStatus, JoinStatus, NatStatus
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Measure
@@ -36,6 +37,7 @@ class TrainerState(StrEnum):
     FAILING = "failing"
     NO_LOOP = "no-loop"  # The node waits for a custom training loop to attach.
     IDLE = "idle"  # No samples are new, and the test loss has stopped falling.
+    EVALUATING = "evaluating-only"  # The setting `evaluate_only` is on.
     NO_SAMPLES = "no-samples"  # The task's `SampleBuffer` has too few, so the node only receives.
 
 
@@ -524,10 +526,11 @@ class NodeStatus:
     alone_metric: float | None = None
     alone_accuracy: float | None = None
     local_metric: float | None = None  # Of the local model, if it is not the shared model.
-    best_metric: float | None = None
+    best_metric: float | None = None  # The pooled loss, if `on_plateau` is `idle` or `stop`.
     # By a custom training loop or a task's MetricCollection. None is a value that is not finite.
     reported_metrics: Mapping[str, float | None] = field(default_factory=dict)
     evaluated_s: float | None = None
+    evaluation: SwarmEvaluation = SwarmEvaluation()  # Of all members, and pooled.
 
     # Ledger; None in the modes that exchange whole models
     ledger: LedgerProgress | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, DiskError
@@ -20,7 +21,12 @@ from p2pnode.training.trainer import Trainer
 
 
 class BestModelSaver:
-    """Keeps `best` up to date, within limits on time and disk wear."""
+    """Keeps `best` up to date, within limits on time and disk wear.
+
+    Attributes:
+        score: Returns the score of the last evaluation, or None if it can't be compared. The
+            default is the score on local test data.
+    """
 
     def __init__(
         self, config: Config, trainer: Trainer, best: BestModel, progress: TrainingProgress
@@ -30,11 +36,15 @@ class BestModelSaver:
         self._best = best
         self._progress = progress
         self._not_before = 0.0
+        metrics = progress.metrics
+        self.score: Callable[[], Score | None] = lambda: best.score_of(
+            metrics.test_metric, metrics.test_loss
+        )
 
     async def save_if_best(self) -> None:
         """Save the model that was just evaluated if it beats the best score."""
         progress = self._progress
-        score = self._best.score_of(progress.metrics.test_metric, progress.metrics.test_loss)
+        score = self.score()
         if score is None or not score.beats(self._best.score):
             self._best.failure = None  # A better model that couldn't be saved is gone by now.
             return

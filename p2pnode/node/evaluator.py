@@ -35,6 +35,7 @@ class Evaluator:
 
     Attributes:
         on_evaluated: Called after each evaluation, once `progress.metrics` is up to date.
+        is_needed: Returns True if an evaluation should follow the local steps so far.
         last_duration_s: Duration of the last evaluation.
     """
 
@@ -49,6 +50,7 @@ class Evaluator:
         post_event: Callable[[Event], None],
     ) -> None:
         self.on_evaluated: Callable[[], None] = lambda: None
+        self.is_needed: Callable[[], bool] = lambda: False
         self.last_duration_s = 0.0
         self._config = config
         self._trainer = trainer
@@ -72,9 +74,9 @@ class Evaluator:
         self._due_at = min(self._due_at, time.monotonic())
 
     def on_local_steps(self) -> None:
-        """Bring the next evaluation forward if the pace depends on it."""
+        """Bring the next evaluation forward if the pace or early stopping depends on it."""
         steps = self._ledger_jobs.last_round.steps
-        if self._plateau is not None and self._plateau.is_overdue(steps):
+        if self.is_needed() or (self._plateau is not None and self._plateau.is_overdue(steps)):
             self.make_due()
 
     async def evaluate_if_due(self) -> None:
@@ -107,6 +109,7 @@ class Evaluator:
         metrics.alone_metric = finite_or_none(result.alone_metric)
         metrics.local_metric = finite_or_none(result.local_metric)
         metrics.reported = {name: finite_or_none(value) for name, value in result.reported}
+        metrics.evaluation = result
         metrics.tested = True
         metrics.tested_at = time.monotonic()
         if metrics.start_loss is None:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from p2pnode.config.config import Config
+from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
 from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
 from p2pnode.monitoring.status import (
@@ -37,8 +38,10 @@ from p2pnode.node.assembly import Overrides, build_node
 from p2pnode.node.components import Components
 from p2pnode.node.control import control_server
 from p2pnode.node.driver import CoreDriver
+from p2pnode.node.evaluation_exchange import EvaluationExchange
 from p2pnode.node.ledger_writer import LedgerWriter
 from p2pnode.node.list_watch import ListWatch
+from p2pnode.node.pooling import TOPIC, EvaluationRecord
 from p2pnode.node.reports import (
     NodeReport,
     ReportStream,
@@ -106,6 +109,7 @@ class Node:
         trainer: Creates the trainer. The default is a process that runs the config's `trainer`.
         on_stop_request: Called when `p2pnode stop` asks the node to stop. By default, the node
             refuses. It answers the other commands, such as `p2pnode status`, as a daemon does.
+            With `on_plateau = "stop"`, it is also called in place of `stop`.
 
     Example:
         ::
@@ -140,6 +144,9 @@ class Node:
         self._parts: Components | None = None
         self._driver = CoreDriver()
         self._sums: NodeSums | None = None
+        self._evaluations: EvaluationExchange | None = None
+        self._on_stop_request = on_stop_request
+        self._early_stop: asyncio.Task[None] | None = None
         self._reports = ReportStream()
         self._created_at = time.monotonic()
         self._alert_log = AlertLog()
@@ -192,10 +199,18 @@ class Node:
         driver.start(parts)
         self.config = parts.config
         self.state = NodeState.RUNNING
+        evaluations = self._evaluations = EvaluationExchange(
+            parts,
+            snapshot=driver.snapshot,
+            publish=self._publish_evaluation,
+            on_idle_changed=self._allow_steps,
+            stop=self._stop_early,
+        )
         parts.disk.store.log_warnings()
         for work in (
             parts.active_hours.run(),  # First, so that a suspended node starts nothing.
-            parts.jobs.run(self._on_evaluated),
+            parts.jobs.run(self._on_evaluated, evaluations.needs_evaluation),
+            evaluations.run(),
             parts.discovery.run(),
             parts.data_cap.run(self._limit_bandwidth),
             self._save_contacts_forever(parts),
@@ -206,8 +221,9 @@ class Node:
         ):
             driver.spawn(work)
         self._lists.watch_global(parts.ready.data_list, parts.ready.samples)
-        if parts.intake is not None:
+        if parts.intake is not None or parts.config.evaluate_only:
             self._allow_steps()  # Before the core's first tick.
+        if parts.intake is not None:
             driver.spawn(parts.intake.run(self._allow_steps))
             driver.spawn(parts.intake.sync_forever())
         self.admission.restore()
@@ -358,13 +374,15 @@ class Node:
     def _on_evaluated(self) -> None:
         parts = self._running
         report = self.report()
+        assert self._evaluations is not None, "it is created before the first job"
+        self._evaluations.on_evaluated()
         self._reports.publish(report)
         if parts.intake is not None:
             parts.intake.on_evaluated(loss=report.test_loss, steps=report.steps)
         parts.metrics.model_tested()
         figures = history_figures(parts, report)
         best = parts.jobs.best
-        score = best.score_of(report.test_metric, report.test_loss)
+        score = parts.jobs.best_model_saver.score()
         parts.history.record_evaluation(figures, parts.jobs.progress.spent_s, score, best.score)
         if parts.config.share_status:
             self._driver.post_event(
@@ -372,6 +390,15 @@ class Node:
                     figures["age"], parts.jobs.progress.disclosure.signal(report.test_metric)
                 )
             )
+
+    def _publish_evaluation(self, record: EvaluationRecord) -> None:
+        self.publish_sums(TOPIC, record.sums, count=record.count, about=str(record.tag))
+
+    def _stop_early(self) -> None:
+        if self._on_stop_request is not None:
+            self._on_stop_request()
+        else:  # Not a task of the driver, for which stopping waits.
+            self._early_stop = asyncio.create_task(self.stop())
 
     @property
     def _running(self) -> Components:
@@ -434,13 +461,14 @@ class Node:
         return paused
 
     def _allow_steps(self) -> None:
-        """Stop or resume local steps, according to `pause` and the state of the sample buffer."""
+        """Stop or resume local steps, according to `pause` and the reasons to idle."""
         parts = self._running
-        is_idle = parts.intake is not None and parts.intake.is_idle
+        reasons = (parts.intake, self._evaluations)
+        is_idle = parts.config.evaluate_only or any(reason and reason.is_idle for reason in reasons)
         parts.history.is_idle = is_idle
         if parts.ledger_writer is not None:
             self._driver.post_event(Pause(parts.jobs.progress.is_paused or is_idle))
-        elif parts.intake is not None:
+        elif parts.config.mode == MODELS_MODE.mode:
             self._driver.post_event(MergeOnly(is_idle))
 
     def add_sample(self, inputs: ArrayLike | Tensor, target: ArrayLike | Tensor) -> None:
@@ -571,13 +599,16 @@ class Node:
         ledger = self._driver.snapshot().of(LedgerStatus)
         assert ledger is not None
         assert ledger.departure is not None
+        members = self._evaluations.read().members if self._evaluations else ()
+        evaluators = {member.id for member in members if member.evaluates_only}
+        peers = map(peer_text, ledger.departure.peers)
         return FinishProgress(
             own_entries=ledger.own_steps,
             is_paused=ledger.paused or self._running.active_hours.suspended,
             is_published=ledger.departure.is_published,
             is_delivered=ledger.departure.is_delivered,
             is_agreed=ledger.departure.is_agreed,
-            peers=tuple(map(peer_text, ledger.departure.peers)),
+            peers=tuple(peer for peer in peers if peer not in evaluators),  # They never finish.
         )
 
     async def trace_dials(self, addresses: Sequence[str]) -> list[dict[str, Any]]:
@@ -649,6 +680,7 @@ class Node:
             state=self.state,
             uptime_s=time.monotonic() - self._created_at,
             data_problem=self._lists.problem,
+            evaluations=self._evaluations,
         )
         # Any alert that a caller sees is also in the log. A shutdown logs its own failures.
         if self.state is not NodeState.STOPPING:

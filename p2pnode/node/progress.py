@@ -10,7 +10,7 @@ from enum import Enum, auto
 
 from p2pnode.node.weights import ModelVersion
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.training.messages import Ready
+from p2pnode.training.messages import Evaluation, Ready
 from p2pnode.training.privacy.disclosure import disclosure_for
 
 log = logging.getLogger(__name__)
@@ -33,6 +33,7 @@ class ModelMetrics:
         alone_metric: Test metric of the copy that trains without peers.
         local_metric: Test metric of the local model, if that is not the shared model.
         reported: The metrics of a custom training loop, by name.
+        evaluation: The whole result of the last evaluation.
         start_loss: Test loss at the first evaluation.
         tested: True if the model has not changed since its last evaluation.
         tested_at: Monotonic time at which the last evaluation ended.
@@ -47,6 +48,7 @@ class ModelMetrics:
     local_metric: float | None = None
     reported: dict[str, float | None] = field(default_factory=dict)
     samples_per_second: float | None = None
+    evaluation: Evaluation | None = None
     start_loss: float | None = None
     tested: bool = False
     tested_at: float | None = None

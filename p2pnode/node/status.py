@@ -50,6 +50,7 @@ from p2pnode.network.status import AccessState, DiscoveryStatus
 from p2pnode.network.traffic import Traffic
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
+from p2pnode.node.evaluation_exchange import EvaluationExchange
 from p2pnode.node.privacy_summary import describe_privacy_spent
 from p2pnode.node.reports import collect_report
 from p2pnode.protocols.api.events import ActivityChanged
@@ -81,6 +82,7 @@ def collect_status(
     state: NodeState,
     uptime_s: float,
     data_problem: str | None = None,
+    evaluations: EvaluationExchange | None = None,
 ) -> NodeStatus:
     """Return a node's current status. `parts` is None until the node has started."""
     peer_id = peer_text(parts.identity.peer) if parts else None
@@ -108,6 +110,8 @@ def collect_status(
     status = _with_harm(status, parts, core)
     status = _with_network(status, parts, driver, core, now)
     status = _with_storage(status, parts, driver)
+    if evaluations is not None:
+        status = _with_evaluations(status, evaluations)
     status = replace(status, data_problem=data_problem or status.data_problem)
     return replace(status, alerts=derive_alerts(status))
 
@@ -151,6 +155,13 @@ def _with_training(
     )
 
 
+def _with_evaluations(status: NodeStatus, evaluations: EvaluationExchange) -> NodeStatus:
+    trainer = status.trainer
+    if evaluations.is_idle and trainer.state is TrainerState.WORKING:
+        trainer = replace(trainer, state=TrainerState.IDLE)
+    return replace(status, trainer=trainer, evaluation=evaluations.read())
+
+
 def _trainer(parts: Components) -> TrainerStatus:
     failure = parts.jobs.failure
     state = TrainerState.WORKING
@@ -158,6 +169,8 @@ def _trainer(parts: Components) -> TrainerStatus:
         state = TrainerState.NO_LOOP
     elif failure is not None:
         state = TrainerState.FAILING
+    elif parts.config.evaluate_only:
+        state = TrainerState.EVALUATING
     elif parts.intake is not None:
         state = parts.intake.state
     return TrainerStatus(

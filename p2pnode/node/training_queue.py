@@ -109,12 +109,13 @@ class TrainingQueue:
             progress=self.progress,
             post_event=post_event,
         )
+        self.best_model_saver = BestModelSaver(config, trainer, best, self.progress)
         self._evaluator = Evaluator(
             config,
             trainer,
             progress=self.progress,
             ledger_jobs=ledger_jobs,
-            best_model_saver=BestModelSaver(config, trainer, best, self.progress),
+            best_model_saver=self.best_model_saver,
             post_event=post_event,
         )
         self._trainer = trainer
@@ -184,8 +185,13 @@ class TrainingQueue:
         finally:
             self._pending_saves.discard(done)
 
-    async def run(self, on_evaluated: Callable[[], None] = lambda: None) -> None:
-        """Process jobs until canceled, and call `on_evaluated` after each evaluation."""
+    async def run(
+        self,
+        on_evaluated: Callable[[], None] = lambda: None,
+        needs_evaluation: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Process jobs until canceled. The arguments become the attributes of the `Evaluator`."""
+        self._evaluator.is_needed = needs_evaluation
         self._evaluator.on_evaluated = on_evaluated
         try:
             if self._uses_ledger:
@@ -318,7 +324,7 @@ class TrainingQueue:
                 return
             delay_s = min(2 * delay_s, RETRY_S_MAX)
         self.progress.failures.pop(FailureKind.TRAINER, None)
-        if isinstance(job, TrainLocally):
+        if isinstance(job, Train | TrainLocally):
             self._evaluator.on_local_steps()
 
     async def _wait_while_suspended(self) -> None:

@@ -1,8 +1,8 @@
 """Track the best model so far, which is kept as `best.safetensors` in the data directory.
 
 Models are compared by the task's metric on this node's test data, or by the test loss if the task
-has no metric. The training process writes the file. The best score is stored in the file's
-metadata, so it survives a restart.
+has no metric. A node that stops on the pooled loss compares them by that. The training process
+writes the file. The best score is stored in the file's metadata, so it survives a restart.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from p2pnode.storage.safetensors import read_header
 
 BEST_FILE = "best.safetensors"
 TEST_LOSS = "test loss"
+POOLED_LOSS = "pooled loss"  # Followed by the number of samples.
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,10 +64,11 @@ class BestModel:
         with suppress(OSError, ValueError, KeyError):  # Missing, or from another task.
             saved = read_header(self.path).metadata
             if saved["agreed"] == schema:
+                is_loss = saved["metric"] == TEST_LOSS or saved["metric"].startswith(POOLED_LOSS)
                 self.score = Score(
                     saved["metric"],
                     float(saved["value"]),
-                    lower_is_better=saved["metric"] == TEST_LOSS or lower_is_better,
+                    lower_is_better=is_loss or lower_is_better,
                 )
 
     def score_of(self, metric: float | None, loss: float | None) -> Score | None:

@@ -47,6 +47,7 @@ def evaluate(
     *,
     with_losses: bool = True,
     report: Callable[[dict[str, float]], None] = lambda values: None,
+    observe: Callable[[object, object], None] = lambda outputs, targets: None,
 ) -> list[Score]:
     """Return the scores of one or more models over all `samples`.
 
@@ -59,6 +60,7 @@ def evaluate(
             second case, that model's metric is None.
         with_losses: If False, losses are not computed and are reported as zero.
         report: Called for each model with all values by name, if the metric has several.
+        observe: Called with each model's outputs for a batch, and the targets.
     """
     metric = resolve_metric(task)
     loss_sums: dict[int, float] = {}
@@ -68,6 +70,7 @@ def evaluate(
         for index, output in enumerate(outputs(inputs)):
             loss = float(task.loss(output, targets)) if with_losses else 0.0
             loss_sums[index] = loss_sums.get(index, 0.0) + loss * size
+            observe(output, targets)
             try:
                 if index not in accumulators:
                     accumulators[index] = make_accumulator(metric, samples.device)
@@ -112,11 +115,18 @@ def evaluate_module(
     complain: Callable[[str], None] = lambda text: None,
     *,
     report: Callable[[dict[str, float]], None] = lambda values: None,
+    observe: Callable[[object, object], None] = lambda outputs, targets: None,
 ) -> Score:
     """Return the score of one model. See `evaluate` for the arguments."""
     with evaluating(model), autocast(task, samples.device):
         [score] = evaluate(
-            task, lambda inputs: [call_model(model, inputs)], samples, beat, complain, report=report
+            task,
+            lambda inputs: [call_model(model, inputs)],
+            samples,
+            beat,
+            complain,
+            report=report,
+            observe=observe,
         )
     return score
 

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 import torch
@@ -19,10 +18,11 @@ from torch import Tensor, nn
 
 from p2pnode.config.units import format_size
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.protocols.encoding.tensors import State, named_tensors
+from p2pnode.protocols.encoding.tensors import State, named_tensors, state_of
 from p2pnode.tasks.evaluation import evaluate_module, find_nonfinite_samples, resolve_metric
 from p2pnode.tasks.user_errors import failure_location
 from p2pnode.training.codec import FRAME_BYTES_MAX
+from p2pnode.training.evaluation_sums import PredictionCollector, weights_digest
 from p2pnode.training.learners.base import Learner
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.local_steps import LocalSteps
@@ -41,6 +41,7 @@ class ModelEvaluator:
     Args:
         learner: Provides the shared model.
         data: The task and its data.
+        shared_names: The tensors that all members have in common.
         settings: Determine the order of samples in fine-tuning.
         baseline: Trains a copy of the model that never exchanges anything, for comparison.
         heartbeat: Gets a beat after each batch.
@@ -51,6 +52,7 @@ class ModelEvaluator:
         learner: Learner,
         data: LocalData,
         *,
+        shared_names: Collection[str],
         settings: TrainerSettings,
         baseline: LocalSteps | None,
         heartbeat: Heartbeat,
@@ -58,10 +60,12 @@ class ModelEvaluator:
         self._learner = learner
         self._data = data
         self._model = data.task.model
+        self._shared_names = shared_names
         self._settings = settings
         self._baseline = baseline
         self._heartbeat = heartbeat
         self._has_searched_faulty_samples = False
+        self._predictions = PredictionCollector()  # Of the last call of `_score`.
 
     def evaluate(self, steps: int) -> Evaluation:
         """Evaluate on all test data. The baseline first catches up to `steps` local steps."""
@@ -76,17 +80,23 @@ class ModelEvaluator:
             if not math.isfinite(loss) and not self._has_searched_faulty_samples:
                 self._skip_faulty_samples()
                 loss, metric = self._score(self._model, report=named.update)
+            predictions = self._predictions  # Before the baseline's replace them.
+            digest = weights_digest(state_of(self._model, self._shared_names))
             alone_metric = self._baseline_metric(steps)
         test = self._data.test
+        samples = len(test) - len(test.left_out)
+        sums = predictions.sums(loss=loss, count=samples)
         return Evaluation(
             test_loss=loss,
             test_metric=metric,
             alone_metric=alone_metric,
-            samples=len(test) - len(test.left_out),
+            samples=samples,
             seconds=time.perf_counter() - started,
             trouble=test.trouble or next(iter(warnings), ""),
             local_metric=local_metric,
             reported=tuple(named.items()),
+            sums=tuple((name, tuple(values)) for name, values in sums.items()),
+            model=digest,
         )
 
     def export(self, path: Path, metadata: dict[str, str]) -> None:
@@ -148,15 +158,22 @@ class ModelEvaluator:
         report: Callable[[dict[str, float]], None] = lambda values: None,
     ) -> tuple[float, float | None]:
         data = self._data
-        score = partial(
-            evaluate_module, data.task, model, data.test, self._heartbeat.beat, warn, report=report
-        )
+
+        def score() -> tuple[float, float | None]:
+            self._predictions = PredictionCollector()
+            beat = self._heartbeat.beat
+            observe = self._predictions.add
+            return evaluate_module(
+                data.task, model, data.test, beat, warn, report=report, observe=observe
+            )
+
         with suppress(IndexError):  # A label or a token id is out of range.
             return score()
         self._skip_faulty_samples()
         try:
             return score()
         except IndexError as error:
+            self._predictions = PredictionCollector()
             warn(f"the evaluation failed {failure_location(error)}")
             return math.nan, None
 

@@ -169,6 +169,8 @@ class Ready:
         traits: What the model computes. They are sent to peers, and must not depend on local data.
         buffer: The task's `SampleBuffer`, if it has one.
         data_list: The name of the training data, if that is a global list of the task's module.
+        may_idle: True if the task gives no reason to train on after a plateau: it has a loss,
+            and its training data can't grow.
     """
 
     schema_digest: bytes
@@ -193,6 +195,7 @@ class Ready:
     traits: tuple[Trait, ...] = ()
     buffer: BufferReady | None = None
     data_list: str = ""
+    may_idle: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,6 +235,8 @@ class Evaluation:
         trouble: A message about samples that were skipped.
         local_metric: Metric of the local model, if that differs from the shared model.
         reported: The names and values of a custom training loop's metrics, or of a collection's.
+        sums: What members can pool, by name; see `tasks/metric_sums.py`.
+        model: A digest of the evaluated weights, if there are `sums`.
     """
 
     test_loss: float
@@ -242,6 +247,8 @@ class Evaluation:
     trouble: str = ""
     local_metric: float | None = None
     reported: tuple[tuple[str, float], ...] = ()
+    sums: tuple[tuple[str, tuple[float, ...]], ...] = ()
+    model: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,14 +12,22 @@ class PlateauDetector:
     """Decides whether a loss is still falling.
 
     After each new lowest loss, the model counts as improving until the number of steps since
-    `initial_steps` has doubled, and for at least `PLATEAU_STEPS_MIN` steps.
+    `initial_steps` has doubled, and for at least `patience_steps_min` steps.
 
     Args:
         initial_steps: The step count at which the observation begins.
         patience_steps: A fixed number of steps to wait for a new lowest loss, instead of that rule.
+        patience_steps_min: The minimum under that rule.
     """
 
-    def __init__(self, initial_steps: int, *, patience_steps: int | None = None) -> None:
+    def __init__(
+        self,
+        initial_steps: int,
+        *,
+        patience_steps: int | None = None,
+        patience_steps_min: int = PLATEAU_STEPS_MIN,
+    ) -> None:
+        self._patience_steps_min = patience_steps_min
         self._patience_steps = patience_steps
         self._initial_steps = initial_steps
         self._lowest_loss = math.inf
@@ -38,7 +46,7 @@ class PlateauDetector:
         """
         if loss < self._lowest_loss - max(min_delta, IMPROVEMENT_MIN * abs(loss)):
             self._lowest_loss = loss
-            doubling_steps = max(PLATEAU_STEPS_MIN, steps - self._initial_steps)
+            doubling_steps = max(self._patience_steps_min, steps - self._initial_steps)
             self._deadline_step = steps + (self._patience_steps or doubling_steps)
         elif self.is_overdue(steps):
             self._deadline_step = None

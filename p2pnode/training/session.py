@@ -208,7 +208,12 @@ class TrainingSession:
         del weights  # A view of parameters that the learner may replace.
         self.learner = learner_type(self.context)
         self._evaluator = ModelEvaluator(
-            self.learner, self.data, settings=settings, baseline=self.baseline, heartbeat=heartbeat
+            self.learner,
+            self.data,
+            shared_names=[spec.name for spec in schema.tensors],
+            settings=settings,
+            baseline=self.baseline,
+            heartbeat=heartbeat,
         )
         self._checkpointer = Checkpointer(
             schema=schema,
@@ -282,6 +287,7 @@ class TrainingSession:
             traits=collect_traits(task.model, context.schema, is_private=spent is not None),
             buffer=None if self._buffered is None else self._buffered.ready(),
             data_list=self._data_list,
+            may_idle=self.data.train.is_whole and task.reward is None,
         )
 
     def train(self, steps: int, age: int = 0) -> Trained:

@@ -40,6 +40,8 @@ def make(tmp_path: Path) -> Callable[..., Node]:
     def make_node(name: str, task: Any = make_task, process: bool = False, **settings: Any) -> Node:
         if (chosen := settings.get("mode", "scalars")) == "scalars":
             settings = {"local_steps": 10, "batch_entries": 64, "batch_wait_s": 0.3, **settings}
+        elif chosen == "sparse":  # A node must not idle because its partner starts slowly.
+            settings = {"on_plateau": "continue", **settings}
         elif chosen == "models":
             settings = {"local_steps": 10, **settings}
         config = Config(

@@ -2,7 +2,8 @@
 
 A frame is the JSON object that `page/` draws. It has `nodes` (`id`, `name`, the metric's `value`,
 `down` if the node is not running, and more), `links` (`ends`, `via`, `ms`, `bytes`) and `alerts`.
-The simulator builds the same object for a simulated swarm.
+It has `evaluation` once a member has published one. The simulator builds the same object for a
+simulated swarm.
 
 A node's own status takes precedence over what other nodes report about it. Unknown values are
 omitted, never guessed.
@@ -11,7 +12,7 @@ omitted, never guessed.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -55,7 +56,15 @@ def build_frame(statuses: Mapping[Path, NodeStatus | None]) -> dict[str, Any]:
             {"ends": list(ends), **without_none(link)} for ends, link in sorted(links.items())
         ],
         "alerts": _alerts(statuses),
+        **_evaluation(local.values()),
     }
+
+
+def _evaluation(statuses: Iterable[NodeStatus]) -> dict[str, Any]:
+    """Return the view of the local node that knows the most evaluations."""
+    views = (status.evaluation for status in statuses if status.evaluation.members)
+    view = max(views, key=lambda evaluation: len(evaluation.members), default=None)
+    return {} if view is None else {"evaluation": to_json(view) | {"caveat": view.caveat}}
 
 
 def _local_node(status: NodeStatus) -> dict[str, Any]:

@@ -75,6 +75,8 @@ def check_running(status: NodeStatus) -> Iterator[Finding]:
         yield ok("trainer", "the training process is working")
     elif status.trainer.state in (TrainerState.IDLE, TrainerState.NO_SAMPLES):
         yield ok("trainer", "the training process is waiting for new samples")
+    elif status.trainer.state is TrainerState.EVALUATING:
+        yield ok("trainer", "the training process only evaluates")
     if status.peers:
         yield ok("peers", f"active peers: {status.peers}")
     elif not (seen[AlertCode.NO_PEERS] or seen[AlertCode.NOT_ADMITTED]):

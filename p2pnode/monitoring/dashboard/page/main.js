@@ -3,6 +3,7 @@
 import { keep, write } from "./drawing.js";
 import { count, duration, number, percent, size } from "./format.js";
 import { Curves } from "./curves.js";
+import { drawEvaluation } from "./evaluation.js";
 import { Timeline } from "./timeline.js";
 import { Graph } from "./graph.js";
 import { ask, listen, token } from "./stream.js";
@@ -43,6 +44,7 @@ function drawNow() {
   graph.draw(frame, chosen);
   text("graph-note", frame.links.length > 1 ? (chosen ? "Choose it again to see all links." : "Choose a node to see its links alone.") : "");
   drawCurves(frame);
+  drawEvaluation({ section: $("evaluation"), columns: $("evaluation-columns"), rows: $("evaluation-rows"), note: $("evaluation-note") }, frame.evaluation);
   drawTable({ columns: $("columns"), rows: $("rows") }, frame, chosen, metricOf(frame), choose);
   drawFacts(frame);
 }

@@ -1,0 +1,49 @@
+"""Reduce a training loop's predictions to the sums that members pool."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.tasks.metric_sums import Predictions, Sums, compute_metrics, loss_sums
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LocalEvaluation:
+    """One evaluation on `count` samples. `metrics` include the rare classes that `sums` lack."""
+
+    count: int
+    sums: Sums
+    metrics: dict[str, float]
+
+    @classmethod
+    def of(cls, outputs: Any, targets: Any, *, loss: Any, count: int | None) -> LocalEvaluation:
+        """See `Swarm.report_evaluation`. Raises `ConfigError`."""
+        if outputs is None and targets is None:
+            if loss is None or not isinstance(count, int):
+                raise _invalid("count", "pass outputs and targets, or else loss and count")
+            sums = loss_sums(_to_float(loss), count)
+            return cls(count=count, sums=sums, metrics=compute_metrics(sums))
+        if count is not None:
+            raise _invalid("count", "it follows from the targets, so leave it out")
+        predictions = Predictions.of(outputs, targets)
+        losses = {} if loss is None else loss_sums(_to_float(loss), len(predictions))
+        return cls(
+            count=len(predictions),
+            sums=losses | predictions.sums(),
+            metrics=compute_metrics(losses | predictions.sums(min_count=1)),
+        )
+
+
+def _to_float(loss: Any) -> float:
+    try:
+        return float(loss.item() if hasattr(loss, "item") else loss)
+    except (TypeError, ValueError, RuntimeError):
+        raise _invalid("loss", "expected the mean loss, as a single number") from None
+
+
+def _invalid(subject: str, problem: str) -> ConfigError:
+    return ConfigError(
+        f"invalid {subject}: {problem}", code=ErrorCode.INVALID_VALUE, subject=subject
+    )

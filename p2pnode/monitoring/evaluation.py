@@ -1,0 +1,85 @@
+"""How the shared model does on each member's validation data, and on all of it together.
+
+Members evaluate at different moments, and therefore usually different versions of the shared model.
+Every record names its version, and the pooled figures state whether they describe a single one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberEvaluation:
+    """One member's latest evaluation, as that member reports it.
+
+    Attributes:
+        id: The member's peer id.
+        name: Its display name.
+        is_local: True for this node.
+        count: Its number of validation samples.
+        metrics: Any of `loss`, `accuracy`, `f1`, `auc`, `rmse` and `mae`.
+        model: A digest of the evaluated weights, or empty if the model is sharded.
+        position: How far training had come: the ledger's entries, or the age of a whole model.
+        is_pooled: False if that is too far from the model that this node has evaluated.
+        has_plateaued: True if the member would stop training as soon as the others do.
+        evaluates_only: True if the member never trains.
+    """
+
+    id: str
+    name: str
+    is_local: bool = False
+    count: int
+    metrics: Mapping[str, float]
+    model: str
+    position: int
+    is_pooled: bool = True
+    has_plateaued: bool = False
+    evaluates_only: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PooledEvaluation:
+    """The metrics of several members' validation data, as if it were in one place.
+
+    Attributes:
+        members: The number of members that are included.
+        count: Their number of samples.
+        class_count: The samples behind `f1` and `auc`, which lack each member's rare classes.
+        metrics: As in `MemberEvaluation`.
+        is_exact: True if all of these members have evaluated identical weights. Otherwise the
+            metrics mix recent versions of the shared model.
+    """
+
+    members: int
+    count: int
+    class_count: int
+    metrics: Mapping[str, float]
+    is_exact: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SwarmEvaluation:
+    """The evaluations that a node knows of.
+
+    Attributes:
+        members: This node first, and then by name.
+        pooled: None if no member has evaluated a recent model.
+    """
+
+    members: tuple[MemberEvaluation, ...] = ()
+    pooled: PooledEvaluation | None = None
+
+    @property
+    def caveat(self) -> str:
+        """Which models and samples the pooled metrics describe. Show it wherever they are shown."""
+        if (pooled := self.pooled) is None:
+            return "nothing is pooled, because no member has evaluated a recent model"
+        parts = ["one model" if pooled.is_exact else "mixes recent versions of the model"]
+        if left_out := len(self.members) - pooled.members:
+            parts.append(f"without {left_out} whose model is much older or newer")
+        if 0 < pooled.class_count < pooled.count:
+            names = "F1 and AUC" if "auc" in pooled.metrics else "F1"
+            parts.append(f"{names} of {pooled.class_count:,} samples, without rare classes")
+        return "; ".join(parts)

@@ -1,0 +1,224 @@
+"""Publish a daemon's evaluations, read those of all members, and idle or stop on a plateau.
+
+A training loop publishes its evaluations itself, and decides when it stops. Nothing here acts on a
+loss that the node's `Disclosure` withholds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+from p2pnode.config.config import command
+from p2pnode.config.swarm_mode import AUTO
+from p2pnode.monitoring.evaluation import SwarmEvaluation
+from p2pnode.node.components import Components
+from p2pnode.node.early_stopping import EarlyStopping
+from p2pnode.node.pooling import TOPIC, EvaluationRecord, ModelTag, pool
+from p2pnode.protocols.core.status import CoreStatus
+from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.presence.sums_mode import SumsStatus
+from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.training.attached import CUSTOM_LOOP
+
+log = logging.getLogger(__name__)
+
+CHECK_INTERVAL_S = 0.5
+# Every member receives every record, so a larger swarm publishes less often. Not tuned.
+MEMBERS_PER_INTERVAL = 8
+# Before it stops, an idle node waits for the members' evaluations of the final model. Not tuned.
+LINGER_S_MIN = 3.0
+LINGER_S_MAX = 30.0
+
+
+def training_position(core: CoreStatus) -> int:
+    """Return the ledger's entries, or without a ledger the model's age."""
+    ledger = core.of(LedgerStatus)
+    return core.age if ledger is None else ledger.entries
+
+
+def read_evaluation(
+    core: CoreStatus, local_id: str, local: EvaluationRecord | None = None
+) -> SwarmEvaluation:
+    """Pool the published records. `local` replaces this node's, which may be older."""
+    sums = core.of(SumsStatus)
+    records = {
+        peer_text(record.peer): EvaluationRecord(
+            id=peer_text(record.peer),
+            name=record.name,
+            tag=tag,
+            count=record.sums.count,
+            sums=record.sums.to_dict(),
+        )
+        for record in (sums.of_topic(TOPIC) if sums else ())
+        if (tag := ModelTag.parse(record.sums.about)) is not None
+    }
+    if local is not None:
+        records[local_id] = local
+    return pool(list(records.values()), local_id=local_id, position=training_position(core))
+
+
+class EvaluationExchange:
+    """The evaluations of one running node, and what follows from them.
+
+    Args:
+        parts: The node's components.
+        snapshot: Returns the core's status.
+        publish: Publishes a record of this node.
+        on_idle_changed: Called after `is_idle` has changed.
+        stop: Stops the node.
+
+    Attributes:
+        is_idle: True if the node should take no steps, because of a plateau.
+    """
+
+    def __init__(
+        self,
+        parts: Components,
+        *,
+        snapshot: Callable[[], CoreStatus],
+        publish: Callable[[EvaluationRecord], object],
+        on_idle_changed: Callable[[], None],
+        stop: Callable[[], None],
+    ) -> None:
+        config = parts.config
+        self._parts = parts
+        self._config = config
+        self._snapshot = snapshot
+        self._publish = publish
+        self._on_idle_changed = on_idle_changed
+        self._stop = stop
+        self._id = peer_text(parts.identity.peer)
+        # A record would be much of the traffic of `scalars` mode.
+        self._publishes = config.share_status and config.mode != "scalars"
+        self._local: EvaluationRecord | None = None
+        self._published: EvaluationRecord | None = None
+        self._publish_at = 0.0
+        self._has_met_partner = False
+        self._idle_since = math.inf
+        self._stopping: EarlyStopping | None = None
+        if _may_idle(parts):
+            stopping = self._stopping = EarlyStopping(config.patience_steps, steps=self._steps)
+            if config.on_plateau != AUTO:
+                parts.jobs.best_model_saver.score = lambda: stopping.score(parts.jobs.best.score)
+        self.is_idle = False
+
+    def read(self) -> SwarmEvaluation:
+        """Return the evaluations of all members."""
+        return read_evaluation(self._snapshot(), self._id, self._local)
+
+    def on_evaluated(self) -> None:
+        """Take over the evaluation that has just ended."""
+        result = self._parts.jobs.progress.metrics.evaluation
+        if result is None or not result.sums:
+            return
+        tag = ModelTag(
+            model=result.model,
+            position=training_position(self._snapshot()),
+            evaluates_only=self._config.evaluate_only,
+        )
+        name = self._parts.info.name
+        sums = dict(result.sums)
+        self._local = EvaluationRecord(
+            id=self._id, name=name, tag=tag, count=result.samples, sums=sums
+        )
+        if self._stopping is not None:
+            self._stopping.on_evaluated(self.read(), steps=self._steps)
+            is_marked = self._stopping.has_plateaued and self._config.on_plateau != AUTO
+            self._local = replace(self._local, tag=replace(tag, has_plateaued=is_marked))
+        self._check()
+
+    def needs_evaluation(self) -> bool:
+        """Return True if the patience calls for an evaluation before the regular one."""
+        return self._stopping is not None and self._stopping.needs_evaluation(self._steps)
+
+    async def run(self) -> None:
+        """Follow the peers, and publish what was held back, until canceled."""
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            self._check()
+
+    @property
+    def _steps(self) -> int:
+        """Steps that weren't published, as before the first contact, can't show a gain."""
+        if self._config.mode_spec.exchanges_models:
+            return self._snapshot().steps
+        jobs = self._parts.jobs.ledger_jobs
+        return jobs.steps - jobs.withheld_steps
+
+    def _check(self) -> None:
+        self._publish_if_due()
+        if self._stopping is None:
+            return
+        core = self._snapshot()
+        peers = [peer_text(link.peer) for link in core.peers if link.active]
+        ledger = core.of(LedgerStatus)
+        if peers or (ledger is not None and ledger.updates):
+            self._has_met_partner = True
+        if self._has_met_partner and self._config.on_plateau == AUTO:
+            self._stopping = None
+            self._set_idle(False)
+            return
+        self._set_idle(
+            self._stopping.has_plateaued and self._stopping.should_idle(self.read(), peers)
+        )
+        if self._config.on_plateau == "stop" and self._has_met_partner:
+            self._stop_if_settled()
+
+    def _publish_if_due(self) -> None:
+        record = self._local
+        if record is None or record == self._published or not self._publishes:
+            return
+        previous = self._published
+        is_urgent = previous is None or previous.tag.has_plateaued != record.tag.has_plateaued
+        now = time.monotonic()
+        if is_urgent or now >= self._publish_at:
+            self._published = record
+            members = len(self.read().members)
+            self._publish_at = now + self._config.evaluate_every_s * members / MEMBERS_PER_INTERVAL
+            self._publish(record)
+
+    def _set_idle(self, is_idle: bool) -> None:
+        if is_idle == self.is_idle:
+            return
+        self.is_idle = is_idle
+        self._idle_since = time.monotonic() if is_idle else math.inf
+        if is_idle:
+            log.info(
+                "the validation loss no longer improves, so training idles until a member joins "
+                "(see the setting on_plateau); %s writes the best model",
+                command("export --best FILE", self._config.data_dir),
+            )
+        else:
+            log.info("training resumes, because a member has joined or the loss improves again")
+        self._on_idle_changed()
+
+    def _stop_if_settled(self) -> None:
+        idle_s = time.monotonic() - self._idle_since
+        if idle_s < LINGER_S_MIN:
+            return
+        pooled = self.read().pooled
+        if idle_s >= LINGER_S_MAX or (pooled is not None and pooled.is_exact):
+            log.info("stopping, because the pooled validation loss no longer improves")
+            self._stopping = None
+            self._stop()
+
+
+def _may_idle(parts: Components) -> bool:
+    config = parts.config
+    if config.on_plateau == "continue" or config.evaluate_only:
+        return False
+    has_own_rule = config.task == CUSTOM_LOOP or parts.intake is not None
+    is_possible = not has_own_rule and not parts.jobs.progress.disclosure.is_private
+    if config.on_plateau == AUTO:
+        return is_possible and config.mode == "sparse" and parts.ready.may_idle
+    if not is_possible:
+        log.warning(
+            "on_plateau has no effect with a custom training loop, a SampleBuffer or a privacy "
+            "budget; leave it out"
+        )
+    return is_possible
