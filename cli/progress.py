@@ -181,6 +181,11 @@ class TrainingProgress:
         return Group(row, Text(self._members))  # Text: a peer's name must not be read as markup.
 
 
+def reachable_members(status: NodeStatus) -> Sequence[MemberStatus]:
+    """Return the members to show. The status still lists members that have just left."""
+    return status.members if status.peers else status.members[:1]
+
+
 def describe_members(members: Sequence[MemberStatus]) -> str:
     """Return a text like "with Ann (finished), Bob (training)". The first member is this node."""
     others = sorted(members[1:], key=lambda member: (member.name, member.id))

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
 import shlex
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from importlib.util import find_spec
@@ -13,24 +11,29 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pnode.cli.argv import read_invitations
 from p2pnode.cli.model_consent import confirm_model
 from p2pnode.cli.node_options import Name, PublicNetwork, Sets
 from p2pnode.cli.options import AsJson
+from p2pnode.cli.recipe_options import (
+    NODE_DIRECTORY,
+    naming_out_flag,
+    node_config,
+    read_invitation,
+    refuse_creator_flags,
+)
 from p2pnode.cli.render import Document, Screen, size
 from p2pnode.cli.tune_privacy import resolve_budget, train_privately
 from p2pnode.cli.tune_view import describe_evaluation, describe_shortfall
-from p2pnode.config.invitation import Invitation, decode, is_invitation
-from p2pnode.config.loading import assignments, load
+from p2pnode.config.invitation import Invitation, decode
+from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.reach import invitation_reach, inviter_warning
 
 if TYPE_CHECKING:
     from p2pnode.cli.progress import TrainingProgress
     from p2pnode.loop.rehearsal import RehearsalResult
-    from p2pnode.monitoring.status import MemberStatus
     from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
-    from p2pnode.recipes.tuning.session import TuningSession, TuningSwarm
+    from p2pnode.recipes.tuning.session import TuningSession
 
 POLL_INTERVAL_S = 1.0
 STAY_WAIT_S = 3.0  # For the last own updates to reach the shared adapter before it is evaluated.
@@ -121,15 +124,9 @@ def tune(
     check_packages()
     screen = Screen(as_json)
     out = (out or Path(f"{(data.resolve() if data.is_dir() else data).stem}-tuned")).expanduser()
-    invitation = None
-    if is_invitation(source) or source.startswith("@"):
-        invitation = read_invitations([source])[0]
-    config: dict[str, object] = {**assignments(sets), "mode": "sparse"}
-    if name:
-        config["name"] = name
-    if public_network:
-        config["public_network"] = True
-    directory = out.absolute() / "node"
+    invitation = read_invitation(source)
+    config = node_config(sets, name=name, public_network=public_network)
+    directory = out.absolute() / NODE_DIRECTORY
     private = resolve_budget(config, directory, steps=steps)
     if private is not None:
         config["private"] = asdict(private)
@@ -145,7 +142,7 @@ def tune(
     from p2pnode.recipes.tuning.session import TuningSession, TuningSwarm
     from p2pnode.training.privacy.loop_budget import StepCounter
 
-    try:
+    with naming_out_flag():
         settings = load({**config, "data_dir": directory})
         spec = _resolve_spec(source, invitation, directory, creator_flags, settings.bootstrap_peers)
         files = locate_model(spec.model, spec.revision)
@@ -164,10 +161,6 @@ def tune(
             rehearses=True,
             step_counter=StepCounter() if private else None,
         )
-    except ConfigError as error:  # This command has --out where the node has --data-dir.
-        message = re.sub(r"(?<=another )(with )?--data-dir", r"\1--out", str(error))
-        message = message.replace("take a new data directory", "use another --out")
-        raise ConfigError(message, code=error.code, subject=error.subject) from None
     try:
         offered = swarm.invite()  # This warns if it works only nearby.
         join_command = f"p2pnode tune {offered} {shlex.quote('theirs' + data.suffix)}"
@@ -229,13 +222,7 @@ def _resolve_spec(
     )
 
     if invitation is not None:
-        if creator_flags:
-            flag = f"--{next(iter(creator_flags))}"
-            raise ConfigError(
-                f"only the swarm's creator can choose {flag}; omit it",
-                code=ErrorCode.UNUSED_SETTING,
-                subject=flag,
-            )
+        refuse_creator_flags(creator_flags)
         return fetch_adapter_spec(invitation, directory, bootstrap)
     stored = read_adapter_spec(directory)
     if stored is None:
@@ -260,7 +247,7 @@ def _run(
     stay: bool,
 ) -> None:
     """Evaluate, train, rehearse, evaluate again, optionally stay, and print the result."""
-    from p2pnode.cli.progress import TrainingProgress
+    from p2pnode.cli.progress import TrainingProgress, reachable_members
     from p2pnode.recipes.tuning.session import LOCAL_DIRECTORY, SHARED_DIRECTORY
 
     swarm = session.swarm
@@ -272,7 +259,7 @@ def _run(
         "warning": inviter_warning(offered),
     }
     document["before"] = _evaluate(session, screen, "before")
-    with TrainingProgress(screen, lambda: _reachable_members(swarm)) as progress:
+    with TrainingProgress(screen, lambda: reachable_members(swarm.status())) as progress:
         if session.private is not None:
             document["privacy"] = train_privately(session, progress)
         else:
@@ -355,12 +342,6 @@ def _usage(session: TuningSession, base_model: str) -> str:
     return USAGE.format(out=session.out, model=base_model, dtype=dtype, system=system)
 
 
-def _reachable_members(swarm: TuningSwarm) -> Sequence[MemberStatus]:
-    """The status still lists members that have just left."""
-    status = swarm.status()
-    return status.members if status.peers else status.members[:1]
-
-
 def _stay_until_interrupted(
     session: TuningSession, screen: Screen, results: dict[str, Any], ledger: str | None
 ) -> dict[str, Any]:
@@ -393,11 +374,11 @@ def _wait_for_new_adapter(
     session: TuningSession, screen: Screen, ledger: str | None, shortfall: str
 ) -> str | None:
     """Advise about quitting until all work has ended on another ledger. Return its digest."""
-    from p2pnode.cli.progress import TrainingProgress, quitting_advice
+    from p2pnode.cli.progress import TrainingProgress, quitting_advice, reachable_members
 
     swarm = session.swarm
     shown = ""
-    with TrainingProgress(screen, lambda: _reachable_members(swarm)) as progress:
+    with TrainingProgress(screen, lambda: reachable_members(swarm.status())) as progress:
         while True:
             is_complete = _rehearse(session, progress, wait_s=POLL_INTERVAL_S).is_complete
             status = swarm.status()

@@ -20,13 +20,10 @@ from safetensors.torch import load_file
 from trl import SFTConfig, SFTTrainer
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.learner import StartingPoint
 from p2pnode.loop.notices import notify
-from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.rehearsal import RehearsalResult
-from p2pnode.loop.sparse_learner import SparseLoopLearner
-from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask
+from p2pnode.recipes.swarm import RecipeSwarm
 from p2pnode.recipes.tuning.examples import Example, split_to_fit
 from p2pnode.recipes.tuning.optimization import Optimization, default_learning_rate
 from p2pnode.recipes.tuning.private_training import PrivateTraining
@@ -42,14 +39,8 @@ POLL_INTERVAL_S = 1.0
 MAX_POLLS = 20
 
 
-class TuningSwarm(Swarm):
-    """A `Swarm` whose messages refer to the command's flags, not to `join`'s arguments."""
-
-    def leave(self) -> None:
-        """Leave at once. The last checkpoint, which `p2pnode export` reads, is the shared model."""
-        self._alerts.is_leaving = True
-        local = self._loop.end()
-        self._shut_down(self._learner.merged_weights(max_age_s=math.inf) or local)
+class TuningSwarm(RecipeSwarm):
+    """A swarm handle that tells regular steps from those of rehearsal."""
 
     @property
     def regular_steps(self) -> int:
@@ -61,20 +52,6 @@ class TuningSwarm(Swarm):
         """The privacy budget. It imposes no limit unless the swarm has a `step_counter`."""
         assert self._trainer is not None, "tuning runs in a single process"
         return self._trainer.budget
-
-    @property
-    def _learner(self) -> SparseLoopLearner:
-        assert self._trainer is not None, "tuning runs in a single process"
-        learner = self._trainer.learner
-        assert isinstance(learner, SparseLoopLearner), "tuning sets the mode"
-        return learner
-
-    def _report_outcome(self, outcome: Outcome) -> Outcome:
-        self.outcome = outcome
-        return outcome
-
-    def _report_starting_point(self, point: StartingPoint, *, changed: bool, resume: bool) -> None:
-        """The command reports this, once it can tell regular steps from those of rehearsal."""
 
 
 class TuningSession:

@@ -1,0 +1,34 @@
+"""The swarm handle of the commands that train, `tune` and `train`."""
+
+from __future__ import annotations
+
+import math
+
+from p2pnode.loop.learner import StartingPoint
+from p2pnode.loop.outcome import Outcome
+from p2pnode.loop.sparse_learner import SparseLoopLearner
+from p2pnode.loop.swarm import Swarm
+
+
+class RecipeSwarm(Swarm):
+    """A `Swarm` in sparse mode that leaves the messages about its start and end to a command."""
+
+    def leave(self) -> None:
+        """Leave at once. The last checkpoint, which `p2pnode export` reads, is the shared model."""
+        self._alerts.is_leaving = True
+        local = self._loop.end()
+        self._shut_down(self._learner.merged_weights(max_age_s=math.inf) or local)
+
+    @property
+    def _learner(self) -> SparseLoopLearner:
+        assert self._trainer is not None, "a recipe runs in a single process"
+        learner = self._trainer.learner
+        assert isinstance(learner, SparseLoopLearner), "a recipe sets the mode"
+        return learner
+
+    def _report_outcome(self, outcome: Outcome) -> Outcome:
+        self.outcome = outcome
+        return outcome
+
+    def _report_starting_point(self, point: StartingPoint, *, changed: bool, resume: bool) -> None:
+        """The command reports this, in terms of its own flags."""
