@@ -37,7 +37,7 @@ def hide_invitations() -> None:
         is_join = (
             argument.startswith(("--join=", "join="))
             or sys.argv[index - 1] == "--join"
-            or sys.argv[1:2] in (["doctor"], ["tune"])
+            or sys.argv[1:2] in (["doctor"], ["train"], ["tune"])
         )
         if index and not is_join and redact(argument) != argument:
             # Otherwise the error about an unexpected argument would quote it.
@@ -59,7 +59,7 @@ def _rejoin_invitations(words: list[str]) -> list[str]:
 
 
 def _is_path(word: str) -> bool:
-    """Return whether a word is a multiaddr, or the file or directory that `tune` reads."""
+    """Return whether a word is a multiaddr, or the file or directory that a command reads."""
     return word.startswith("/") or bool(_FILE.search(word)) or os.path.isdir(word)
 
 

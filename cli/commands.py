@@ -14,6 +14,7 @@ from p2pnode.cli.render import ExitStatus
 # Modules and their commands, in the order of the help.
 COMMANDS = {
     "p2pnode.cli.demo": ("demo",),
+    "p2pnode.cli.train": ("train",),
     "p2pnode.cli.tune": ("tune",),
     "p2pnode.cli.predict": ("predict",),
     "p2pnode.cli.run": ("init", "run"),

@@ -48,7 +48,7 @@ class Examples:
 
 @dataclass(frozen=True, slots=True)
 class Hyperparameters:
-    """How to train a description's model with AdamW."""
+    """How to train a description's model. The values mean the same as for AdamW."""
 
     learning_rate: float
     batch_size: int

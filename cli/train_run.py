@@ -1,0 +1,379 @@
+"""The stages of `p2pnode train`, and its output. The training is in `recipes.supervised`."""
+
+from __future__ import annotations
+
+import json
+import select
+import shlex
+import sys
+import time
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from p2pnode.cli.progress import TrainingProgress, reachable_members
+from p2pnode.cli.recipe_options import NODE_DIRECTORY
+from p2pnode.cli.render import Document, Screen
+from p2pnode.cli.train_view import describe_comparison, describe_scores
+from p2pnode.config.config import DEFAULT_SWARM
+from p2pnode.config.invitation import decode
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.joining import warn_of_reach
+from p2pnode.loop.sums import SwarmSums
+from p2pnode.monitoring.evaluation import SwarmEvaluation
+from p2pnode.recipes.supervised.agreement import Agreement, agree, has_agreed
+from p2pnode.recipes.supervised.comparison import compare
+from p2pnode.recipes.supervised.modality import Examples, Modality
+from p2pnode.recipes.supervised.optimization import mean_loss, predict, steps_per_round, train_alone
+from p2pnode.recipes.supervised.result import ModelCard, Score, write_result
+from p2pnode.recipes.supervised.rounds import OVERFITTING_MAX, Phase
+from p2pnode.recipes.supervised.session import TrainingSession
+from p2pnode.recipes.swarm import RecipeSwarm
+from p2pnode.storage.durable import write_atomically
+from p2pnode.tasks.metric_sums import Predictions, compute_metrics, loss_sums
+
+ALONE_DIRECTORY = "alone"
+CHOICES_FILE = "choices.json"
+STAY_INTERVAL_S = 0.5
+REPORT_INTERVAL_S = 2.0  # Between two evaluations for `status` while training.
+SCORES_WAIT_S = 10.0  # For the other members' final scores, which may never come.
+DELIVERY_S = 1.5  # For the last records to be passed on. Nodes reconcile them once per second.
+PHASE_LABELS = {
+    Phase.TRAINING: "training",
+    Phase.RETURNING: "returning to the best model",
+    Phase.FINISHED: "finished",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainOptions:
+    """The command's flags. `choices` are those of the creator that shape the model."""
+
+    path: Path
+    out: Path
+    invitation: str | None
+    config: dict[str, object]
+    choices: Mapping[str, Any]
+    members: int | None
+    evaluates_only: bool
+    seed: int
+    stays: bool
+
+    @property
+    def directory(self) -> Path:
+        """The node's data directory."""
+        return self.out.absolute() / NODE_DIRECTORY
+
+    @property
+    def swarm(self) -> str:
+        """The swarm's name."""
+        return decode(self.invitation).swarm if self.invitation else DEFAULT_SWARM
+
+
+def run(modality: Modality, options: TrainOptions, screen: Screen) -> None:
+    """Agree with the other members, train, and write and print the result."""
+    _check_choices(options)
+    lobby = _Lobby(options, screen)
+    agreement = agree(
+        modality,
+        options.path,
+        seed=options.seed,
+        swarm=options.swarm,
+        invitation=options.invitation,
+        directory=options.directory,
+        config=options.config,
+        publishes=not options.evaluates_only,
+        should_start=lobby.should_start,
+        on_invitation=lobby.on_invitation,
+    )
+    training, validation = agreement.data.tensors(agreement.description)
+    if options.evaluates_only:
+        inputs = torch.cat([training.inputs, validation.inputs])
+        validation = Examples(inputs, torch.cat([training.targets, validation.targets]))
+    torch.manual_seed(options.seed)
+    swarm = RecipeSwarm(
+        agreement.description.build_model(),
+        options.swarm,
+        samples=0 if options.evaluates_only else len(training),
+        invitation=options.invitation,
+        directory=options.directory,
+        config=options.config,
+        metadata=agreement.metadata,
+        rehearses=True,  # To the outlier filter, sites that differ look like attackers.
+    )
+    try:
+        own = None if options.evaluates_only else training
+        member = _Member(swarm, agreement, options, screen, training=own, validation=validation)
+        if options.invitation is None and not lobby.has_invited:
+            lobby.show_command(swarm.invite())
+        member.run()
+    finally:
+        swarm.leave()
+
+
+def _check_choices(options: TrainOptions) -> None:
+    """Refuse flags that differ from the creator's first run, because they would have no effect."""
+    path = options.directory / CHOICES_FILE
+    if not (has_agreed(options.directory) and path.exists()):
+        return
+    stored = json.loads(path.read_bytes())
+    for name, value in options.choices.items():
+        if value and value != stored.get(name):
+            raise ConfigError(
+                f"the swarm in {options.out} was created with another --{name}; omit the flag to "
+                "resume, or use another --out",
+                code=ErrorCode.CONFLICTING_SETTINGS,
+                subject=f"--{name}",
+            )
+
+
+class _Lobby:
+    """The creator's wait for the other members' statistics."""
+
+    def __init__(self, options: TrainOptions, screen: Screen) -> None:
+        self.has_invited = False
+        self._options = options
+        self._screen = screen
+        self._is_interactive = sys.stdin is not None and sys.stdin.isatty()
+
+    def show_command(self, invitation: str) -> None:
+        path = self._options.path
+        theirs = "theirs/" if path.is_dir() else f"theirs{path.suffix}"
+        show = self._screen.message if self._screen.as_json else self._screen.text
+        show(
+            "others can join with this line, ending in data of their own:\n"
+            f"p2pnode train {invitation} {shlex.quote(theirs)}"
+        )
+
+    def on_invitation(self, answer: dict[str, Any]) -> None:
+        self.has_invited = True
+        options = self._options
+        write_atomically(options.directory / CHOICES_FILE, json.dumps(options.choices).encode())
+        self.show_command(answer["invitation"])
+        self._screen.message(
+            "keep it secret: whoever has it can read your columns or classes and their statistics, "
+            "and can read and change the model"
+        )
+        warn_of_reach(answer)
+        if options.members is None and self._is_interactive:
+            self._screen.message("press Enter when all members have joined")
+        elif options.members is None:
+            self._screen.message(
+                "starting now, so your data alone decides the classes and the scaling; pass "
+                "--members N to wait for the others"
+            )
+        elif options.members > 1:
+            self._screen.message(f"waiting until there are {options.members} members")
+
+    def should_start(self, sums: SwarmSums) -> bool:
+        members = self._options.members
+        if members is not None and len(sums.members) >= members:
+            return True
+        if not self._is_interactive:
+            return members is None
+        is_ready = bool(select.select([sys.stdin], [], [], 0)[0])
+        return is_ready and bool(sys.stdin.readline())
+
+
+class _Member:
+    """Trains in the swarm, and reports each model that the members finish."""
+
+    def __init__(
+        self,
+        swarm: RecipeSwarm,
+        agreement: Agreement,
+        options: TrainOptions,
+        screen: Screen,
+        *,
+        training: Examples | None,
+        validation: Examples,
+    ) -> None:
+        self._swarm = swarm
+        self._description = agreement.description
+        self._options = options
+        self._screen = screen
+        self._training = training
+        self._validation = validation
+        self._alone: torch.nn.Module | None = None
+        self._report_at = 0.0
+        self._progress = TrainingProgress(screen, lambda: reachable_members(swarm.status()))
+        mean_count = agreement.count / max(1, agreement.members)
+        self._session = TrainingSession(
+            swarm,
+            self._description,
+            training=training,
+            validation=validation,
+            round_steps=steps_per_round(mean_count, self._description),
+            members=max(agreement.members, 2 if options.invitation else 1),
+            seed=options.seed,
+            warn=self._progress.message,
+        )
+
+    def run(self) -> None:
+        """Return after the first result, or with `stays` at Ctrl-C."""
+        session = self._session
+        out = self._options.out
+        if self._swarm.steps:
+            self._screen.message(
+                f"resuming from round {session.progress.round:,} in {out}; use another --out to "
+                "start over"
+            )
+        document = None
+        try:
+            while True:
+                document = None
+                self._train()
+                document = self._finish()
+                if not self._options.stays:
+                    break
+                self._stay()
+        except KeyboardInterrupt:
+            if document is None:
+                self._screen.message(f"training is not finished; the same command resumes {out}")
+                raise
+        finally:
+            session.leave()
+        self._screen.answer(document)
+
+    def _train(self) -> None:
+        session = self._session
+        with self._progress as progress:
+            while not session.poll():
+                state = session.progress
+                note = f"round {state.round:,}"
+                if state.round:
+                    note += f", pooled held-out loss {state.loss:.3f}"
+                if session.is_delayed:
+                    progress.update("waiting", note=f"for {', '.join(session.waiting_for)}")
+                else:
+                    progress.update(PHASE_LABELS[state.phase], note=note)
+                if time.monotonic() >= self._report_at:
+                    self._report_at = time.monotonic() + REPORT_INTERVAL_S
+                    self._report_evaluation()
+
+    def _stay(self) -> None:
+        """Return when training starts again, or the model or its evaluations have changed."""
+        session = self._session
+        shown = self._state()
+        while self._state() == shown:
+            session.poll()
+            self._swarm.idle(STAY_INTERVAL_S)
+        if session.progress.phase is not Phase.FINISHED:
+            self._screen.message("a member has brought new data, so keep this running")
+
+    def _state(self) -> tuple[object, ...]:
+        session = self._session
+        members = self._swarm.evaluation().members
+        evaluators = {member.id for member in members if member.model == members[0].model}
+        return session.progress.round, session.model_tag, evaluators
+
+    def _report_evaluation(self) -> dict[str, float]:
+        examples = self._validation
+        if not len(examples):
+            return {}
+        with self._swarm.merged():
+            loss = mean_loss(self._description, self._swarm.model, examples)
+            outputs = predict(self._swarm.model, examples)
+            return self._swarm.report_evaluation(outputs, examples.targets, loss=loss)
+
+    def _finish(self) -> Document:
+        """Write the result and print it."""
+        swarm = self._swarm
+        out = self._options.out
+        progress = self._session.progress
+        own_metrics = self._report_evaluation()
+        alone = self._train_alone()
+        evaluation = self._wait_for_scores()
+        name = swarm.status().name
+        scores = _list_scores(evaluation, Score(name, len(self._validation), own_metrics))
+        names = [member.name for member in evaluation.members if not member.evaluates_only]
+        card = ModelCard(names or [name], swarm.steps, scores, swarm.status().ledger_digest or "")
+        comparison = None
+        with swarm.merged():
+            write_result(out, self._description, swarm.model.eval(), card)
+            if alone is not None and len(self._validation) and len(progress.roster) > 1:
+                comparison = compare(
+                    alone=predict(alone, self._validation),
+                    together=predict(swarm.model, self._validation),
+                    targets=self._validation.targets,
+                )
+        screen = self._screen
+        screen.message(f"training has ended after {progress.round:,} rounds")
+        if progress.loss > progress.best_loss + OVERFITTING_MAX:
+            screen.message(
+                f"warning: the model's pooled held-out loss is {progress.loss:.3f}, and could not "
+                f"be brought back to its lowest value, {progress.best_loss:.3f}"
+            )
+        if not screen.as_json:
+            screen.text(describe_scores(scores))
+            if evaluation.pooled and evaluation.caveat != "one model":
+                screen.text(f"  pooled: {evaluation.caveat}")
+            if comparison is not None:
+                screen.text(describe_comparison(comparison, out / ALONE_DIRECTORY))
+        screen.message(f"wrote {out}; to use it: p2pnode predict {shlex.quote(str(out))} DATA")
+        screen.message(self._quitting_advice())
+        return {
+            "model": str(out),
+            "digest": card.digest,
+            "rounds": progress.round,
+            "steps": swarm.steps,
+            "scores": [asdict(score) for score in scores],
+            "comparison": None if comparison is None else asdict(comparison),
+        }
+
+    def _train_alone(self) -> torch.nn.Module | None:
+        """Return the baseline, which is trained and written once."""
+        if self._alone is None and self._training is not None:
+            description = self._description
+            examples = self._validation
+            self._screen.message("training on your data alone, for comparison")
+            self._alone, steps = train_alone(
+                description, self._training, examples, seed=self._options.seed
+            )
+            sums = Predictions.of(predict(self._alone, examples), examples.targets).sums(
+                min_count=1
+            )
+            sums |= loss_sums(mean_loss(description, self._alone, examples), len(examples))
+            name = self._swarm.status().name
+            score = Score(name, len(examples), compute_metrics(sums))
+            card = ModelCard([name], steps, [score], digest="none (trained alone)")
+            write_result(self._options.out / ALONE_DIRECTORY, description, self._alone, card)
+        return self._alone
+
+    def _wait_for_scores(self) -> SwarmEvaluation:
+        """Wait a limited time until the members that are online have evaluated the final model."""
+        deadline = time.monotonic() + SCORES_WAIT_S
+        while True:
+            self._swarm.idle(DELIVERY_S)
+            status = self._swarm.status()
+            members = status.evaluation.members
+            scored = {member.id for member in members if member.model == members[0].model}
+            online = {member.id for member in reachable_members(status)}
+            expected = online & {member.id for member in members}
+            if expected <= scored or time.monotonic() >= deadline:
+                return status.evaluation
+
+    def _quitting_advice(self) -> str:
+        if len(self._session.progress.roster) > 1 or self._training is None:
+            advice = "all members that are online hold this model"
+        else:
+            advice = "nobody else has trained this model"
+        if not self._options.stays:
+            return advice
+        return f"{advice}; it is safe to quit with Ctrl-C, but others can join only while this runs"
+
+
+def _list_scores(evaluation: SwarmEvaluation, own: Score) -> list[Score]:
+    """Return this member's score, those of the others, and the pooled score."""
+    models = [member.model for member in evaluation.members if member.is_local]
+    scores = [own]
+    for member in evaluation.members:
+        if not member.is_local:
+            note = " (another version of the model)" if models and member.model != models[0] else ""
+            scores.append(Score(member.name + note, member.count, member.metrics))
+    if evaluation.pooled is not None and evaluation.pooled.members > 1:
+        scores.append(Score("pooled", evaluation.pooled.count, evaluation.pooled.metrics))
+    return scores

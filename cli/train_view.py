@@ -1,0 +1,69 @@
+"""Format the result of `p2pnode train`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from p2pnode.cli.render import UNKNOWN, plain
+from p2pnode.loop.notices import printable
+from p2pnode.recipes.supervised.comparison import Comparison, Estimate, Verdict
+from p2pnode.recipes.supervised.result import Score
+
+METRICS = ("accuracy", "f1", "auc", "rmse", "mae", "loss")
+
+
+def describe_scores(scores: Sequence[Score]) -> str:
+    """Return a table of the shared model's metrics."""
+    metrics = [name for name in METRICS if any(name in score.metrics for score in scores)]
+    rows = [
+        [
+            printable(score.name),
+            f"{score.count:,}",
+            *(_cell(name, score.metrics) for name in metrics),
+        ]
+        for score in scores
+    ]
+    lines = plain(["data", "examples", *metrics], rows)
+    return "\n  ".join(["the shared model on held-out examples:", *lines])
+
+
+def describe_comparison(comparison: Comparison, alone: Path) -> str:
+    """Return the member's scores alone and together, and what follows from them."""
+    metric = comparison.metric
+    command = f"p2pnode predict {shlex.quote(str(alone))}"
+    verdicts = {
+        Verdict.BETTER: "together is better on your data",
+        Verdict.PROBABLY_BETTER: (
+            "together scores better on your data, but with so few examples that could be chance"
+        ),
+        Verdict.NOT_BETTER: (
+            "together is not better on your data, although so few examples can hide a difference; "
+            f"to use the model trained alone: {command}"
+        ),
+        Verdict.WORSE: f"together is worse on your data; use the model trained alone: {command}",
+    }
+    return "\n".join(
+        [
+            f"{metric} on your {comparison.count:,} held-out examples (95% confidence interval):",
+            f"  alone     {_describe_estimate(metric, comparison.alone)}",
+            f"  together  {_describe_estimate(metric, comparison.together)}",
+            verdicts[comparison.verdict],
+        ]
+    )
+
+
+def _describe_estimate(metric: str, estimate: Estimate) -> str:
+    low, high = _format(metric, estimate.low), _format(metric, estimate.high)
+    return f"{_format(metric, estimate.value)} ({low} to {high})"
+
+
+def _cell(metric: str, values: Mapping[str, float]) -> str:
+    return _format(metric, values[metric]) if metric in values else UNKNOWN
+
+
+def _format(metric: str, value: float) -> str:
+    if metric == "accuracy":
+        return f"{value:.1%}"
+    return f"{value:.5g}" if metric in ("rmse", "mae") else f"{value:.3f}"

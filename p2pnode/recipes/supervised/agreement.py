@@ -1,0 +1,135 @@
+"""The phase of `p2pnode train` before training, in which the members agree on a description."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import p2pnode
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.notices import notify, printable
+from p2pnode.loop.sums import SwarmSums
+from p2pnode.recipes.supervised.modality import Description, LocalData, Modality
+from p2pnode.storage.directory import STATISTICS_FILE, SWARM_WEIGHTS_FILE
+
+SCHEMA_KEY = "schema"
+DESCRIPTION_KEY = "description"
+TRAINERS_KEY = "trainers"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Agreement:
+    """What the members have agreed on, and this member's data.
+
+    Attributes:
+        metadata: The swarm's metadata, for `join`.
+        members: The number of members whose statistics are in the description.
+        count: Their number of training examples.
+    """
+
+    data: LocalData
+    description: Description
+    metadata: Mapping[str, Any]
+    members: int
+    count: int
+
+
+def has_agreed(directory: Path) -> bool:
+    """Return True if an earlier run in this node's directory has completed this phase."""
+    return any((directory / name).exists() for name in (STATISTICS_FILE, SWARM_WEIGHTS_FILE))
+
+
+def agree(
+    modality: Modality,
+    path: Path,
+    *,
+    seed: int,
+    swarm: str,
+    invitation: str | None,
+    directory: Path,
+    config: Mapping[str, object],
+    publishes: bool,
+    should_start: Callable[[SwarmSums], bool],
+    on_invitation: Callable[[dict[str, Any]], None],
+) -> Agreement:
+    """Read this member's data, and take part in `p2pnode.shared_statistics`.
+
+    Args:
+        modality: The kind of data.
+        path: This member's data.
+        seed: Determines the validation examples.
+        swarm: See `p2pnode.join`.
+        invitation: See `p2pnode.join`.
+        directory: The node's data directory.
+        config: See `p2pnode.join`.
+        publishes: False for a member that only evaluates, and so has no statistics.
+        should_start: See `p2pnode.shared_statistics`.
+        on_invitation: See `p2pnode.shared_statistics`.
+
+    Raises:
+        ConfigError: The data is malformed or doesn't fit the swarm, or the node could not start.
+    """
+    data: LocalData | None = None
+
+    def read(metadata: Mapping[str, Any] | None) -> LocalData:
+        nonlocal data
+        schema = None if metadata is None else _find_schema(metadata, modality, path)
+        if data is None or data.schema() != schema:
+            data = modality.read(path, schema, seed=seed)
+            for notice in data.notices:
+                notify(printable(notice))
+        return data
+
+    def own_sums(metadata: Mapping[str, Any]) -> tuple[Mapping[str, Any], int]:
+        local = data if is_new else read(metadata)
+        assert local is not None
+        return local.statistics() if publishes else ({}, 0)
+
+    def finalize(sums: SwarmSums) -> dict[str, Any]:
+        assert data is not None
+        description = modality.describe(data.schema(), sums.totals, sums.count)
+        trainers = sum(record.count > 0 for record in sums.members.values())
+        return {DESCRIPTION_KEY: description.to_json(), TRAINERS_KEY: trainers}
+
+    is_new = invitation is None and not has_agreed(directory)
+    statistics = p2pnode.shared_statistics(
+        own_sums,
+        swarm=swarm,
+        invitation=invitation,
+        data_dir=directory,
+        config=config,
+        metadata={SCHEMA_KEY: read(None).schema()} if is_new else None,
+        should_start=should_start,
+        on_invitation=on_invitation,
+        finalize=finalize,
+    )
+    data = read(statistics.metadata)
+    trainers = statistics.metadata.get(TRAINERS_KEY)
+    description = modality.parse(statistics.metadata.get(DESCRIPTION_KEY))
+    for notice in data.check(description):
+        notify(printable(notice))
+    return Agreement(
+        data=data,
+        description=description,
+        metadata=statistics.metadata,
+        members=trainers if isinstance(trainers, int) else statistics.members,
+        count=statistics.count,
+    )
+
+
+def _find_schema(metadata: Mapping[str, Any], modality: Modality, path: Path) -> Any:
+    schema = metadata.get(SCHEMA_KEY)
+    kind = schema.get("kind") if isinstance(schema, Mapping) else None
+    if kind is None:
+        message = (
+            "this swarm was not created by `p2pnode train`; use the command that you were sent"
+        )
+    elif kind != modality.kind:
+        message = (
+            f"this swarm's kind of data is {kind!r:.40}, but that of {path} is '{modality.kind}'"
+        )
+    else:
+        return schema
+    raise ConfigError(message, code=ErrorCode.METADATA_MISMATCH, subject=SCHEMA_KEY)

@@ -1,0 +1,279 @@
+"""One run of `p2pnode train`: this member's part in the rounds that `rounds.py` describes.
+
+The node is paused except while it publishes the one update of a round. Every member thus takes the
+same steps and publishes as often, whatever its speed. The result is always the ledger's model, so a
+member that arrives later gets the same one.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+from torch.nn.utils import parameters_to_vector
+
+from p2pnode.errors import ControlError, NotRunning
+from p2pnode.loop.notices import notify, printable
+from p2pnode.monitoring.client import ask
+from p2pnode.protocols.api.events import Activity
+from p2pnode.recipes.supervised.modality import Description, Examples
+from p2pnode.recipes.supervised.optimization import Optimization, mean_loss
+from p2pnode.recipes.supervised.rounds import Phase, Progress, Report, advance, tag_of
+from p2pnode.recipes.swarm import RecipeSwarm
+from p2pnode.storage.durable import write_atomically
+from p2pnode.training.privacy.sums import COUNT_MIN
+
+TOPIC = "rounds"
+PROGRESS_FILE = "progress.json"
+POLL_INTERVAL_S = 0.04
+DELAYED_AFTER_S = 5.0
+ABSENT_AFTER_S = 90.0  # Long enough for a member to restart. Not tuned.
+UPDATE_S_MAX = 10.0  # A node may have nothing to publish, or may be held back by a slow link.
+RETURN_FRACTION = 0.5  # Per round. A whole jump could be taken for a loaded checkpoint.
+SNAPSHOTS_MAX = 16
+
+
+class TrainingSession:
+    """Trains a swarm's model on local examples, in lock step with the other members.
+
+    Args:
+        swarm: The swarm handle.
+        description: The swarm's description.
+        training: The training examples, or None if this member only evaluates.
+        validation: The held-out examples.
+        round_steps: The steps of a round, which must be the same on all members.
+        members: The number of training members to wait for before the first round.
+        seed: Determines the batches.
+        warn: Shows a message to the user.
+
+    Attributes:
+        progress: Where the swarm's training stands.
+        waiting_for: The members that keep this one from going on.
+    """
+
+    def __init__(
+        self,
+        swarm: RecipeSwarm,
+        description: Description,
+        *,
+        training: Examples | None,
+        validation: Examples,
+        round_steps: int,
+        members: int,
+        seed: int,
+        warn: Callable[[str], None] = notify,
+    ) -> None:
+        ask(swarm.directory, {"do": "pause"})
+        self.swarm = swarm
+        self.warn = warn
+        self.waiting_for: list[str] = []
+        self._description = description
+        self._validation = validation
+        self._round_steps = round_steps
+        self._optimization = None
+        if training is not None:
+            seed += swarm.steps
+            self._optimization = Optimization(description, swarm.model, training, seed=seed)
+        self._member = tag_of(f"{swarm.status().peer_id} {len(training or ())}".encode())
+        self.progress = self._read_progress()
+        self._expected = 1 if training is None else len(self.progress.roster) or members
+        self._report: Report | None = None
+        self._snapshots: dict[int, Tensor] = {}  # Recent shared models and the best, by tag.
+        self._absent: dict[str, Report] = {}  # The last report of each, by name.
+        self._waiting_since = time.monotonic()
+        self._announce()
+
+    @property
+    def model_tag(self) -> int | None:
+        """Identifies the shared model that was evaluated last."""
+        return None if self._report is None else self._report.model
+
+    @property
+    def is_delayed(self) -> bool:
+        """True if this member has been waiting for others much longer than a round takes."""
+        return bool(self.waiting_for) and time.monotonic() - self._waiting_since > DELAYED_AFTER_S
+
+    def poll(self) -> bool:
+        """Take part in the next round if it has begun, and otherwise wait briefly.
+
+        Returns:
+            True if training has finished, and all members that are present hold the same model.
+
+        Raises:
+            ConfigError: Training has diverged.
+            NotRunning: The node has stopped.
+        """
+        own = self._evaluate()
+        others = self._read_reports()
+        newest = max((own, *others.values()), key=lambda report: report.progress.round).progress
+        if newest.round == self.progress.round and (reports := self._collect(own, others)):
+            newest = advance(reports) if self._optimization else self.progress
+            if newest.round == self.progress.round and newest.phase is Phase.FINISHED:
+                self._waiting_since = time.monotonic()
+                return True
+        if newest.round > self.progress.round:
+            self._begin_round(newest)
+        else:
+            self.swarm.idle(POLL_INTERVAL_S)
+        return False
+
+    def leave(self) -> None:
+        """Keep the other members from waiting for this one."""
+        with suppress(ControlError, NotRunning, TimeoutError):  # A node that stops is reported.
+            if self._report is not None:
+                self._publish(replace(self._report, has_left=True))
+
+    # Reports
+
+    def _evaluate(self) -> Report:
+        """Return this member's report on the shared model, and publish it if it is new."""
+        model = self.swarm.model
+        with self.swarm.merged():
+            weights = self._shared_weights()
+            tag = tag_of(weights.numpy().tobytes())
+            if self._report and (self._report.model, self._report.progress) == (tag, self.progress):
+                return self._report
+            loss = mean_loss(self._description, model, self._validation)
+        self._snapshots[tag] = weights
+        for old in list(self._snapshots)[:-SNAPSHOTS_MAX]:
+            if old != self.progress.best_model:
+                del self._snapshots[old]
+        count = len(self._validation) if len(self._validation) >= COUNT_MIN else 0
+        self._report = Report(
+            progress=self.progress,
+            member=self._member,
+            model=tag,
+            loss_sum=loss * count,
+            count=count,
+            gradient_square=self._optimization.gradient_square if self._optimization else 0.0,
+        )
+        self._publish(self._report)
+        return self._report
+
+    def _publish(self, report: Report) -> None:
+        if self._optimization is not None:  # A report with few examples has no loss.
+            self.swarm.publish_sums(TOPIC, report.to_values(), count=report.count, count_min=0)
+
+    def _read_reports(self) -> dict[str, Report]:
+        reports = {}
+        for name, record in self.swarm.sums(TOPIC).members.items():
+            values = {key: value.tolist() for key, value in record.values.items()}
+            if not record.is_local and (report := Report.from_values(values, record.count)):
+                reports[printable(name)] = report
+        return reports
+
+    def _collect(self, own: Report, others: dict[str, Report]) -> list[Report] | None:
+        """Return the reports of all members that are present, once they agree with `own`."""
+        present = {
+            name: report
+            for name, report in others.items()
+            if not report.has_left and self._absent.get(name) != report
+        }
+        behind = {
+            name: report
+            for name, report in present.items()
+            if (report.progress.round, report.model) != (own.progress.round, own.model)
+        }
+        unseen = self._expected - len(others) - (self._optimization is not None)
+        if own.progress.phase is Phase.FINISHED and own.member in own.progress.roster:
+            unseen = 0
+        self.waiting_for = sorted(behind) + [f"{unseen} not connected yet"] * (unseen > 0)
+        if not self.waiting_for:
+            return [own, *present.values()]
+        if time.monotonic() - self._waiting_since > ABSENT_AFTER_S:
+            self.warn(
+                f"warning: going on without {', '.join(self.waiting_for)} after "
+                f"{ABSENT_AFTER_S:.0f} s; training starts again when they return"
+            )
+            self._absent |= behind
+            self._expected = 0
+            self._waiting_since = time.monotonic()
+        return None
+
+    # Rounds
+
+    def _begin_round(self, progress: Progress) -> None:
+        old = self.progress
+        self.progress = progress
+        self._expected = min(self._expected, len(progress.roster))
+        if progress.phase is not old.phase:
+            self._announce()
+        if old.roster and len(progress.roster) < len(old.roster):
+            self.warn(
+                f"warning: only {len(progress.roster)} of {len(old.roster)} members are still "
+                "training, so the model may forget the others' data until they run this again"
+            )
+        if self._optimization is not None and progress.phase is not Phase.FINISHED:
+            self._take_steps(self._optimization)
+            self._publish_update()
+        saved = json.dumps(progress.to_values()).encode()
+        write_atomically(self.swarm.directory / PROGRESS_FILE, saved)
+        self._waiting_since = time.monotonic()
+
+    def _take_steps(self, optimization: Optimization) -> None:
+        """Start from the shared model. What is left unpublished would bias the next gradients."""
+        shared = self._settled_weights()
+        if self.progress.phase is Phase.TRAINING:
+            self._load(shared)
+            optimization.run_round(
+                self._round_steps, self.progress.gradient_square, self.swarm.step
+            )
+            return
+        best = self._snapshots.get(self.progress.best_model, shared)  # A restart loses it.
+        self._load(shared.lerp(best, RETURN_FRACTION))
+        for _ in range(self._round_steps):  # An update without steps would count as the last one.
+            self.swarm.step()
+
+    def _settled_weights(self) -> Tensor:
+        """Return the shared weights once `idle` has no more updates to add to the local model."""
+        weights = self._shared_weights()
+        for _ in range(1 + len(self.progress.roster)):
+            self.swarm.idle(POLL_INTERVAL_S / 2)
+            earlier, weights = weights, self._shared_weights()
+            if torch.equal(earlier, weights):
+                break
+        return weights
+
+    def _shared_weights(self) -> Tensor:
+        with self.swarm.merged():
+            return parameters_to_vector(self.swarm.model.parameters()).detach()
+
+    def _load(self, weights: Tensor) -> None:
+        parameters = list(self.swarm.model.parameters())
+        parts = torch.split(weights, [parameter.numel() for parameter in parameters])
+        with torch.no_grad():
+            for parameter, part in zip(parameters, parts, strict=True):
+                parameter.copy_(part.view_as(parameter))
+
+    def _publish_update(self) -> None:
+        entries = self._own_entries()
+        deadline = time.monotonic() + UPDATE_S_MAX
+        ask(self.swarm.directory, {"do": "resume"})
+        while self._own_entries() == entries and time.monotonic() < deadline:
+            self.swarm.idle(POLL_INTERVAL_S / 2)
+        ask(self.swarm.directory, {"do": "pause"})
+
+    def _own_entries(self) -> int:
+        ledger = self.swarm.status().ledger
+        assert ledger is not None, "the command sets the mode"
+        return ledger.own_steps
+
+    def _announce(self) -> None:
+        is_done = self.progress.phase is Phase.FINISHED or self._optimization is None
+        activity = Activity.SATISFIED if is_done else Activity.TRAINING
+        ask(self.swarm.directory, {"do": "activity", "activity": activity, "ledger": ""})
+
+    def _read_progress(self) -> Progress:
+        path = self.swarm.directory / PROGRESS_FILE
+        try:
+            return Progress.from_values(json.loads(path.read_bytes()))
+        except FileNotFoundError:
+            return Progress()
+        except (OSError, KeyError, TypeError, ValueError, OverflowError):
+            self.warn(f"could not read {path}; training continues from the shared model")
+            return Progress()

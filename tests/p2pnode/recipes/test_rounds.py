@@ -1,0 +1,97 @@
+"""The decisions that the members of `p2pnode train` make between two rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import permutations
+
+import pytest
+import torch
+
+from p2pnode.recipes.supervised.comparison import Verdict, compare
+from p2pnode.recipes.supervised.rounds import (
+    PATIENCE_ROUNDS,
+    RETURNING_ROUNDS_MAX,
+    Phase,
+    Progress,
+    Report,
+    advance,
+)
+
+
+def report(progress: Progress, member: int, loss: float, count: int = 10) -> Report:
+    return Report(
+        progress=progress,
+        member=member,
+        model=progress.round,
+        loss_sum=loss * count,
+        count=count,
+        gradient_square=0.1 * member,
+    )
+
+
+def after(
+    losses: Iterable[float], progress: Progress | None = None, members: Sequence[int] = (1, 2)
+) -> Progress:
+    progress = progress or Progress()
+    for loss in losses:
+        progress = advance([report(progress, member, loss) for member in members])
+    return progress
+
+
+def test_members_decide_alike_on_the_loss_of_their_pooled_examples() -> None:
+    reports = [report(Progress(), *row) for row in ((1, 0.1, 70), (2, 0.7, 20), (3, 0.9, 10))]
+    [progress] = {advance(order) for order in permutations(reports)}
+    assert progress.loss == pytest.approx(0.3)
+
+
+def test_training_ends_on_a_plateau() -> None:
+    progress = after([1.0] + [0.5] * PATIENCE_ROUNDS)
+    assert progress.phase is Phase.TRAINING
+    assert after([0.5], progress).phase is Phase.FINISHED
+
+
+def test_an_overfitted_model_returns_to_the_best_one() -> None:
+    progress = after([1.0, 0.5] + [0.7] * PATIENCE_ROUNDS)
+    assert (progress.phase, progress.best_model) == (Phase.RETURNING, 1)
+    assert after([0.6], progress).phase is Phase.RETURNING
+    assert after([0.6, 0.501], progress).phase is Phase.FINISHED
+    assert after([0.6] * RETURNING_ROUNDS_MAX, progress).phase is Phase.FINISHED
+
+
+def test_only_a_new_member_restarts_finished_training() -> None:
+    finished = after([0.5] * (PATIENCE_ROUNDS + 1))
+    assert after([0.9], finished, members=[2]) == finished
+    restarted = after([0.9], finished, members=[1, 2, 3])
+    assert (restarted.phase, restarted.best_loss) == (Phase.TRAINING, 0.9)
+
+
+def test_a_report_survives_publication_unless_it_is_malformed() -> None:
+    sent = report(after([1.0, 0.5]), 1, 0.4)
+    values = sent.to_values()
+    assert Report.from_values(values, sent.count) == sent
+    malformed = [{"tags": 1.0}, {"progress": [7.0] * 9}, {"roster": [[0.0], [1.0]]}]
+    for change in (*malformed, {"squared gradient": [-1.0]}):
+        assert Report.from_values(values | change, sent.count) is None
+
+
+@pytest.mark.parametrize(
+    ("errors_alone", "errors_together", "verdict"),
+    [
+        (30, 10, Verdict.BETTER),
+        (11, 10, Verdict.PROBABLY_BETTER),
+        (10, 10, Verdict.NOT_BETTER),
+        (10, 11, Verdict.NOT_BETTER),
+        (10, 30, Verdict.WORSE),
+    ],
+)
+def test_together_is_called_better_only_if_it_is(
+    errors_alone: int, errors_together: int, verdict: Verdict
+) -> None:
+    alone, together = ((torch.arange(100) < n).long() for n in (errors_alone, errors_together))
+    targets = torch.zeros(100)
+    logits = torch.eye(2)
+    classes = compare(alone=logits[alone], together=logits[together], targets=targets.long())
+    numbers = compare(alone=alone.float(), together=together.float(), targets=targets)
+    assert (classes.verdict, numbers.verdict) == (verdict, verdict)
+    assert classes.together.low < 1 - errors_together / 100 < classes.together.high
