@@ -24,28 +24,22 @@ import json
 import multiprocessing
 import os
 import random
-import runpy
 import signal
-import sys
 import tempfile
-import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
 
+from benchmarks.train_runner import ForkedCommand, wait_until
 from p2pnode.monitoring.client import fetch_status
 from p2pnode.storage.directory import REHEARSAL_FILE
 
 RESULTS = Path(__file__).with_suffix(".jsonl")
 CUT_MODEL = "cut-distilgpt2"
 CUT_TOKENS = 6000
-LOOPBACK = ("listen=/ip4/127.0.0.1/tcp/0", "mdns=false", "upnp=false")
-RUN_S_MAX = 7200.0
-TICK_S = 0.1
-SLOWDOWN = 3
 
 NAMES = ("ann", "bob", "cat", "dan")
 FACTS = 25
@@ -197,64 +191,13 @@ def score(base: str, adapter: Path, tests: Sequence[list[Row]]) -> list[float]:
 # Running the command
 
 
-class Member:
-    """One `p2pnode tune`, in a fork that has the imports already. Its output goes to `log`."""
+class Member(ForkedCommand):
+    """One `p2pnode tune` on these examples."""
 
     def __init__(self, source: str, rows: list[Row], directory: Path, name: str) -> None:
         self.out = directory / f"{name}-tuned"
-        self.log = directory / f"{name}.log"
-        self.log.touch()
         (directory / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-        arguments = ["p2pnode", "tune", source, f"{name}.jsonl", "--name", name, "--yes"]
-        arguments += [f"--set={setting}" for setting in LOOPBACK]
-        self.process = multiprocessing.get_context("fork").Process(
-            target=self._run, args=(arguments,)
-        )
-        self.process.start()
-
-    def _run(self, arguments: list[str]) -> None:
-        os.chdir(self.log.parent)
-        streams: tuple[Any, Any] = (sys.stdout, sys.stderr)
-        for stream in streams:
-            os.dup2(os.open(self.log, os.O_WRONLY | os.O_APPEND), stream.fileno())
-            stream.reconfigure(line_buffering=True)
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores it.
-        sys.argv = arguments
-        runpy.run_module("p2pnode", run_name="__main__")
-
-    def find_line(self, beginning: str) -> str | None:
-        """Return the first line of the output that begins like this.
-
-        Raises:
-            RuntimeError: The command has ended.
-        """
-        output = self.log.read_text()
-        if not self.process.is_alive():
-            raise RuntimeError(f"the command has ended:\n{output}")
-        return next((line for line in output.splitlines() if line.startswith(beginning)), None)
-
-    def send(self, number: int) -> None:
-        """Send a signal to the command, but not to its node."""
-        if self.process.is_alive() and self.process.pid:
-            os.kill(self.process.pid, number)
-
-    def wait_for_line(self, beginning: str) -> str:
-        """Wait for `find_line`."""
-        _wait_until(lambda: bool(self.find_line(beginning)))
-        return self.find_line(beginning) or ""
-
-
-def _wait_until(is_done: Callable[[], bool], slow: Member | None = None) -> None:
-    deadline = time.monotonic() + RUN_S_MAX
-    while not is_done():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"the run took more than {RUN_S_MAX:.0f} s")
-        if slow is not None:
-            slow.send(signal.SIGSTOP)
-        time.sleep(TICK_S * (SLOWDOWN - 1))
-        if slow is not None:
-            slow.send(signal.SIGCONT)
-        time.sleep(TICK_S)
+        super().__init__(["tune", source, f"{name}.jsonl", "--yes"], directory, name)
 
 
 def _is_safe_to_quit(members: Sequence[Member]) -> bool:
@@ -276,7 +219,7 @@ def _start_members(
     source = base
     for name, rows in zip(NAMES, files[: schedule.trainers], strict=False):
         if schedule.is_in_turn and members:
-            _wait_until(lambda: _is_safe_to_quit(members))
+            wait_until(lambda: _is_safe_to_quit(members))
         members.append(member := Member(source, rows, directory, name))
         source = members[0].wait_for_line("p2pnode tune ").split()[2]
         if not schedule.is_in_turn:  # It waits until the others have loaded the model.
@@ -300,7 +243,7 @@ def run(schedule: Schedule, base: str, seed: int, directory: Path) -> dict[str, 
     try:
         _start_members(members, schedule, base, files, directory)
         slow = members[1] if schedule.has_slow_member else None
-        _wait_until(lambda: _is_safe_to_quit(members), slow)
+        wait_until(lambda: _is_safe_to_quit(members), slow)
         statuses = [fetch_status(member.out / "node") for member in members]
     finally:
         for member in members:
