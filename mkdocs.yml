@@ -19,6 +19,7 @@ nav:
   - Guides:
       - docs/installing.md
       - docs/first-hour.md
+      - docs/training.md
       - docs/training-data.md
       - docs/tuning.md
       - docs/your-own-model.md
