@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import p2pnode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.notices import notify, printable
+from p2pnode.loop.statistics import shared_statistics
 from p2pnode.loop.sums import SwarmSums
 from p2pnode.recipes.supervised.modality import Description, LocalData, Modality
 from p2pnode.storage.directory import STATISTICS_FILE, SWARM_WEIGHTS_FILE
@@ -94,7 +94,7 @@ def agree(
         return {DESCRIPTION_KEY: description.to_json(), TRAINERS_KEY: trainers}
 
     is_new = invitation is None and not has_agreed(directory)
-    statistics = p2pnode.shared_statistics(
+    statistics = shared_statistics(
         own_sums,
         swarm=swarm,
         invitation=invitation,
