@@ -21,6 +21,7 @@ OVERFITTING_MAX = 0.005  # A model whose loss is within this of the lowest count
 TRAINING_ROUNDS_MAX = 300
 RETURNING_ROUNDS_MAX = 20
 GRADIENT_DECAY = 0.8  # Per round. Not tuned.
+ROSTER_PREFIX = "with "
 TAG_BYTES = 6  # A float64 holds these exactly.
 
 
@@ -65,12 +66,12 @@ class Progress:
     gradient_square: float = 0.0
 
     def to_values(self) -> dict[str, list[float]]:
-        """Return the arrays that `from_values` reads. An array of sums can't be empty."""
+        """Return the arrays that `from_values` reads. `Swarm.sums` needs their shapes fixed."""
         counters = [self.round, self.phase, self.phase_start, self.best_model, self.improved_at]
         losses = [self.loss, self.best_loss, self.improved_loss]
         return {
             "progress": [*map(float, counters), *losses, self.gradient_square],
-            "roster": [0.0, *map(float, sorted(self.roster))],
+            **{f"{ROSTER_PREFIX}{member:x}": [1.0] for member in sorted(self.roster)},
         }
 
     @classmethod
@@ -78,11 +79,12 @@ class Progress:
         """Read a peer's arrays. Raises `KeyError`, `TypeError` or `ValueError`."""
         *counters, loss, best_loss, improved_loss, gradient_square = map(float, values["progress"])
         round_number, phase, phase_start, best_model, improved_at = map(int, counters)
+        tags = [key.removeprefix(ROSTER_PREFIX) for key in values if key.startswith(ROSTER_PREFIX)]
         return cls(
             round=round_number,
             phase=Phase(phase),
             phase_start=phase_start,
-            roster=frozenset(map(int, values["roster"][1:])),
+            roster=frozenset(int(tag, 16) for tag in tags),
             loss=loss,
             best_loss=best_loss,
             best_model=best_model,

@@ -274,6 +274,6 @@ class TrainingSession:
             return Progress.from_values(json.loads(path.read_bytes()))
         except FileNotFoundError:
             return Progress()
-        except (OSError, KeyError, TypeError, ValueError, OverflowError):
+        except (OSError, AttributeError, KeyError, TypeError, ValueError, OverflowError):
             self.warn(f"could not read {path}; training continues from the shared model")
             return Progress()

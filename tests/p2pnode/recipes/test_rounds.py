@@ -70,9 +70,15 @@ def test_a_report_survives_publication_unless_it_is_malformed() -> None:
     sent = report(after([1.0, 0.5]), 1, 0.4)
     values = sent.to_values()
     assert Report.from_values(values, sent.count) == sent
-    malformed = [{"tags": 1.0}, {"progress": [7.0] * 9}, {"roster": [[0.0], [1.0]]}]
+    malformed = [{"tags": 1.0}, {"progress": [7.0] * 9}, {"with you": [1.0]}]
     for change in (*malformed, {"squared gradient": [-1.0]}):
         assert Report.from_values(values | change, sent.count) is None
+
+
+def test_reports_have_equal_shapes_so_that_no_member_is_skipped() -> None:
+    first = report(Progress(), 1, 1.0).to_values()
+    later = report(after([1.0], members=[1, 2, 3]), 1, 0.4).to_values()
+    assert all(len(later[name]) == len(array) for name, array in first.items())
 
 
 @pytest.mark.parametrize(
