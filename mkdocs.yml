@@ -21,6 +21,7 @@ nav:
       - docs/first-hour.md
       - docs/training.md
       - docs/training-data.md
+      - docs/training-images.md
       - docs/tuning.md
       - docs/your-own-model.md
       - docs/embedding.md
@@ -36,6 +37,7 @@ nav:
       - docs/hardware.md
       - docs/simulating.md
       - docs/evaluation.md
+      - docs/heterogeneous-members.md
       - docs/watching.md
       - docs/dashboard.md
   - Reference:

@@ -13,25 +13,22 @@ Each run is appended to `train_hospitals.jsonl`, and runs that are already there
 
 from __future__ import annotations
 
-import argparse
 import csv
 import json
 import os
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import fmean, stdev
+from statistics import fmean
 from typing import Any
 
 import torch
 
-from benchmarks.train_runner import in_fork, train_together
+from benchmarks.train_runner import format_percent, in_fork, main, train_together
 from p2pnode.recipes.supervised.result import read_result
 from p2pnode.recipes.supervised.table_files import read_table
 from p2pnode.recipes.supervised.table_model import TableDescription
-from p2pnode.recipes.supervised.tables import Tables
 
 RESULTS = Path(__file__).with_suffix(".jsonl")
 SITES = ("cleveland", "hungarian", "switzerland", "va")
@@ -74,8 +71,7 @@ def write_csv(path: Path, rows: Sequence[Row]) -> Path:
 
 def score(result: Path, tests: Sequence[Path]) -> list[int]:
     """Return the number of correct predictions for each file."""
-    description, model = read_result(result, Tables())
-    assert isinstance(description, TableDescription)
+    description, model = read_result(result, TableDescription)
     correct = []
     for table in map(read_table, tests):
         with torch.no_grad():
@@ -115,18 +111,13 @@ def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
     return figures
 
 
-def read_results(path: Path) -> list[dict[str, Any]]:
-    """Return the runs so far."""
-    return list(map(json.loads, path.read_text().splitlines())) if path.exists() else []
-
-
 def table(results: Sequence[dict[str, Any]]) -> str:
     """Return a Markdown table of accuracies: means over seeds, with their standard errors."""
     groups = defaultdict[str, list[Sequence[float]]](list)
     for result in results:
         if alone := result.get("alone"):
             own = [correct[site] for site, correct in enumerate(alone)]
-            groups["alone, at the own hospital"].append(own)
+            groups["alone, at its own hospital"].append(own)
             groups["alone, mean of the four models"].append(
                 [fmean(site) for site in zip(*alone, strict=True)]
             )
@@ -136,46 +127,9 @@ def table(results: Sequence[dict[str, Any]]) -> str:
     for name, runs in groups.items():
         columns = [[sum(correct) / sum(sizes) for correct in runs]]
         columns += [[correct[site] / size for correct in runs] for site, size in enumerate(sizes)]
-        lines.append(f"| {name} | {len(runs)} | {' | '.join(map(_format_mean, columns))} |")
+        lines.append(f"| {name} | {len(runs)} | {' | '.join(map(format_percent, columns))} |")
     return "\n".join(lines)
 
 
-def _format_mean(values: Sequence[float]) -> str:
-    mean = f"{100 * fmean(values):.1f}"
-    return mean if len(values) == 1 else f"{mean} ± {100 * stdev(values) / len(values) ** 0.5:.1f}"
-
-
-def main() -> None:
-    """Run the missing runs, or print the table."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("action", choices=("run", "table"))
-    described = "; ".join(f"{name}: {text}" for name, text in SCHEDULES.items())
-    parser.add_argument("schedules", nargs="*", metavar="SCHEDULE", help=described)
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1])
-    parser.add_argument("--results", type=Path, default=RESULTS)
-    parser.add_argument("--keep", type=Path, help="a directory for the models and transcripts")
-    options = parser.parse_args()
-    if unknown := set(options.schedules) - set(SCHEDULES):
-        parser.error(f"unknown schedule {min(unknown)}; choose from {', '.join(SCHEDULES)}")
-    if options.action == "table":
-        print(table(read_results(options.results)))
-        return
-    with tempfile.TemporaryDirectory() as temporary:
-        root = (options.keep or Path(temporary)).absolute()
-        root.mkdir(parents=True, exist_ok=True)
-        for seed in options.seeds:
-            for name in options.schedules or SCHEDULES:
-                key = {"schedule": name, "seed": seed}
-                if any(key.items() <= done.items() for done in read_results(options.results)):
-                    continue
-                directory = Path(tempfile.mkdtemp(prefix=f"{name}-{seed}-", dir=root))
-                line = json.dumps(key | run(name, seed, directory))
-                with options.results.open("a") as file:
-                    print(line, file=file)
-                print(line, flush=True)
-
-
 if __name__ == "__main__":
-    main()
+    main(__doc__, SCHEDULES, RESULTS, run=run, table=table)

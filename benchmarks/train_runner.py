@@ -6,6 +6,7 @@ compute with torch before forking, because its threads don't survive that; use `
 
 from __future__ import annotations
 
+import argparse
 import importlib
 import json
 import multiprocessing
@@ -13,10 +14,12 @@ import os
 import runpy
 import signal
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from statistics import fmean, stdev
 from typing import Any, TypeVar
 
 LOOPBACK = ("listen=/ip4/127.0.0.1/tcp/0", "mdns=false", "upnp=false")
@@ -164,3 +167,53 @@ def _read_document(log: Path) -> dict[str, Any]:
     if not lines:
         raise RuntimeError(f"the command has printed no result:\n{log.read_text()}")
     return dict(json.loads(lines[-1]))
+
+
+def read_results(path: Path) -> list[dict[str, Any]]:
+    """Return the runs so far."""
+    return list(map(json.loads, path.read_text().splitlines())) if path.exists() else []
+
+
+def format_percent(values: Sequence[float]) -> str:
+    """Return the mean of fractions in percent, with its standard error."""
+    mean = f"{100 * fmean(values):.1f}"
+    return mean if len(values) == 1 else f"{mean} ± {100 * stdev(values) / len(values) ** 0.5:.1f}"
+
+
+def main(
+    description: str,
+    schedules: Mapping[str, str],
+    results: Path,
+    *,
+    run: Callable[[str, int, Path], dict[str, Any]],
+    table: Callable[[Sequence[dict[str, Any]]], str],
+) -> None:
+    """Run the missing runs, or print the table."""
+    parser = argparse.ArgumentParser(
+        description=description, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("action", choices=("run", "table"))
+    described = "; ".join(f"{name}: {text}" for name, text in schedules.items())
+    parser.add_argument("schedules", nargs="*", metavar="SCHEDULE", help=described)
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1])
+    parser.add_argument("--results", type=Path, default=results)
+    parser.add_argument("--keep", type=Path, help="a directory for the models and transcripts")
+    options = parser.parse_args()
+    if unknown := set(options.schedules) - set(schedules):
+        parser.error(f"unknown schedule {min(unknown)}; choose from {', '.join(schedules)}")
+    if options.action == "table":
+        print(table(read_results(options.results)))
+        return
+    with tempfile.TemporaryDirectory() as temporary:
+        root = (options.keep or Path(temporary)).absolute()
+        root.mkdir(parents=True, exist_ok=True)
+        for seed in options.seeds:
+            for name in options.schedules or schedules:
+                key = {"schedule": name, "seed": seed}
+                if any(key.items() <= done.items() for done in read_results(options.results)):
+                    continue
+                directory = Path(tempfile.mkdtemp(prefix=f"{name}-{seed}-", dir=root))
+                line = json.dumps(key | run(name, seed, directory))
+                with options.results.open("a") as file:
+                    print(line, file=file)
+                print(line, flush=True)

@@ -9,7 +9,7 @@ from p2pnode.cli.render import Screen, size
 from p2pnode.errors import ConfigError, ErrorCode
 
 if TYPE_CHECKING:
-    from p2pnode.recipes.tuning.model_files import ModelSource
+    from p2pnode.recipes.model_files import ModelSource
 
 
 def confirm_model(source: ModelSource, screen: Screen, *, yes: bool) -> None:

@@ -20,7 +20,7 @@ def predict(
         list[str] | None,
         typer.Argument(
             metavar="[PROMPT|FILE]...",
-            help="A table; or prompts, files with prompts, or - for stdin. "
+            help="A table; images or directories; or prompts, files with prompts, or - for stdin. "
             "[default: the terminal or stdin]",
         ),
     ] = None,
@@ -32,9 +32,10 @@ def predict(
 ) -> None:
     """Predict with a model from `train`, or answer prompts with a model from `tune`.
 
-    A table is printed as CSV, with the predictions in new columns. If a file has the expected
+    Predictions for a table or for images are printed as CSV. If the input has the expected
     answers, they are compared with the model's.
     """
+    from p2pnode.cli.predict_images import classify_images
     from p2pnode.cli.predict_table import predict_rows
     from p2pnode.cli.predict_text import answer_prompts
     from p2pnode.recipes.manifest import ModelKind, read_manifest
@@ -50,6 +51,8 @@ def predict(
     match kind:
         case ModelKind.TABLE:
             predict_rows(directory, inputs or [], Screen(as_json))
+        case ModelKind.IMAGES:
+            classify_images(directory, inputs or [], Screen(as_json))
         case ModelKind.LANGUAGE_ADAPTER:
             adapter = directory / ("local" if local else "shared")
             answer_prompts(adapter, details, inputs or [], Screen(as_json), max_tokens=max_tokens)

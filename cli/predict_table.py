@@ -45,14 +45,15 @@ def predict_rows(directory: Path, inputs: list[str], screen: Screen) -> None:
 
 
 def _to_csv(result: TablePredictions) -> str:
-    added = {f"predicted {result.label}": list(map(_format, result.predictions))}
+    added = {f"predicted {result.label}": list(map(format_cell, result.predictions))}
     for index, name in enumerate(result.classes):
         added[f"probability {name}"] = [f"{row[index]:.4f}" for row in result.probabilities]
     text: str = result.cells.assign(**added).to_csv(index=False, lineterminator="\n")
     return text.removesuffix("\n")
 
 
-def _format(prediction: str | float) -> str:
+def format_cell(prediction: str | float) -> str:
+    """Return a value as text that a spreadsheet won't run."""
     if isinstance(prediction, float):
         return f"{prediction:.7g}"
     return f"'{prediction}" if FORMULA.match(prediction) else prediction

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from p2pnode.cli.model_consent import confirm_model
 from p2pnode.cli.node_options import Name, PublicNetwork, Sets
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.recipe_options import (
@@ -52,6 +54,17 @@ def train(
         list[str] | None,
         typer.Option(metavar="COLUMN", help="A column that really differs from the others'."),
     ] = None,
+    backbone: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MODEL",
+            help="Creator only: the pretrained model for images, on the Hugging Face Hub or in a "
+            "directory. [default: facebook/dinov2-small]",
+        ),
+    ] = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Load the creator's backbone without asking.")
+    ] = False,
     members: Annotated[
         int | None,
         typer.Option(
@@ -78,10 +91,11 @@ def train(
     sets: Sets = None,
     as_json: AsJson = False,
 ) -> None:
-    """Train a model on a CSV or Parquet file together with others, without sharing your rows.
+    """Train a model on a table or on images together with others, without sharing your data.
 
-    The first member names the column to predict, and gets a command to send to the others. All
-    members end with the same model. Running the command again resumes it.
+    DATA is a CSV or Parquet file, or a directory with one subdirectory of images per class. The
+    first member gets a command to send to the others. All members end with the same model. Running
+    the command again resumes it.
     """
     invitation = read_invitation(source)
     path = _find_data(source, data, is_invited=invitation is not None)
@@ -91,6 +105,7 @@ def train(
         "task": task,
         "ignore": ignore or (),
         "categorical": categorical or (),
+        "backbone": backbone,
     }
     if invitation is not None:
         refuse_creator_flags({**choices, "members": members})
@@ -111,7 +126,9 @@ def train(
                 code=ErrorCode.UNUSED_SETTING,
                 subject="private",
             )
-        modality = _choose_modality(choices, accept_units or [])
+        screen = Screen(as_json)
+        flags = {**choices, "accept_units": accept_units or ()}
+        modality = _images(flags, out, screen, yes=yes) if path.is_dir() else _tables(flags)
 
         # This import takes seconds, so it follows the quick checks.
         from p2pnode.cli.train_run import TrainOptions, run
@@ -127,7 +144,7 @@ def train(
             seed=seed,
             stays=stay,
         )
-        run(modality, options, Screen(as_json))
+        run(modality, options, screen)
 
 
 def _find_data(source: str, data: Path | None, *, is_invited: bool) -> Path:
@@ -141,10 +158,34 @@ def _find_data(source: str, data: Path | None, *, is_invited: bool) -> Path:
     return (data or Path(source)).expanduser()
 
 
-def _choose_modality(choices: dict[str, Any], accept_units: list[str]) -> Modality:
+def _tables(flags: dict[str, Any]) -> Modality:
     from p2pnode.recipes.supervised.modality import check_packages
 
+    _refuse_flags({"backbone": flags.pop("backbone")}, "a directory of images")
     check_packages("pandas", "pyarrow", "onnx")
     from p2pnode.recipes.supervised.tables import Tables
 
-    return Tables(**choices, accept_units=accept_units)
+    return Tables(**flags)
+
+
+def _images(flags: dict[str, Any], out: Path, screen: Screen, *, yes: bool) -> Modality:
+    from p2pnode.recipes.supervised.modality import check_packages
+
+    backbone = flags.pop("backbone")
+    _refuse_flags(flags, "a CSV or Parquet file")
+    check_packages("pandas", "PIL", "transformers", "onnx", "onnxscript")
+    from p2pnode.recipes.supervised.images import Images
+
+    confirm = partial(confirm_model, screen=screen, yes=yes)
+    return Images(backbone, cache_directory=out / NODE_DIRECTORY, confirm=confirm)
+
+
+def _refuse_flags(flags: dict[str, Any], needed_data: str) -> None:
+    for name, value in flags.items():
+        if value:
+            flag = f"--{name.replace('_', '-')}"
+            raise ConfigError(
+                f"{flag} applies only to {needed_data}; remove the flag, or name other data",
+                code=ErrorCode.UNUSED_SETTING,
+                subject=flag,
+            )

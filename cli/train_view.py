@@ -10,6 +10,7 @@ from p2pnode.cli.render import UNKNOWN, plain
 from p2pnode.loop.notices import printable
 from p2pnode.recipes.supervised.comparison import Comparison, Estimate, Verdict
 from p2pnode.recipes.supervised.result import Score
+from p2pnode.recipes.supervised.table_files import quote_all
 
 METRICS = ("accuracy", "f1", "auc", "rmse", "mae", "loss")
 
@@ -29,7 +30,7 @@ def describe_scores(scores: Sequence[Score]) -> str:
     return "\n  ".join(["the shared model on held-out examples:", *lines])
 
 
-def describe_comparison(comparison: Comparison, alone: Path) -> str:
+def describe_comparison(comparison: Comparison, alone: Path, new_classes: list[str]) -> str:
     """Return the member's scores alone and together, and what follows from them."""
     metric = comparison.metric
     command = f"p2pnode predict {shlex.quote(str(alone))}"
@@ -44,14 +45,18 @@ def describe_comparison(comparison: Comparison, alone: Path) -> str:
         ),
         Verdict.WORSE: f"together is worse on your data; use the model trained alone: {command}",
     }
-    return "\n".join(
-        [
-            f"{metric} on your {comparison.count:,} held-out examples (95% confidence interval):",
-            f"  alone     {_describe_estimate(metric, comparison.alone)}",
-            f"  together  {_describe_estimate(metric, comparison.together)}",
-            verdicts[comparison.verdict],
-        ]
-    )
+    lines = [
+        f"{metric} on your {comparison.count:,} held-out examples (95% confidence interval):",
+        f"  alone     {_describe_estimate(metric, comparison.alone)}",
+        f"  together  {_describe_estimate(metric, comparison.together)}",
+        verdicts[comparison.verdict],
+    ]
+    if new_classes:
+        lines.append(
+            f"only the shared model can recognize {quote_all(new_classes)}; your own examples "
+            "can't show that gain"
+        )
+    return "\n".join(lines)
 
 
 def _describe_estimate(metric: str, estimate: Estimate) -> str:

@@ -135,9 +135,9 @@ def tune(
     creator_flags = {key: value for key, value in flags.items() if value}
 
     # These imports take seconds, so they follow the quick checks.
+    from p2pnode.recipes.model_files import locate_model
     from p2pnode.recipes.tuning.answers import check_chats
     from p2pnode.recipes.tuning.base_model import load_model
-    from p2pnode.recipes.tuning.model_files import locate_model
     from p2pnode.recipes.tuning.saved_adapter import is_recorded, record_base_model
     from p2pnode.recipes.tuning.session import TuningSession, TuningSwarm
     from p2pnode.training.privacy.loop_budget import StepCounter

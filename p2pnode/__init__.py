@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from p2pnode.node.weights import Weights
     from p2pnode.protocols.api.events import Activity
     from p2pnode.protocols.spsa.recipe import Recipe
+    from p2pnode.recipes.supervised.image_prediction import predict_images
     from p2pnode.recipes.supervised.table_prediction import predict_table
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.buffer import SampleBuffer
@@ -67,6 +68,7 @@ __all__ = [
     "TrainerState",
     "Weights",
     "join",
+    "predict_images",
     "predict_table",
     "shared_statistics",
     "swarm_metadata",
@@ -106,6 +108,7 @@ _MODULES = {
     "Weights": "p2pnode.node.weights",
     "join": "p2pnode.loop.swarm",
     "shared_statistics": "p2pnode.loop.statistics",
+    "predict_images": "p2pnode.recipes.supervised.image_prediction",
     "predict_table": "p2pnode.recipes.supervised.table_prediction",
     "swarm_metadata": "p2pnode.loop.metadata",
 }

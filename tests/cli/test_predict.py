@@ -60,7 +60,7 @@ def terminal(typed: str) -> Iterator[None]:
 @pytest.fixture(scope="module")
 def tuned(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory in which the shared adapter says that the sky is blue, the local green."""
-    from p2pnode.recipes.tuning.model_files import ModelSource
+    from p2pnode.recipes.model_files import ModelSource
     from p2pnode.recipes.tuning.saved_adapter import record_base_model, save_adapter
 
     out = tmp_path_factory.mktemp("tuned")
@@ -225,7 +225,7 @@ def test_libraries_send_no_telemetry(tuned: Path, monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize(("typed", "accepted"), [("y\n", True), ("\n", False), ("", False)])
 def test_shows_the_model_and_asks(typed: str, accepted: bool) -> None:
-    from p2pnode.recipes.tuning.model_files import ModelSource
+    from p2pnode.recipes.model_files import ModelSource
 
     shown = io.StringIO()
     source = ModelSource("evil\r\x1b[2Kgood/model", "12fd25f7", download_bytes=272_000_000)

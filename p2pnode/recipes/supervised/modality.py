@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.recipes.manifest import ModelKind
@@ -59,6 +59,11 @@ class Description(ABC):
     """The model and the preprocessing that all members of a swarm use."""
 
     kind: ClassVar[ModelKind]
+
+    @classmethod
+    @abstractmethod
+    def parse(cls, value: object) -> Self:
+        """Validate the result of a peer's `to_json`. Raises ConfigError."""
 
     @property
     @abstractmethod

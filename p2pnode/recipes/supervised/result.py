@@ -8,20 +8,23 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from hashlib import sha256
 from pathlib import Path
+from typing import TypeVar
 
 from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
-from p2pnode.recipes.manifest import write_manifest
-from p2pnode.recipes.supervised.modality import Description, Modality
+from p2pnode.recipes.manifest import read_manifest, write_manifest
+from p2pnode.recipes.supervised.modality import Description
 from p2pnode.storage.durable import write_atomically
 
 WEIGHTS_FILE = "model.safetensors"
 PREPROCESSING_FILE = "preprocessing.json"
 ONNX_FILE = "model.onnx"
 CARD_FILE = "README.md"
+
+D = TypeVar("D", bound=Description)
 
 _MARKDOWN_SYNTAX = re.compile(r"[\\`*\[\]<>|&]")
 
@@ -57,6 +60,36 @@ class ModelCard:
     scores: Sequence[Score]
     digest: str
 
+    def completed_from(self, earlier: ModelCard | None) -> ModelCard:
+        """Add what an earlier run knew about members that are offline now."""
+        if earlier is None:
+            return self
+        members = list(dict.fromkeys([*self.members, *earlier.members]))
+        scores = self.scores
+        earlier_names = {score.name for score in earlier.scores}
+        if earlier.digest == self.digest and earlier_names - {score.name for score in scores}:
+            added = [score for score in scores if score.name not in earlier_names]
+            scores = [*earlier.scores, *added]
+        return ModelCard(members, self.steps, scores, self.digest)
+
+
+def read_card(directory: Path) -> ModelCard | None:
+    """Return the card that `write_result` saved, or None if it is missing or damaged."""
+    try:
+        _, details = read_manifest(directory)
+        scores = [
+            Score(
+                str(score["name"]),
+                int(score["count"]),
+                {name: float(value) for name, value in dict(score["metrics"]).items()},
+            )
+            for score in details["scores"]
+        ]
+        members = list(map(str, details["members"]))
+        return ModelCard(members, int(details["steps"]), scores, str(details["digest"]))
+    except (ConfigError, KeyError, TypeError, ValueError):
+        return None
+
 
 def write_result(out: Path, description: Description, model: nn.Module, card: ModelCard) -> None:
     """Write the weights, the preprocessing, the ONNX model, the model card and the manifest.
@@ -89,14 +122,17 @@ def write_result(out: Path, description: Description, model: nn.Module, card: Mo
         ) from None
 
 
-def read_result(directory: Path, modality: Modality) -> tuple[Description, nn.Module]:
+def read_result(directory: Path, expected: type[D]) -> tuple[D, nn.Module]:
     """Return the description and the model, in evaluation mode, that `write_result` saved.
 
     Raises:
-        ConfigError: A file is missing or damaged.
+        ConfigError: A file is missing or damaged, or the model is of another kind.
     """
+    kind, _ = read_manifest(directory)
+    if kind is not expected.kind:
+        raise _no_model(directory, f"expected the kind '{expected.kind}', found '{kind}'")
     try:
-        description = modality.parse(json.loads((directory / PREPROCESSING_FILE).read_bytes()))
+        description = expected.parse(json.loads((directory / PREPROCESSING_FILE).read_bytes()))
         weights = load((directory / WEIGHTS_FILE).read_bytes())
     except (OSError, ValueError, RecursionError, SafetensorError) as error:
         raise _no_model(directory, first_line(error)) from None

@@ -13,48 +13,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnode.recipes.supervised.onnx_graph import FLOAT, IR_VERSION, OPSET, GraphBuilder
 from p2pnode.recipes.supervised.table_columns import (
     DEVIATIONS_MAX,
     CategoricalColumn,
     Column,
     NumericColumn,
 )
-
-OPSET = 20  # The first with RegexFullMatch.
-IR_VERSION = 9  # The one that was released with this opset.
-
-_FLOAT = 1  # onnx.TensorProto.FLOAT
-
-
-class _Graph:
-    """Collects nodes, and names their results so that they differ from all columns."""
-
-    def __init__(self, columns: Sequence[Column]) -> None:
-        self.nodes: list[Any] = []
-        self.constants: list[Any] = []
-        self._names = {column.name for column in columns}
-
-    def add(self, operator: str, *inputs: Any, name: str = "", **attributes: Any) -> str:
-        """Add a node and return its result's name. An input is such a name or an array."""
-        from onnx import helper
-
-        names = [value if isinstance(value, str) else self._constant(value) for value in inputs]
-        output = self._unique(name or f"{operator}_{len(self.nodes)}")
-        self.nodes.append(helper.make_node(operator, names, [output], **attributes))
-        return output
-
-    def _constant(self, value: Any) -> str:
-        from onnx import numpy_helper
-
-        name = self._unique(f"constant_{len(self.constants)}")
-        self.constants.append(numpy_helper.from_array(np.asarray(value), name))
-        return name
-
-    def _unique(self, name: str) -> str:
-        while name in self._names:
-            name += "_"
-        self._names.add(name)
-        return name
 
 
 def export_table_model(
@@ -80,7 +45,7 @@ def export_table_model(
         ]
         return graph.add("Gemm", inputs, *parameters, transB=1)
 
-    graph = _Graph(columns)
+    graph = GraphBuilder(column.name for column in columns)
     encoded = [feature for column in columns for feature in _encode(graph, column)]
     features = graph.add("Concat", *encoded, axis=1)
     activations = features
@@ -92,13 +57,13 @@ def export_table_model(
         classes = np.array(label.categories, dtype=object)
         prediction = graph.add("Gather", classes, best, name="prediction")
         probabilities = graph.add("Softmax", scores, axis=1, name="probabilities")
-        extra = [helper.make_tensor_value_info(probabilities, _FLOAT, ["rows", label.width])]
+        extra = [helper.make_tensor_value_info(probabilities, FLOAT, ["rows", label.width])]
     else:
         scaled = graph.add("Mul", graph.add("Squeeze", scores, [1]), np.float32(label.scale))
         prediction = graph.add("Add", scaled, np.float32(label.mean), name="prediction")
         extra = []
     inputs = [declare(column.name, column, TensorProto.DOUBLE) for column in columns]
-    outputs = [declare(prediction, label, _FLOAT), *extra]
+    outputs = [declare(prediction, label, FLOAT), *extra]
     model = helper.make_model(
         helper.make_graph(graph.nodes, "table", inputs, outputs, graph.constants),
         producer_name="p2pnode",
@@ -108,7 +73,7 @@ def export_table_model(
     return bytes(model.SerializeToString())
 
 
-def _encode(graph: _Graph, column: Column) -> list[str]:
+def _encode(graph: GraphBuilder, column: Column) -> list[str]:
     """Add the equivalent of `column.encode`. Each result has shape (rows, 1)."""
     values = graph.add("Unsqueeze", column.name, [1])
     if isinstance(column, CategoricalColumn):
@@ -120,7 +85,7 @@ def _encode(graph: _Graph, column: Column) -> list[str]:
         filled = graph.add("Where", is_missing, 0.0, standardized)
         clipped = graph.add("Clip", filled, -DEVIATIONS_MAX, DEVIATIONS_MAX)
         features = [clipped, is_missing][: column.width]
-    return [graph.add("Cast", feature, to=_FLOAT) for feature in features]
+    return [graph.add("Cast", feature, to=FLOAT) for feature in features]
 
 
 def _pattern(category: str) -> str:
@@ -131,4 +96,5 @@ def _pattern(category: str) -> str:
         body = category.replace(".", "[.,]")
     else:
         body = "".join(f"\\x{{{ord(character):x}}}" for character in category)
+        body = body.replace(r"\x{20}", r"[\s\p{Z}]+")
     return rf"(?i)[\s\p{{Z}}]*{body}[\s\p{{Z}}]*"

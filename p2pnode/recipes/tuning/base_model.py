@@ -25,13 +25,13 @@ from transformers.utils import logging
 
 from p2pnode.errors import ConfigError, first_line
 from p2pnode.loop.notices import notify, printable
-from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
-from p2pnode.recipes.tuning.model_files import (
+from p2pnode.recipes.model_files import (
     ModelSource,
     checked_directory,
     locate_model,
     unusable_model,
 )
+from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
 
 # For models that have no chat template.
 PLAIN_CHAT_TEMPLATE = (

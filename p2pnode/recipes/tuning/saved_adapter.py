@@ -12,9 +12,9 @@ from safetensors.torch import load
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
 from p2pnode.recipes.manifest import MANIFEST_FILE, ModelKind, read_manifest, write_manifest
+from p2pnode.recipes.model_files import ModelSource
 from p2pnode.recipes.tuning.adapter_spec import MAX_RANK, AdapterSpec
 from p2pnode.recipes.tuning.base_model import load_model
-from p2pnode.recipes.tuning.model_files import ModelSource
 from p2pnode.storage.durable import replacing
 
 ADAPTER_FILE = "adapter_model.safetensors"

@@ -29,6 +29,7 @@ ADAPTER_CONFIG_FILE = "adapter_config.json"
 SETTINGS_FILES = (
     "config.json",
     "generation_config.json",
+    "preprocessor_config.json",
     "special_tokens_map.json",
     "tokenizer_config.json",
 )
@@ -146,8 +147,8 @@ def checked_directory(source: ModelSource) -> Iterator[Path]:
 def unusable_model(name: str, reason: str) -> ConfigError:
     """Return the error for a model that can't be loaded. `reason` may quote the model's files."""
     return ConfigError(
-        f"{name!a} can't be loaded ({printable(reason)}); it must be a language model with "
-        "safetensors weights",
+        f"{name!a} can't be loaded ({printable(reason)}); it must have safetensors weights, and "
+        "be a language model for `tune` or a vision model for `train`",
         code=ErrorCode.UNUSABLE_BASE_MODEL,
         subject=name,
     )

@@ -1,0 +1,48 @@
+"""`p2pnode predict` for images."""
+
+from __future__ import annotations
+
+import csv
+import io
+from pathlib import Path
+
+from p2pnode.cli.predict_table import format_cell
+from p2pnode.cli.render import Screen
+from p2pnode.recipes.supervised.image_prediction import ImagePredictions, predict_images
+
+
+def classify_images(directory: Path, inputs: list[str], screen: Screen) -> None:
+    """Print each image's prediction as CSV, and warnings and metrics to stderr.
+
+    Raises:
+        ConfigError: An input is not a usable image or directory, or the model can't be loaded.
+    """
+    result = predict_images(directory, *inputs)
+    for notice in result.notices:
+        screen.message(f"warning: {notice}")
+    figures = ", ".join(f"{name} {value:.4g}" for name, value in result.metrics.items())
+    summary = f"on {result.labeled:,} images whose directory names a class: {figures}"
+    screen.answer(
+        {
+            "files": list(map(str, result.files)),
+            "classes": result.classes,
+            "predictions": result.predictions,
+            "probabilities": result.probabilities,
+            "metrics": result.metrics,
+            "labeled": result.labeled,
+            "warnings": result.notices,
+        },
+        text="" if screen.as_json else _to_csv(result),
+        message=summary if figures else "",
+    )
+
+
+def _to_csv(result: ImagePredictions) -> str:
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow(["file", "prediction", *(f"probability {name}" for name in result.classes)])
+    rows = zip(result.files, result.predictions, result.probabilities, strict=True)
+    for path, prediction, probabilities in rows:
+        cells = [f"{probability:.4f}" for probability in probabilities]
+        writer.writerow([format_cell(str(path)), format_cell(prediction), *cells])
+    return text.getvalue().removesuffix("\n")
