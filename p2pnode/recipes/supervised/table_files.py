@@ -29,10 +29,14 @@ DELIMITERS = ",;\t|"
 MISSING = ("", "?", ".", "na", "n/a", "#n/a", "<na>", "nan", "null", "\\n")
 MISSING_NUMBERS = ("none", "missing", "unknown", "-", "--")  # These can be real categories.
 NUMBER_MAX = 1e30  # Sums of squares must fit the records of sums, and values must fit float32.
+SPECTRUM_COLUMNS_MIN = 10  # Fewer values in a row of data can be in order by chance.
 
 _NUMBER = r"[+-]?(([0-9]+|[1-9][0-9]{0,2}(GROUP[0-9]{3})+)(MARK[0-9]*)?|MARK[0-9]+)(e[+-]?[0-9]+)?"
 _WITH_POINT = _NUMBER.replace("GROUP", ",").replace("MARK", r"\.")
 _WITH_COMMA = _NUMBER.replace("GROUP", r"\.").replace("MARK", ",")
+_SPACE = "[ \u00a0\u202f'\u2019]"  # French and Swiss thousands separators.
+_WITH_SPACES = f"[+-]?[1-9][0-9]{{0,2}}({_SPACE}[0-9]{{3}})+([.,][0-9]*)?"
+_POINT_OR_GROUP = r"[+-]?[1-9][0-9]{0,2}\.[0-9]{3}"
 _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -54,8 +58,8 @@ class Table:
 
     Attributes:
         name: The file's name, for messages.
-        cells: Text without surrounding spaces; a missing value is empty. The index holds each
-            row's line in a CSV file, or its number in a Parquet file, counted from 1.
+        cells: Text without surrounding spaces. The index holds each row's line in a CSV file, or
+            its number in a Parquet file, counted from 1.
         delimiter: The CSV file's delimiter, or None for Parquet.
         notices: What the user should know about how the file was read.
     """
@@ -102,14 +106,16 @@ class Table:
         )
 
     def text(self, column: str) -> Any:
-        """Return a column's cells as a pandas series."""
-        return self.cells[self.find(column)]
+        """Return a column's cells as a pandas series, in which a missing value is empty."""
+        text = self.cells[self.find(column)]
+        return text.mask(text.str.lower().isin(MISSING), "")
 
     def categories(self, column: str) -> NDArray[np.object_]:
         """Return a column's cells with one spelling for each number, so that "1.0" equals "1"."""
         text = self.text(column).str.replace(r"^(-?[0-9]+)[.,]0+$", r"\1", regex=True)
         text = text.str.replace(r"^(-?[0-9]+),([0-9]+)$", r"\1.\2", regex=True)
-        return np.asarray(text, dtype=object)
+        spellings = {value: " ".join(value.split()) for value in text.unique()}
+        return np.asarray(text.map(spellings), dtype=object)
 
     def numeric_share(self, column: str) -> float:
         """Return the share of a column's values that are numbers, or 0 if it has no values."""
@@ -147,17 +153,34 @@ class Table:
             )
         return values
 
+    def describe_guesses(self) -> list[str]:
+        """Name the columns in which only other columns suggest that "1.020" means 1020."""
+        notices = []
+        for column, text in self.cells.items():
+            unclear = text[text.str.fullmatch(_POINT_OR_GROUP)]
+            if len(unclear) and not _comma_votes(text) and self._has_decimal_comma(text):
+                value = unclear.iloc[0]
+                notices.append(
+                    f"{self.name}: {value} in column {column!r} is read as "
+                    f"{value.replace('.', '')}, because other columns have decimal commas; if that "
+                    f"is wrong, write it as {value}0"
+                )
+        return notices
+
     @cached_property
     def _spellings(self) -> dict[str, str]:
         return {column.lower(): column for column in self.columns}
 
     def _number_text(self, column: str) -> Any:
-        text = self.text(column).str.lower().str.replace("−", "-", regex=False)
-        return text.mask(text.isin(MISSING_NUMBERS), "")
+        text = self.cells[self.find(column)].str.lower().str.replace("−", "-", regex=False)
+        if (is_grouped := text.str.fullmatch(_WITH_SPACES)).any():
+            text = text.mask(is_grouped, text.str.replace(_SPACE, "", regex=True))
+        return text.mask(text.isin(MISSING + MISSING_NUMBERS), "")
 
     def _has_decimal_comma(self, text: Any) -> bool:
         """Decide by the column, or, if all values are like "1,234", by the file."""
-        if not text.str.contains("[.,]").any():
+        marks = "[.,]" if self.delimiter else ","  # Parquet's floats always have a decimal point.
+        if not text.str.contains(marks).any():
             return False
         if votes := _comma_votes(text) or self._file_comma_votes:
             return votes > 0
@@ -263,7 +286,8 @@ def _read_csv(content: bytes, name: str) -> Table:
                 f"{header_line} has {len(header)}; {remedy}",
             )
     cells = pd.DataFrame(list(rows.values()), index=list(rows), dtype=object)
-    return Table(name, _clean(cells, header, name), delimiter, notices)
+    table = Table(name, _clean(cells, header, name), delimiter)
+    return replace(table, notices=notices + table.describe_guesses())
 
 
 def _decode(content: bytes, name: str) -> tuple[str, list[str]]:
@@ -315,11 +339,13 @@ def _split(text: str, delimiter: str, name: str) -> dict[int, list[str]]:
 
 def _looks_like_data(header: list[str]) -> bool:
     number = f"{_WITH_POINT}|{_WITH_COMMA}"
-    numbers = [float(cell) if cell.isdecimal() else None for cell in header]
-    ascending = [value for value in numbers if value is not None]
+    values = [float(cell) for cell in header if re.fullmatch(r"[0-9]+(\.[0-9]+)?", cell)]
     count = sum(bool(re.fullmatch(number, cell.strip())) for cell in header)
-    # Names such as 0, 1, 2 or years are accepted.
-    is_series = len(ascending) == count > 2 and ascending == sorted(set(ascending))
+    # Names such as 0, 1, 2, years or the wavelengths of a spectrum are accepted.
+    ordered = sorted(set(values))
+    is_numbering = sum(map(str.isdecimal, header)) == count > 2 and values == ordered
+    is_spectrum = len(values) == count >= SPECTRUM_COLUMNS_MIN and ordered in (values, values[::-1])
+    is_series = is_numbering or is_spectrum
     return 2 * count > len(header) and not is_series
 
 
@@ -335,6 +361,5 @@ def _clean(cells: Any, header: list[str], name: str) -> Any:
             message = f"{name} has two columns named {column!r}; rename or remove one"
             raise invalid_table(name, message)
         seen.add(column.lower())
-        text = cells[position].astype("string[pyarrow]").str.strip()
-        columns[column] = text.mask(text.str.lower().isin(MISSING), "")
+        columns[column] = cells[position].astype("string[pyarrow]").str.strip()
     return pd.DataFrame(columns)

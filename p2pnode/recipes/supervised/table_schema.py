@@ -93,8 +93,7 @@ def reason_to_leave_out(table: Table, column: str) -> str | None:
     """Return why a column should not be an input, or None."""
     text = table.text(column)
     present = text[text != ""]
-    words = re.sub(r"[\W_]+", " ", re.sub("(?<=[a-z])(?=[A-Z])", " ", column)).lower().strip()
-    if _IDENTIFIER_NAME.search(words):
+    if is_identifier_name(column):
         return "its name suggests an identifier"
     if present.empty:
         return "it is empty"
@@ -102,11 +101,20 @@ def reason_to_leave_out(table: Table, column: str) -> str | None:
         return "it looks like an identifier" if _is_serial_number(present) else None
     if present.str.fullmatch(_DATE).mean() > 0.5:
         return "it holds dates (derive a number, such as an age)"
-    if _TEXT_NAME.search(words) or present.str.len().mean() > TEXT_LENGTH_MIN:
+    if _TEXT_NAME.search(_words(column)) or present.str.len().mean() > TEXT_LENGTH_MIN:
         return "it looks like free text"
     if 2 * present.nunique() > len(present):
-        return "it looks like an identifier or free text"
+        return "its values are mostly distinct, and not plain numbers"
     return None
+
+
+def is_identifier_name(column: str) -> bool:
+    """Return whether a column has a name such as "patient_id"."""
+    return bool(_IDENTIFIER_NAME.search(_words(column)))
+
+
+def _words(column: str) -> str:
+    return re.sub(r"[\W_]+", " ", re.sub("(?<=[a-z])(?=[A-Z])", " ", column)).lower().strip()
 
 
 def _is_serial_number(present: Any) -> bool:

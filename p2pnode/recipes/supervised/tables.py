@@ -4,6 +4,9 @@ A member publishes these sums over its training rows, each only if it covers `CO
 
 - "sums COLUMN": the count, the sum and the sum of squares of a numeric column's values;
 - "count COLUMN = VALUE": the number of rows with a category or class.
+
+Fewer rows than that must not follow from the sums either, such as the only 1 in a column of zeros.
+They are counted as if they had the column's most frequent value.
 """
 
 from __future__ import annotations
@@ -51,6 +54,7 @@ from p2pnode.recipes.supervised.table_schema import (
     COUNT_MIN,
     TableSchema,
     common_values,
+    is_identifier_name,
     is_numeric,
     merge_spellings,
     reason_to_leave_out,
@@ -61,6 +65,7 @@ __all__ = ["SUFFIXES", "LocalTable", "Tables"]
 TASKS = ("classification", "regression")
 ROWS_MIN = 10
 INTEGER_CLASSES_MAX = 10  # A label with more distinct integers is a quantity.
+RARE_SHARE_MAX = 0.5  # With more rows in rare classes, the label is probably wrong.
 RECORD_BYTES_MAX = 90_000  # A record of sums holds 96 KB.
 ENTRY_BYTES = 40  # At most this much is added to a name in a record.
 
@@ -107,6 +112,8 @@ class Tables(Modality):
             isinstance(given.label, NumericColumn) if given else self._is_regression(table, label)
         )
         table = _labeled_rows(table, label, notices, is_regression=is_regression)
+        if not is_regression:
+            _check_class_names(table, label)
         is_held_out = _hold_out(table, label, seed=seed, is_regression=is_regression)
         if given is None:
             training = table.select(~is_held_out)
@@ -234,8 +241,10 @@ class LocalTable(LocalData):
         self._check_units((label, *self._schema.columns), "the creator's")
         if isinstance(label, CategoricalColumn):
             indexes = index_of(self._table.categories(label.name), label.categories)
-            if label.width > 1 and (indexes < 0).all():
-                self._check_classes(label)
+            # A malicious creator could otherwise collect identifiers as new classes.
+            needs_known_class = label.width > 1 or is_identifier_name(label.name)
+            if needs_known_class and (indexes < 0).all():
+                raise self._unknown_class(label, indexes < 0)
             known = {name.lower() for name in label.categories}
             own = common_values(self._table, label.name, CLASSES_MAX)
             if new := [name for name in own if name.lower() not in known]:
@@ -276,8 +285,9 @@ class LocalTable(LocalData):
         assert isinstance(description, TableDescription)
         columns = (description.label, *description.columns)
         self._table.require([column.name for column in columns], "add or rename it")
+        notices = []
         if isinstance(description.label, CategoricalColumn):
-            self._check_classes(description.label)
+            notices += self._leave_out_rare_classes(description.label)
         # The totals can mix units that members have accepted, so the creator's values come first.
         compared = {
             column.name
@@ -285,7 +295,7 @@ class LocalTable(LocalData):
             if isinstance(column, NumericColumn) and column.deviation
         }
         self._check_units([c for c in columns if c.name not in compared], "the swarm's")
-        notices = [notice for column in columns for notice in column.notices(self._table)]
+        notices += [notice for column in columns for notice in column.notices(self._table)]
         used = {column.name for column in columns}
         if unused := [column.name for column in self._schema.columns if column.name not in used]:
             notices.append(f"left out {quote_all(unused)}: no member has enough values")
@@ -316,23 +326,58 @@ class LocalTable(LocalData):
                     subject=column.name,
                 )
 
-    def _check_classes(self, label: CategoricalColumn) -> None:
+    def _leave_out_rare_classes(self, label: CategoricalColumn) -> list[str]:
+        """Drop the rows of classes that were too rare to publish. Raises ConfigError for others.
+
+        The other members already count on this one, so a few rows must not end its run.
+        """
         values = self._table.categories(label.name)
-        unknown = np.flatnonzero(index_of(values, label.categories) < 0)
-        if len(unknown):
-            value = values[unknown[0]]
+        is_unknown = index_of(values, label.categories) < 0
+        if not is_unknown.any():
+            return []
+        common = common_values(self._table.select(~self._is_held_out), label.name, CLASSES_MAX)
+        is_refused = is_unknown & (index_of(values, list(common)) >= 0)
+        if is_refused.any():
+            raise self._unknown_class(label, is_refused)
+        is_kept_for_training = ~is_unknown & ~self._is_held_out
+        if is_kept_for_training.sum() < COUNT_MIN or is_unknown.mean() > RARE_SHARE_MAX:
+            raise self._unknown_class(label, is_unknown)
+        notice = (
+            f"{self._describe_unknown_class(label, is_unknown)}; left out {is_unknown.sum():,} of "
+            f"{len(values):,} rows, whose classes the model will never predict"
+        )
+        self._table = self._table.select(~is_unknown)
+        self._is_held_out = self._is_held_out[~is_unknown]
+        return [notice]
+
+    def _unknown_class(self, label: CategoricalColumn, is_unknown: Any) -> ConfigError:
+        count = is_unknown.sum()
+        rows = f"the {count:,} rows with other classes" if count > 1 else "the row"
+        return ConfigError(
+            f"{self._describe_unknown_class(label, is_unknown)}; correct or remove {rows}",
+            code=ErrorCode.UNKNOWN_CLASS,
+            subject=self._table.categories(label.name)[is_unknown.argmax()],
+        )
+
+    def _describe_unknown_class(self, label: CategoricalColumn, is_unknown: Any) -> str:
+        row = int(is_unknown.argmax())
+        value = self._table.categories(label.name)[row]
+        return (
+            f"{self._table.locate(row)}: unknown class {quote_all([value])} in column "
+            f"{label.name!r}{did_you_mean(value, label.categories)}; the swarm's classes are "
+            f"{quote_all(list(label.categories)) or 'none'} (a class needs {COUNT_MIN} training "
+            "rows at one member when the swarm starts)"
+        )
+
+
+def _check_class_names(table: Table, label: str) -> None:
+    for row, value in enumerate(table.categories(label)):
+        if not is_name(value):
             raise ConfigError(
-                f"{self._table.locate(unknown[0])}: unknown class {quote_all([value])} in column "
-                f"{label.name!r}{did_you_mean(value, label.categories)}; the swarm's classes are "
-                f"{quote_all(list(label.categories))} (a class needs {COUNT_MIN} training rows at "
-                "one member when the swarm starts); correct or remove "
-                + (
-                    f"the {len(unknown):,} rows with other classes"
-                    if unknown[1:].size
-                    else "the row"
-                ),
-                code=ErrorCode.UNKNOWN_CLASS,
-                subject=value,
+                f"{table.locate(row)}: the class {quote_all([value])} in column {label!r} is "
+                f"longer than {NAME_BYTES_MAX} bytes or has invisible characters; rename it",
+                code=ErrorCode.INVALID_CELL,
+                subject=label,
             )
 
 
@@ -368,11 +413,19 @@ def _sums(table: Table, column: str) -> list[float] | None:
     present = values[~np.isnan(values)]
     if len(present) < COUNT_MIN:
         return None
+    distinct, counts = np.unique(present, return_counts=True)
+    if counts.max() < COUNT_MIN and len(distinct) <= 2:
+        return None
+    if len(present) - counts.max() < COUNT_MIN <= counts.max():
+        present = np.full(len(present), distinct[counts.argmax()])
     return [float(len(present)), float(present.sum()), float(np.square(present).sum())]
 
 
 def _counts(table: Table, column: str, limit: int) -> dict[str, float]:
     counts = common_values(table, column, limit)
+    withheld = len(table) - sum(counts.values())
+    if counts and withheld < COUNT_MIN:
+        counts[next(iter(counts))] += withheld
     return {f"count {column} = {value}": float(count) for value, count in counts.items()}
 
 

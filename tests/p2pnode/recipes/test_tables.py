@@ -139,6 +139,7 @@ DIALECTS = {
     "declared delimiter": f"sep=;\n{GERMAN};;;\n\n",
     "quoted decimal commas": changed(patients(), "weight", lambda cell: cell.replace(".", ",")),
     "spaces": TEXT.replace(",", " , "),
+    "no-break spaces": TEXT.replace(" ", "\u00a0"),
     "pipes": as_csv(patients(), "|"),
     "other order and case": [
         {name.upper(): row[name].upper() for name in reversed(row)} for row in patients()
@@ -167,6 +168,7 @@ def test_every_dialect_gives_the_same_examples(dialect: str, tmp_path: Path) -> 
     [
         ("x;y\n1.234,5;a\n-2;a", [1234.5, -2]),
         ('x,y\n"1,234",a\n5,a', [1234, 5]),
+        ("x;y\n1\u202f234,5;a\n1'234'567;a", [1234.5, 1234567]),
         ("x;y\n1,234;a\n5;a", [1.234, 5]),
         ("x;y\n1.234;a\n5;a", [1.234, 5]),
         ("x;y\n1.234;0,5\n5;2", [1234, 5]),
@@ -207,7 +209,7 @@ MALFORMED: dict[str, tuple[Rows | str | bytes, ErrorCode, list[str]]] = {
     "unit-in-cell.csv": (with_cell("weight", "80 kg"), CELL, ["line 9", "'weight'", "'80 kg'"]),
     "infinite.csv": (with_cell("weight", "1e999"), CELL, ["line 9"]),
     "mixed-decimals.csv": (with_cell("weight", "80,5"), CELL, ["line 9", "decimal point"]),
-    "typo.csv": (with_cell("outcome", "sik"), ErrorCode.UNKNOWN_CLASS, ["line 9", "'sik'"]),
+    "long-class.csv": (with_cell("outcome", "sick" * 30), CELL, ["line 9", "'outcome'"]),
     "coded.csv": (CODED, ErrorCode.UNKNOWN_CLASS, ["line 2", "'sick', 'well'"]),
     "pounds.csv": (POUNDS, ErrorCode.DIFFERENT_UNITS, ["'weight'", "line "]),
     "grams.csv": (GRAMS, ErrorCode.DIFFERENT_UNITS, ["'weight'", "line "]),
@@ -255,6 +257,58 @@ def test_statistics_are_those_of_the_pooled_training_rows(tmp_path: Path) -> Non
     ages = torch.cat([member.tensors(description)[0].inputs[:, 0] for member in members])
     assert (ages.mean(), ages.std(correction=0)) == pytest.approx((0, 1), abs=1e-5)
     assert description.columns[2].categories == ("3", "Süd", "east", "north (a+b)")
+
+
+def test_rare_class_is_left_out_but_a_late_members_common_class_is_refused(tmp_path: Path) -> None:
+    description, (data,) = agree(tables(), written(tmp_path, with_cell("outcome", "sik")))
+    assert any("line 9" in notice and "'sik'" in notice for notice in data.notices)
+    assert sum(map(len, data.tensors(description))) == 99
+
+    rows = patients() + changed(patients(10), "outcome", lambda _: "cured")
+    late = tables(None).read(written(tmp_path, rows), data.schema(), seed=0)
+    with raises(ErrorCode.UNKNOWN_CLASS, "cured"):
+        late.check(description)
+
+
+def test_statistics_do_not_reveal_a_few_exceptional_rows(tmp_path: Path) -> None:
+    usual = [row | {"infected": "0", "dose": "0", "smokes": "no"} for row in patients()]
+    exceptions = [row | {"infected": "1", "dose": "37.5", "smokes": "yes"} for row in usual[:4]]
+    sent = []
+    for rows in (usual, exceptions + usual[4:]):
+        data = tables().read(written(tmp_path, rows), None, seed=0)
+        sent.append((data.schema(), data.statistics()))
+    assert sent[0] == sent[1]
+
+
+def test_creator_cannot_collect_identifiers_as_classes(tmp_path: Path) -> None:
+    rows = [row | {"surname": f"secret{index // 10}"} for index, row in enumerate(patients())]
+    path = written(tmp_path, rows)
+    schema = tables().read(path, None, seed=0).schema()
+    schema["label"] = {"name": "surname", "categories": []}
+    with raises(ErrorCode.UNKNOWN_CLASS):
+        tables(None).read(path, schema, seed=0)
+
+
+def test_point_is_never_silently_read_as_a_thousands_separator(tmp_path: Path) -> None:
+    from p2pnode.recipes.supervised.table_files import read_frame, read_table
+
+    frame = read_frame({"gravity": [1.015], "answers": ["1,2"]})
+    assert frame.numbers("gravity").tolist() == [1.015]
+    [notice] = read_table(written(tmp_path, 'gravity,answers\n1.015,"1,2"')).notices
+    assert "'gravity'" in notice
+
+
+def test_wavelengths_are_column_names(tmp_path: Path) -> None:
+    spectrum = {f"{900 - step / 2}": "0.5" for step in range(10)}
+    description, _ = agree(tables(), written(tmp_path, [row | spectrum for row in patients()]))
+    assert [column.name for column in description.columns[3:]] == list(spectrum)
+
+
+def test_predictions_keep_cells_that_look_like_missing_values(tmp_path: Path) -> None:
+    train(written(tmp_path, TEXT), tmp_path / "model", steps=1)
+    path = written(tmp_path, "surname,country,age,weight,ward\nNull,NA,50,?,3")
+    cells = p2pnode.predict_table(tmp_path / "model", path).cells
+    assert cells.iloc[0].tolist() == ["Null", "NA", "50", "?", "3"]
 
 
 def test_one_class_is_refused(tmp_path: Path) -> None:
@@ -309,7 +363,7 @@ def test_predict_equals_onnxruntime_without_torch(label: str, tmp_path: Path) ->
     new = patients(30, seed=2)
     for row in rows[:20] + new[:2]:
         row["weight"] = ""
-    for row, ward in zip(new[1:], ["", "west", "SÜD", " 3.0", "North (A+B)"], strict=False):
+    for row, ward in zip(new[1:], ["", "west", "SÜD", " 3.0", "North  (A+B)"], strict=False):
         row["ward"] = ward
     new[9]["weight"] = "99999"
     out = tmp_path / "model"
