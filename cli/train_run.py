@@ -28,7 +28,7 @@ from p2pnode.recipes.supervised.agreement import Agreement, agree, has_agreed
 from p2pnode.recipes.supervised.comparison import compare
 from p2pnode.recipes.supervised.modality import Examples, Modality
 from p2pnode.recipes.supervised.optimization import mean_loss, predict, steps_per_round, train_alone
-from p2pnode.recipes.supervised.result import ModelCard, Score, write_result
+from p2pnode.recipes.supervised.result import ModelCard, Score, read_card, write_result
 from p2pnode.recipes.supervised.rounds import OVERFITTING_MAX, Phase
 from p2pnode.recipes.supervised.session import TrainingSession
 from p2pnode.recipes.swarm import RecipeSwarm
@@ -211,38 +211,42 @@ class _Member:
             seed=options.seed,
             warn=self._progress.message,
         )
+        self._earlier_card = read_card(options.out) if self._session.progress.round else None
+        self._document: Document | None = None  # The result, unless training has started again.
+        self._shown_state: tuple[object, ...] = ()
 
     def run(self) -> None:
         """Return after the first result, or with `stays` at Ctrl-C."""
         session = self._session
         out = self._options.out
-        if self._swarm.steps:
+        if session.progress.round:
             self._screen.message(
                 f"resuming from round {session.progress.round:,} in {out}; use another --out to "
                 "start over"
             )
-        document = None
         try:
             while True:
-                document = None
                 self._train()
-                document = self._finish()
+                self._finish()
                 if not self._options.stays:
                     break
                 self._stay()
         except KeyboardInterrupt:
-            if document is None:
+            if self._document is None or session.progress.phase is not Phase.FINISHED:
                 self._screen.message(f"training is not finished; the same command resumes {out}")
                 raise
         finally:
             session.leave()
-        self._screen.answer(document)
+        self._screen.answer(self._document)
 
     def _train(self) -> None:
         session = self._session
         with self._progress as progress:
             while not session.poll():
                 state = session.progress
+                if self._document is not None and state.phase is not Phase.FINISHED:
+                    self._document = None
+                    progress.message("a member has brought new data, so keep this running")
                 note = f"round {state.round:,}"
                 if state.round:
                     note += f", pooled held-out loss {state.loss:.3f}"
@@ -257,16 +261,13 @@ class _Member:
     def _stay(self) -> None:
         """Return when training starts again, or the model or its evaluations have changed."""
         session = self._session
-        shown = self._state()
-        while self._state() == shown:
+        while self._state(self._swarm.evaluation()) == self._shown_state:
             session.poll()
             self._swarm.idle(STAY_INTERVAL_S)
-        if session.progress.phase is not Phase.FINISHED:
-            self._screen.message("a member has brought new data, so keep this running")
 
-    def _state(self) -> tuple[object, ...]:
+    def _state(self, evaluation: SwarmEvaluation) -> tuple[object, ...]:
         session = self._session
-        members = self._swarm.evaluation().members
+        members = evaluation.members
         evaluators = {member.id for member in members if member.model == members[0].model}
         return session.progress.round, session.model_tag, evaluators
 
@@ -279,7 +280,7 @@ class _Member:
             outputs = predict(self._swarm.model, examples)
             return self._swarm.report_evaluation(outputs, examples.targets, loss=loss)
 
-    def _finish(self) -> Document:
+    def _finish(self) -> None:
         """Write the result and print it."""
         swarm = self._swarm
         out = self._options.out
@@ -289,8 +290,10 @@ class _Member:
         evaluation = self._wait_for_scores()
         name = swarm.status().name
         scores = _list_scores(evaluation, Score(name, len(self._validation), own_metrics))
-        names = [member.name for member in evaluation.members if not member.evaluates_only]
-        card = ModelCard(names or [name], swarm.steps, scores, swarm.status().ledger_digest or "")
+        self._shown_state = self._state(evaluation)
+        digest = swarm.status().ledger_digest or ""
+        card = ModelCard(self._session.trainers(), swarm.steps, scores, digest)
+        card = card.completed_from(self._earlier_card)
         comparison = None
         with swarm.merged():
             write_result(out, self._description, swarm.model.eval(), card)
@@ -308,21 +311,28 @@ class _Member:
                 f"be brought back to its lowest value, {progress.best_loss:.3f}"
             )
         if not screen.as_json:
-            screen.text(describe_scores(scores))
+            screen.text(describe_scores(card.scores))
             if evaluation.pooled and evaluation.caveat != "one model":
                 screen.text(f"  pooled: {evaluation.caveat}")
             if comparison is not None:
-                screen.text(describe_comparison(comparison, out / ALONE_DIRECTORY))
+                alone_directory = out / ALONE_DIRECTORY
+                screen.text(describe_comparison(comparison, alone_directory, self._new_classes()))
         screen.message(f"wrote {out}; to use it: p2pnode predict {shlex.quote(str(out))} DATA")
-        screen.message(self._quitting_advice())
-        return {
+        self._document = {
             "model": str(out),
             "digest": card.digest,
             "rounds": progress.round,
             "steps": swarm.steps,
-            "scores": [asdict(score) for score in scores],
+            "scores": [asdict(score) for score in card.scores],
             "comparison": None if comparison is None else asdict(comparison),
         }
+        screen.message(self._quitting_advice())
+
+    def _new_classes(self) -> list[str]:
+        """Return the classes of which this member has no training example."""
+        assert self._training is not None
+        own = set(self._training.targets.tolist())
+        return [name for index, name in enumerate(self._description.classes) if index not in own]
 
     def _train_alone(self) -> torch.nn.Module | None:
         """Return the baseline, which is trained and written once."""
@@ -359,11 +369,17 @@ class _Member:
     def _quitting_advice(self) -> str:
         if len(self._session.progress.roster) > 1 or self._training is None:
             advice = "all members that are online hold this model"
+        elif len(self._session.trainers()) > 1:
+            advice = "the other members left before training ended, and don't hold this model"
         else:
             advice = "nobody else has trained this model"
         if not self._options.stays:
             return advice
-        return f"{advice}; it is safe to quit with Ctrl-C, but others can join only while this runs"
+        if self._options.invitation is None:
+            drawback = "others can join only while this runs"
+        else:
+            drawback = "members who join later then go on without your data"
+        return f"{advice}; it is safe to quit with Ctrl-C, but {drawback}"
 
 
 def _list_scores(evaluation: SwarmEvaluation, own: Score) -> list[Score]:

@@ -1,4 +1,4 @@
-"""`p2pnode train` on tables, with real processes."""
+"""`p2pnode train` on tables and images, with real processes."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ from typing import Any
 import pytest
 
 from p2pnode.errors import ErrorCode
+from p2pnode.recipes.manifest import read_manifest
+from p2pnode.recipes.supervised.rounds import PATIENCE_ROUNDS
 from tests.support.commands import command
 from tests.support.errors import printed_code
+from tests.support.images import write_backbone, write_colors
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import COME_S, wait_for
 
@@ -31,13 +34,14 @@ def write_site(directory: Path, name: str, ages: range, rows: int) -> None:
     (directory / f"{name}.csv").write_text("\n".join(lines))
 
 
-def words(name: str, *arguments: str) -> list[str]:
-    return [*P2PNODE, "train", *arguments, f"{name}.csv", "--name", name, *LOOPBACK]
+def words(directory: Path, name: str, *arguments: str) -> list[str]:
+    data = name if (directory / name).is_dir() else f"{name}.csv"
+    return [*P2PNODE, "train", *arguments, data, "--name", name, *LOOPBACK]
 
 
 def run_to_end(directory: Path, name: str, *arguments: str) -> dict[str, Any]:
     done = subprocess.run(
-        [*words(name, *arguments), "--no-stay", "--json"],
+        [*words(directory, name, *arguments), "--no-stay", "--json"],
         cwd=directory,
         env=environment(),
         capture_output=True,
@@ -54,7 +58,11 @@ def staying(directory: Path, name: str, *arguments: str) -> Iterator[Path]:
     with (
         log.open("w") as file,
         subprocess.Popen(
-            words(name, *arguments), cwd=directory, env=environment(), stdout=file, stderr=file
+            words(directory, name, *arguments),
+            cwd=directory,
+            env=environment(),
+            stdout=file,
+            stderr=file,
         ) as process,
     ):
         try:
@@ -94,18 +102,41 @@ def test_members_that_train_evaluate_or_resume_end_with_one_model(tmp_path: Path
         assert (eve["steps"], eve["scores"][0]["count"]) == (0, 200)
         assert eve["scores"][0]["metrics"]["accuracy"] > 0.85  # Either site alone gets 0.75.
         wait_for_text(log, "\n  eve ")
-        wait_for(lambda: "safe to quit" in log.read_text().splitlines()[-1], "the new table")
+        wait_for(lambda: "safe to quit" in log.read_text().partition("\n  eve ")[2], "the end")
 
+    card = (tmp_path / "ann-model" / "README.md").read_bytes()
     assert run_to_end(tmp_path, "ann")["steps"] == bob["steps"]
+    assert (tmp_path / "ann-model" / "README.md").read_bytes() == card
     assert weights(tmp_path, "ann") == weights(tmp_path, "bob")
     changed = command("train", "ann.csv", "--label", "age", cwd=tmp_path)
     assert printed_code(changed.stderr) is ErrorCode.CONFLICTING_SETTINGS
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(not find_spec("onnxscript"), reason="needs the extra `train`")
+def test_shared_model_knows_the_image_classes_of_all_members(tmp_path: Path) -> None:
+    backbone = write_backbone(tmp_path / "backbone")
+    write_colors(tmp_path / "ann", "red", "blue", count=15)
+    write_colors(tmp_path / "bob", "blue", "green", count=15)
+    with staying(tmp_path, "ann", "--backbone", backbone, "--members", "2") as log:
+        wait_for_text(log, "theirs/")
+        invitation = log.read_text().partition("\np2pnode train ")[2].split()[0]
+        run_to_end(tmp_path, "bob", invitation, "--yes")
+        wait_for_text(log, "safe to quit")
+    assert weights(tmp_path, "ann") == weights(tmp_path, "bob")
+
+    write_colors(tmp_path / "new", "red", "green", "blue", count=1)
+    rows = command("predict", "ann-model", "new", cwd=tmp_path).stdout.splitlines()[1:]
+    assert [row.split(",")[1] for row in rows] == ["blue", "green", "red"]
 
 
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
         (["ours.csv", "theirs.csv"], ErrorCode.INVALID_VALUE),
+        (["ours.csv", "--backbone", "microsoft/resnet-50"], ErrorCode.UNUSED_SETTING),
+        ([".", "--label", "outcome"], ErrorCode.UNUSED_SETTING),
         (["ours.csv", "--evaluate-only"], ErrorCode.CONFLICTING_SETTINGS),
         (["ours.csv", "--set", "private.epsilon=8"], ErrorCode.UNUSED_SETTING),
     ],
@@ -116,3 +147,20 @@ def test_unusable_flags_are_refused_before_anything_is_written(
     done = command("train", *arguments, cwd=tmp_path)
     assert (done.returncode, printed_code(done.stderr)) == (2, code)
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(not all(map(find_spec, ("pandas", "onnx"))), reason="needs the extra `train`")
+def test_sites_too_small_to_publish_scores_train_and_are_credited(tmp_path: Path) -> None:
+    for name, first in (("ann", 0), ("bob", 1)):
+        rows = [f"{dose}.5,{3 * dose}" for dose in range(first, 40, 2)]
+        (tmp_path / f"{name}.csv").write_text("\n".join(["dose,effect", *rows]))
+    with staying(tmp_path, "ann", "--label", "effect", "--members", "2") as log:
+        wait_for_text(log, "theirs.csv")
+        invitation = log.read_text().partition("\np2pnode train ")[2].split()[0]
+        bob = run_to_end(tmp_path, "bob", invitation)
+        wait_for_text(log, "safe to quit")
+    assert bob["rounds"] > PATIENCE_ROUNDS + 1
+    assert [score["name"] for score in bob["scores"]] == ["bob"]
+    assert read_manifest(tmp_path / "bob-model")[1]["members"] == ["bob", "ann"]

@@ -9,6 +9,7 @@ from enum import StrEnum
 from torch import Tensor
 
 Z = 1.96  # For 95% confidence.
+T_QUANTILES = {1: 12.71, 2: 4.30, 3: 3.18, 4: 2.78}  # Likewise, by degrees of freedom.
 
 
 class Verdict(StrEnum):
@@ -68,7 +69,13 @@ def compare(*, alone: Tensor, together: Tensor, targets: Tensor) -> Comparison:
 
 
 def _margin(values: Tensor) -> float:
-    return Z * float(values.std()) / math.sqrt(len(values)) if len(values) > 1 else math.inf
+    """Student's interval. The series for its quantile is Abramowitz and Stegun, 26.7.5."""
+    degrees = len(values) - 1
+    if degrees < 1:
+        return math.inf
+    series = Z + (Z**3 + Z) / (4 * degrees) + (5 * Z**5 + 16 * Z**3 + 3 * Z) / (96 * degrees**2)
+    quantile = T_QUANTILES.get(degrees, series)
+    return quantile * float(values.std()) / math.sqrt(len(values))
 
 
 def _accuracy(errors: Tensor) -> Estimate:

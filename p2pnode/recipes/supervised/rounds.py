@@ -23,6 +23,11 @@ RETURNING_ROUNDS_MAX = 20
 GRADIENT_DECAY = 0.8  # Per round. Not tuned.
 ROSTER_PREFIX = "with "
 TAG_BYTES = 6  # A float64 holds these exactly.
+SIZE_BITS = 16  # Of a member's tag. The other bits depend only on its peer id.
+# A member saves and publishes the progress that it adopts, so that must fit a record of sums.
+ROSTER_MAX = 1000
+ROUND_MAX = 1 << 31
+VALUE_MAX = 1e50  # Above any float32.
 
 
 class Phase(IntEnum):
@@ -36,6 +41,18 @@ class Phase(IntEnum):
 def tag_of(data: bytes) -> int:
     """Return a short digest that can be published as a number."""
     return int.from_bytes(sha256(data).digest()[:TAG_BYTES])
+
+
+def member_tag(peer_id: str, examples: int) -> int:
+    """Return a `Report.member`, which changes with the member's number of training examples."""
+    tag = tag_of(peer_id.encode())
+    return tag ^ (examples % (1 << SIZE_BITS))
+
+
+def count_departed(old: Progress, new: Progress) -> int:
+    """Return how many members of the old roster have left, even if others have replaced them."""
+    before = {member >> SIZE_BITS for member in old.roster}
+    return len(before - {member >> SIZE_BITS for member in new.roster})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,6 +97,12 @@ class Progress:
         *counters, loss, best_loss, improved_loss, gradient_square = map(float, values["progress"])
         round_number, phase, phase_start, best_model, improved_at = map(int, counters)
         tags = [key.removeprefix(ROSTER_PREFIX) for key in values if key.startswith(ROSTER_PREFIX)]
+        if len(tags) > ROSTER_MAX or any(len(tag) > 2 * TAG_BYTES for tag in tags):
+            raise ValueError("the roster is too large")
+        if not all(0 <= value <= VALUE_MAX for value in values["progress"]):
+            raise ValueError("a value is out of range")
+        if not max(phase_start, improved_at) <= round_number <= ROUND_MAX:
+            raise ValueError("a round is out of range")
         return cls(
             round=round_number,
             phase=Phase(phase),
@@ -134,7 +157,9 @@ class Report:
             progress = Progress.from_values(values)
         except (KeyError, TypeError, ValueError):
             return None
-        if min(gradient_square, progress.gradient_square) < 0:
+        if not (0 <= gradient_square <= VALUE_MAX and 0 <= loss_sum <= VALUE_MAX * count):
+            return None
+        if not all(0 <= tag < 1 << 8 * TAG_BYTES for tag in (member, model)):
             return None
         return cls(
             progress=progress,

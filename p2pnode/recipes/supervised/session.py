@@ -23,7 +23,15 @@ from p2pnode.monitoring.client import ask
 from p2pnode.protocols.api.events import Activity
 from p2pnode.recipes.supervised.modality import Description, Examples
 from p2pnode.recipes.supervised.optimization import Optimization, mean_loss
-from p2pnode.recipes.supervised.rounds import Phase, Progress, Report, advance, tag_of
+from p2pnode.recipes.supervised.rounds import (
+    Phase,
+    Progress,
+    Report,
+    advance,
+    count_departed,
+    member_tag,
+    tag_of,
+)
 from p2pnode.recipes.swarm import RecipeSwarm
 from p2pnode.storage.durable import write_atomically
 from p2pnode.training.privacy.sums import COUNT_MIN
@@ -36,6 +44,18 @@ ABSENT_AFTER_S = 90.0  # Long enough for a member to restart. Not tuned.
 UPDATE_S_MAX = 10.0  # A node may have nothing to publish, or may be held back by a slow link.
 RETURN_FRACTION = 0.5  # Per round. A whole jump could be taken for a loaded checkpoint.
 SNAPSHOTS_MAX = 16
+
+
+class Delays:
+    """Times each member separately, so that one that is briefly behind is not taken for absent."""
+
+    def __init__(self) -> None:
+        self._since: dict[str, float] = {}
+
+    def update(self, behind: list[str], *, now: float) -> list[str]:
+        """Return the members that have been `behind` in every call for `ABSENT_AFTER_S`."""
+        self._since = {name: self._since.get(name, now) for name in behind}
+        return [name for name in behind if now - self._since[name] > ABSENT_AFTER_S]
 
 
 class TrainingSession:
@@ -77,14 +97,16 @@ class TrainingSession:
         self._round_steps = round_steps
         self._optimization = None
         if training is not None:
+            self._validation = _filled_up(validation, training)
             seed += swarm.steps
             self._optimization = Optimization(description, swarm.model, training, seed=seed)
-        self._member = tag_of(f"{swarm.status().peer_id} {len(training or ())}".encode())
+        self._member = member_tag(swarm.status().peer_id, len(training or ()))
         self.progress = self._read_progress()
         self._expected = 1 if training is None else len(self.progress.roster) or members
         self._report: Report | None = None
         self._snapshots: dict[int, Tensor] = {}  # Recent shared models and the best, by tag.
         self._absent: dict[str, Report] = {}  # The last report of each, by name.
+        self._delays = Delays()
         self._waiting_since = time.monotonic()
         self._announce()
 
@@ -97,6 +119,11 @@ class TrainingSession:
     def is_delayed(self) -> bool:
         """True if this member has been waiting for others much longer than a round takes."""
         return bool(self.waiting_for) and time.monotonic() - self._waiting_since > DELAYED_AFTER_S
+
+    def trainers(self) -> list[str]:
+        """Return the names of the members that are known to train, or to have trained."""
+        own = [self.swarm.status().name] if self._optimization else []
+        return own + sorted(self._read_reports())
 
     def poll(self) -> bool:
         """Take part in the next round if it has begun, and otherwise wait briefly.
@@ -183,14 +210,15 @@ class TrainingSession:
         if own.progress.phase is Phase.FINISHED and own.member in own.progress.roster:
             unseen = 0
         self.waiting_for = sorted(behind) + [f"{unseen} not connected yet"] * (unseen > 0)
+        overdue = self._delays.update(self.waiting_for, now=time.monotonic())
         if not self.waiting_for:
             return [own, *present.values()]
-        if time.monotonic() - self._waiting_since > ABSENT_AFTER_S:
+        if overdue:
             self.warn(
-                f"warning: going on without {', '.join(self.waiting_for)} after "
+                f"warning: going on without {', '.join(overdue)} after "
                 f"{ABSENT_AFTER_S:.0f} s; training starts again when they return"
             )
-            self._absent |= behind
+            self._absent |= {name: behind[name] for name in overdue if name in behind}
             self._expected = 0
             self._waiting_since = time.monotonic()
         return None
@@ -198,15 +226,16 @@ class TrainingSession:
     # Rounds
 
     def _begin_round(self, progress: Progress) -> None:
+        self._delays = Delays()
         old = self.progress
         self.progress = progress
         self._expected = min(self._expected, len(progress.roster))
         if progress.phase is not old.phase:
             self._announce()
-        if old.roster and len(progress.roster) < len(old.roster):
+        if departed := count_departed(old, progress):
             self.warn(
-                f"warning: only {len(progress.roster)} of {len(old.roster)} members are still "
-                "training, so the model may forget the others' data until they run this again"
+                f"warning: training goes on without {departed} of {len(old.roster)} members, "
+                "so the model may forget their data until they run this again"
             )
         if self._optimization is not None and progress.phase is not Phase.FINISHED:
             self._take_steps(self._optimization)
@@ -277,3 +306,12 @@ class TrainingSession:
         except (OSError, AttributeError, KeyError, TypeError, ValueError, OverflowError):
             self.warn(f"could not read {path}; training continues from the shared model")
             return Progress()
+
+
+def _filled_up(validation: Examples, training: Examples) -> Examples:
+    """Add training examples until a loss may be published. Without any, training ends too soon."""
+    missing = max(0, COUNT_MIN - len(validation))
+    return Examples(
+        torch.cat([validation.inputs, training.inputs[:missing]]),
+        torch.cat([validation.targets, training.targets[:missing]]),
+    )

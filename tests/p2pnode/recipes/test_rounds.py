@@ -16,7 +16,10 @@ from p2pnode.recipes.supervised.rounds import (
     Progress,
     Report,
     advance,
+    count_departed,
+    member_tag,
 )
+from p2pnode.recipes.supervised.session import ABSENT_AFTER_S, Delays
 
 
 def report(progress: Progress, member: int, loss: float, count: int = 10) -> Report:
@@ -73,6 +76,45 @@ def test_a_report_survives_publication_unless_it_is_malformed() -> None:
     malformed = [{"tags": 1.0}, {"progress": [7.0] * 9}, {"with you": [1.0]}]
     for change in (*malformed, {"squared gradient": [-1.0]}):
         assert Report.from_values(values | change, sent.count) is None
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"validation loss": [-1.0]},
+        {"validation loss": [1e100]},
+        {"squared gradient": [1e100]},
+        {"tags": [1e100, 0.0, 0.0]},
+        Progress(round=1 << 53).to_values(),  # The next round is not a float.
+        Progress(round=9, phase_start=10**9, improved_at=10**9).to_values(),
+        Progress(round=9, best_loss=-1.0).to_values(),
+        Progress(round=9, roster=frozenset(range(4000))).to_values(),
+    ],
+)
+def test_an_impossible_report_is_ignored(change: dict[str, list[float]]) -> None:
+    assert Report.from_values(report(Progress(), 1, 0.4).to_values() | change, 10) is None
+
+
+def test_a_replaced_member_has_departed_but_one_with_more_data_has_not() -> None:
+    old, grown, replaced = (
+        Progress(roster=frozenset({member_tag("ann", 80), member_tag(*other)}))
+        for other in (("bob", 80), ("bob", 90), ("cat", 80))
+    )
+    assert grown.roster != old.roster
+    assert (count_departed(old, grown), count_departed(old, replaced)) == (0, 1)
+
+
+def test_a_member_that_is_briefly_behind_is_not_dropped_with_an_absent_one() -> None:
+    delays = Delays()
+    assert not delays.update(["ann", "cat"], now=0.0)
+    assert not delays.update(["ann"], now=1.0)
+    assert delays.update(["ann", "cat"], now=ABSENT_AFTER_S + 1) == ["ann"]
+
+
+def test_two_examples_do_not_make_a_verdict_certain() -> None:
+    targets = torch.zeros(2)
+    comparison = compare(alone=torch.tensor([2.0, 3.0]), together=targets, targets=targets)
+    assert comparison.verdict is Verdict.PROBABLY_BETTER
 
 
 def test_reports_have_equal_shapes_so_that_no_member_is_skipped() -> None:
