@@ -55,7 +55,8 @@ class EarlyStopping:
         loss = pooled.metrics["loss"]
         self.has_plateaued = not self._detector.update(loss=loss, steps=steps)
         name = f"{POOLED_LOSS} of {pooled.count} samples"
-        self._score = Score(name, loss, lower_is_better=True)
+        if steps:  # A late member's initial weights can have a lower loss than a useful model.
+            self._score = Score(name, loss, lower_is_better=True)
         if self._first_loss is None:
             self._first_loss = loss
 
