@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -99,7 +100,7 @@ def train(
     """
     invitation = read_invitation(source)
     path = _find_data(source, data, is_invited=invitation is not None)
-    out = (out or Path(f"{(path.resolve() if path.is_dir() else path).stem}-model")).expanduser()
+    out = (out or Path(f"{path.resolve().name if path.is_dir() else path.stem}-model")).expanduser()
     choices: dict[str, Any] = {
         "label": label,
         "task": task,
@@ -129,6 +130,12 @@ def train(
         screen = Screen(as_json)
         flags = {**choices, "accept_units": accept_units or ()}
         modality = _images(flags, out, screen, yes=yes) if path.is_dir() else _tables(flags)
+        if not os.path.exists(path):
+            raise ConfigError(
+                f"cannot find {path}; name a CSV or Parquet file, or a directory of images",
+                code=ErrorCode.UNREADABLE_FILE,
+                subject=str(path),
+            )
 
         # This import takes seconds, so it follows the quick checks.
         from p2pnode.cli.train_run import TrainOptions, run

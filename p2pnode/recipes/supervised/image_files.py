@@ -13,8 +13,8 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 from p2pnode.errors import ConfigError, ErrorCode, first_line
 
 FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "TIFF", "GIF")
-SUFFIXES = (".jpg", ".jpeg", ".png", ".webp", ".bmp", ".tif", ".tiff", ".gif")
-HIDDEN_PREFIXES = (".", "__MACOSX")
+SUFFIXES = (".jpg", ".jpeg", ".jfif", ".png", ".webp", ".bmp", ".tif", ".tiff", ".gif")
+HIDDEN_PREFIXES = (".", "__MACOSX", "@eaDir")  # A Synology NAS keeps thumbnails in @eaDir.
 
 
 def find_images(directory: Path, notices: list[str]) -> list[Path]:
@@ -68,7 +68,7 @@ def read_image(path: Path) -> NDArray[np.uint8]:
             image = Image.alpha_composite(background, image.convert("RGBA"))
         return np.array(image.convert("RGB"))
     except UnidentifiedImageError:
-        reason = f"it is not one of {', '.join(FORMATS)}"
+        reason = f"it is damaged, or not one of {', '.join(FORMATS)}"
     except Exception as error:  # Pillow's decoders raise errors of many types.
         reason = first_line(error)
     raise invalid_images(path, f"cannot read this image ({reason}); replace or remove it")

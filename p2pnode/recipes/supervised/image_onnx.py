@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pnode.loop.notices import notify
 from p2pnode.recipes.supervised.image_backbone import IMAGE_SIZE, BackboneSpec
 from p2pnode.recipes.supervised.onnx_graph import FLOAT, OPSET, GraphBuilder
 
@@ -75,6 +76,7 @@ def export_image_model(
 def _export_backbone(spec: BackboneSpec) -> bytes:
     from onnx.compose import add_prefix
 
+    notify("exporting the backbone to ONNX, which can take a minute")
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # It warns that torchvision is absent.
     example = torch.zeros(1, 3, IMAGE_SIZE, IMAGE_SIZE)
     with warnings.catch_warnings(action="ignore"):  # Deprecations within the exporter.

@@ -64,16 +64,18 @@ def predict_images(
 
     from p2pnode.recipes.supervised.image_files import find_images
     from p2pnode.recipes.supervised.image_model import ImageDescription
-    from p2pnode.recipes.supervised.images import class_name
     from p2pnode.recipes.supervised.result import read_result
-    from p2pnode.recipes.supervised.table_columns import index_of
     from p2pnode.tasks.metric_sums import Predictions, compute_metrics
 
     description, model = read_result(Path(directory), ImageDescription)
     notices: list[str] = []
     files = []
+    indexes = []
     for path in map(Path, images):
-        files += find_images(path, notices) if path.is_dir() else [path]
+        found = find_images(path, notices) if path.is_dir() else [path]
+        root = path if path.is_dir() else path.parent
+        files += found
+        indexes += [_class_index(file, root, description.classes) for file in found]
     if not files:
         raise ConfigError(
             f"expected images or directories after {directory}",
@@ -84,8 +86,7 @@ def predict_images(
     with torch.no_grad():
         logits = model(description.standardize(features))
 
-    labels = np.array([class_name(path.parent.name) for path in files], dtype=object)
-    targets = index_of(labels, description.classes)
+    targets = np.array(indexes)
     has_label = targets >= 0
     metrics = {}
     if has_label.any():
@@ -100,3 +101,13 @@ def predict_images(
         labeled=int(has_label.sum()),
         notices=notices,
     )
+
+
+def _class_index(file: Path, root: Path, classes: tuple[str, ...]) -> int:
+    """Return the class that a directory names, or -1. As in training, the first level decides."""
+    from p2pnode.recipes.supervised.images import class_name
+
+    known = [name.lower() for name in classes]
+    directories = (*file.relative_to(root).parent.parts, root.absolute().name)
+    names = (class_name(directory).lower() for directory in directories)
+    return next((known.index(name) for name in names if name in known), -1)

@@ -10,6 +10,7 @@ training images:
 from __future__ import annotations
 
 import math
+import re
 import unicodedata
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -30,7 +31,12 @@ from p2pnode.loop.notices import notify, printable
 from p2pnode.recipes.manifest import ModelKind
 from p2pnode.recipes.model_files import ModelSource, locate_model
 from p2pnode.recipes.supervised.image_backbone import DEFAULT_BACKBONE, BackboneSpec, load_backbone
-from p2pnode.recipes.supervised.image_files import find_images, invalid_images, read_image
+from p2pnode.recipes.supervised.image_files import (
+    HIDDEN_PREFIXES,
+    find_images,
+    invalid_images,
+    read_image,
+)
 from p2pnode.recipes.supervised.image_model import ImageDescription
 from p2pnode.recipes.supervised.modality import (
     VALIDATION_FRACTION,
@@ -52,6 +58,7 @@ from p2pnode.tasks.metric_sums import CLASSES_MAX
 from p2pnode.training.privacy.sums import COUNT_MIN
 
 IMAGES_MIN = 10
+CLASS_IMAGES_MIN = COUNT_MIN + 1  # One of them is held out.
 COUNT_PREFIX = "count "
 SPLIT_NAMES = frozenset({"train", "training", "val", "valid", "validation", "test", "testing"})
 
@@ -106,7 +113,7 @@ class Images(Modality):
         classes = [name for name in merge_spellings(counts) if is_name(name)]
         if len(classes) < 2:
             raise ConfigError(
-                f"expected two classes with {COUNT_MIN} training images at one member, found "
+                f"expected two classes with {CLASS_IMAGES_MIN} images at one member, found "
                 f"{quote_all(classes) or 'none'}; add images, or wait for others with --members",
                 code=ErrorCode.TOO_FEW_CLASSES,
             )
@@ -164,25 +171,35 @@ class LocalImages(LocalData):
             raise invalid_description("it names two different backbones")
         classes = description.classes
         indexes = index_of(self._labels, classes)
-        if (indexes < 0).any():
-            image = self._images[int(indexes.argmin())]
-            raise ConfigError(
-                f"{image.path.parent}: unknown class {image.label!r}"
-                f"{did_you_mean(image.label, classes)}; the swarm's classes are "
-                f"{quote_all(list(classes))} (a class needs {COUNT_MIN} training images at one "
-                "member when the swarm starts); rename or move this directory",
-                code=ErrorCode.UNKNOWN_CLASS,
-                subject=image.label,
+        unknown = Counter(self._labels[indexes < 0])
+        # The swarm never learned of a rare class. Refusing it would lock out even the creator.
+        for label, count in unknown.items():
+            if count >= CLASS_IMAGES_MIN or (indexes >= 0).sum() < IMAGES_MIN:
+                raise ConfigError(
+                    f"unknown class {label!r}{did_you_mean(label, classes)}; the swarm's classes "
+                    f"were fixed as {quote_all(list(classes))} when training started; rename or "
+                    "move this subdirectory, or have all members start over with another --out",
+                    code=ErrorCode.UNKNOWN_CLASS,
+                    subject=label,
+                )
+        notices = []
+        if unknown:
+            notices.append(
+                f"left out {unknown.total():,} images of {quote_all(list(unknown))}, which the "
+                "model will never predict: no member had enough of them when training started"
             )
-        absent = [name for index, name in enumerate(classes) if index not in indexes]
-        return [f"only other members have images of {quote_all(absent)}"] if absent else []
+        if absent := [name for index, name in enumerate(classes) if index not in indexes]:
+            notices.append(f"only other members have images of {quote_all(absent)}")
+        return notices
 
     def tensors(self, description: Description) -> tuple[Examples, Examples]:
         assert isinstance(description, ImageDescription)
         inputs = description.standardize(self._features)
         targets = torch.tensor(index_of(self._labels, description.classes))
-        is_held_out = self._is_held_out
-        training = Examples(inputs[~is_held_out], targets[~is_held_out])
+        is_known = targets >= 0
+        is_trained = is_known & ~self._is_held_out
+        is_held_out = is_known & self._is_held_out
+        training = Examples(inputs[is_trained], targets[is_trained])
         return training, Examples(inputs[is_held_out], targets[is_held_out])
 
     @cached_property
@@ -223,7 +240,9 @@ def _is_default(spec: BackboneSpec) -> bool:
 def _read_directory(directory: Path, notices: list[str]) -> list[LabeledImage]:
     labels = {path: _label_of(path, directory) for path in find_images(directory, notices)}
     classes = sorted(set(labels.values()))
-    if {name.lower() for name in classes} <= SPLIT_NAMES:
+    nested = {label: path for path, label in labels.items() if path.parent.parent != directory}
+    split_words = SPLIT_NAMES.intersection(re.findall("[a-z]+", " ".join(nested).lower()))
+    if len(split_words) > 1 or {name.lower() for name in classes} <= SPLIT_NAMES:
         raise invalid_images(
             directory,
             f"its subdirectories {quote_all(classes)} are splits, not classes; name the "
@@ -232,12 +251,33 @@ def _read_directory(directory: Path, notices: list[str]) -> list[LabeledImage]:
     if len(classes) > CLASSES_MAX:
         problem = f"expected at most {CLASSES_MAX} subdirectories, found {len(classes):,}"
         raise invalid_images(directory, f"{problem}; each one is a class")
-    notify(f"checking {len(labels):,} images in {printable(str(directory))}")
-    images = _distinct_images(labels, notices)
+    if nested:
+        label, path = min(nested.items())
+        notices.append(
+            f"only the first level of subdirectories names classes, so {path} has the class "
+            f"{label!r}; if that is wrong, name the directory that directly contains the classes"
+        )
+    notify(f"checking {len(labels):,} images of {quote_all(classes)}")
+    images = _distinct_images(_decode_all(labels), notices)
     if len(images) < IMAGES_MIN:
         problem = f"training needs at least {IMAGES_MIN} different images, found {len(images)}"
         raise invalid_images(directory, problem)
+    if rare := _rare_classes(directory, images):
+        notices.append(
+            f"found fewer than {CLASS_IMAGES_MIN} usable images of {quote_all(rare)}; a class is "
+            "learned only if one member has that many when training starts"
+        )
     return images
+
+
+def _rare_classes(directory: Path, images: Sequence[LabeledImage]) -> list[str]:
+    counts = Counter(image.label for image in images)
+    names = [
+        class_name(path.name)
+        for path in sorted(directory.iterdir())
+        if path.is_dir() and not path.name.startswith(HIDDEN_PREFIXES)
+    ]
+    return [name for name in names if counts[name] < CLASS_IMAGES_MIN]
 
 
 def _label_of(path: Path, directory: Path) -> str:
@@ -251,21 +291,43 @@ def _label_of(path: Path, directory: Path) -> str:
     return class_name(name)
 
 
-def _distinct_images(labels: Mapping[Path, str], notices: list[str]) -> list[LabeledImage]:
-    """Decode all images, and drop copies, which could be both trained on and held out."""
-    images: dict[str, LabeledImage] = {}
-    copies = []
+def _decode_all(labels: Mapping[Path, str]) -> list[LabeledImage]:
+    """Report all damaged images in one run, because decoding can take minutes."""
+    images = []
+    first_error: ConfigError | None = None
     for path, label in labels.items():
-        pixels = read_image(path)
+        try:
+            pixels = read_image(path)
+        except ConfigError as error:
+            if first_error:
+                notify(printable(str(error)))
+            first_error = first_error or error
+            continue
         digest = sha256(repr(pixels.shape).encode() + pixels.tobytes()).hexdigest()
-        first = images.setdefault(digest, LabeledImage(path, label, digest))
-        if first.path != path:
-            copies.append(f"{path} equals {first.path}")
-    if copies:
-        notices.append(
-            f"left out {len(copies):,} of {len(labels):,} images as copies (first: {copies[0]})"
-        )
-    return list(images.values())
+        images.append(LabeledImage(path, label, digest))
+    if first_error:
+        raise first_error
+    return images
+
+
+def _distinct_images(images: Sequence[LabeledImage], notices: list[str]) -> list[LabeledImage]:
+    """Drop copies, which could be both trained on and held out, and images with two classes."""
+    distinct: dict[str, LabeledImage] = {}
+    conflicts = {}
+    copies = []
+    for image in images:
+        first = distinct.setdefault(image.digest, image)
+        pair = f"{image.path} equals {first.path}"
+        if first.label.lower() != image.label.lower():
+            conflicts[image.digest] = pair
+        elif first is not image:
+            copies.append(pair)
+    for reason, pairs in (("as copies", copies), ("for having two classes", [*conflicts.values()])):
+        if pairs:
+            notices.append(
+                f"left out {len(pairs):,} of {len(images):,} images {reason} (first: {pairs[0]})"
+            )
+    return [image for image in distinct.values() if image.digest not in conflicts]
 
 
 def _hold_out(images: Sequence[LabeledImage], *, seed: int) -> Tensor:

@@ -65,6 +65,8 @@ def test_onnxruntime_predicts_like_predict_images(
     write_result(tmp_path / "model", description, model, ModelCard(["ann"], steps, [], "digest"))
 
     new = write_colors(tmp_path / "new", "red", "blue", "purple", count=3)
+    (new / "red/patient").mkdir()
+    (new / "red/0.png").rename(new / "red/patient/0.png")
     result = p2pnode.predict_images(tmp_path / "model", new)
     assert (result.labeled, result.metrics["accuracy"]) == (6, 1.0)
     exported = (tmp_path / "model/model.onnx").read_bytes()
@@ -87,8 +89,11 @@ def test_names_an_unusable_image(
     assert (caught.value.code, caught.value.subject) == (ErrorCode.INVALID_IMAGES, str(ours / name))
 
 
-def test_refuses_splits_as_classes(modality: Images, tmp_path: Path) -> None:
-    for split in ("train", "test"):
+@pytest.mark.parametrize("splits", [("train", "test"), ("seg_train", "seg_test", "extra")])
+def test_refuses_splits_as_classes(
+    modality: Images, tmp_path: Path, splits: tuple[str, ...]
+) -> None:
+    for split in splits:
         write_colors(tmp_path / "all" / split, "red", "blue", count=5)
     code = code_of(lambda: modality.read(tmp_path / "all", None, seed=0))
     assert code is ErrorCode.INVALID_IMAGES
@@ -116,6 +121,19 @@ def test_reads_16_bit_and_rotated_images(tmp_path: Path) -> None:
 def test_rare_class_is_not_published(modality: Images, ours: Path) -> None:
     data = modality.read(write_colors(ours, "green", count=3), None, seed=0)
     assert set(data.statistics()[0]) == {"features", "squares", "count red", "count blue"}
+
+
+def test_creator_trains_without_its_rare_class(modality: Images, ours: Path) -> None:
+    data = modality.read(write_colors(ours, "green", count=5), None, seed=0)
+    description = describe(modality, data)
+    assert len(data.notices) == len(data.check(description)) == 1
+    assert list(map(len, data.tensors(description))) == [16, 4]
+
+
+def test_leaves_out_an_image_with_two_classes(modality: Images, ours: Path) -> None:
+    shutil.copy(ours / "red/0.png", ours / "blue/misfiled.png")
+    data = modality.read(ours, None, seed=0)
+    assert sum(map(len, data.tensors(describe(modality, data)))) == 19
 
 
 def test_refuses_a_late_members_new_class(modality: Images, ours: Path, tmp_path: Path) -> None:
