@@ -27,6 +27,8 @@ def describe_scores(scores: Sequence[Score]) -> str:
         for score in scores
     ]
     lines = plain(["data", "examples", *metrics], rows)
+    if "auc" in metrics and len(scores) > 1:
+        lines.append("auc is approximate, except in your own row")
     return "\n  ".join(["the shared model on held-out examples:", *lines])
 
 

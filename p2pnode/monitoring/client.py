@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import shlex
 from concurrent.futures import ThreadPoolExecutor
+from glob import glob
 from pathlib import Path
 from typing import Any
 
@@ -78,6 +80,11 @@ def _explain_no_answer(directory: Path) -> str:
             f"the node in {directory} was last started as {holder}; run this command there, or, if "
             f"it was killed, start it with {command('run', directory)}"
         )
+    # `train` and `tune` keep their node within the model's directory.
+    for nearby in (directory / "node", *map(Path, sorted(glob("*/node")))):
+        if lock_holder(nearby) is not None:
+            option = f"--data-dir {shlex.quote(str(nearby))}"
+            return f"no daemon runs in {directory}, but a node runs in {nearby}; pass `{option}`"
     return f"no daemon runs in {directory}; {suggest_start(directory)}"
 
 

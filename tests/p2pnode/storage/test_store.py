@@ -277,6 +277,14 @@ def test_warns_about_file_system_without_locks(
     Store(directory).close()  # the socket of a node that has died
 
 
+def test_points_to_the_node_within_a_models_directory(tmp_path: Path) -> None:
+    store = Store(tmp_path / "node")
+    with raises(ErrorCode.NOT_RUNNING) as caught:
+        ask(tmp_path, {"do": "status"})
+    store.close()
+    assert str(tmp_path / "node") in str(caught.value)
+
+
 def test_reports_running_node_without_control_socket(directory: Path) -> None:
     with pytest.raises(NotRunning, match="no daemon runs"):
         ask(directory, {"do": "status"})
