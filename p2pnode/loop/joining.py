@@ -77,13 +77,15 @@ def is_own_invitation(invitation: str, directory: Path) -> bool:
     return False
 
 
-def report_membership(directory: Path, *, is_daemon: bool) -> None:
+def report_membership(directory: Path, *, is_daemon: bool, trains: bool) -> None:
     """Report whether the loop has peers. While nobody has joined its swarm, show an invitation.
 
     Args:
         directory: The node's data directory.
         is_daemon: Whether the node is a daemon, which keeps invitations out of logs.
+        trains: False if the member only evaluates, or has no model.
     """
+    alone = "training alone" if trains else "alone"
     with suppress(ControlError, NotRunning, TimeoutError):  # A node that stops is reported.
         status = fetch_status(directory)
         inviters = [row["invited_by"] for row in ask(directory, {"do": "peers"})["roster"]]
@@ -91,13 +93,13 @@ def report_membership(directory: Path, *, is_daemon: bool) -> None:
         if status.peers:
             notify(f"joined {membership}")
         elif inviters != [None]:
-            notify(f"joining {membership}; training alone until a peer is connected")
+            notify(f"joining {membership}; {alone} until a peer is connected")
         elif is_daemon:
             invite = command("invite", directory)
-            notify(f"created {membership}; training alone until others join by {invite}")
+            notify(f"created {membership}; {alone} until others join by {invite}")
         else:
             answer = ask(directory, {"do": "invite"})
-            notify(f"created {membership}; training alone until others join with this invitation:")
+            notify(f"created {membership}; {alone} until others join with this invitation:")
             show_invitation(answer)
 
 

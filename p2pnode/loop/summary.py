@@ -65,7 +65,7 @@ class RunRecord:
         elif is_untrained:
             parts.append("those steps did not change the model that was passed to join()")
         parts += self._describe_ignoring()
-        parts.append(self._describe_traffic())
+        parts.append(self.describe_traffic())
         if metrics:
             parts.append(f"last reported: {describe_metrics(metrics)}")
         return "; ".join([*parts, str(outcome)])
@@ -80,7 +80,8 @@ class RunRecord:
             parts.append(f"{list_names(names)} reported ignoring this node's updates")
         return parts
 
-    def _describe_traffic(self) -> str:
+    def describe_traffic(self) -> str:
+        """Return a phrase with the bytes that were sent and received."""
         sent = format_size(self._latest.bytes_sent - self._earlier.bytes_sent)
         received = format_size(self._latest.bytes_received - self._earlier.bytes_received)
         caveat = "" if self.is_complete else " by the node's last answer"
