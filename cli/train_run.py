@@ -237,6 +237,7 @@ class _Member:
                 raise
         finally:
             session.leave()
+        assert self._document is not None
         self._screen.answer(self._document)
 
     def _train(self) -> None:

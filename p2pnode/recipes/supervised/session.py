@@ -100,7 +100,7 @@ class TrainingSession:
             self._validation = _filled_up(validation, training)
             seed += swarm.steps
             self._optimization = Optimization(description, swarm.model, training, seed=seed)
-        self._member = member_tag(swarm.status().peer_id, len(training or ()))
+        self._member = member_tag(swarm.status().peer_id or "", len(training or ()))
         self.progress = self._read_progress()
         self._expected = 1 if training is None else len(self.progress.roster) or members
         self._report: Report | None = None
