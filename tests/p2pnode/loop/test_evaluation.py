@@ -102,3 +102,14 @@ def test_a_loss_alone_needs_its_count() -> None:
     with pytest.raises(ConfigError) as error:
         LocalEvaluation.of(None, None, loss=2.0, count=None)
     assert error.value.subject == "count"
+
+
+@pytest.mark.long
+def test_metrics_of_a_few_samples_stay_out_of_the_shared_status(tmp_path: Path) -> None:
+    with p2pnode.join(nn.Linear(4, 2), data_dir=tmp_path, config=LOOPBACK) as swarm:
+        for count in (4, 5):
+            with swarm.merged():
+                metrics = swarm.report_evaluation(torch.ones(count), torch.ones(count).long())
+            assert metrics["accuracy"] == 1
+            assert bool(swarm.report) == (count == 5)
+        swarm.close(keep=True)
