@@ -28,7 +28,7 @@ def describe_scores(scores: Sequence[Score]) -> str:
     ]
     lines = plain(["data", "examples", *metrics], rows)
     if "auc" in metrics and len(scores) > 1:
-        lines.append("auc is approximate, except in your own row")
+        lines.append("the pooled auc is approximate")
     return "\n  ".join(["the shared model on held-out examples:", *lines])
 
 

@@ -124,6 +124,7 @@ class Predictions:
             logits = self.logits[is_kept]
             sums["negative_scores"] = _histogram(logits[targets == 0], min_count)
             sums["positive_scores"] = _histogram(logits[targets == 1], min_count)
+            sums["ordered_pairs"] = _ordered_pairs(logits[targets == 0], logits[targets == 1])
         return sums
 
 
@@ -215,6 +216,14 @@ def _histogram(logits: NDArray[Any], min_count: int) -> list[float]:
     return _counts(bins.clip(0, SCORE_BINS - 1), SCORE_BINS)
 
 
+def _ordered_pairs(negatives: NDArray[Any], positives: NDArray[Any]) -> list[float]:
+    """Return the Mann-Whitney U statistic and the number of pairs. Their ratio is the exact AUC."""
+    negatives = np.sort(negatives)
+    below = np.searchsorted(negatives, positives, side="left").sum()
+    not_above = np.searchsorted(negatives, positives, side="right").sum()
+    return [float(below + not_above) / 2, float(len(negatives) * len(positives))]
+
+
 def _fraction(value: float) -> float:
     return value if 0 <= value <= 1 else math.nan
 
@@ -246,4 +255,6 @@ def _auc(sums: Mapping[str, Sequence[float]]) -> float:
         negatives += negative
         positives += positive
     pairs = negatives * positives
+    if list(sums.get("ordered_pairs", ()))[1:] == [pairs]:  # All pairs are within one member.
+        return _mean(sums, "ordered_pairs")
     return wins / pairs if pairs > 0 else math.nan

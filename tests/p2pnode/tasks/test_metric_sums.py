@@ -62,6 +62,13 @@ def test_regression_metrics_match_scikit_learn(reference: Any) -> None:
     }
 
 
+def test_auc_of_one_small_site_is_exact() -> None:
+    logits = np.array([-3.0, -2, -1, 0, 4, 0, 1, 2, 3, 5])
+    outputs = np.stack([np.zeros(10), logits], axis=1)
+    sums = Predictions.of(outputs, np.repeat([0, 1], 5)).sums()
+    assert compute_metrics(sums)["auc"] == 20.5 / 25
+
+
 def test_sites_with_one_class_each_have_a_pooled_auc() -> None:
     healthy = Predictions.of(-torch.ones(8), torch.zeros(8, dtype=torch.bool)).sums()
     sick = Predictions.of(torch.ones(8, dtype=torch.bfloat16), torch.ones(8).long()).sums()
