@@ -211,7 +211,7 @@ def parse_label(value: object) -> Column:
 def invalid_description(reason: str) -> ConfigError:
     """Return the error for a malformed schema or description."""
     return ConfigError(
-        f"the description of the model's table is invalid: {reason}; use the same version of "
+        f"the description of the model's inputs is invalid: {reason}; use the same version of "
         "p2pnode as the swarm's creator",
         code=ErrorCode.INVALID_DESCRIPTION,
     )

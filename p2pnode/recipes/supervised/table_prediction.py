@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.recipes.manifest import ModelKind, read_manifest
 from p2pnode.recipes.supervised.modality import check_packages
 
 BATCH_ROWS = 8192
@@ -70,18 +68,9 @@ def predict_table(directory: str | os.PathLike[str], rows: Any) -> TablePredicti
     from p2pnode.recipes.supervised.table_columns import NumericColumn, index_of
     from p2pnode.recipes.supervised.table_files import read_frame, read_table
     from p2pnode.recipes.supervised.table_model import TableDescription
-    from p2pnode.recipes.supervised.tables import Tables
     from p2pnode.tasks.metric_sums import Predictions, compute_metrics
 
-    kind, _ = read_manifest(Path(directory))
-    if kind is not ModelKind.TABLE:
-        raise ConfigError(
-            f"expected a model for tables in {directory}, found one of kind '{kind}'",
-            code=ErrorCode.NO_TRAINED_MODEL,
-            subject=str(directory),
-        )
-    description, model = read_result(Path(directory), Tables())
-    assert isinstance(description, TableDescription)
+    description, model = read_result(Path(directory), TableDescription)
     table = read_table(Path(rows)) if isinstance(rows, str | os.PathLike) else read_frame(rows)
     table.require(
         [column.name for column in description.columns],
