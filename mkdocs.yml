@@ -17,40 +17,40 @@ not_in_nav: |
 nav:
   - README.md
   - Guides:
-      - docs/installing.md
-      - docs/first-hour.md
-      - docs/training.md
-      - docs/training-data.md
-      - docs/training-images.md
-      - docs/tuning.md
-      - docs/your-own-model.md
-      - docs/embedding.md
-      - docs/model-state.md
-      - docs/is-my-data-safe.md
-      - docs/privacy.md
-      - docs/networks.md
-      - docs/public-network.md
-      - docs/new-swarm.md
-      - docs/bad-links-and-power.md
-      - docs/in-production.md
-      - docs/clusters.md
-      - docs/hardware.md
-      - docs/simulating.md
-      - docs/evaluation.md
-      - docs/heterogeneous-members.md
-      - docs/watching.md
-      - docs/dashboard.md
+      - docs/how-to/install.md
+      - docs/how-to/daemon.md
+      - docs/how-to/tables.md
+      - docs/reference/table-format.md
+      - docs/how-to/images.md
+      - docs/how-to/language-models.md
+      - docs/how-to/training-loops.md
+      - docs/how-to/embedding.md
+      - docs/how-to/model-state.md
+      - docs/design/data-safety.md
+      - docs/how-to/differential-privacy.md
+      - docs/how-to/networks.md
+      - docs/how-to/public-network.md
+      - docs/how-to/replace-a-swarm.md
+      - docs/how-to/unreliable-links.md
+      - docs/how-to/deployment.md
+      - docs/how-to/clusters.md
+      - docs/reference/platforms.md
+      - docs/how-to/simulations.md
+      - docs/how-to/evaluation.md
+      - docs/how-to/heterogeneous-members.md
+      - docs/how-to/monitoring.md
+      - docs/how-to/dashboard.md
   - Reference:
-      - docs/reference-cli.md
-      - docs/reference-config.md
-      - docs/task.md
-      - docs/alerts.md
-      - docs/refusals.md
-      - docs/fail2ban.md
+      - docs/reference/cli.md
+      - docs/reference/settings.md
+      - docs/reference/task.md
+      - docs/reference/troubleshooting.md
+      - docs/reference/refusals.md
+      - docs/how-to/fail2ban.md
   - How it works:
       - ALGORITHM.md
       - SECURITY.md
-      - docs/reliability.md
+      - docs/design/reliability.md
       - benchmarks/README.md
       - ARCHITECTURE.md
       - docs/decisions/README.md

@@ -4,7 +4,7 @@
     python -m benchmarks.measure_meetings late --apart 2 4 8 16 100
 
 Real cores and learners run in virtual time. Prints means and standard errors over seeds, as rows of
-the tables in docs/figures/meetings.md.
+the tables in benchmarks/reports/meetings.md.
 """
 
 from __future__ import annotations

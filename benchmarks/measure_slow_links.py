@@ -4,7 +4,7 @@
 
 The swarm trains 100,180 parameters on Fashion-MNIST in the simulator, with default settings. One
 update of each member would then take 10 s at 64 kbit/s, and a round takes 3 s. The program prints
-the rows of the table in docs/figures/sparse-updates.md. It also runs on earlier commits.
+the rows of the table in benchmarks/reports/sparse-updates.md. It also runs on earlier commits.
 """
 
 from __future__ import annotations

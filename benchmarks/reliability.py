@@ -1,4 +1,4 @@
-"""docs/reliability.md: what was tried how often, and how often it failed.
+"""docs/design/reliability.md: what was tried how often, and how often it failed.
 
     python benchmarks/reliability.py [--short] [--list] [NAME …]
 
@@ -33,7 +33,7 @@ from reliability_runs import RUNS, Row, Run
 
 ROOT = Path(__file__).resolve().parent.parent
 KEPT = ROOT / "benchmarks" / "reliability.json"
-PAGE = ROOT / "docs" / "reliability.md"
+PAGE = ROOT / "docs/design/reliability.md"
 FIGURES_MAX = 4  # measured besides, in one row
 COUNTS = (  # what adds up
     *("noticed", "refused", "no_effect", "forgotten", "altered", "errors"),

@@ -101,7 +101,9 @@ def _cost_rows(costs: Costs) -> Iterator[tuple[str, str]]:
 def _privacy_rows(report: PrivateTrial) -> list[tuple[str, str]]:
     settings = report.settings
     reason = (
-        "" if report.in_batches else ", since samples go one by one (docs/privacy.md says when)"
+        ""
+        if report.in_batches
+        else ", since samples go one by one (docs/how-to/differential-privacy.md says when)"
     )
     with_privacy = score(report.metric, report.with_privacy)
     without = score(report.metric, report.without)

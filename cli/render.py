@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class ExitStatus(IntEnum):
-    """The exit statuses of all commands, as documented in docs/reference-cli.md.
+    """The exit statuses of all commands, as documented in docs/reference/cli.md.
 
     Scripts depend on these numbers. Typer also uses 2 for a wrong flag, and shells use 130 for
     Ctrl-C.

@@ -123,7 +123,7 @@ def train(
         if load({**config, "data_dir": out.absolute() / NODE_DIRECTORY}).private is not None:
             raise ConfigError(
                 "`p2pnode train` publishes exact statistics, so it can't keep a privacy budget; "
-                "remove the setting, or write a task (see docs/privacy.md)",
+                "remove the setting, or write a task (see docs/how-to/differential-privacy.md)",
                 code=ErrorCode.UNUSED_SETTING,
                 subject="private",
             )

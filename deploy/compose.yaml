@@ -4,7 +4,7 @@
 #     docker compose -f deploy/compose.yaml exec one p2pnode status
 #
 # They find each other by multicast DNS in the network that compose makes for them, and nobody else is in it: that is why the swarm
-# may be an open one. Nodes on several machines are let in by invitation (docs/in-production.md).
+# may be an open one. Nodes on several machines are let in by invitation (docs/how-to/deployment.md).
 
 name: p2pnode
 

@@ -6,7 +6,7 @@
 #
 # Two minutes before its time limit, a task saves its model and requeues itself; `scancel` ends it.
 # The tasks share $SWARM_DIR (default: ./swarm), which must be visible on all machines.
-# docs/clusters.md explains the rest, and how far this file was tested.
+# docs/how-to/clusters.md explains the rest, and how far this file was tested.
 
 #SBATCH --job-name=p2pnode
 #SBATCH --array=0-2

@@ -4,7 +4,7 @@
     P2PNODE_JOIN=... python examples/distillation.py bob.npz mlp --members 2
 
 The file has `images`, `unlabeled` and `test_images` (uint8, N x 28 x 28), and `labels` and
-`test_labels` (0 to 9). See docs/heterogeneous-members.md for sample data and results.
+`test_labels` (0 to 9). See docs/how-to/heterogeneous-members.md for sample data and results.
 """
 
 import argparse

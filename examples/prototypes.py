@@ -6,7 +6,7 @@
 
 Members publish the sum of each class's embeddings, and an image gets the class with the nearest
 mean (Federated Reconnaissance: Hendryx et al. 2021, arXiv 2109.00150). The predictions are updated
-whenever the sums change, until Ctrl-C. See docs/heterogeneous-members.md.
+whenever the sums change, until Ctrl-C. See docs/how-to/heterogeneous-members.md.
 """
 
 import argparse

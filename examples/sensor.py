@@ -1,4 +1,4 @@
-"""A sensor that learns while it runs, although its readings drift. See docs/embedding.md."""
+"""A sensor that learns while it runs, although its readings drift. See docs/how-to/embedding.md."""
 
 import sys
 import time

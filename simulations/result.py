@@ -1,4 +1,4 @@
-"""The result of a run, as a record, a JSON document (docs/reference-cli.md) and a table."""
+"""The result of a run, as a record, a JSON document (docs/reference/cli.md) and a table."""
 
 from __future__ import annotations
 

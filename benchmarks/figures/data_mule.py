@@ -4,7 +4,7 @@ Run from the repository's root (a minute or two on a quiet core):
 
     python benchmarks/figures/data_mule.py
 
-Writes data_mule.json beside this file and docs/figures/data_mule.png. Each curve is one run of
+Writes data_mule.json beside this file and benchmarks/reports/data_mule.png. Each curve is one run of
 `p2pnode simulate` with the overrides listed here. `--traces` regenerates the contact traces.
 `--draw` plots the saved results again.
 """
@@ -158,7 +158,7 @@ def main() -> None:
         if label not in runs and "--draw" not in sys.argv[1:]:
             runs[label] = run(scenario, changes)
             path.write_text(json.dumps(runs, indent=1) + "\n", "utf-8")
-    draw(runs, HERE.parents[1] / "docs" / "figures" / "data_mule.png")
+    draw(runs, HERE.parents[1] / "benchmarks/reports/data_mule.png")
     print(table(runs))
 
 

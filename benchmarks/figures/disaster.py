@@ -5,7 +5,7 @@ minute of one core for each of 48 runs; what is there already isn't run again):
 
     python benchmarks/figures/disaster.py [--seeds 3] [--jobs 1]
 
-Writes disaster.json beside this file and docs/figures/disaster.png. Each curve is one run of
+Writes disaster.json beside this file and benchmarks/reports/disaster.png. Each curve is one run of
 `p2pnode simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
@@ -143,7 +143,7 @@ def main() -> None:
             runs[names[done]] = done.result()
             path.write_text(json.dumps(dict(sorted(runs.items())), indent=1) + "\n", "utf-8")
     print(table(runs))
-    draw(runs, HERE.parents[1] / "docs" / "figures" / "disaster.png")
+    draw(runs, HERE.parents[1] / "benchmarks/reports/disaster.png")
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ a quarter of an hour on one core):
 
     python benchmarks/figures/just_one_byte.py
 
-Writes just_one_byte.json beside this file and docs/figures/just_one_byte.png. Each curve is one run
+Writes just_one_byte.json beside this file and benchmarks/reports/just_one_byte.png. Each curve is one run
 of `p2pnode simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
@@ -88,7 +88,7 @@ def main() -> None:
         if label not in runs and "--draw" not in sys.argv[1:]:
             runs[label] = run(changes)
             path.write_text(json.dumps(runs, indent=1) + "\n", "utf-8")
-    draw(runs, HERE.parents[1] / "docs" / "figures" / "just_one_byte.png")
+    draw(runs, HERE.parents[1] / "benchmarks/reports/just_one_byte.png")
 
 
 if __name__ == "__main__":

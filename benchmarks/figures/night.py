@@ -4,7 +4,7 @@ Run from the repository's root (a minute or two of one core a run):
 
     python benchmarks/figures/night.py [--seeds 3]
 
-Writes night.json beside this file and docs/figures/night.png. Each curve is one run of `p2pnode
+Writes night.json beside this file and benchmarks/reports/night.png. Each curve is one run of `p2pnode
 simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
@@ -104,7 +104,7 @@ def main() -> None:
             outcome["isolated"],
             outcome["violations"],
         )
-    draw(runs, HERE.parents[1] / "docs" / "figures" / "night.png")
+    draw(runs, HERE.parents[1] / "benchmarks/reports/night.png")
 
 
 if __name__ == "__main__":

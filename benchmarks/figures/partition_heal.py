@@ -7,7 +7,7 @@ a minute a run, 12 runs; for more rules, and no network between them, see lockst
 
     python benchmarks/figures/partition_heal.py [--seeds 0 1 2]
 
-Writes partition_heal.json beside this file and docs/figures/partition_heal.png. Each curve is one
+Writes partition_heal.json beside this file and benchmarks/reports/partition_heal.png. Each curve is one
 run of `p2pnode simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
@@ -138,7 +138,7 @@ def main() -> None:
                 if str(seed) not in done:
                     done[str(seed)] = run(rule, disjoint, seed)
                     path.write_text(json.dumps(runs) + "\n", "utf-8")
-    draw(runs, HERE.parents[1] / "docs" / "figures" / "partition_heal.png")
+    draw(runs, HERE.parents[1] / "benchmarks/reports/partition_heal.png")
     print(table(runs))
 
 

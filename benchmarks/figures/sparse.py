@@ -7,7 +7,7 @@ on one core):
 
     python benchmarks/figures/sparse.py
 
-Writes sparse.json beside this file and docs/figures/sparse.png. Each curve is one run of `p2pnode
+Writes sparse.json beside this file and benchmarks/reports/sparse.png. Each curve is one run of `p2pnode
 simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
@@ -124,7 +124,7 @@ def main() -> None:
             runs[label] = runs.get(label) or list(pool.map(partial(run, changes), seeds))
             path.write_text(json.dumps(runs) + "\n", "utf-8")
     runs = {label: runs[label] for label in RUNS}
-    draw(runs, HERE.parents[1] / "docs" / "figures" / "sparse.png")
+    draw(runs, HERE.parents[1] / "benchmarks/reports/sparse.png")
     print(table(runs))
 
 

@@ -1,1 +1,1 @@
-"""Measures whether more members learn faster than one machine. See docs/figures/scaling.md."""
+"""Measures whether more members learn faster than one machine. See benchmarks/reports/scaling.md."""

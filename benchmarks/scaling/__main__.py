@@ -30,7 +30,7 @@ from benchmarks.scaling.results import (
 from benchmarks.scaling.workloads import WORKLOADS
 from p2pnode import Shard
 
-PLOT_FILE = Path(__file__).parents[2] / "docs" / "figures" / "scaling.png"
+PLOT_FILE = Path(__file__).parents[2] / "benchmarks/reports/scaling.png"
 
 MEASUREMENTS: dict[Method, Callable[[Run], Result]] = {
     Method.ALONE: baselines.alone,

@@ -122,7 +122,7 @@ def command(subcommand: str, directory: Path) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """The settings of one node. docs/reference-config.md describes each key.
+    """The settings of one node. docs/reference/settings.md describes each key.
 
     Raises:
         ConfigError: A value is invalid, or has no effect in the chosen mode.

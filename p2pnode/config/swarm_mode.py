@@ -13,7 +13,7 @@ from p2pnode.protocols.modes import LEARNING_MODES
 AUTO = "auto"
 DEFAULT_MODE = "sparse"  # If the model supports it.
 # With more authors, updates cannot get any sparser, so rounds get longer. Up to 100 authors,
-# `modest` needed more bytes and more time (docs/figures/members.md); larger swarms are not
+# `modest` needed more bytes and more time (benchmarks/reports/members.md); larger swarms are not
 # measured.
 SPARSE_AUTHORS_MAX = 512
 

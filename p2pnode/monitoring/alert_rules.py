@@ -1,7 +1,7 @@
 """Derive a node's alerts from its status.
 
 Each rule is a pure function of typed state. To add an alert, add its code to `AlertCode`, a rule
-here and a row to docs/alerts.md. The component that detects the condition only records it;
+here and a row to docs/reference/troubleshooting.md. The component that detects the condition only records it;
 `AlertLog` logs it.
 """
 
@@ -489,7 +489,7 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
         )
     for refusal in status.refusals:
         problem = f"a link to {refusal.peer_id} failed: {refusal.reason}"
-        remedy = "docs/refusals.md explains each reason"
+        remedy = "docs/reference/refusals.md explains each reason"
         if refusal.kind is RefusalKind.BANNED:
             problem = f"{refusal.peer_id} reports that this node is banned from the swarm"
             remedy = "to return, ask for a new invitation, and join from a new data directory"

@@ -2,7 +2,7 @@
 
 `alert_rules.derive_alerts` is the only source of alerts. `p2pnode status`, `p2pnode doctor`, the
 dashboard, the node's log and a training loop's stderr all render that one list. The codes are
-documented in docs/alerts.md.
+documented in docs/reference/troubleshooting.md.
 """
 
 from __future__ import annotations

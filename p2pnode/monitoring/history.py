@@ -1,4 +1,4 @@
-"""Write and read a node's metric history, in JSON Lines format (docs/watching.md lists the keys).
+"""Write and read a node's metric history, in JSON Lines format (docs/how-to/monitoring.md lists the keys).
 
 The history is bounded by rotation through three files. `metrics.jsonl` holds the newest rows. When
 it is full, it becomes `metrics.1.jsonl`, whose previous content is downsampled into

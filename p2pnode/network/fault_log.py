@@ -1,4 +1,4 @@
-"""Log each fault of a peer as one line that fail2ban can parse (`docs/fail2ban.md`).
+"""Log each fault of a peer as one line that fail2ban can parse (`docs/how-to/fail2ban.md`).
 
 The core and the transport both report faults here, from any thread. The format is stable, and any
 text that a peer may have chosen is quoted. Lines are rate-limited per IP address and in total, so a

@@ -28,7 +28,7 @@ _REMEDIES = (
     "run `p2pnode relay` on a public machine and pass its address by --via (P2PNODE_VIA for a "
     "script), or pass --public-network (P2PNODE_PUBLIC_NETWORK=true) on both sides, or share a VPN "
     "such as Tailscale or WireGuard, or forward a port on the router and set `announce` (see "
-    "docs/networks.md)"
+    "docs/how-to/networks.md)"
 )
 
 

@@ -6,7 +6,7 @@ classes, not how often they occur locally. Losses that are used for evaluation a
 
 Sources: logit adjustment (Menon et al. 2021, arXiv 2007.07314), balanced softmax (Ren et al. 2020,
 arXiv 2007.10740), and for federated learning FedLC (Zhang et al. 2022, arXiv 2209.00189). The gain
-is measured in docs/figures/gossip.md.
+is measured in benchmarks/reports/gossip.md.
 """
 
 from __future__ import annotations

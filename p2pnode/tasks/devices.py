@@ -42,7 +42,7 @@ def resolve_device(name: str) -> torch.device:
         raise ConfigError(
             f"device is '{name}', but torch {torch.__version__} finds only "
             f"{', '.join(map(str, [CPU, *present]))}; use one of these or 'auto', or see "
-            "docs/hardware.md",
+            "docs/reference/platforms.md",
             code=ErrorCode.DEVICE_UNAVAILABLE,
             subject="device",
         )

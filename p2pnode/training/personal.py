@@ -2,7 +2,7 @@
 
 The shared model treats all classes alike, so a member with skewed data would do better with a model
 trained alone. Fifty steps of plain fine-tuning from the shared model beat both (measured in
-docs/figures/sparse-updates.md).
+benchmarks/reports/sparse-updates.md).
 """
 
 from __future__ import annotations

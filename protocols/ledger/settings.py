@@ -18,7 +18,7 @@ SPARSE_BURST_MAX = 10_000.0  # Updates at once, after an absence of days. Not tu
 SPARSE_LAG_MAX = 64  # Missing updates above which a node catches up before it trains. Not tuned.
 SUM_BYTES = 4  # Per parameter in a checkpoint.
 # Rounds that two sides may each publish while apart, and still add them up when they meet. With
-# two, the error of a regression already doubles (docs/figures/meetings.md).
+# two, the error of a regression already doubles (benchmarks/reports/meetings.md).
 MERGE_ROUNDS_MAX = 1
 # The ledger's memory, in checkpoints. At least one checkpoint's worth of entries is then retained,
 # which is what the swarm can produce while a peer with a sufficient link fetches a checkpoint.

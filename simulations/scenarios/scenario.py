@@ -175,7 +175,7 @@ class Scenario(Faults):
     # The task.
     task: str = "digits"
     alpha: float = within(0.0)  # Dirichlet concentration of labels or sizes; 0 means IID.
-    split: str = one_of(*SPLITS)  # How the data is divided; see docs/simulating.md.
+    split: str = one_of(*SPLITS)  # How the data is divided; see docs/how-to/simulations.md.
     node_classes: int = within(2, 1)  # Classes per node, with split="classes".
     node_samples: int = within(0)  # Samples that each node draws from its shard; 0 means all.
     # Whether all nodes have the same initial weights. With model gossip, islands still differ.

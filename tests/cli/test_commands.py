@@ -71,16 +71,16 @@ def started(process: subprocess.Popen[str]) -> dict[str, Any]:
 
 
 def test_exit_statuses_are_documented() -> None:
-    page = (ROOT / "docs/reference-cli.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/cli.md").read_text("utf-8")
     rows = re.findall(r"^\| (\d+) \| `(\w+)` \| .+? \|$", page, flags=re.MULTILINE)
     expected = [(str(status.value), status.name) for status in ExitStatus]
     assert rows == expected, (
-        "docs/reference-cli.md lists other exit statuses than cli/render.py; make the table equal"
+        "docs/reference/cli.md lists other exit statuses than cli/render.py; make the table equal"
     )
 
 
 def test_every_verb_and_flag_is_documented() -> None:
-    page = (ROOT / "docs/reference-cli.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/cli.md").read_text("utf-8")
     group = typer.main.get_command(commands.application())
     known = dict(group.commands)  # type: ignore[attr-defined]
     known |= {
@@ -90,12 +90,12 @@ def test_every_verb_and_flag_is_documented() -> None:
     }
     for name, verb in known.items():
         assert re.search(rf"^### .*\b{name}\b", page, flags=re.MULTILINE), (
-            f"docs/reference-cli.md has no section on `{name}`"
+            f"docs/reference/cli.md has no section on `{name}`"
         )
         for parameter in verb.params:
             for flag in parameter.opts if not getattr(parameter, "hidden", False) else ():
                 assert not flag.startswith("--") or flag in page, (
-                    f"docs/reference-cli.md doesn't mention `{name} {flag}`"
+                    f"docs/reference/cli.md doesn't mention `{name} {flag}`"
                 )
 
 

@@ -12,7 +12,7 @@ After a change in deploy/, try both by hand. On Debian this boots systemd in a d
     systemd-nspawn -D /tmp/box passwd -d root
     systemd-nspawn -D /tmp/box --boot --register=no --keep-unit  # Log in as root; then poweroff.
 
-Run the commands of docs/in-production.md in there. `buildah bud --isolation chroot -f
+Run the commands of docs/how-to/deployment.md in there. `buildah bud --isolation chroot -f
 deploy/Containerfile .` builds the image without a daemon, and `buildah run --isolation chroot` runs
 it.
 """

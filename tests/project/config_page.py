@@ -1,4 +1,4 @@
-"""Generates docs/reference-config.md from the settings in `config.py`.
+"""Generates docs/reference/settings.md from the settings in `config.py`.
 
     python -m tests.project.config_page
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from p2pnode.config.config import Config, config_key
 from p2pnode.config.template import toml_value
 
-PAGE = Path(__file__).parents[2] / "docs" / "reference-config.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/settings.md"
 HEAD = """# Settings
 
 <!-- runs -->

@@ -1,4 +1,4 @@
-"""Records test counts for docs/reliability.md, as in "0 failed of N".
+"""Records test counts for docs/design/reliability.md, as in "0 failed of N".
 
 Counts are appended as JSON lines to the file that `P2PNODE_TALLY` names, if it is set. A test
 reports its counts before it asserts, so that failures are recorded too.

@@ -1,4 +1,4 @@
-"""docs/reference-config.md matches the settings in the code."""
+"""docs/reference/settings.md matches the settings in the code."""
 
 from tests.project import config_page
 

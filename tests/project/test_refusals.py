@@ -1,4 +1,4 @@
-"""docs/refusals.md quotes reasons that the code still gives."""
+"""docs/reference/refusals.md quotes reasons that the code still gives."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ROW = re.compile(r"^\| (?:`([^`]+\.py)`)? ?\| `([^`]+)` \|", re.MULTILINE)
 def test_every_reason_is_in_the_file_that_gives_it() -> None:
     file = ""
     gone = []
-    rows = ROW.findall((ROOT / "docs" / "refusals.md").read_text("utf-8"))
+    rows = ROW.findall((ROOT / "docs/reference/refusals.md").read_text("utf-8"))
     for named, reason in rows:
         file = named or file
         if reason not in (ROOT / file).read_text("utf-8"):

@@ -1,4 +1,4 @@
-"""docs/reliability.md matches the stored counts, and its script computes them correctly."""
+"""docs/design/reliability.md matches the stored counts, and its script computes them correctly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/task.md has every field that a task can have, and no other."""
+"""docs/reference/task.md has every field that a task can have, and no other."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pnode.tasks.task import Metric, Task
 
-PAGE = Path(__file__).parents[2] / "docs/task.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/task.md"
 
 
 def test_every_field_is_documented() -> None:

@@ -67,10 +67,10 @@ def test_shipped_scenarios_load() -> None:
 
 
 def test_every_shipped_scenario_is_documented() -> None:
-    manual = (ROOT / "docs" / "simulating.md").read_text("utf-8")
+    manual = (ROOT / "docs/how-to/simulations.md").read_text("utf-8")
     missing = [name for name in shipped() if f"`{name}`" not in manual]
     assert not missing, (
-        f"docs/simulating.md lacks {', '.join(missing)}; say under Scenarios what they show"
+        f"docs/how-to/simulations.md lacks {', '.join(missing)}; say under Scenarios what they show"
     )
 
 

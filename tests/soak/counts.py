@@ -48,7 +48,7 @@ class Outcome:
         return sum(self._failed.values())
 
     def tally(self) -> Outcome:
-        """Record the counts for docs/reliability.md."""
+        """Record the counts for docs/design/reliability.md."""
         for key, (failed, of) in self.counts.items():
             tally(key, failed, of, **self.figures)
         return self

@@ -49,7 +49,7 @@ from p2pnode.training.privacy.budget import Budget
 from p2pnode.training.validation import is_stateless, per_sample_losses
 from p2pnode.training.watchdog import Heartbeat
 
-# Standard deviation that the noise of all steps adds to a weight. See docs/figures/privacy.md.
+# Standard deviation that the noise of all steps adds to a weight. See benchmarks/reports/privacy.md.
 DRIFT = 0.1
 
 # The initial test of Opacus.

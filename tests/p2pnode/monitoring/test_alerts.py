@@ -173,7 +173,7 @@ def test_each_condition_raises_one_alert_that_the_doctor_reports(code: AlertCode
 
 
 def test_every_code_is_documented_with_its_severity() -> None:
-    page = (ROOT / "docs" / "alerts.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/troubleshooting.md").read_text("utf-8")
     documented = dict(re.findall(r"(?m)^\| `([a-z-]+)` \| ([^|]+) \|", page))
     assert documented.keys() == set(AlertCode)
     for code, (fields, _) in TRIGGERS.items():

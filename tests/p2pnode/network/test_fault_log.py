@@ -21,7 +21,7 @@ PEER = "12D3KooWJ9ZpDJAbjF8k3n2g3aa9qXhTnUUWTXAANya5JRh5n9Qh"
 
 def failregex() -> re.Pattern[str]:
     """Return the documented filter, with <HOST> expanded as fail2ban does for addresses."""
-    text = (Path(__file__).parents[3] / "docs" / "fail2ban.md").read_text("utf-8")
+    text = (Path(__file__).parents[3] / "docs/how-to/fail2ban.md").read_text("utf-8")
     (found,) = re.findall(r"^failregex = (.+)$", text, re.MULTILINE)
     return re.compile(found.replace("<HOST>", r"(?P<host>[0-9a-fA-F.:]+)"))
 
