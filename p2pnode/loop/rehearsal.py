@@ -7,7 +7,7 @@ is more than a tolerance above the target, it takes a few steps, publishes them 
 A member that is done announces the digest of the ledger that it has evaluated. Once all members
 announce the same digest, they hold the same model, and nobody has a reason to change it.
 
-The constants are explained in docs/decisions/finished-members-rehearse.md.
+The constants are explained in docs/design/recipes.md.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ Plain cross-entropy pushes the lacking classes down harder than that bound holds
 there is a teacher, it is corrected for the class frequencies, as `BalancedCrossEntropy` always is.
 
 Sources: Hinton et al. 2015, arXiv 1503.02531; Lee et al. 2022 (FedNTD), arXiv 2106.03097;
-docs/decisions/absent-members-leave-a-teacher.md.
+docs/design/learning.md.
 """
 
 from __future__ import annotations

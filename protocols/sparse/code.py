@@ -10,7 +10,7 @@ values of each block are sent (`kept`). Each value is ±LEVELS[low] or ±LEVELS[
 
 The largest allowed value, about 6 / cbrt(P), depends only on the number of parameters P and on the
 density, so all nodes agree on it. An author keeps any excess for its next entries. See
-docs/decisions/entries-are-bounded-by-the-models-size.md.
+docs/design/learning.md.
 
 In memory, all entries of a model have one length. An entry begins with its header of four bytes.
 Each block follows as `low` and `high`, one byte each, and `kept` little-endian 16-bit words in

@@ -14,7 +14,7 @@ and not just because the model adapts to the local class frequencies, the user i
 conflict if the loss also *relapses* when the updates are back. A lower learning rate, for example,
 lowers it for good.
 
-The thresholds are explained in docs/decisions/members-are-ignored-only-for-measured-harm.md.
+The thresholds are explained in docs/design/learning.md.
 """
 
 from __future__ import annotations

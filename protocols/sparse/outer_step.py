@@ -17,7 +17,7 @@ Each member controls its own gain, from two cosines with the peers' updates of t
 A member's weight is its fraction of the swarm's samples. While members disagree, it is also divided
 by the member's speed, so that a fast member does not drown out a slow one.
 
-The constants were chosen in docs/decisions/the-outer-step.md.
+The constants were chosen in docs/design/learning.md.
 
 Sources: Douillard et al. 2023 (DiLoCo), arXiv 2311.08105; McMahan et al. 2017 (FedAvg); Wang et al.
 2020 (FedNova), arXiv 2007.07481; Chiu and Jain 1989.

@@ -18,7 +18,7 @@ When it starts to ignore a member, the node returns to its best recent model. If
 with all of its peers, it is the outlier itself. It is then *isolated*: it trains alone and stops
 publishing. A node with validation data retries ignored members, with exponential backoff.
 
-The thresholds are explained in docs/decisions/members-are-ignored-only-for-measured-harm.md.
+The thresholds are explained in docs/design/learning.md.
 """
 
 from __future__ import annotations

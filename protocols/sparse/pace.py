@@ -15,7 +15,7 @@ from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
-# Steps between two entries of a slice. Measured in docs/decisions/the-outer-step.md.
+# Steps between two entries of a slice. Measured in docs/design/learning.md.
 STEPS_MIN = 10
 STEPS = 30  # The maximum, unless even the sparsest updates exceed `VALUES_PER_PARAMETER_MAX`.
 # Rounds get longer if a node would receive more bytes per step. Not tuned.

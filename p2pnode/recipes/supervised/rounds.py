@@ -3,7 +3,7 @@
 A small model converges faster than updates travel, so members train in lock step. After each round,
 each one publishes a `Report` about the shared model. When all reports describe the same weights,
 `advance` gives every member the same next `Progress`. Reports carry that progress, so a member that
-is late or has restarted adopts it from any peer. See docs/decisions/train-in-lock-step.md.
+is late or has restarted adopts it from any peer. See docs/design/recipes.md.
 """
 
 from __future__ import annotations

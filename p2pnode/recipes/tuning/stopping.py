@@ -1,6 +1,6 @@
 """Decide when a member of `p2pnode tune` has trained enough, and remember that for later runs.
 
-The constants are explained in docs/decisions/finished-members-rehearse.md.
+The constants are explained in docs/design/recipes.md.
 """
 
 from __future__ import annotations
